@@ -44,9 +44,9 @@ pub use self::{
     commands::{
         BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive, BlockdevSnapshot,
         Capability, Command, Cont, DeviceDel, ExitPreconfig, HumanMonitorCommand, Job, JobDismiss,
-        JobStatus, MigrateIncoming, MigrateSetCapabilities, ObjectAdd, QmpCapabilities, QomList,
-        QomSet, QueryBlock, QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus,
-        RunState, SaveDevicesState, Stop, SystemPowerdown,
+        JobFinalize, JobStatus, MigrateIncoming, MigrateSetCapabilities, ObjectAdd,
+        QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats, QueryJobs, QueryMigrate,
+        QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop, SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };

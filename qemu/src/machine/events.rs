@@ -27,7 +27,7 @@ impl Machine {
     pub async fn happened(&mut self) -> Happened {
         loop {
             // Do not change the chain while a capture is prepared: forks may have been started with the current chain.
-            if self.merging.is_concluded() && self.prepared.is_none() {
+            if self.merging.is_copied() && self.prepared.is_none() {
                 return Happened::Merge;
             }
             if std::mem::take(&mut self.stood_still) {

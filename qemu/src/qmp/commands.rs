@@ -39,6 +39,7 @@ commands! {
     ExitPreconfig = "x-exit-preconfig" -> Done;
     HumanMonitorCommand = "human-monitor-command" -> String;
     JobDismiss = "job-dismiss" -> Done;
+    JobFinalize = "job-finalize" -> Done;
     MigrateIncoming = "migrate-incoming" -> Done;
     MigrateSetCapabilities = "migrate-set-capabilities" -> Done;
     ObjectAdd = "object-add" -> Done;
@@ -160,6 +161,8 @@ pub struct BlockStream {
     pub backing_file: Option<String>,
     /// Maximum speed, bytes per second.
     pub speed: u64,
+    /// Whether QEMU changes the graph of block nodes as soon as the data is copied, without [`JobFinalize`].
+    pub auto_finalize: bool,
     /// Whether QEMU forgets the job when it has ended.
     pub auto_dismiss: bool,
 }
@@ -183,11 +186,20 @@ pub struct Job {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum JobStatus {
+    /// It has copied all data, and waits for [`JobFinalize`].
+    Pending,
     /// It has ended, successfully or not, and waits for [`JobDismiss`].
     Concluded,
-    /// It has not ended.
+    /// It is still working.
     #[serde(other)]
     Other,
+}
+
+/// Lets a pending job change the graph of block nodes. The job has ended when QEMU answers.
+#[derive(Debug, Serialize)]
+pub struct JobFinalize {
+    /// Name of the job.
+    pub id: String,
 }
 
 /// Removes a job that has ended.
@@ -356,11 +368,12 @@ mod tests {
             base_node: None,
             backing_file: None,
             speed: 7,
+            auto_finalize: false,
             auto_dismiss: false,
         };
         assert_eq!(
             to_value(stream).unwrap(),
-            json!({"job-id": "job", "device": "node", "speed": 7, "auto-dismiss": false})
+            json!({"job-id": "job", "device": "node", "speed": 7, "auto-finalize": false, "auto-dismiss": false})
         );
         let load = MigrateIncoming {
             uri: "file:a".into(),

@@ -29,8 +29,8 @@ use crate::{
     memory::allocated_bytes,
     names::{LayerName, StreamName},
     qmp::{
-        BlockStream, BlockdevAdd, Event, Job, JobDismiss, JobStatus, QmpError, QueryBlock,
-        QueryJobs,
+        BlockStream, BlockdevAdd, Event, Job, JobDismiss, JobFinalize, JobStatus, QmpError,
+        QueryBlock, QueryJobs,
     },
     record::{Merge, Stage},
     spec::backed_node,
@@ -68,18 +68,18 @@ enum Phase {
     Waiting,
     /// The job is running.
     Running,
-    /// The job has ended, successfully or not.
-    Concluded,
+    /// The job has copied all data, or has failed.
+    Copied,
 }
 
 impl Merging {
     /// Processes a QMP event. `merge` is the current merge.
     pub(crate) fn note(&mut self, event: &Event, merge: Option<&Merge>) {
         if let (Event::JobStatusChange { id, status }, Some(merge)) = (event, merge)
-            && *status == JobStatus::Concluded
+            && *status != JobStatus::Other
             && *id == job_id(&merge.into)
         {
-            self.phase = Phase::Concluded;
+            self.phase = Phase::Copied;
         }
     }
 
@@ -88,9 +88,9 @@ impl Merging {
         self.phase == Phase::Waiting
     }
 
-    /// Returns whether a job has ended, so that the chain can be changed.
-    pub(super) fn is_concluded(&self) -> bool {
-        self.phase == Phase::Concluded
+    /// Returns whether a job has finished copying, so that the chain can be changed.
+    pub(super) fn is_copied(&self) -> bool {
+        self.phase == Phase::Copied
     }
 
     /// Lets the waiting merge begin with the next call of [`Machine::go_on_merging`].
@@ -141,7 +141,7 @@ impl Machine {
         let result = match self.merging.phase {
             Phase::Idle | Phase::Running => return Ok(()),
             Phase::Waiting => self.begin_merge(name).await,
-            Phase::Concluded => self.finish_merge().await,
+            Phase::Copied => self.finish_merge().await,
         };
         match result {
             Ok(true) => self.merging.phase = Phase::Running,
@@ -212,6 +212,8 @@ impl Machine {
                 backing_file: base.as_ref().map(|_| String::new()),
                 base_node: base,
                 speed: SPEED,
+                // QEMU 8.2.2 never releases the new layer if the job ends while `stop` flushes the disks.
+                auto_finalize: false,
                 auto_dismiss: false,
             })
             .await?;
@@ -250,8 +252,7 @@ impl Machine {
         };
         failpoint::reached("merge.job-ended");
         let id = job_id(&merge.into);
-        let jobs = self.qmp.run(QueryJobs).await?;
-        match jobs.into_iter().find(|known| known.id == id) {
+        match self.finalize_job(&id).await? {
             Some(known) if known.status != JobStatus::Concluded => return Ok(true),
             Some(Job {
                 error: Some(reason),
@@ -282,8 +283,8 @@ impl Machine {
         failpoint::reached("merge.job-dismissed");
         let reopened = self.reopen(&merged, false, below.as_ref()).await;
         if let Err(MachineError::Qmp(QmpError::Refused { .. })) = reopened {
-            // The new layer is not in the chain yet. `end_merge_without_job` could not tell, because QEMU 8.2 sometimes
-            // keeps the filter of the dismissed job, which uses the layer.
+            // The new layer is not in the chain yet. `end_merge_without_job` could not tell if something else uses
+            // the layer, as QEMU 8.2.2 may after a job that an older agent started with `auto-finalize`.
             self.record.merge = None;
             self.record.save(&self.dir)?;
             self.remove_nodes(vec![merged.node.clone()]).await?;
@@ -316,6 +317,22 @@ impl Machine {
         .await?;
         failpoint::reached("merge.layers-closed");
         Ok(false)
+    }
+
+    /// Ends a job if it has copied all data. Returns its state afterwards, or `None` if there is no such job.
+    async fn finalize_job(&self, id: &str) -> Result<Option<Job>, QmpError> {
+        let find = async || {
+            let jobs = self.qmp.run(QueryJobs).await?;
+            Ok(jobs.into_iter().find(|job| job.id == id))
+        };
+        match find().await? {
+            Some(job) if job.status == JobStatus::Pending => {
+                self.qmp.run(JobFinalize { id: job.id }).await?;
+                failpoint::reached("merge.job-finalized");
+                find().await
+            }
+            other => Ok(other),
+        }
     }
 
     /// Writes a merged layer to disk and makes it read-only.

@@ -22,14 +22,12 @@ impl Machine {
         let ours = self.record.merge.as_ref().map(|merge| job_id(&merge.into));
         let mut phase = None;
         for known in self.qmp.run(QueryJobs).await? {
-            let concluded = known.status == JobStatus::Concluded;
             if Some(&known.id) == ours.as_ref() {
-                phase = Some(if concluded {
-                    Phase::Concluded
-                } else {
-                    Phase::Running
+                phase = Some(match known.status {
+                    JobStatus::Pending | JobStatus::Concluded => Phase::Copied,
+                    JobStatus::Other => Phase::Running,
                 });
-            } else if concluded {
+            } else if known.status == JobStatus::Concluded {
                 self.qmp.run(JobDismiss { id: known.id }).await?;
             }
         }
@@ -54,8 +52,7 @@ impl Machine {
             return Ok(());
         };
         let id = job_id(&merge.into);
-        let jobs = self.qmp.run(QueryJobs).await?;
-        if jobs.iter().any(|known| known.id == id) {
+        if self.finalize_job(&id).await?.is_some() {
             self.qmp.run(JobDismiss { id }).await?;
         }
         // QEMU refuses to remove a node that is in use.
