@@ -194,7 +194,7 @@ impl Vms {
     /// limit: a process may wait for memory from another node, and that download continues only after this returns. The
     /// VM's task then keeps trying.
     pub async fn adopt(self: &Arc<Self>) -> io::Result<()> {
-        let mut asked = Vec::new();
+        let mut found = Vec::new();
         for entry in std::fs::read_dir(self.engine.layout.vms())? {
             let name = entry?.file_name();
             let Some(vm) = name.to_str().and_then(|name| name.parse::<VmId>().ok()) else {
@@ -205,7 +205,12 @@ impl Vms {
                 continue;
             };
             let record = VmRecord::load(&self.engine.layout.vm(&vm_name(vm)));
-            let user = record.ok().flatten().and_then(|record| record.user);
+            found.push((vm, record.ok().flatten().and_then(|record| record.user)));
+        }
+        // Register the recorded user ids first, so that none of them is given to another VM.
+        found.sort_by_key(|(_, user)| user.is_none());
+        let mut asked = Vec::new();
+        for (vm, user) in found {
             let mut handles = self.handles();
             let user = match user {
                 Some(user) => Some(user),
