@@ -53,15 +53,13 @@ async fn serve(
     contact: &watch::Sender<Contact>,
     known: &Introduction,
 ) -> io::Result<()> {
-    synchronize(wire).await?;
-    let mut failed = Vec::new();
-    if let Err(problem) = set_clock(wire).await? {
-        failed.push(shown(&format!("clock: {problem}"), LONGEST_SHOWN));
-    }
-    let info = question(wire, "guest-info", &json!({})).await?;
-    let version = info
-        .ok()
-        .and_then(|info| Some(info["version"].as_str()?.to_owned()));
+    let (version, failed) = loop {
+        synchronize(wire).await?;
+        // An agent that restarts in the meantime never answers.
+        if let Ok(greeted) = timeout(PATIENCE, greet(wire)).await {
+            break greeted?;
+        }
+    };
     let (ask, mut asked) = mpsc::channel(WAITING);
     contact.send_replace(Contact::Qemu(Arc::new(Qemu {
         incarnation: known.identity.incarnation.clone(),
@@ -77,6 +75,19 @@ async fn serve(
         }
     }
     Ok(())
+}
+
+/// Sets the guest's clock. Returns the agent's version, and the steps that failed.
+async fn greet(wire: &mut Wire) -> io::Result<(Option<String>, Vec<String>)> {
+    let mut failed = Vec::new();
+    if let Err(problem) = set_clock(wire).await? {
+        failed.push(shown(&format!("clock: {problem}"), LONGEST_SHOWN));
+    }
+    let info = question(wire, "guest-info", &json!({})).await?;
+    let version = info
+        .ok()
+        .and_then(|info| Some(info["version"].as_str()?.to_owned()));
+    Ok((version, failed))
 }
 
 /// Asks the agent a queued question, and passes on the answer.
