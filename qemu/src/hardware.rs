@@ -132,6 +132,9 @@ pub enum Device {
     Port,
     /// A serial port named [`QEMU_PORT`], for QEMU's agent in the guest.
     QemuPort,
+    /// Limits the serial controller to the agent's port and the reserved port 0. By default it has 31 ports with 64
+    /// queues, which the guest allocates and every fork must set up. Snapshots of older agents have the default.
+    FewPorts,
     /// A network card on a user-mode network inside the QEMU process.
     Network,
     /// A network card on the network of the VM's group, if the VM is in one: see
@@ -164,6 +167,7 @@ impl Device {
             Self::Rng => "virtio-rng",
             Self::Port => "virtio-serial",
             Self::QemuPort => "virtio-serial-qemu",
+            Self::FewPorts => "virtio-serial-few-ports",
             Self::Network => "virtio-net",
             Self::GroupNetwork => "virtio-net-group",
             Self::Pit => "isa-pit",

@@ -301,7 +301,11 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
                     Device::QemuPort => QEMU_PORT,
                     _ => PORT,
                 };
-                devices.push(virtio("serial", "serial"));
+                let mut controller = virtio("serial", "serial");
+                if hardware.devices.contains(&Device::FewPorts) {
+                    controller["max_ports"] = json!(2);
+                }
+                devices.push(controller);
                 devices.push(json!({"driver": "virtserialport", "name": name, "chardev": "port"}));
             }
             (Device::Network | Device::GroupNetwork, _) => {
@@ -324,8 +328,8 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
             (Device::Generation, _) => {
                 devices.push(json!({"driver": "vmgenid", "id": "generation", "guid": "auto"}));
             }
-            // These are properties of the machine, not `-device` options.
-            (Device::Pit | Device::Rtc | Device::Uefi, _) => {}
+            // These are properties of the machine or of another device, not `-device` options.
+            (Device::FewPorts | Device::Pit | Device::Rtc | Device::Uefi, _) => {}
         }
     }
     if line.seed.is_some() {

@@ -205,6 +205,19 @@ fn a_group_card_uses_its_socket_and_fits_into_a_microvm() {
 }
 
 #[test]
+fn machines_of_older_snapshots_keep_all_serial_ports() {
+    let is_limited = |devices: &[Device]| {
+        let hardware = Hardware {
+            devices: devices.to_vec(),
+            ..hardware()
+        };
+        arguments(&line(&hardware)).concat().contains("max_ports")
+    };
+    assert!(is_limited(&[Device::Port, Device::FewPorts]));
+    assert!(!is_limited(&[Device::Port]));
+}
+
+#[test]
 fn memory_is_merged_only_if_requested() {
     let hardware = hardware();
     for (merge_memory, wanted) in [(false, ",mem-merge=off,"), (true, ",mem-merge=on,")] {

@@ -199,7 +199,11 @@ impl Host {
                 memory_bytes: self.memory,
                 devices: [Device::Disk, Device::Rng]
                     .into_iter()
-                    .chain(self.port.as_ref().map(|_| Device::Port))
+                    .chain(
+                        self.port
+                            .iter()
+                            .flat_map(|_| [Device::Port, Device::FewPorts]),
+                    )
                     .chain(has_clock.then_some(Device::Rtc))
                     .collect(),
             },

@@ -52,9 +52,9 @@ fn hardware_with(spec: &VmSpec, agent: GuestAgent, fitness: &Fitness) -> Result<
     }
     devices.push(Device::Rng);
     devices.extend(match agent {
-        GuestAgent::ForkyPig => Some(Device::Port),
-        GuestAgent::Qemu => Some(Device::QemuPort),
-        GuestAgent::None => None,
+        GuestAgent::ForkyPig => &[Device::Port, Device::FewPorts][..],
+        GuestAgent::Qemu => &[Device::QemuPort, Device::FewPorts],
+        GuestAgent::None => &[],
     });
     if spec.network != Network::None {
         devices.push(Device::Network);
@@ -120,6 +120,7 @@ pub fn snapshot_hardware(
         Device::Rng,
         Device::Port,
         Device::QemuPort,
+        Device::FewPorts,
         Device::Network,
         Device::GroupNetwork,
         Device::Pit,
