@@ -2,7 +2,13 @@
 # Sourced by build-image.sh.
 # shellcheck shell=bash disable=SC2034,SC2154
 
-cmdline_more=""
+# Parts of the kernel for which this image has no tools: tracing, type information for BPF, and statistics of the
+# allocator. Without them the guest uses 10 MiB less and boots faster. CUBIC would load the type information; TCP uses Reno.
+unused=tracer_init_tracefs,trace_eval_init,ftrace_check_for_weak_functions,init_blk_tracer,init_kprobe_trace
+unused+=,init_uprobe_trace,init_dynamic_event,init_trace_printk_function_export,init_graph_tracefs,stack_trace_init
+unused+=,btf_module_init,kfunc_init,bpf_prog_test_run_init,bpf_tcp_ca_kfunc_init,bpf_rstat_kfunc_init
+unused+=,bpf_key_sig_kfuncs_init,cubictcp_register,slab_sysfs_init
+cmdline_more=" initcall_blacklist=$unused"
 
 check_host() { :; }
 
