@@ -8,9 +8,10 @@ pub mod import;
 pub mod partitions;
 
 use std::{
-    fs, io,
-    os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown},
-    path::PathBuf,
+    fs::{self, File},
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, chown},
+    path::{Path, PathBuf},
     process::Stdio,
     sync::Arc,
 };
@@ -25,7 +26,11 @@ use crate::{
     layout::{self, Layout},
     names::LayerName,
     spec::DiskNode,
+    sys::PAGE,
 };
+
+/// Lets QEMU allocate 2 KiB instead of 64 KiB for a small write, and copy nothing from the layers below.
+const SUBCLUSTERS: &str = "extended_l2=on";
 
 /// Mode of a frozen layer: a layer that is never written again.
 const FROZEN: u32 = 0o440;
@@ -76,6 +81,18 @@ async fn run(mut command: Command, what: &str) -> Result<Vec<u8>, DiskError> {
     })
 }
 
+/// Copies a small file. Pages of zeros become holes.
+fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
+    let (content, copy) = (fs::read(from)?, File::create(to)?);
+    copy.set_len(content.len() as u64)?;
+    for (number, page) in content.chunks(PAGE).enumerate() {
+        if page != &[0; PAGE][..page.len()] {
+            copy.write_all_at(page, (number * PAGE) as u64)?;
+        }
+    }
+    Ok(())
+}
+
 /// Creates empty overlays. `qemu-img` runs once for each disk size and creates a template; each overlay is a copy of
 /// the template, which takes a fraction of a millisecond.
 #[derive(Debug, Clone)]
@@ -104,9 +121,7 @@ impl Overlays {
     }
 
     fn template_path(&self, bytes: u64) -> PathBuf {
-        self.layout
-            .root()
-            .join(format!("run/overlay-{bytes}.qcow2"))
+        self.layout.root().join(format!("run/layer-{bytes}.qcow2"))
     }
 
     /// Creates the template for overlays of `bytes` bytes, if there is none yet. Call this ahead of [`Self::create`],
@@ -122,7 +137,7 @@ impl Overlays {
         let temporary = PathBuf::from(name);
         let mut command = Command::new(&self.qemu_img);
         command
-            .args(["create", "-q", "-f", "qcow2"])
+            .args(["create", "-q", "-f", "qcow2", "-o", SUBCLUSTERS])
             .arg(&temporary)
             .arg(bytes.to_string());
         command.stdin(Stdio::null()).stdout(Stdio::null());
@@ -138,8 +153,8 @@ impl Overlays {
         user: Option<(u32, u32)>,
     ) -> Result<(), DiskError> {
         let path = self.layout.layer(name);
-        let made = fs::copy(self.template_path(bytes), &path)
-            .and_then(|_| fs::set_permissions(&path, fs::Permissions::from_mode(0o600)))
+        let made = copy_sparse(&self.template_path(bytes), &path)
+            .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o600)))
             .and_then(|()| match user {
                 Some((uid, gid)) => chown(&path, Some(uid), Some(gid)),
                 None => Ok(()),
@@ -156,11 +171,15 @@ impl Overlays {
     }
 
     /// True if nothing was written to the overlay since it was created. The guest must be stopped and the disk flushed.
-    /// Then the file size is proof enough: every write allocates at least a cluster for an L2 table, which makes the
-    /// file longer.
-    pub fn is_untouched(&self, name: &LayerName, bytes: u64) -> io::Result<bool> {
-        Ok(fs::metadata(self.layout.layer(name))?.len()
-            == fs::metadata(self.template_path(bytes))?.len())
+    /// A new overlay ends with its L1 table, and every write allocates at least an L2 table behind that.
+    pub fn is_untouched(&self, name: &LayerName) -> io::Result<bool> {
+        let file = File::open(self.layout.layer(name))?;
+        // `l1_size` and `l1_table_offset` in the header (docs/interop/qcow2.rst in QEMU).
+        let (mut entries, mut offset) = ([0; 4], [0; 8]);
+        file.read_exact_at(&mut entries, 36)?;
+        file.read_exact_at(&mut offset, 40)?;
+        let table_bytes = 8 * u64::from(u32::from_be_bytes(entries));
+        Ok(u64::from_be_bytes(offset).checked_add(table_bytes) == Some(file.metadata()?.len()))
     }
 
     /// Lets the VM's lineage read a layer that is still being written: forks use the layer as a backing file.
@@ -217,6 +236,56 @@ pub fn layer_node(name: &LayerName) -> DiskNode {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn an_overlay_takes_little_more_space_than_what_was_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(dir.path(), None).unwrap();
+        let overlays = Overlays::new(layout.clone(), "qemu-img".into());
+        let (bytes, name) = (64 << 20, LayerName("A".into()));
+        overlays.prepare(bytes).await.unwrap();
+        overlays.create(&name, bytes, None).unwrap();
+        let path = layout.layer(&name);
+        let kib = || fs::metadata(&path).unwrap().blocks() / 2;
+        assert!(kib() <= 32, "{} KiB", kib());
+        for mib in 0..10 {
+            qemu_io(&path, &format!("write {mib}M 4k")).await;
+        }
+        assert!(kib() <= 256, "{} KiB", kib());
+    }
+
+    #[tokio::test]
+    async fn any_write_to_an_overlay_is_noticed() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(dir.path(), None).unwrap();
+        let overlays = Overlays::new(layout.clone(), "qemu-img".into());
+        let name = LayerName("A".into());
+        let path = layout.layer(&name);
+        // Running VMs may have overlays without subclusters, which an older agent created.
+        for options in [SUBCLUSTERS, "extended_l2=off"] {
+            for size in ["1M", "1G", "8T"] {
+                for write in ["write 512 512", "write -z 0 64k"] {
+                    let mut create = Command::new("qemu-img");
+                    create.args(["create", "-q", "-f", "qcow2", "-o", options]);
+                    create.arg(&path).arg(size);
+                    run(create, "create").await.unwrap();
+                    qemu_io(&path, "read 0 4k").await;
+                    assert!(overlays.is_untouched(&name).unwrap(), "{options} {size}");
+                    qemu_io(&path, write).await;
+                    assert!(
+                        !overlays.is_untouched(&name).unwrap(),
+                        "{options} {size} {write}"
+                    );
+                }
+            }
+        }
+    }
+
+    async fn qemu_io(path: &Path, command: &str) {
+        let mut io = Command::new("qemu-io");
+        io.args(["-f", "qcow2", "-c", command]).arg(path);
+        run(io, command).await.unwrap();
+    }
 
     #[test]
     fn a_chain_ends_with_the_image() {

@@ -126,7 +126,7 @@ impl Priorities {
 
 /// Keeps a process's priority raised until dropped.
 #[derive(Debug)]
-pub(crate) struct ComesFirst {
+pub struct ComesFirst {
     priorities: Arc<Priorities>,
     process: ProcessId,
     longer: Duration,

@@ -185,7 +185,7 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
     let (one, other) = (StreamName("one".into()), StreamName("other".into()));
-    let expected = parent.expect(&one, DISK)?;
+    let expected = parent.expect(&one)?;
     let mut child = host.wait("child", &expected, 1).await?;
     for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
         parent

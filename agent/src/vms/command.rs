@@ -9,6 +9,7 @@ use qemu::{
         capture::{Afterwards, CaptureError, Captured, Expected, Mode, Ticket},
     },
     names::{LayerName, StreamName, VmName},
+    priority::ComesFirst,
 };
 use tokio::{sync::oneshot, time::Instant};
 
@@ -159,10 +160,8 @@ pub enum Command {
     Expect {
         /// The snapshot.
         stream: StreamName,
-        /// Size of the VM's disk in bytes.
-        disk_bytes: u64,
-        /// Answered at once.
-        done: oneshot::Sender<Result<Expected, CaptureError>>,
+        /// Answered at once. The VM has priority over other guests while the caller keeps the second value.
+        done: oneshot::Sender<Result<(Expected, ComesFirst), CaptureError>>,
     },
     /// Prepare a capture.
     Prepare {

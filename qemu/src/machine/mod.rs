@@ -291,7 +291,7 @@ impl Machine {
     }
 
     /// Gives the process priority over those of other guests until the result is dropped.
-    pub(crate) fn come_first(&self) -> ComesFirst {
+    pub fn come_first(&self) -> ComesFirst {
         let group = self.group.as_deref();
         self.engine.priorities.first(self.process.id(), group)
     }

@@ -39,9 +39,6 @@ fn a_guest_on_a_full_disk_pauses_and_continues_with_free_space() -> anyhow::Resu
     let script = format!("{}; sha256sum < /root/file", pieces(" >>/root/file; sync"));
     let (state, summed) = thread::scope(|scope| {
         let writes = scope.spawn(|| shell(&cluster, 1, "v", &script));
-        wait_for("the disk to be full", PATIENCE, || {
-            Ok((disk.free()? == 0).then_some(()))
-        })?;
         let shown = wait_for("the VM to be shown as paused", PATIENCE, || {
             let vm = cluster.vm(1, "v")?;
             Ok((vm["state"] == "paused").then_some(vm))

@@ -30,7 +30,7 @@ pub(super) async fn prepare(
     mut children: Vec<u32>,
     mode: CaptureMode,
 ) -> Result<Prepared, OperationError> {
-    let (mut capture, mut ready) = (None, None);
+    let (mut capture, mut ready, mut parent_first) = (None, None, None);
     let (parts, hardware, spec) = match source {
         Source::Vm(id) => {
             let vm = state.vms.get(&id).ok_or("the VM is not known here yet")?;
@@ -46,13 +46,13 @@ pub(super) async fn prepare(
             capture = Some((id, stream.clone()));
             let (disk_bytes, mode) = (vm.spec.disk_bytes, engine_mode(mode));
             let asked = stream.clone();
-            let expected = handle
+            let (expected, first) = handle
                 .ask(|done| Command::Expect {
                     stream: asked,
-                    disk_bytes,
                     done,
                 })
                 .await??;
+            parent_first = (!children.is_empty()).then_some(first);
             // The preparation runs while processes start. The capture follows in the VM's queue, and handles all
             // problems itself.
             handle
@@ -110,6 +110,7 @@ pub(super) async fn prepare(
     children.truncate(children.len().saturating_sub(there));
     Ok(Prepared {
         capture,
+        parent_first,
         ready,
         expected: None,
         starting: children.into_iter().map(start).collect(),

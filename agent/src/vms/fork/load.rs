@@ -84,6 +84,7 @@ impl Run {
                 Err(problem) => results.push((number, failed(problem.reason()))),
             }
         }
+        self.prepared.parent_first = None;
         Ok((loaded, results))
     }
 

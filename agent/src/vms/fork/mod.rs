@@ -28,6 +28,7 @@ use std::{
 use qemu::{
     machine::capture::Mode,
     names::{BaseName, LayerName, StreamName},
+    priority::ComesFirst,
 };
 use raft::state::{
     CaptureMode, Command as Change, Content, FileId, OperationId, OperationState, SnapshotId,
@@ -82,6 +83,9 @@ struct Ahead {
 struct Prepared {
     /// The VM whose capture was prepared, and the name of the snapshot's stream.
     capture: Option<(VmId, StreamName)>,
+    /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stand still
+    /// meanwhile on a host without an idle processor.
+    parent_first: Option<ComesFirst>,
     /// Children from the pool, and their snapshot.
     ready: Option<(SnapshotId, Vec<Member>)>,
     /// A process that is being started for a child whose parent is on another node, and the reserved group of its

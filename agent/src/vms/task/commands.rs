@@ -103,15 +103,12 @@ impl VmTask {
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::Expect {
-                stream,
-                disk_bytes,
-                done,
-            } => {
+            Command::Expect { stream, done } => {
                 let machine = self.machine.as_mut().ok_or_else(no_process);
                 answer(
                     done,
-                    machine.and_then(|machine| machine.expect(&stream, disk_bytes)),
+                    machine
+                        .and_then(|machine| Ok((machine.expect(&stream)?, machine.come_first()))),
                 );
                 return Next::Stay;
             }

@@ -172,7 +172,7 @@ impl Machine {
             self.record.save(&self.dir).map_err(MachineError::from)?;
         }
         let result = self
-            .pause_and_capture(prepared, disk_bytes, running, afterwards, with)
+            .pause_and_capture(prepared, running, afterwards, with)
             .await;
         if let Ok(captured) = &result {
             self.merging.captured(stream, captured.layer_bytes > 0);
@@ -189,7 +189,6 @@ impl Machine {
     async fn pause_and_capture(
         &mut self,
         mut prepared: Prepared,
-        disk_bytes: u64,
         running: bool,
         afterwards: Afterwards,
         with: Option<Ticket>,
@@ -221,7 +220,7 @@ impl Machine {
         let comes_first = self.come_first();
         let begun = Instant::now();
         let go_on = running && afterwards == Afterwards::GoOn;
-        let taken = self.take(prepared, disk_bytes).await;
+        let taken = self.take(prepared).await;
         drop(held);
         let before_others = Instant::now();
         let all_taken = match &taken {

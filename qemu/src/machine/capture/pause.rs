@@ -35,12 +35,11 @@ impl Machine {
     pub(super) async fn take(
         &mut self,
         mut prepared: Prepared,
-        disk_bytes: u64,
     ) -> Result<(Prepared, Moment), CaptureError> {
         let begun = Instant::now();
         // Send the following commands together with `stop` if they are certainly needed: QEMU reads them while it
         // executes `stop`.
-        let certain = !self.record.layers.is_empty() && !self.disk_is_untouched(disk_bytes)?;
+        let certain = !self.record.layers.is_empty() && !self.disk_is_untouched()?;
         let copying = self.copy(prepared, Step::Last)?;
         let memory_ref = self.memory_ref()?;
         let (tell_stopped, stopped) = oneshot::channel();
@@ -67,7 +66,7 @@ impl Machine {
                 // This also returns if `stop` failed. The following commands then fail as well.
                 let _told = stopped.await;
             }
-            self.save(disk_bytes, &state).await
+            self.save(&state).await
         };
         // Complete all parts even if one fails: the guest must not continue while its memory is being read. `stopping`
         // is first, so that `stop` is sent first.
@@ -129,7 +128,7 @@ impl Machine {
 
     /// Switches the disk to the spare overlay, unless nothing was written to the current one, and saves the device
     /// state.
-    async fn save(&self, disk_bytes: u64, state: &str) -> Saved {
+    async fn save(&self, state: &str) -> Saved {
         let devices = async {
             self.qmp
                 .run(SaveDevicesState {
@@ -142,7 +141,7 @@ impl Machine {
             Ok::<_, CaptureError>(Instant::now())
         };
         let disk = async {
-            let moved_on = self.move_disk_on(disk_bytes).await;
+            let moved_on = self.move_disk_on().await;
             failpoint::reached("capture.disk-moved");
             (moved_on, Instant::now())
         };
@@ -157,11 +156,11 @@ impl Machine {
 
     /// Switches the disk to the spare overlay if the current one was written. Returns whether it did. Call this while
     /// the guest is paused, or once it is certain that it has written to the disk.
-    async fn move_disk_on(&self, disk_bytes: u64) -> Result<bool, CaptureError> {
+    async fn move_disk_on(&self) -> Result<bool, CaptureError> {
         let Some(top) = self.record.layers.first() else {
             return Ok(false);
         };
-        if self.disk_is_untouched(disk_bytes)? {
+        if self.disk_is_untouched()? {
             return Ok(false);
         }
         let Some(next) = &self.spare else {

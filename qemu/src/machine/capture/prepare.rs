@@ -82,11 +82,7 @@ impl Machine {
 
     /// Returns the expected result of a capture: the base of the previous capture, or a new base if there is none. An
     /// empty file of the new base is created here, so that forks can map it. Returns quickly.
-    pub fn expect(
-        &mut self,
-        stream: &StreamName,
-        disk_bytes: u64,
-    ) -> Result<Expected, CaptureError> {
+    pub fn expect(&mut self, stream: &StreamName) -> Result<Expected, CaptureError> {
         // The base must not change until the capture.
         self.early.discard();
         let layout = &self.engine.layout;
@@ -104,7 +100,7 @@ impl Machine {
                 base
             }
         };
-        let layers = if self.disk_is_untouched(disk_bytes)? {
+        let layers = if self.disk_is_untouched()? {
             self.record.layers[1..].to_vec()
         } else {
             if let Some(top) = self.record.layers.first() {
@@ -122,7 +118,7 @@ impl Machine {
     }
 
     /// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot.
-    pub(super) fn disk_is_untouched(&self, disk_bytes: u64) -> Result<bool, CaptureError> {
+    pub(super) fn disk_is_untouched(&self) -> Result<bool, CaptureError> {
         let Some(top) = self.record.layers.first() else {
             return Ok(false);
         };
@@ -131,7 +127,7 @@ impl Machine {
             && self
                 .engine
                 .overlays
-                .is_untouched(top, disk_bytes)
+                .is_untouched(top)
                 .map_err(memory("read the size of the VM's disk"))?)
     }
 
