@@ -28,7 +28,8 @@ for tool in mmdebstrap sfdisk grub-mkimage mcopy mkfs.vfat mke2fs; do
     command -v "$tool" >/dev/null || die "$tool is missing; deploy/deps.sh --test installs it"
 done
 packages=linux-image-cloud-amd64,systemd-sysv,udev,dbus,cloud-init,cloud-guest-utils,netplan.io,systemd-resolved
-packages+=,openssh-server,sudo,iproute2,e2fsprogs,python3
+# With zstd, the initrd is packed and unpacked much faster than with gzip.
+packages+=,openssh-server,sudo,iproute2,e2fsprogs,python3,zstd
 stamp=$({ cat "$0" && printf '%s' "$packages"; } | sha256sum)
 [ "$(cat "$out/.stamp" 2>/dev/null)" != "$stamp" ] || { say "the disks in $out are up to date"; exit 0; }
 work=$(mktemp -d)
@@ -39,7 +40,7 @@ root=$work/root uuid=5f0a1c5e-1f4c-4c7e-9a53-6a3f2b6f0001
 say "installing Debian with cloud-init"
 # The locale and the language of apt are set, because cloud-init would otherwise create them in the first boot.
 mmdebstrap --quiet --variant=apt --include="$packages" --aptopt='APT::Install-Recommends "false"' \
-    bookworm "$root" "deb [trusted=yes] $(mirror bookworm) bookworm main" >&2
+    --dpkgopt=force-unsafe-io bookworm "$root" "deb [trusted=yes] $(mirror bookworm) bookworm main" >&2
 printf 'UUID=%s / ext4 defaults 0 1\n' $uuid >"$root/etc/fstab"
 printf 'debian\n' >"$root/etc/hostname"
 : >"$root/etc/machine-id"
@@ -69,7 +70,7 @@ file_system() {
     mke2fs -q -t ext4 -U $uuid -d "$root" "$work/system"
 }
 write() { # DISK SECTOR FILE
-    dd if="$3" of="$1" bs=512 seek="$2" conv=notrunc,sparse status=none
+    dd if="$3" of="$1" bs=64K oflag=seek_bytes seek=$(($2 * 512)) conv=notrunc,sparse status=none
 }
 # Writes a number of four bytes, least significant byte first.
 number() { # DISK POSITION NUMBER

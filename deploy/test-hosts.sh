@@ -60,7 +60,8 @@ make_root() { # NAME
         kernel+=/bookworm
         sources+=("deb [trusted=yes] $site bookworm main")
     fi
-    mmdebstrap --quiet --aptopt='Acquire::Check-Valid-Until "false"' --variant=apt \
+    # Debian's initrd is not needed: make_disk builds another.
+    INITRD=No mmdebstrap --quiet --dpkgopt=force-unsafe-io --aptopt='Acquire::Check-Valid-Until "false"' --variant=apt \
         --include="$kernel",kmod,mount,e2fsprogs,qemu-system-x86,qemu-utils,iproute2,procps"$more" \
         "$suite" "$root" "${sources[@]}"
     if [ "$name" = noble ]; then
