@@ -50,6 +50,8 @@ impl Beside {
     pub fn start(&self, args: impl IntoIterator<Item = OsString>) -> io::Result<()> {
         let name = self.name;
         let listener = self.socket()?.listen()?;
+        // Helpers wait in accept(2) for the next agent.
+        listener.set_nonblocking(false)?;
         let log = fs::File::create(self.log())?;
         // The helper has its own control group, as guests have: ending all processes of the agent's group must not end
         // it.

@@ -134,6 +134,13 @@ fn round(cluster: &mut Cluster, random: &mut Random, number: u64) -> anyhow::Res
         lost["lostMs"].as_u64().is_some_and(|lost| lost < 60_000),
         "{lost}"
     );
+    let log = fs::read_to_string(folders[from - 1].join("run/watchdog.log"))?;
+    let lines = log.lines().count();
+    assert!(
+        lines < 100,
+        "the watchdog logged {lines} lines, such as {:?}",
+        log.lines().last()
+    );
 
     cluster.network()?.plug(from)?;
     match before {

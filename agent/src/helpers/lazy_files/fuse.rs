@@ -21,6 +21,7 @@ use super::{
     pages::{Pages, Stage, Turn},
     wire::{Coming, ToAgent},
 };
+use crate::helpers::log::say;
 
 /// First inode number of a file. The folder has inode 1. Inode numbers are never reused.
 const FIRST: u64 = 2;
@@ -174,7 +175,7 @@ fn read(part: &File, bytes: Range<u64>, reply: ReplyData) {
     match part.read_exact_at(&mut buffer, bytes.start) {
         Ok(()) => reply.data(&buffer),
         Err(error) => {
-            eprintln!("cannot read a partial file: {error}");
+            say(format_args!("cannot read a partial file: {error}"));
             reply.error(Errno::EIO);
         }
     }

@@ -21,7 +21,7 @@ use super::{
     pages::Stage,
     wire::{ToAgent, ToServer},
 };
-use crate::helpers::supervisor::line;
+use crate::helpers::{log::say, supervisor::line};
 
 /// Interval between two checks whether the server is still needed.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -60,7 +60,7 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
         for agent in listener.incoming() {
             match agent {
                 Ok(agent) => talk(&agents, &data, agent),
-                Err(error) => eprintln!("cannot accept an agent's connection: {error}"),
+                Err(error) => say(format_args!("cannot accept an agent's connection: {error}")),
             }
         }
     });
@@ -109,7 +109,9 @@ fn talk(shared: &Shared, data: &Path, agent: UnixStream) {
         match serde_json::from_str::<ToServer>(&said) {
             Ok(message) => obey(shared, data, message),
             Err(error) => {
-                eprintln!("cannot understand an agent's message ({error}): {said}");
+                say(format_args!(
+                    "cannot understand an agent's message ({error}): {said}"
+                ));
                 break;
             }
         }
