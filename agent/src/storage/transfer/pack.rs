@@ -251,11 +251,12 @@ mod tests {
                 write(&to, &part.ranges, &bytes).unwrap();
             }
             let (from, to) = (content(&from), content(&to));
-            for (at, byte) in to.iter().enumerate() {
-                let is_wanted = ranges.iter().any(|range| range.contains(&(at as u64)));
-                let expected = if is_wanted { from[at] } else { 0 };
-                prop_assert_eq!(*byte, expected, "at {}", at);
+            let mut expected = vec![0; from.len()];
+            for range in &ranges {
+                let range = range.start.min(size) as usize..range.end.min(size) as usize;
+                expected[range.clone()].copy_from_slice(&from[range]);
             }
+            prop_assert!(to == expected, "at {:?}", to.iter().zip(&expected).position(|(one, other)| one != other));
         }
     }
 
