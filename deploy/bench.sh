@@ -32,7 +32,8 @@ Commands:
                      QEMU's postcopy migration. Uses three agents in network namespaces; about six minutes
   kvm                compares forks under KVM with those of microsandbox, which is downloaded from PyPI. On a
                      machine without KVM, both run in an emulated host (deploy/test-hosts.sh), where only
-                     ratios mean anything; about half an hour
+                     ratios mean anything; about 45 minutes. Without --quick, also writes its table into
+                     docs/benchmarks.md
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
@@ -46,6 +47,10 @@ Options:
   --out DIR          write the results to DIR (default: target/bench)
   --prototypes DIR   also run the prototypes fork_floor.py and tracked_capture.py in DIR
                      (default: ../shared/prototypes, if it exists)
+
+Environment:
+  FP_PROFILE         Cargo's profile (default: dist, as in packages); release is built much sooner
+  FPAGENT            the agent's program to measure (default: the one that is built)
 USAGE
 }
 
@@ -68,11 +73,14 @@ while [ $# -gt 0 ]; do
 done
 out=${out:-$(target_dir)/bench}
 
-build() {
-    say "building the benchmark"
-    cargo build --profile dist --package fp-tests --bin bench
+# Sets `fpagent` and `bench`. Builds both at once: separate builds would compile the libraries twice, with other features.
+build() { # [BENCHMARK]
+    local profile=${FP_PROFILE:-dist} program=${1:-bench}
+    say "building the agent and the benchmark"
+    cargo build --profile "$profile" --package fpagent --package fp-tests --bin fpagent --bin "$program"
     mkdir -p "$out"
-    bench=$(target_dir)/dist/bench
+    FPAGENT=${FPAGENT:-$(target_dir)/$profile/fpagent} find_fpagent
+    bench=$(target_dir)/$profile/$program
     say "measuring"
 }
 
@@ -99,7 +107,6 @@ if [ "$what" = kvm ]; then
     "$repo/deploy/deps.sh" --test
     hash -r
     cd "$repo"
-    find_fpagent dist
     "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
     build
     work=$(mktemp -d)
@@ -121,6 +128,10 @@ if [ "$what" = kvm ]; then
     [ -s "$out/bench.json.new" ] || die "the comparison did not finish"
     mv "$out/bench.json.new" "$out/bench.json"
     say "wrote $out/bench.json"
+    [ "${arguments[*]}" != --quick ] || exit 0
+    sed -n 's/^bench-table: //p' "$work/log" >"$work/table"
+    sed -i -e '/^<!-- bench.sh kvm /,/^<!-- end /{/^<!--/!d}' -e "/^<!-- bench.sh kvm /r $work/table" docs/benchmarks.md
+    say "wrote the table in docs/benchmarks.md"
     exit
 fi
 
@@ -128,10 +139,8 @@ if [ "$what" = failover ]; then
     "$repo/deploy/deps.sh" --test
     hash -r
     cd "$repo"
-    find_fpagent dist
-    cargo build --profile dist --package fp-tests --bin failover
-    say "measuring"
-    FPAGENT=$fpagent "$(target_dir)/dist/failover"
+    build failover
+    FPAGENT=$fpagent "$bench"
     exit
 fi
 if [ "$what" != forks ]; then
@@ -143,7 +152,6 @@ if [ "$what" != forks ]; then
     "$repo/deploy/deps.sh" "${deps[@]}"
     hash -r
     cd "$repo"
-    find_fpagent dist
     if [ "$what" = hosts ]; then
         export FP_TEST_IMAGE=$repo/.local/image/tiny
         "$repo/deploy/build-image.sh" tiny "$FP_TEST_IMAGE"
@@ -162,7 +170,6 @@ if [ -n "$prototypes" ]; then arguments+=(--prototypes "$prototypes"); fi
 "$repo/deploy/deps.sh" --test
 hash -r
 cd "$repo"
-find_fpagent dist
 image=$repo/.local/image/tiny
 "$repo/deploy/build-image.sh" tiny "$image"
 build

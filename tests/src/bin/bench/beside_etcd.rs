@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Upper limit for the median duration of a write with one writer, as a multiple of etcd's.
-const MOST_LATENCY: f64 = 1.15;
+const MOST_LATENCY: f64 = 1.1;
 /// Lower limit for the writes per second with many writers, as a multiple of etcd's.
 const LEAST_THROUGHPUT: f64 = 1.5;
 /// Number of writers in the measurement with many writers.

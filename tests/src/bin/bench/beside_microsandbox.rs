@@ -1,194 +1,200 @@
 //! Compares forks under KVM with those of microsandbox, on the same host. The products take turns: only one has VMs at
 //! a time.
 
+mod entries;
+mod figures;
+mod products;
+
 use std::{
-    fmt,
+    fs::{self, File},
+    io,
     path::Path,
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use anyhow::Context as _;
-
-use crate::{
-    host,
+use self::{
+    entries::Entries,
+    figures::{Figure, Figures},
     products::Product,
-    report::{Held, Report, Series},
 };
+use crate::{host, report::Report};
 
-const SCENARIO: &str = "kvm";
 /// Time in which a booted VM becomes quiet, and its agent copies its memory.
 const REST: Duration = Duration::from_secs(6);
 /// The same on an emulated host, which needs ten times as long for the same work.
-const EMULATED_REST: Duration = Duration::from_secs(20);
+const EMULATED_REST: Duration = Duration::from_secs(15);
+const PARENT: &str = "parent";
 
-/// What is measured of each product. The second value says how many times better than microsandbox the result should be.
-const GOALS: [(&str, f64); 8] = [
-    ("cold start until the first output", 1.5),
-    ("first fork until the copy answers", 3.0),
-    ("next fork until the copy answers", 5.0),
-    ("four copies at once until all answer", 4.0),
-    ("longest gap in the parent, first fork", 1.0),
-    ("memory of a copy (PSS)", 1.0),
-    ("disk space of the first fork", 1.0),
-    ("disk space of a further copy", 1.0),
-];
-
-/// Measurements of one product, in the order of [`GOALS`]: milliseconds and MiB.
-type Figures = [Vec<f64>; GOALS.len()];
-
-/// Runs the measurements and adds the results to `report`. `peer` is the folder of microsandbox.
-pub fn run(report: &mut Report, quick: bool, peer: &Path) -> anyhow::Result<()> {
+/// Runs the measurements, adds the results to `report`, and writes them to `table` as Markdown. `peer` is the folder of
+/// microsandbox.
+pub fn run(report: &mut Report, quick: bool, peer: &Path, table: &Path) -> anyhow::Result<()> {
     let rounds = if quick { 2 } else { 5 };
     let sizes: &[usize] = match (quick, host::is_emulated()?) {
         (true, _) => &[1, 10],
-        // A hundred guests would need minutes for their first answer.
+        // An idle guest takes almost 3 % of an emulated host's processor.
         (false, true) => &[1, 10, 20],
         (false, false) => &[1, 10, 20, 100],
     };
     let products = [Product::ours()?, Product::microsandbox(peer)?];
     report.machine = host::describe(Path::new("."))?;
     let mut figures: [Figures; 2] = Default::default();
-    let mut many = [vec![], vec![]];
-    for round in 0..rounds {
+    for round in 1..=rounds {
         // The product that begins changes, because a host may become slower or faster.
-        for turn in 0..2 {
-            let which = (round + turn) % 2;
-            let product = &products[which];
-            eprintln!("==> {}, {} of {rounds}", product.name(), round + 1);
-            let sizes = if round == 0 { sizes } else { &[] };
-            many[which].extend(measure(product, &mut figures[which], sizes)?);
-            let newest: Vec<_> = figures[which].iter().filter_map(|all| all.last()).collect();
-            let times: Vec<String> = many[which].iter().map(Many::to_string).collect();
-            eprintln!("    {newest:.1?} {times:?}");
+        for which in [(round + 1) % 2, round % 2] {
+            let (product, figures) = (&products[which], &mut figures[which]);
+            eprintln!("==> {}, {round} of {rounds}", product.name());
+            Turn::take(product, figures, Turn::copies)?;
+            Turn::take(product, figures, Turn::parent)?;
         }
     }
-    for (number, (what, goal)) in GOALS.iter().enumerate() {
-        let [ours, theirs] = [0, 1].map(|which| Series::of(figures[which][number].clone()));
-        let (ours, theirs) = ours.zip(theirs).context("nothing measured")?;
-        report.held.push(
-            compared(what, ours.median, theirs.median, *goal).noted(format!(
-                "{:.1}, microsandbox {:.1}; most {:.1} and {:.1}",
-                ours.median, theirs.median, ours.max, theirs.max
-            )),
-        );
+    for (product, figures) in products.iter().zip(&mut figures) {
+        eprintln!("==> {}, many copies", product.name());
+        Turn::take(product, figures, |turn| turn.many(sizes))?;
     }
-    for (number, size) in sizes.iter().enumerate() {
-        let [ours, theirs] = [&many[0][number], &many[1][number]];
-        let what = format!("{size} copies until all answer HTTP");
-        let held = compared(&what, ours.millis, theirs.millis, 4.0);
-        report
-            .held
-            .push(held.noted(format!("{ours}, microsandbox {theirs}")));
-    }
-    Ok(())
+    report.held = figures::held(&figures);
+    Ok(fs::write(table, figures::table(&figures, &report.machine))?)
 }
 
-fn compared(what: &str, ours: f64, theirs: f64, goal: f64) -> Held {
-    Held::at_least(
-        SCENARIO,
-        &format!("{what}: times better"),
-        theirs / ours,
-        goal,
-        "",
-    )
+/// Measurements with one new VM of a product.
+struct Turn<'a> {
+    product: &'a Product,
+    figures: &'a mut Figures,
+    /// Used disk space when the VM had booted, in MiB.
+    booted_disk: f64,
+    copies: Vec<String>,
 }
 
-/// The time until many copies answered.
-#[derive(Clone)]
-struct Many {
-    millis: f64,
-    /// True if the product gave up after this time. Microsandbox does if its copies start too slowly.
-    has_failed: bool,
-}
-
-impl fmt::Display for Many {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let gave_up = if self.has_failed { "failed after " } else { "" };
-        write!(f, "{gave_up}{:.0} ms", self.millis)
-    }
-}
-
-/// Measures one product. Also forks its VM into as many copies as each of `sizes` says.
-fn measure(product: &Product, figures: &mut Figures, sizes: &[usize]) -> anyhow::Result<Vec<Many>> {
-    let mut add = |number: usize, figure: f64| figures[number].push(figure);
-    let begun = Instant::now();
-    product.create("parent")?;
-    product.exec("parent", &["hostname"])?;
-    add(0, millis(begun));
-    let serve = "echo hello >/root/index.html; httpd -h /root";
-    product.exec("parent", &["sh", "-c", serve])?;
-    let before = used_disk()?;
-    sleep(if host::is_emulated()? {
-        EMULATED_REST
-    } else {
-        REST
-    });
-
-    let mut copies = Vec::new();
-    let mut fork = |name, count| {
-        let (names, begun) = product.fork("parent", name, count)?;
-        for copy in &names {
-            product.exec(copy, &["hostname"])?;
+impl<'a> Turn<'a> {
+    /// Boots a VM, runs `measure`, and deletes all VMs. A failure of microsandbox is counted and ends only this turn,
+    /// because it gives up copies that start slowly.
+    fn take(
+        product: &'a Product,
+        figures: &'a mut Figures,
+        measure: impl FnOnce(&mut Self) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        // microsandbox deletes the snapshots of earlier VMs during its next fork. Open files keep their space, so that it
+        // is not subtracted from the cost of that fork.
+        let _earlier = open_files(Path::new("."))?;
+        let mut turn = Self {
+            product,
+            figures,
+            booted_disk: 0.0,
+            copies: Vec::new(),
+        };
+        let measured = turn.boot().and_then(|()| measure(&mut turn));
+        turn.copies.push(PARENT.to_owned());
+        match measured.and(turn.remove_copies()) {
+            Err(error) if matches!(product, Product::Microsandbox(_)) => {
+                eprintln!("    gave up: {error:#}");
+                turn.figures.failures += 1;
+                Ok(())
+            }
+            other => other,
         }
-        let took = millis(begun);
-        copies.extend(names);
-        anyhow::Ok(took)
-    };
-    let beats = product.beats("parent")?;
-    sleep(Duration::from_secs(1));
-    let begun = Instant::now();
-    add(1, fork("first", 1)?);
-    add(4, beats.longest_gap(begun)?);
-    add(6, used_disk()? - before);
-    add(2, fork("second", 1)?);
-    add(2, fork("third", 1)?);
-    sleep(Duration::from_secs(1));
+    }
 
-    let (memory, disk) = (product.memory()?, used_disk()?);
-    add(3, fork("four", 4)?);
-    sleep(Duration::from_secs(2));
-    add(5, (product.memory()? - memory) / 4.0);
-    add(7, (used_disk()? - disk) / 4.0);
-    product.remove(&copies)?;
-
-    let mut times: Vec<Many> = Vec::new();
-    for size in sizes {
-        // More copies would fail as well, after several minutes.
-        let failed = times.iter().find(|many| many.has_failed).cloned();
-        times.push(match failed {
-            Some(failed) => failed,
-            None => many(product, *size)?,
+    fn boot(&mut self) -> anyhow::Result<()> {
+        let begun = Instant::now();
+        self.product.create(PARENT)?;
+        self.product.exec(PARENT, &["hostname"])?;
+        self.figures.add(Figure::ColdStart, millis(begun));
+        // At once: the copy of a quiet VM's memory belongs to the cost of its first fork.
+        self.booted_disk = used_disk()?;
+        let serve = "echo hello >/root/index.html; httpd -h /root";
+        self.product.exec(PARENT, &["sh", "-c", serve])?;
+        sleep(match host::is_emulated()? {
+            true => EMULATED_REST,
+            false => REST,
         });
+        Ok(())
     }
-    product.remove(&["parent".to_owned()])?;
-    Ok(times)
+
+    /// Measures the time, memory and disk space that copies of an idle VM take.
+    fn copies(&mut self) -> anyhow::Result<()> {
+        self.time(Figure::FirstFork, "first", 1, &["echo", "hello"])?;
+        let (_, disk) = self.usage()?;
+        self.figures.add(Figure::FirstDisk, disk - self.booted_disk);
+        self.time(Figure::NextFork, "second", 1, &["echo", "hello"])?;
+        let before = self.usage()?;
+        self.time(Figure::FourCopies, "four", 4, &["echo", "hello"])?;
+        let (memory, disk) = self.usage()?;
+        self.figures.add(Figure::Memory, (memory - before.0) / 4.0);
+        self.figures
+            .add(Figure::FurtherDisk, (disk - before.1) / 4.0);
+        Ok(())
+    }
+
+    /// Measures how long the first fork disturbs the parent. This needs a VM of its own, because copies inherit the
+    /// program that prints the marks, and are then not idle.
+    fn parent(&mut self) -> anyhow::Result<()> {
+        let beats = self.product.beats(PARENT)?;
+        let entries = Entries::record()?;
+        sleep(Duration::from_secs(2));
+        let begun;
+        (self.copies, begun) = self.product.fork(PARENT, "first", 1)?;
+        entries.stop()?;
+        self.figures.add(Figure::Gap, beats.longest_gap(begun)?);
+        self.figures.add(Figure::Stop, entries.longest_gap()?);
+        Ok(())
+    }
+
+    /// Measures the time until all copies have answered an HTTP request, for each number of copies in `sizes`.
+    fn many(&mut self, sizes: &[usize]) -> anyhow::Result<()> {
+        let request = ["wget", "-q", "-O", "-", "http://127.0.0.1/"];
+        for size in sizes {
+            self.time(Figure::Http(*size), "many", *size, &request)?;
+            self.remove_copies()?;
+        }
+        Ok(())
+    }
+
+    /// Forks the VM, and records the time until `program` has printed "hello" in all copies.
+    fn time(
+        &mut self,
+        figure: Figure,
+        name: &str,
+        count: usize,
+        program: &[&str],
+    ) -> anyhow::Result<()> {
+        let (names, begun) = self.product.fork(PARENT, name, count)?;
+        self.copies.extend_from_slice(&names);
+        for copy in &names {
+            let answer = self.product.exec(copy, program)?;
+            anyhow::ensure!(answer.trim() == "hello", "{copy} answers {answer:?}");
+        }
+        self.figures.add(figure, millis(begun));
+        Ok(())
+    }
+
+    /// Returns the used memory and disk space in MiB, once waiting processes are replaced and guests have written their
+    /// journals.
+    fn usage(&self) -> anyhow::Result<(f64, f64)> {
+        sleep(REST);
+        Ok((self.product.memory()?, used_disk()?))
+    }
+
+    fn remove_copies(&mut self) -> anyhow::Result<()> {
+        self.product.remove(&std::mem::take(&mut self.copies))
+    }
 }
 
-/// Forks the VM into `count` copies, and waits until all answer an HTTP request.
-fn many(product: &Product, count: usize) -> anyhow::Result<Many> {
-    let asked = Instant::now();
-    let (copies, begun) = match product.fork("parent", "many", count) {
-        Ok(forked) => forked,
-        Err(error) if matches!(product, Product::Microsandbox(_)) => {
-            eprintln!("    {count} copies: {error}");
-            return Ok(Many {
-                millis: millis(asked),
-                has_failed: true,
-            });
+/// Opens all files below a folder.
+fn open_files(folder: &Path) -> io::Result<Vec<File>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let entry = entry?;
+        let opened = match entry.file_type()? {
+            kind if kind.is_dir() => open_files(&entry.path()),
+            kind if kind.is_file() => File::open(entry.path()).map(|file| vec![file]),
+            _ => continue,
+        };
+        match opened {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            opened => files.extend(opened?),
         }
-        Err(error) => return Err(error),
-    };
-    for copy in &copies {
-        let page = product.exec(copy, &["wget", "-q", "-O", "-", "http://127.0.0.1/"])?;
-        anyhow::ensure!(page.trim() == "hello", "{copy} answers {page:?}");
     }
-    let millis = millis(begun);
-    product.remove(&copies)?;
-    Ok(Many {
-        millis,
-        has_failed: false,
-    })
+    Ok(files)
 }
 
 fn millis(begun: Instant) -> f64 {

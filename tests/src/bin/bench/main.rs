@@ -16,7 +16,6 @@ mod inside;
 mod many;
 mod planner;
 mod postcopy;
-mod products;
 mod qmp;
 mod report;
 mod run;
@@ -113,6 +112,9 @@ enum Command {
         /// Folder with microsandbox's `bin/msb` and `lib`, and the image `tiny.tar`.
         #[arg(long)]
         peer: PathBuf,
+        /// Markdown file for the table of results.
+        #[arg(long)]
+        table: PathBuf,
         /// JSON file for the results. Results of other commands in the file are kept.
         #[arg(long)]
         json: PathBuf,
@@ -154,8 +156,13 @@ fn main() -> anyhow::Result<()> {
         Command::Store { quick, json } => beside(&json, |report| store::run(report, quick)),
         Command::Planner { quick, json } => beside(&json, |report| planner::run(report, quick)),
         Command::Hosts { quick, json } => beside(&json, |report| hosts::run(report, quick)),
-        Command::Kvm { quick, peer, json } => beside(&json, |report| {
-            beside_microsandbox::run(report, quick, &peer)
+        Command::Kvm {
+            quick,
+            peer,
+            table,
+            json,
+        } => beside(&json, |report| {
+            beside_microsandbox::run(report, quick, &peer, &table)
         }),
         Command::Draw { from, to } => draw::draw(&load(&from)?, &to),
         Command::Show { from } => {

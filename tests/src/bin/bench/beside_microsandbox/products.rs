@@ -22,9 +22,7 @@ use crate::host;
 /// Name of the image in both products.
 const IMAGE: &str = "tiny";
 /// Maximum number of attempts to fork a VM.
-const FORK_ATTEMPTS: u32 = 5;
-/// Maximum number of attempts to fork a VM into ten copies or more, each of which can take minutes.
-const ATTEMPTS_FOR_MANY: u32 = 2;
+const FORK_ATTEMPTS: u32 = 3;
 /// Interval of the marks that show when a guest runs, in milliseconds.
 const BEAT_MS: &str = "10";
 /// The same on an emulated host. More marks would take all of its processor.
@@ -47,6 +45,7 @@ impl Product {
         agent.terminate()?;
         // The default of `fpagent run`. The test harness turns it off otherwise.
         agent.set_options(&["--waiting-processes", "4"]);
+        agent.set_variable("RUST_LOG", "info,openraft=off");
         agent.start()?;
         agent.wait_answers()?;
         cluster.wait_online(1)?;
@@ -138,9 +137,10 @@ impl Product {
         let names: Vec<String> = (1..=count)
             .map(|number| format!("{name}-{number}"))
             .collect();
-        let allowed = match count {
-            0..10 => FORK_ATTEMPTS,
-            _ => ATTEMPTS_FOR_MANY,
+        // An attempt with more copies can take many minutes.
+        let allowed = match (self, count) {
+            (Self::Microsandbox(_), 0..10) => FORK_ATTEMPTS,
+            _ => 1,
         };
         let mut attempts = 0;
         loop {
