@@ -3,8 +3,10 @@
 //! [`v1`] is the public API for clients. [`peer`] is the internal interface between agents and may change at any time.
 //! The comments in the `.proto` files are the documentation of the API.
 
+pub use cause::Cause;
 pub use forkypig::{peer::v1 as peer, v1};
 
+mod cause;
 mod secret;
 
 /// The generated modules, nested like their packages, because generated code refers to other packages by these paths.
@@ -19,12 +21,6 @@ mod forkypig {
         }
     }
 }
-
-/// Start of the error of a VM or fork whose host has too little free memory. Clients and other nodes recognise the cause
-/// by it.
-pub const NO_MEMORY: &str = "no-capacity: ";
-/// Start of the error of a VM or fork whose host has too little free disk space, see [`NO_MEMORY`].
-pub const NO_DISK: &str = "disk-full: ";
 
 /// Encoded file descriptors of all packages, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

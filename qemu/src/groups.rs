@@ -74,10 +74,27 @@ impl Limits {
     }
 }
 
+/// Why the agent has no control group.
+#[derive(Debug, thiserror::Error)]
+pub enum NoGroups {
+    /// The list of mounts cannot be read.
+    #[error("cannot read the host's mounts: {0}")]
+    Mounts(io::Error),
+    /// The host has no cgroup v2.
+    #[error("cgroup v2 is not mounted")]
+    NotMounted,
+    /// The parent directory is on another file system.
+    #[error("{} is not a cgroup v2 directory", .0.display())]
+    NotCgroup(PathBuf),
+    /// The group cannot be created in this parent directory.
+    #[error("cannot create a control group in {}: {}", .0.display(), .1)]
+    Create(PathBuf, io::Error),
+}
+
 /// The agent's control group, or the reason why there is none.
 #[derive(Debug)]
 pub struct Groups {
-    agent_group: Result<AgentGroup, String>,
+    agent_group: Result<AgentGroup, NoGroups>,
     /// Groups of ended processes that could not be removed yet, because the kernel still used them.
     ended: Mutex<BTreeSet<PathBuf>>,
 }
@@ -94,9 +111,9 @@ struct AgentGroup {
 
 impl Groups {
     /// Runs all processes without control groups. `why` is the reason.
-    pub fn none(why: impl Into<String>) -> Self {
+    pub fn none(why: NoGroups) -> Self {
         Self {
-            agent_group: Err(why.into()),
+            agent_group: Err(why),
             ended: Mutex::default(),
         }
     }
@@ -105,19 +122,15 @@ impl Groups {
     /// Removes empty groups that an earlier agent has left there.
     pub fn open(parent: Option<&Path>, name: &str) -> Self {
         let agent_group = mount_point()
-            .map_err(|error| format!("cannot read the host's mounts: {error}"))
-            .and_then(|mount| mount.ok_or_else(|| "cgroup v2 is not mounted".to_owned()))
+            .map_err(NoGroups::Mounts)
+            .and_then(|mount| mount.ok_or(NoGroups::NotMounted))
             .and_then(|mount| {
                 let parent = parent.unwrap_or(&mount).to_owned();
                 if !is_cgroup2(&parent) {
-                    return Err(format!("{} is not a cgroup v2 directory", parent.display()));
+                    return Err(NoGroups::NotCgroup(parent));
                 }
-                AgentGroup::create(mount, &parent, name).map_err(|error| {
-                    format!(
-                        "cannot create a control group in {}: {error}",
-                        parent.display()
-                    )
-                })
+                AgentGroup::create(mount, &parent, name)
+                    .map_err(|error| NoGroups::Create(parent, error))
             });
         if let Ok(agent_group) = &agent_group {
             agent_group.remove_empty_groups();
@@ -130,8 +143,8 @@ impl Groups {
 
     /// Returns the resources that can be limited: "cpu", "memory", "pids". Fails with the reason if there are no
     /// control groups.
-    pub fn controllers(&self) -> Result<Vec<&str>, &str> {
-        let agent_group = self.agent_group.as_ref().map_err(String::as_str)?;
+    pub fn controllers(&self) -> Result<Vec<&str>, &NoGroups> {
+        let agent_group = self.agent_group.as_ref()?;
         Ok(["cpu", "memory", "pids"]
             .into_iter()
             .filter(|name| agent_group.controllers.contains(*name))
@@ -192,7 +205,7 @@ impl Groups {
             return Vec::new();
         }
         let why = |setting: &Setting| match &self.agent_group {
-            Err(why) => why.clone(),
+            Err(why) => why.to_string(),
             Ok(agent_group) if !agent_group.controllers.contains(setting.controller) => {
                 format!("cgroup v2 has no {} controller here", setting.controller)
             }

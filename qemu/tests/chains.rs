@@ -25,7 +25,7 @@ use qemu::{
     spec::{self, Start},
 };
 use serde_json::Value;
-use support::{DISK, Host, compare, merge};
+use support::{DISK, Host, memory::compare, merge};
 use tokio::time::Instant;
 
 const IMAGE: &str = "disk.qcow2";

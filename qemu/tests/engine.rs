@@ -15,7 +15,7 @@ use qemu::{
     },
     names::{BaseName, LayerName, StreamName},
 };
-use support::{DISK, Host, compare, records};
+use support::{DISK, Host, memory::compare, records};
 
 /// The guest writes to random pages, zeroes pages, and writes to its disk at full speed.
 async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {

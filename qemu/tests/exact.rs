@@ -22,7 +22,9 @@ use qemu::{
     names::{LayerName, StreamName},
 };
 use support::{
-    DISK, Host, Shape, compare, compare_firmware, merge, q35,
+    DISK, Host, Shape,
+    memory::{compare, compare_firmware},
+    merge, q35,
     random::Random,
     records::{self, Histories},
 };

@@ -21,7 +21,11 @@ use qemu::{
     },
     names::StreamName,
 };
-use support::{DISK, Host, Shape, compare, compare_firmware, planted, q35, records};
+use support::{
+    DISK, Host, Shape,
+    memory::{compare, compare_firmware},
+    planted, q35, records,
+};
 
 const PAGE: usize = 4096;
 

@@ -22,7 +22,7 @@ use qemu::{
     },
     record::{HOST_BOOT, host_boot},
 };
-use support::{Host, compare};
+use support::{Host, memory::compare};
 
 /// Runs KSM at full speed until dropped. Then restores the original settings.
 struct Hardest {

@@ -58,10 +58,21 @@ impl fmt::Display for Address {
     }
 }
 
-impl FromStr for Address {
-    type Err = String;
+/// An invalid address of an agent.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    /// The address has none of the supported forms.
+    #[error("{0:?} is neither unix:///PATH nor https://HOST:PORT")]
+    Scheme(String),
+    /// The host or the port is malformed.
+    #[error(transparent)]
+    Host(#[from] names::NameError),
+}
 
-    fn from_str(text: &str) -> Result<Self, String> {
+impl FromStr for Address {
+    type Err = AddressError;
+
+    fn from_str(text: &str) -> Result<Self, AddressError> {
         let text = text.trim();
         if let Some(path) = text
             .strip_prefix("unix://")
@@ -72,15 +83,9 @@ impl FromStr for Address {
         let address = text
             .strip_prefix("https://")
             .map(|rest| rest.strip_suffix('/').unwrap_or(rest));
-        match address {
-            Some(address) => match names::check_address(address) {
-                Ok(()) => Ok(Self::Https(address.to_owned())),
-                Err(error) => Err(error.to_string()),
-            },
-            None => Err(format!(
-                "{text:?} is neither unix:///PATH nor https://HOST:PORT"
-            )),
-        }
+        let address = address.ok_or_else(|| AddressError::Scheme(text.to_owned()))?;
+        names::check_address(address)?;
+        Ok(Self::Https(address.to_owned()))
     }
 }
 

@@ -133,7 +133,7 @@ fn hex(fingerprint: Option<[u8; 32]>) -> String {
 }
 
 fn stated(der: Vec<u8>) -> Result<AuthorityCertificate, ApiError> {
-    replacement::certificate(der).map_err(ApiError::Internal)
+    replacement::certificate(der).map_err(|error| ApiError::Internal(error.to_string()))
 }
 
 /// Returns an error while this node still signs with an old authority. The node starts to use the new one by itself.

@@ -5,6 +5,7 @@ mod problems;
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use client::failure::chain;
 use futures::{StreamExt as _, stream};
 use proto::v1::{
     Authority, Certificate, CheckHostRequest, CheckHostResponse, CreateBackupRequest,
@@ -84,7 +85,7 @@ impl ClusterService for Api {
                 node.host
                     .memory(node.vms.pids())
                     .await
-                    .map_err(ApiError::Internal)?,
+                    .map_err(|error| ApiError::Internal(chain(&error)))?,
             ),
             version: state.version,
         }))

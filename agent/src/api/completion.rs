@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use proto::Cause;
 use raft::state::{self as model, Kind, ObjectId, Phase, Power, Rejection, VmId};
 use tokio::time::Instant;
 
@@ -73,18 +74,14 @@ impl Api {
 /// Returns the error for a VM that has failed, by its reason.
 pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
     let text = format!("VM {:?} failed: {}", vm.name, vm.reason);
-    if vm.reason.starts_with("boot-timeout") {
-        ApiError::BootTimeout(text)
-    } else if vm.reason.contains("KVM was asked for") {
-        ApiError::HostUnfit {
+    match Cause::of(&vm.reason) {
+        Some(Cause::BootTimeout) => ApiError::BootTimeout(text),
+        Some(Cause::NoKvm) => ApiError::HostUnfit {
             problem: text,
             hint: "use --accel auto or tcg, or a node that has KVM",
-        }
-    } else if vm.reason.starts_with(proto::NO_MEMORY) {
-        ApiError::NoMemory(text)
-    } else if vm.reason.contains("No space left on device") {
-        ApiError::DiskFull(text)
-    } else {
-        ApiError::WorkFailed(text)
+        },
+        Some(Cause::NoMemory) => ApiError::NoMemory(text),
+        Some(Cause::NoSpaceLeft) => ApiError::DiskFull(text),
+        Some(Cause::NoDisk) | None => ApiError::WorkFailed(text),
     }
 }

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use proto::{
+    Cause,
     peer::PrepareForkRequest,
     v1::{ForkRequest, ForkResponse, ForkedVm},
 };
@@ -302,14 +303,11 @@ impl Api {
             OperationState::Failed {
                 cancelled: true, ..
             } => Err(ApiError::Cancelled),
-            OperationState::Failed { reason, .. } => {
-                let of = |what| reason.strip_prefix(what).map(str::to_owned);
-                Err(match (of(proto::NO_DISK), of(proto::NO_MEMORY)) {
-                    (Some(problem), _) => ApiError::DiskFull(problem),
-                    (_, Some(problem)) => ApiError::NoMemory(problem),
-                    (None, None) => ApiError::WorkFailed(reason.clone()),
-                })
-            }
+            OperationState::Failed { reason, .. } => Err(match Cause::split(reason) {
+                Some((Cause::NoDisk, problem)) => ApiError::DiskFull(problem.to_owned()),
+                Some((Cause::NoMemory, problem)) => ApiError::NoMemory(problem.to_owned()),
+                _ => ApiError::WorkFailed(reason.clone()),
+            }),
             OperationState::Open | OperationState::Complete => Ok(operation),
         }
     }

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use client::failure::chain;
 use metrics::gauge;
 
 use crate::{
@@ -59,7 +60,7 @@ pub async fn text(node: &Node) -> String {
             gauge!(MERGED).set(guests.merged_bytes as f64);
             gauge!(AVAILABLE).set(memory.available_bytes as f64);
         }
-        Err(error) => tracing::warn!(error, "the metrics lack the memory figures"),
+        Err(error) => tracing::warn!(error = chain(&error), "the metrics lack the memory figures"),
     }
     match node.host.free_bytes() {
         Ok(bytes) => gauge!(DISK).set(bytes as f64),

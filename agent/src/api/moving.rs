@@ -82,7 +82,7 @@ impl Api {
         sent.map_err(|_| unknown())?;
         match answer.await {
             Ok(Ok(())) => Ok(ReceiveVmResponse {}),
-            Ok(Err(problem)) => Err(Status::failed_precondition(problem)),
+            Ok(Err(problem)) => Err(Status::failed_precondition(problem.reason())),
             Err(_) => Err(unknown()),
         }
     }

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use client::failure::chain;
 use futures::future::join_all;
 use proto::{
     peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
@@ -201,7 +202,11 @@ fn warnings(node: &Node, vm: &model::Vm, handle: &VmHandle, pid: u32) -> Vec<Str
     let limits = launch::limits(&vm.spec);
     let mut all = node.vms.engine().groups.not_enforced(pid, &limits);
     all.extend(node.ports.problems(vm.id));
-    let problem = node.hypervisor.switch.problem(vm.id);
+    let problem = node
+        .hypervisor
+        .switch
+        .problem(vm.id)
+        .map(|error| chain(&error));
     all.extend(problem.map(|why| format!("it is not connected to its group's network: {why}")));
     if let Contact::Unsound(why) = handle.guest().contact() {
         all.push(format!("its guest's agent is ignored: {why}"));

@@ -7,6 +7,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use client::failure::chain;
 use qemu::{
     disk::Overlays,
     groups::Groups,
@@ -21,15 +22,21 @@ use qemu::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::options::{RunOptions, Switch, WriteTracking};
-use crate::{host::density::MergeMemory, node::Node};
+use crate::{
+    host::{
+        NoTracking,
+        density::{MergeMemory, NoMerging},
+    },
+    node::Node,
+};
 
 /// Nice value of the agent, so that it runs before guests: see nice(2).
 const NICE: i32 = -20;
 
 /// The host's capabilities, and the engine that runs its VMs. `Err` holds the reason why a capability is missing.
 pub(super) struct Host {
-    pub(super) write_tracking: Result<Tracking, String>,
-    pub(super) can_merge: Result<(), String>,
+    pub(super) write_tracking: Result<Tracking, NoTracking>,
+    pub(super) can_merge: Result<(), NoMerging>,
     pub(super) engine: Engine,
 }
 
@@ -43,23 +50,26 @@ pub(super) async fn look_at_host(options: &RunOptions) -> anyhow::Result<Host> {
     crate::storage::blobs::remove_parts(&layout)
         .context("cannot remove partial files of earlier imports")?;
     let write_tracking = match options.write_tracking {
-        WriteTracking::Off => Err("it is turned off".to_owned()),
+        WriteTracking::Off => Err(NoTracking::Off),
         WriteTracking::Marks => Ok(Tracking::Marks),
         WriteTracking::Auto => match host::write_tracking(&layout.tracking_library()).await {
             Ok(Some(tracking)) => Ok(tracking),
-            Ok(None) => Err("this kernel does not track writes".to_owned()),
-            Err(error) => Err(format!("trying it failed: {error}")),
+            Ok(None) => Err(NoTracking::Unsupported),
+            Err(error) => Err(NoTracking::Probe(error)),
         },
     };
     if let (WriteTracking::Auto, Err(problem)) = (options.write_tracking, &write_tracking) {
-        tracing::warn!(problem, "VMs are paused while their memory is copied");
+        tracing::warn!(
+            problem = chain(problem),
+            "VMs are paused while their memory is copied"
+        );
     }
     let can_merge = match options.merge_memory {
         MergeMemory::Off => Ok(()),
         MergeMemory::On | MergeMemory::Auto => match host::memory_merging().await {
             Ok(true) => Ok(()),
-            Ok(false) => Err("this kernel cannot merge the memory of VMs".to_owned()),
-            Err(error) => Err(format!("trying to merge memory failed: {error}")),
+            Ok(false) => Err(NoMerging::Unsupported),
+            Err(error) => Err(NoMerging::Probe(error)),
         },
     };
     let qemu = Qemu::new(&options.qemu);

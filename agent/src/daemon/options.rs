@@ -43,17 +43,30 @@ pub enum Switch {
 /// Minimum of `--transfer-rate`. With less, nodes that fetch large files would take this node for offline.
 const LEAST_RATE: u64 = 1 << 20;
 
-fn parse_rate(text: &str) -> Result<u64, String> {
+/// An invalid value of an option.
+#[derive(Debug, thiserror::Error)]
+enum OptionError {
+    #[error(transparent)]
+    Size(#[from] units::ParseError),
+    #[error("must be 1M at least")]
+    RateTooLow,
+    #[error("{0:?} is not NODE=HOST:PORT")]
+    Peer(String),
+    #[error(transparent)]
+    Address(#[from] names::NameError),
+}
+
+fn parse_rate(text: &str) -> Result<u64, OptionError> {
     match parse_size(text)? {
-        less if less < LEAST_RATE => Err("must be 1M at least".to_owned()),
+        less if less < LEAST_RATE => Err(OptionError::RateTooLow),
         rate => Ok(rate),
     }
 }
 
-fn peer(text: &str) -> Result<(String, String), String> {
-    let wrong = || format!("{text:?} is not NODE=HOST:PORT");
+fn peer(text: &str) -> Result<(String, String), OptionError> {
+    let wrong = || OptionError::Peer(text.to_owned());
     let (node, address) = text.split_once('=').ok_or_else(wrong)?;
-    names::check_advertised(address).map_err(|error| error.to_string())?;
+    names::check_advertised(address)?;
     Ok((node.to_owned(), address.to_owned()))
 }
 

@@ -1,5 +1,6 @@
 //! The `doctor` checks for hosts with many VMs.
 
+use client::failure::chain;
 use proto::v1::{HostCheck, HostCheckResult};
 use qemu::ksm::Ksm;
 
@@ -131,7 +132,7 @@ fn merging(node: &Node) -> HostCheck {
         }
         (_, Err(why)) => warning(
             name,
-            format!("{why}: nothing is merged"),
+            format!("{}: nothing is merged", chain(why)),
             "use Linux 6.7 or newer, built with CONFIG_KSM, or --merge-memory off",
         ),
     }

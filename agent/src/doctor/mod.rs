@@ -3,6 +3,7 @@
 pub mod authority;
 mod memory;
 
+use client::failure::chain;
 use proto::v1::{HostCheck, HostCheckResult};
 use qemu::memory::Tracking;
 use raft::state::ObjectId;
@@ -98,7 +99,7 @@ fn qemu(node: &Node) -> HostCheck {
         Err(problem) => result(
             "qemu",
             HostCheckResult::Failed,
-            problem,
+            problem.to_string(),
             "install QEMU 8.2 or newer (Debian 12: from bookworm-backports, see deploy/deps.sh), then restart the \
              agent",
         ),
@@ -148,7 +149,10 @@ fn write_tracking(node: &Node) -> HostCheck {
         Err(problem) => result(
             "write-tracking",
             HostCheckResult::Warning,
-            format!("VMs are paused while their memory is copied: {problem}"),
+            format!(
+                "VMs are paused while their memory is copied: {}",
+                chain(problem)
+            ),
             "use Linux 6.7 or newer with userfaultfd",
         ),
     }

@@ -7,7 +7,7 @@
 
 use std::io;
 
-use proto::{NO_DISK, NO_MEMORY};
+use proto::Cause;
 use raft::state::{Room, memory_of_boot};
 
 use super::Host;
@@ -39,21 +39,21 @@ pub fn boot(memory_bytes: u64) -> Need {
 }
 
 /// The reason why new work is refused on this host. The first word of some messages is read by clients and other nodes:
-/// see [`proto::NO_MEMORY`].
+/// see [`Cause`].
 #[derive(Debug, thiserror::Error)]
 pub enum NoRoom {
     /// The host's processes wait for memory.
     #[error(
         "{}memory is short on node {}: new VMs and forks are refused until memory is free again",
-        NO_MEMORY,
+        Cause::NoMemory,
         .0
     )]
     Pressure(String),
     /// Too little memory is free.
-    #[error("{}about {} MiB of memory are needed; {}", NO_MEMORY, .0.needed, .0)]
+    #[error("{}about {} MiB of memory are needed; {}", Cause::NoMemory, .0.needed, .0)]
     Memory(Lack),
     /// Too little disk space is free.
-    #[error("{}about {} MiB of disk are needed; {}", NO_DISK, .0.needed, .0)]
+    #[error("{}about {} MiB of disk are needed; {}", Cause::NoDisk, .0.needed, .0)]
     Disk(Lack),
     /// The free amount cannot be read.
     #[error("free {what} cannot be read")]
@@ -152,11 +152,11 @@ mod tests {
         let memory = check(of(91, 0), of(100, 100), reserves, "n")
             .unwrap_err()
             .to_string();
-        assert!(memory.starts_with(NO_MEMORY), "{memory}");
+        assert_eq!(Cause::of(&memory), Some(Cause::NoMemory), "{memory}");
         let disk = check(of(1, 81), of(100, 100), reserves, "n")
             .unwrap_err()
             .to_string();
-        assert!(disk.starts_with(NO_DISK), "{disk}");
+        assert_eq!(Cause::of(&disk), Some(Cause::NoDisk), "{disk}");
         // Work that needs no memory is admitted without free memory. The same applies to disk space.
         assert!(check(of(0, 1), of(0, 100), reserves, "n").is_ok());
         assert!(check(of(1, 0), of(100, 0), reserves, "n").is_ok());

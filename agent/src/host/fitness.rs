@@ -7,7 +7,7 @@ use qemu::{
     hardware::{Accelerator, MachineType},
     kvm::{self, KvmProblem},
     machine::Engine,
-    program::Program,
+    program::{Program, QemuProblem},
 };
 use raft::state::compatible;
 
@@ -24,7 +24,7 @@ pub struct RunsOn {
 #[derive(Debug, Clone)]
 pub struct Fitness {
     /// The QEMU program, or the reason why it cannot be used.
-    pub qemu: Result<Arc<Program>, String>,
+    pub qemu: Result<Arc<Program>, QemuProblem>,
     /// `Ok` if KVM can be used, else the reason.
     pub kvm: Result<(), KvmProblem>,
     /// The frequency of the processor's time stamp counter, kHz, if it could be measured.
@@ -91,11 +91,7 @@ impl HostFitness {
     pub fn now(&self) -> Fitness {
         let kvm = self.kvm.read().unwrap_or_else(PoisonError::into_inner);
         Fitness {
-            qemu: self
-                .engine
-                .qemu
-                .program()
-                .map_err(|problem| problem.to_string()),
+            qemu: self.engine.qemu.program(),
             kvm: kvm.clone(),
             tsc_khz: self.tsc_khz,
             processor: Arc::clone(&self.processor),

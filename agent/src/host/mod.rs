@@ -10,6 +10,20 @@ use qemu::{machine::Engine, memory::Tracking};
 
 use self::{admission::Reserves, density::Density, fitness::HostFitness};
 
+/// Why guests' writes to memory are not tracked.
+#[derive(Debug, thiserror::Error)]
+pub enum NoTracking {
+    /// The agent's options turn tracking off.
+    #[error("it is turned off")]
+    Off,
+    /// The kernel lacks the feature.
+    #[error("this kernel does not track writes")]
+    Unsupported,
+    /// The test for the feature failed.
+    #[error("trying it failed")]
+    Probe(#[source] io::Error),
+}
+
 /// The machine that this agent runs on.
 #[derive(Debug)]
 pub struct Host {
@@ -24,7 +38,7 @@ pub struct Host {
     /// What this host can run.
     pub fitness: HostFitness,
     /// `Err` with the reason if the kernel cannot track writes to memory.
-    pub write_tracking: Result<Tracking, String>,
+    pub write_tracking: Result<Tracking, NoTracking>,
 }
 
 impl Host {

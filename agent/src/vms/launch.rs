@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use proto::Cause;
 use qemu::{
     console::{LOGIN, ReadyLine, Wire},
     groups::Limits,
@@ -20,6 +21,7 @@ use qemu::{
     names::{BaseName, LayerName},
     past::Past,
     port::Line,
+    program::QemuProblem,
     spec::{self, NetworkLine, Start},
 };
 use raft::state::{FileId, Image, ImageId, Network, SnapshotId, State, Vm, VmId, VmSpec};
@@ -37,10 +39,10 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
     /// QEMU cannot be used.
-    #[error("{0}")]
-    Qemu(String),
+    #[error(transparent)]
+    Qemu(QemuProblem),
     /// The VM requires KVM, which this host does not have.
-    #[error("KVM was asked for and cannot be used on this host: {0}")]
+    #[error("{mark} and cannot be used on this host: {0}", mark = Cause::NoKvm)]
     Kvm(KvmProblem),
     /// The snapshot was made by an incompatible version of QEMU.
     #[error(

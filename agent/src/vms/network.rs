@@ -77,11 +77,11 @@ async fn plug_begun(
     };
     let (pid, outcome) = match plugged.await {
         Ok(pid) => (pid, Ok(())),
-        Err(problem) => (0, Err(problem)),
+        Err(problem) => (0, Err(Arc::new(problem))),
     };
-    let result = outcome.as_ref().map_err(OperationError::reason).copied();
+    let result = outcome.clone().map_err(|problem| problem as _);
     hypervisor.switch.end(vm, pid, result);
-    outcome
+    outcome.map_err(OperationError::Shared)
 }
 
 /// A member's number in its group. Groups are small enough for a `u8`.

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use ulid::Ulid;
 
 use super::{
-    TrustError,
+    ContentError, TrustError,
     authority::{Authority, Credentials, save_certificate},
     files::{self, Readers},
     names,
@@ -258,7 +258,10 @@ impl DataDir {
         };
         let stored: StoredIdentity =
             serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))?;
-        stored.check().map(Some).map_err(damaged)
+        stored
+            .check()
+            .map(Some)
+            .map_err(|error| damaged(error.to_string()))
     }
 
     /// Loads the directory's node.
@@ -406,24 +409,20 @@ impl From<&Identity> for StoredIdentity {
 }
 
 impl StoredIdentity {
-    fn check(self) -> Result<Identity, String> {
+    fn check(self) -> Result<Identity, ContentError> {
         if self.version != 1 {
-            return Err(format!(
-                "version {} is not supported: use the version of fpagent that wrote the file",
-                self.version
-            ));
+            return Err(ContentError::Version(self.version));
         }
         let cluster = Ulid::from_string(&self.cluster_id)
-            .map_err(|_| "clusterId is not a ULID".to_owned())?;
+            .map_err(|error| ContentError::NotUlid("clusterId", error))?;
         let incarnation = match &self.incarnation {
             None => cluster,
-            Some(text) => {
-                Ulid::from_string(text).map_err(|_| "incarnation is not a ULID".to_owned())?
-            }
+            Some(text) => Ulid::from_string(text)
+                .map_err(|error| ContentError::NotUlid("incarnation", error))?,
         };
-        names::check_name(&self.name).map_err(|error| error.to_string())?;
-        names::check_address(&self.listen).map_err(|error| error.to_string())?;
-        names::check_address(&self.advertise).map_err(|error| error.to_string())?;
+        names::check_name(&self.name)?;
+        names::check_address(&self.listen)?;
+        names::check_address(&self.advertise)?;
         let Self {
             node_id: node,
             name,

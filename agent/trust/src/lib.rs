@@ -123,3 +123,29 @@ impl TrustError {
         }
     }
 }
+
+/// Invalid content in the stored form of a node's identity or of an authority's replacement.
+#[derive(Debug, thiserror::Error)]
+pub enum ContentError {
+    /// The text is not the expected JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The format has an unknown version.
+    #[error("version {0} is not supported: use the version of fpagent that wrote the file")]
+    Version(u32),
+    /// The field with this name holds an invalid id.
+    #[error("{0} is not a ULID")]
+    NotUlid(&'static str, #[source] ulid::DecodeError),
+    /// A name or an address is malformed.
+    #[error(transparent)]
+    Name(#[from] names::NameError),
+    /// A binary field is not Base64.
+    #[error(transparent)]
+    Base64(#[from] base64::DecodeError),
+    /// The hash of a node's key has the wrong length.
+    #[error("a key's hash does not have 32 bytes")]
+    KeyHash,
+    /// A certificate is invalid.
+    #[error(transparent)]
+    Certificate(#[from] TrustError),
+}

@@ -12,7 +12,7 @@ use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    TrustError,
+    ContentError, TrustError,
     authority::{expiry_millis, fingerprint},
     files::{self, Readers},
 };
@@ -84,7 +84,10 @@ impl Known {
             }
             read => Self::read(&read?)
                 .map(Some)
-                .map_err(|problem| TrustError::Damaged { path, problem }),
+                .map_err(|problem| TrustError::Damaged {
+                    path,
+                    problem: problem.to_string(),
+                }),
         }
     }
 
@@ -131,8 +134,8 @@ impl Known {
     ///
     /// # Errors
     /// What is wrong with the text.
-    pub fn read(text: &[u8]) -> Result<Self, String> {
-        let stored: Stored = serde_json::from_slice(text).map_err(|error| error.to_string())?;
+    pub fn read(text: &[u8]) -> Result<Self, ContentError> {
+        let stored: Stored = serde_json::from_slice(text)?;
         stored.check()
     }
 }
@@ -197,18 +200,15 @@ impl From<&Known> for Stored {
 }
 
 impl Stored {
-    fn check(self) -> Result<Known, String> {
+    fn check(self) -> Result<Known, ContentError> {
         if self.version != 1 {
-            return Err(format!(
-                "version {} is not supported: use the version of fpagent that wrote the file",
-                self.version
-            ));
+            return Err(ContentError::Version(self.version));
         }
-        let bytes = |text: &str| STANDARD.decode(text).map_err(|error| error.to_string());
+        let bytes = |text: &str| STANDARD.decode(text);
         let key = |(node, text): (NodeId, String)| {
             let key = bytes(&text)?.try_into();
             key.map(|key| (node, key))
-                .map_err(|_| "a key's hash does not have 32 bytes".to_owned())
+                .map_err(|_| ContentError::KeyHash)
         };
         let replacement = Replacement {
             number: self.number,
@@ -235,11 +235,11 @@ impl Stored {
 ///
 /// # Errors
 /// `der` is not a valid certificate.
-pub fn certificate(der: Vec<u8>) -> Result<AuthorityCertificate, String> {
+pub fn certificate(der: Vec<u8>) -> Result<AuthorityCertificate, TrustError> {
     let parsed = CertificateDer::from(der.as_slice());
     Ok(AuthorityCertificate {
         fingerprint: fingerprint(&parsed),
-        expires_at: expiry_millis(&parsed).map_err(|error| error.to_string())?,
+        expires_at: expiry_millis(&parsed)?,
         der,
     })
 }

@@ -2,6 +2,29 @@
 
 use std::time::Duration;
 
+/// An invalid size, time or amount of CPU time. Each variant holds the input.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParseError {
+    /// The size is malformed.
+    #[error("{0:?} is not a size such as 256M, 1.5G or 500GB")]
+    NotSize(String),
+    /// The size does not fit into 64 bits.
+    #[error("{0:?} is too large")]
+    TooLarge(String),
+    /// The time is malformed.
+    #[error("{0:?} is not a time such as 30s, 5m or 1h")]
+    NotTime(String),
+    /// The time exceeds 366 days.
+    #[error("{0:?} is longer than a year")]
+    TooLong(String),
+    /// The amount of CPU time is malformed.
+    #[error("{0:?} is neither a share of a CPU such as 50% nor a number of CPUs such as 1.5")]
+    NotProcessors(String),
+    /// The amount of CPU time is zero.
+    #[error("{0:?} is too small: at least 1% is needed")]
+    ZeroProcessors(String),
+}
+
 /// Converts a duration to milliseconds, at most `u64::MAX`.
 pub fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
@@ -9,8 +32,8 @@ pub fn millis(time: Duration) -> u64 {
 
 /// Parses a size in bytes: a number, optionally with K, M, G or T (powers of 1,024), such as
 /// `256M`, `1.5G`, `500GB` or `2GiB`. Rounds fractions down to the next smaller unit.
-pub fn parse_size(text: &str) -> Result<u64, String> {
-    let wrong = || format!("{text:?} is not a size such as 256M, 1.5G or 500GB");
+pub fn parse_size(text: &str) -> Result<u64, ParseError> {
+    let wrong = || ParseError::NotSize(text.to_owned());
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let shift = match unit.to_ascii_uppercase().as_str() {
@@ -25,7 +48,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
         true => text.parse::<u64>().map_err(|_| wrong()),
         false => Err(wrong()),
     };
-    let too_large = || format!("{text:?} is too large");
+    let too_large = || ParseError::TooLarge(text.to_owned());
     let whole = |text: &str| {
         let size = digits(text)?.checked_mul(1 << shift);
         size.ok_or_else(too_large)
@@ -43,8 +66,8 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a time: a number with `ms`, `s`, `m`, `h` or `d`, such as `30s`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("{text:?} is not a time such as 30s, 5m or 1h");
+pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
+    let wrong = || ParseError::NotTime(text.to_owned());
     let end = text
         .bytes()
         .position(|byte| !byte.is_ascii_digit())
@@ -63,15 +86,13 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         .filter(|&all| all <= 366 * 86_400_000);
     milliseconds
         .map(Duration::from_millis)
-        .ok_or_else(|| format!("{text:?} is longer than a year"))
+        .ok_or_else(|| ParseError::TooLong(text.to_owned()))
 }
 
 /// Parses an amount of CPU time: a percentage of one CPU such as `50%`, or a number of CPUs such as
 /// `2` or `1.5`. Returns percent of one CPU.
-pub fn parse_processors(text: &str) -> Result<u32, String> {
-    let wrong = || {
-        format!("{text:?} is neither a share of a CPU such as 50% nor a number of CPUs such as 1.5")
-    };
+pub fn parse_processors(text: &str) -> Result<u32, ParseError> {
+    let wrong = || ParseError::NotProcessors(text.to_owned());
     let digits = |text: &str| {
         let all = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         all.then(|| text.parse::<u32>().ok()).flatten()
@@ -90,7 +111,7 @@ pub fn parse_processors(text: &str) -> Result<u32, String> {
             .ok_or_else(wrong)?
     };
     if percent == 0 {
-        return Err(format!("{text:?} is too small: at least 1% is needed"));
+        return Err(ParseError::ZeroProcessors(text.to_owned()));
     }
     Ok(percent)
 }

@@ -89,7 +89,7 @@ fn mount_points_and_paths_of_groups_are_parsed() {
 
 #[test]
 fn without_groups_all_limits_are_reported_as_not_enforced() {
-    let groups = Groups::none("cgroup v2 is not mounted");
+    let groups = Groups::none(NoGroups::NotMounted);
     let reported = groups.not_enforced(std::process::id(), &limits());
     assert_eq!(reported.len(), 3);
     assert_eq!(

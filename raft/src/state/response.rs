@@ -161,3 +161,17 @@ pub enum Rejection {
     #[error("the join token is unknown, used or expired")]
     BadToken,
 }
+
+/// Why a map's snapshot can never be forked.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum MomentError {
+    /// The capture failed, with this stored reason.
+    #[error("its VM could not be captured: {0}")]
+    NotCaptured(String),
+    /// The snapshot was deleted.
+    #[error("the moment that it forks is gone")]
+    Gone,
+    /// No node has the snapshot, with this stored reason.
+    #[error("the moment that it forks was lost: {0}")]
+    Lost(String),
+}

@@ -21,7 +21,7 @@ use super::{
     forks::{Fork, Forks, Refused},
     items::{Item, Items},
     lease::Lease,
-    program::{Broken, Program, Ran},
+    program::{AttemptError, Broken, Program, Ran},
     result::{given_up, result_of},
 };
 use crate::{failure::Failure, reach::Reach};
@@ -139,7 +139,7 @@ impl<'a, F: Front> Engine<'a, F> {
             for _ in 0..=self.job.retries {
                 match self.ran_in_fork(&program, None).await? {
                     Ok((ran, _)) => return Ok(ran),
-                    Err(why) => self.front.reduced_again(&why),
+                    Err(why) => self.front.reduced_again(&why.to_string()),
                 }
             }
             Err(Failure::refused("--reduce could not be run", ""))
@@ -170,7 +170,7 @@ impl<'a, F: Front> Engine<'a, F> {
             let program = self.program(&item);
             match self.ran_in_fork(&program, Some(&item)).await? {
                 Ok((ran, fork)) => self.accept(&item, ran, &fork).await?,
-                Err(why) => self.again(item, why).await?,
+                Err(why) => self.again(item, why.to_string()).await?,
             }
         }
     }
@@ -181,7 +181,7 @@ impl<'a, F: Front> Engine<'a, F> {
         &self,
         program: &Program,
         item: Option<&Item>,
-    ) -> Result<Result<(Ran, Fork), String>, Failure> {
+    ) -> Result<Result<(Ran, Fork), AttemptError>, Failure> {
         let fork = loop {
             self.front.may_fork().await?;
             match self.forks.ask().await {
@@ -193,7 +193,7 @@ impl<'a, F: Front> Engine<'a, F> {
                 Err(Refused::NoRoom(_)) => self.freed.notified().await,
                 Err(Refused::Unreachable(why)) => {
                     if !self.front.unreachable(&why).await {
-                        return Ok(Err(why.message().to_owned()));
+                        return Ok(Err(AttemptError::Call(why)));
                     }
                 }
                 Err(Refused::Failed(why)) => return Ok(Err(why)),
@@ -211,7 +211,7 @@ impl<'a, F: Front> Engine<'a, F> {
         let worked = tokio::select! {
             worked = worked => worked,
             () = self.gone(&fork.node) => {
-                Err(Broken::Again(format!("node {} is gone", fork.node)))
+                Err(Broken::Again(AttemptError::NodeGone(fork.node.clone())))
             }
         };
         self.forks.remove(&fork).await;

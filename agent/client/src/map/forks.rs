@@ -4,11 +4,14 @@
 use std::{cell::RefCell, collections::VecDeque, convert::Infallible};
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
-use proto::v1::{DeleteVmRequest, ForkRequest, ForkedVm, Reason};
+use proto::{
+    Cause,
+    v1::{DeleteVmRequest, ForkRequest, ForkedVm, Reason},
+};
 use tokio::sync::{Notify, oneshot};
 use ulid::Ulid;
 
-use super::lease::Lease;
+use super::{lease::Lease, program::AttemptError};
 use crate::{
     failure::{Failure, FailureKind},
     reach::Reach,
@@ -38,7 +41,7 @@ pub enum Refused {
     /// No agent answers.
     Unreachable(Failure),
     /// The fork failed. Another try may succeed.
-    Failed(String),
+    Failed(AttemptError),
     /// The request can never succeed.
     Final(Failure),
 }
@@ -73,7 +76,7 @@ impl<'a> Forks<'a> {
         let (answer, answered) = oneshot::channel();
         self.asked.borrow_mut().push_back(answer);
         self.rung.notify_one();
-        let nobody = |_| Err(Refused::Failed("the map has ended".to_owned()));
+        let nobody = |_| Err(Refused::Failed(AttemptError::MapEnded));
         answered.await.unwrap_or_else(nobody)
     }
 
@@ -131,7 +134,7 @@ impl<'a> Forks<'a> {
                 }),
                 // The failed fork is deleted when the lease ends.
                 error if is_host_full(&error) => Err(Refused::NoRoom(Failure::refused(error, ""))),
-                error => Err(Refused::Failed(format!("its fork failed: {error}"))),
+                error => Err(Refused::Failed(AttemptError::Fork(error))),
             };
             let _gone = answer.send(fork);
         }
@@ -169,8 +172,10 @@ impl<'a> Forks<'a> {
 
 /// True if a fork failed because its host has no memory or disk left.
 fn is_host_full(error: &str) -> bool {
-    let mut full = [proto::NO_MEMORY, proto::NO_DISK].iter();
-    full.any(|full| error.starts_with(full))
+    matches!(
+        Cause::split(error),
+        Some((Cause::NoMemory | Cause::NoDisk, _))
+    )
 }
 
 fn is_no_room(reason: Reason) -> bool {
@@ -194,7 +199,7 @@ fn refused(failure: Failure) -> Refused {
         | Reason::NotSupported
         | Reason::AuthorityReplaced
         | Reason::BadPosition => Refused::Final(failure),
-        _ => Refused::Failed(failure.message().to_owned()),
+        _ => Refused::Failed(AttemptError::Call(failure)),
     }
 }
 

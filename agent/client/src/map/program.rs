@@ -54,11 +54,31 @@ pub struct Ran {
     pub took_us: u64,
 }
 
+/// Why one attempt to run a program in a fork failed. Another attempt may succeed.
+#[derive(Debug, thiserror::Error)]
+pub enum AttemptError {
+    /// A call to the cluster failed.
+    #[error("{}", .0.message())]
+    Call(Failure),
+    /// The fork failed, with this reason from the agent.
+    #[error("its fork failed: {0}")]
+    Fork(String),
+    /// The fork's node, which has this name, is offline.
+    #[error("node {0} is gone")]
+    NodeGone(String),
+    /// The agent's answers lack the program's exit status.
+    #[error("the agent did not say how the program ended")]
+    NoEnd,
+    /// The map ended before the fork was created.
+    #[error("the map has ended")]
+    MapEnded,
+}
+
 /// Why a program has no outcome.
 #[derive(Debug)]
 pub enum Broken {
     /// The fork or its host failed. Another try may succeed.
-    Again(String),
+    Again(AttemptError),
     /// Another try would fail the same way.
     Final(Failure),
 }
@@ -69,7 +89,7 @@ impl From<Failure> for Broken {
             Reason::InvalidField | Reason::NotAllowed | Reason::NotSupported => {
                 Self::Final(failure)
             }
-            _ => Self::Again(failure.message().to_owned()),
+            _ => Self::Again(AttemptError::Call(failure)),
         }
     }
 }
@@ -97,8 +117,7 @@ impl Program {
                         }
                     }
                     Ok(None) => {
-                        let why = "the agent did not say how the program ended".to_owned();
-                        return Err(Broken::Again(why));
+                        return Err(Broken::Again(AttemptError::NoEnd));
                     }
                     Err(status) => return Err(Failure::from(status).into()),
                 }
@@ -163,8 +182,7 @@ impl Ran {
             ),
             Some(exec_end::How::NotStarted(why)) => (NOT_STARTED, format!("not started: {why}")),
             None => {
-                let why = "the agent did not say how the program ended".to_owned();
-                return Err(Broken::Again(why));
+                return Err(Broken::Again(AttemptError::NoEnd));
             }
         };
         Ok(self)

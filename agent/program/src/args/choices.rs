@@ -4,6 +4,8 @@ use clap::ValueEnum;
 use proto::v1;
 use units::parse_size;
 
+use super::error::ValueError;
+
 /// Restart policies: what happens after a VM ended without being asked to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Restart {
@@ -111,9 +113,9 @@ impl From<Mode> for v1::CaptureMode {
 
 /// Reads a size above 0. The API takes 0 as "use the default", which a user who types 0 does not
 /// mean.
-pub(super) fn nonzero_size(text: &str) -> Result<u64, String> {
+pub(super) fn nonzero_size(text: &str) -> Result<u64, ValueError> {
     match parse_size(text)? {
-        0 => Err("must be more than 0".to_owned()),
+        0 => Err(ValueError::ZeroSize),
         size => Ok(size),
     }
 }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use proto::v1;
 use units::parse_duration;
 
-use super::Change;
+use super::{Change, error::ValueError};
 
 /// Help of `init`.
 pub const INIT_EXAMPLES: &str = "\
@@ -363,10 +363,10 @@ pub enum LabelChange {
     Remove(String),
 }
 
-pub(super) fn label_change(text: &str) -> Result<LabelChange, String> {
+pub(super) fn label_change(text: &str) -> Result<LabelChange, ValueError> {
     match (super::label(text), text.strip_suffix('-')) {
         (Ok((key, value)), _) => Ok(LabelChange::Set(key, value)),
         (Err(_), Some(key)) if !key.is_empty() => Ok(LabelChange::Remove(key.to_owned())),
-        _ => Err(format!("{text:?} is neither KEY=VALUE nor KEY-")),
+        _ => Err(ValueError::LabelChange(text.to_owned())),
     }
 }

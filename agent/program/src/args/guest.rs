@@ -2,7 +2,9 @@
 
 use clap::{Args, ValueEnum};
 use proto::v1;
-use std::path::PathBuf;
+use std::{convert::Infallible, path::PathBuf};
+
+use super::error::ValueError;
 
 /// Help of `vm wait`.
 pub const WAIT_EXAMPLES: &str = "\
@@ -37,14 +39,14 @@ pub enum Wait {
     Port(u16),
 }
 
-fn wait_for(text: &str) -> Result<Wait, String> {
+fn wait_for(text: &str) -> Result<Wait, ValueError> {
     match text {
         "running" => Ok(Wait::Running),
         "ready" => Ok(Wait::Ready),
         "exit" => Ok(Wait::Exit),
         _ => match text.strip_prefix("port:").map(str::parse) {
             Some(Ok(port)) if port != 0 => Ok(Wait::Port(port)),
-            _ => Err("must be running, ready, exit or port:1 to port:65535".to_owned()),
+            _ => Err(ValueError::Wait),
         },
     }
 }
@@ -108,19 +110,15 @@ pub struct Published {
     pub node: Option<u16>,
 }
 
-fn published(text: &str) -> Result<Published, String> {
+fn published(text: &str) -> Result<Published, ValueError> {
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     match protocol {
         "tcp" => {}
-        "udp" => return Err("only TCP ports can be published, not UDP".to_owned()),
-        other => {
-            return Err(format!(
-                "{other:?} is not supported: only TCP ports can be published"
-            ));
-        }
+        "udp" => return Err(ValueError::Udp),
+        other => return Err(ValueError::Protocol(other.to_owned())),
     }
     let port = |text: &str| match text.parse() {
-        Ok(0) | Err(_) => Err(format!("{text:?} is not a port: ports are 1 to 65535")),
+        Ok(0) | Err(_) => Err(ValueError::Port(text.to_owned())),
         Ok(port) => Ok(port),
     };
     match ports.rsplit_once(':') {
@@ -128,9 +126,7 @@ fn published(text: &str) -> Result<Published, String> {
             guest: port(ports)?,
             node: None,
         }),
-        Some((node, _)) if node.contains(':') => {
-            Err("the address cannot be chosen: write NODE_PORT:PORT".to_owned())
-        }
+        Some((node, _)) if node.contains(':') => Err(ValueError::PublishedAddress),
         Some((node, guest)) => Ok(Published {
             guest: port(guest)?,
             node: Some(port(node)?),
@@ -212,7 +208,7 @@ pub enum SecretFrom {
 
 /// Reads `KEY=@FILE` or `KEY=@-`. Other values become [`SecretFrom::Typed`] instead of an error,
 /// because clap would quote them in its message.
-pub fn secret(text: &str) -> Result<SecretArg, String> {
+pub fn secret(text: &str) -> Result<SecretArg, Infallible> {
     let (key, value) = text.split_once('=').unwrap_or((text, ""));
     Ok(SecretArg {
         key: key.to_owned(),
@@ -221,7 +217,7 @@ pub fn secret(text: &str) -> Result<SecretArg, String> {
 }
 
 /// Reads `@FILE` or `@-`. Never fails: see [`secret`].
-pub fn secret_from(text: &str) -> Result<SecretFrom, String> {
+pub fn secret_from(text: &str) -> Result<SecretFrom, Infallible> {
     Ok(match text.strip_prefix('@') {
         Some("-") => SecretFrom::Stdin,
         Some(path) if !path.is_empty() => SecretFrom::File(path.into()),

@@ -5,7 +5,7 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use units::parse_duration;
 
-use super::{Change, guest::GuestAgent, owner::OwnerArg};
+use super::{Change, error::ValueError, guest::GuestAgent, owner::OwnerArg};
 
 /// Help of `image`.
 pub const IMAGE_EXAMPLES: &str = "\
@@ -130,10 +130,10 @@ pub struct ImportArgs {
 }
 
 /// Parses a SHA-256. Accepts the prefix that container tools write, and capital letters.
-fn sha256(text: &str) -> Result<[u8; 32], String> {
+fn sha256(text: &str) -> Result<[u8; 32], ValueError> {
     let digits = text.trim().trim_start_matches("sha256:");
     if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return Err("has other characters than hexadecimal digits".to_owned());
+        return Err(ValueError::NotHexadecimal);
     }
     let bytes: Vec<u8> = digits
         .as_bytes()
@@ -141,15 +141,9 @@ fn sha256(text: &str) -> Result<[u8; 32], String> {
         .filter_map(|pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok())
         .collect();
     let bytes = <[u8; 32]>::try_from(bytes).ok();
-    bytes.filter(|_| digits.len() == 64).ok_or_else(|| {
-        let kind = match digits.len() {
-            128 => "; this is a SHA-512",
-            40 => "; this is a SHA-1",
-            32 => "; this is an MD5 sum",
-            _ => "",
-        };
-        format!("a SHA-256 has 64 digits, this has {}{kind}", digits.len())
-    })
+    bytes
+        .filter(|_| digits.len() == 64)
+        .ok_or(ValueError::HashLength(digits.len()))
 }
 
 #[cfg(test)]
@@ -161,8 +155,13 @@ mod tests {
         let sum = "0F".repeat(32);
         assert_eq!(sha256(&sum), Ok([15; 32]));
         assert_eq!(sha256(&format!("sha256:{sum} ")), Ok([15; 32]));
-        assert!(sha256(&sum.repeat(2)).unwrap_err().contains("SHA-512"));
-        assert!(sha256(&sum[1..]).unwrap_err().contains("63"));
+        assert!(
+            sha256(&sum.repeat(2))
+                .unwrap_err()
+                .to_string()
+                .contains("SHA-512")
+        );
+        assert!(sha256(&sum[1..]).unwrap_err().to_string().contains("63"));
         assert!(sha256("SHA256 (disk)").is_err());
     }
 }

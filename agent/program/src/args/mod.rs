@@ -3,6 +3,7 @@
 
 pub mod choices;
 pub mod cluster;
+mod error;
 pub mod event;
 pub mod fork;
 pub mod group;
@@ -26,6 +27,7 @@ use ulid::Ulid;
 
 use self::{
     cluster::{AuthorityCommand, CertCommand, InitArgs, JoinArgs, NodeCommand, TokenCommand},
+    error::ValueError,
     event::EventsArgs,
     group::GroupCommand,
     keep::{KeepCommand, LeaseCommand},
@@ -350,28 +352,28 @@ Examples:
     },
 }
 
-fn timeout(text: &str) -> Result<Duration, String> {
+fn timeout(text: &str) -> Result<Duration, ValueError> {
     match units::parse_duration(text)? {
-        Duration::ZERO => Err("must be longer than 0".to_owned()),
+        Duration::ZERO => Err(ValueError::ZeroTime),
         timeout => Ok(timeout),
     }
 }
 
-fn request_id(text: &str) -> Result<String, String> {
+fn request_id(text: &str) -> Result<String, ValueError> {
     let right = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
     // Names with a suffix (`-0`, `-999`) must fit into the 64 characters that the API allows.
     if (1..=58).contains(&text.len()) && text.bytes().all(right) {
         Ok(text.to_owned())
     } else {
-        Err("must be 1 to 58 letters, digits, '-' or '_'".to_owned())
+        Err(ValueError::RequestId)
     }
 }
 
 /// Reads `KEY=VALUE`.
-pub(super) fn label(text: &str) -> Result<(String, String), String> {
+pub(super) fn label(text: &str) -> Result<(String, String), ValueError> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
-        _ => Err(format!("{text:?} is not KEY=VALUE")),
+        _ => Err(ValueError::Label(text.to_owned())),
     }
 }
 

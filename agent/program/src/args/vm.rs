@@ -8,6 +8,7 @@ use units::{millis, parse_processors};
 
 use super::{
     Change,
+    error::ValueError,
     guest::{GuestArgs, SecretFrom, WAIT_EXAMPLES, WaitArgs, secret_from},
     keep::KeepArgs,
     label,
@@ -204,7 +205,7 @@ pub enum Every {
     Time(Duration),
 }
 
-fn every(text: &str) -> Result<Every, String> {
+fn every(text: &str) -> Result<Every, ValueError> {
     match text {
         "off" => Ok(Every::Off),
         time => timeout(time).map(Every::Time),

@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use raft::state::names::is_valid as is_name;
 
-use super::label;
+use super::{error::ValueError, label};
 
 /// Help of `exec`.
 pub const EXEC_EXAMPLES: &str = "\
@@ -171,12 +171,12 @@ pub struct PortPair {
     pub guest: u16,
 }
 
-fn port_pair(text: &str) -> Result<PortPair, String> {
-    let wrong = || format!("{text:?} is neither LOCAL:GUEST nor ADDRESS:LOCAL:GUEST");
+fn port_pair(text: &str) -> Result<PortPair, ValueError> {
+    let wrong = || ValueError::PortPair(text.to_owned());
     let (local, guest) = text.rsplit_once(':').ok_or_else(wrong)?;
     let guest: u16 = guest.parse().map_err(|_| wrong())?;
     if guest == 0 {
-        return Err("the guest's port must be 1 to 65535".to_owned());
+        return Err(ValueError::ZeroGuestPort);
     }
     let local = match local.rsplit_once(':') {
         None => format!("127.0.0.1:{local}"),

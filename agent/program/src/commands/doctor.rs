@@ -174,6 +174,20 @@ impl Guest {
     }
 }
 
+/// Why a command of [`Fpagent`] failed.
+#[derive(Debug, thiserror::Error)]
+enum CallError {
+    #[error("not done within {} s", .0.as_secs())]
+    Timeout(Duration),
+    #[error(transparent)]
+    Start(#[from] std::io::Error),
+    /// Holds the last line that the command printed.
+    #[error("{0}")]
+    Failed(String),
+    #[error("it failed without a message")]
+    Silent,
+}
+
 /// This program as a subprocess, with the address of one agent.
 struct Fpagent {
     address: String,
@@ -202,8 +216,8 @@ impl Fpagent {
         Ok(command)
     }
 
-    /// Runs a command. The error is the last line that it printed.
-    async fn call(&self, words: &[&str]) -> Result<(), String> {
+    /// Runs a command, and waits for its end.
+    async fn call(&self, words: &[&str]) -> Result<(), CallError> {
         let run = async {
             let mut command = self.command(words)?;
             command
@@ -216,16 +230,15 @@ impl Fpagent {
             command.output().await
         };
         match timeout(self.patience, run).await {
-            Err(_) => Err(format!("not done within {} s", self.patience.as_secs())),
-            Ok(Err(error)) => Err(error.to_string()),
+            Err(_) => Err(CallError::Timeout(self.patience)),
+            Ok(Err(error)) => Err(error.into()),
             Ok(Ok(output)) if output.status.success() => Ok(()),
             Ok(Ok(output)) => {
                 let said = String::from_utf8_lossy(&output.stderr);
-                Err(said
-                    .lines()
-                    .last()
-                    .unwrap_or("it failed without a message")
-                    .to_owned())
+                Err(match said.lines().last() {
+                    Some(line) => CallError::Failed(line.to_owned()),
+                    None => CallError::Silent,
+                })
             }
         }
     }
@@ -238,7 +251,7 @@ impl Fpagent {
             Ok(()) => ("ok", format!("{:.3} s", begun.elapsed().as_secs_f64()), ""),
             Err(problem) => (
                 "failed",
-                problem,
+                problem.to_string(),
                 "see the agent's log; `fpagent doctor` names what the host lacks",
             ),
         };
@@ -292,7 +305,10 @@ impl OwnNode {
             "--listen",
             &listen,
         ];
-        fpagent.call(&init).await.map_err(&failed)?;
+        fpagent
+            .call(&init)
+            .await
+            .map_err(|error| failed(error.to_string()))?;
         let log = fs::File::create(folder.join("agent.log"))?;
         let agent = fpagent
             .command(&["run", "--data-dir", &data, "--socket", &socket])?

@@ -181,7 +181,7 @@ fn accept(
     key: rustls::pki_types::PrivateKeyDer<'static>,
     token: &JoinToken,
 ) -> Result<LocalNode, Failure> {
-    let wrong = |problem: String| {
+    let wrong = |problem: trust::ContentError| {
         let said = "cannot read the cluster's information about its authority";
         Failure::refused(format!("{said}: {problem}"), "")
     };

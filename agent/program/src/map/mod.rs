@@ -30,7 +30,7 @@ use client::map::{
     forks::Fork,
     items::{Item, Items},
     lease::Lease,
-    program::{Broken, MOST_OUTPUT, Ran},
+    program::{AttemptError, Broken, MOST_OUTPUT, Ran},
     result::{as_lines, result_of_ran},
 };
 use client::{
@@ -194,7 +194,7 @@ impl Front for Here<'_> {
         match copy::copy_out(self.context, fork.id.clone(), path, to, None, &quiet).await {
             Ok(_) => Ok(()),
             Err(failure) if failure.kind == FailureKind::Unreachable => {
-                Err(Broken::Again(failure.message().to_owned()))
+                Err(Broken::Again(AttemptError::Call(failure)))
             }
             Err(failure) => {
                 ran.error = format!("nothing was collected: {}", failure.message());

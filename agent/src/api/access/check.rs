@@ -1,7 +1,7 @@
 //! Decides whether a caller may make a call: compares its role with the permission that the call needs, and checks that
 //! its certificate still counts.
 
-use raft::state::{Forgotten, Millis, NodeId, State};
+use raft::state::{CertificateId, Forgotten, Millis, NodeId, State};
 use tonic::codegen::http::HeaderValue;
 use trust::{
     authority::{User, unit_of},
@@ -30,7 +30,7 @@ pub(super) fn check_call(
     let permission = permission.ok_or_else(|| {
         ApiError::Unsupported("this agent does not know this call: it may be too old".to_owned())
     })?;
-    check_incarnation(call, incarnation, &node.cluster.identity).map_err(ApiError::NotAllowed)?;
+    check_incarnation(call, incarnation, &node.cluster.identity)?;
     let is_raft_member = |id| node.cluster.raft.status().takes_part(id);
     let (state, now) = (node.cluster.state(), node.cluster.now());
     let known = authority::known(node, &state);
@@ -68,7 +68,7 @@ pub(super) fn check_permission(
                     let (least, own) = (unit_of(least), unit_of(user.role));
                     format!("this needs the role {least}, and {} is {own}", user.name)
                 }
-                Err(problem) => problem,
+                Err(problem) => problem.to_string(),
             }
         }
         (PeerRole::Joiner { .. }, _) => "a join token allows nothing but joining".to_owned(),
@@ -128,31 +128,47 @@ pub(super) fn check_incarnation(
     call: &str,
     incarnation: Option<&HeaderValue>,
     identity: &Identity,
-) -> Result<(), String> {
+) -> Result<(), ApiError> {
     let own = identity.incarnation.to_string();
     let is_same = incarnation.is_some_and(|named| named.as_bytes() == own.as_bytes());
     match call.starts_with(PEER_CALLS) && !is_same {
-        true => Err("the cluster was recovered or restored without this node".to_owned()),
+        true => Err(ApiError::NotAllowed(
+            "the cluster was recovered or restored without this node".to_owned(),
+        )),
         false => Ok(()),
     }
+}
+
+/// Why a user's certificate no longer counts. Each variant holds the certificate's id and the user's name.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidCertificate {
+    #[error("the certificate {0} of {1} has expired")]
+    Expired(CertificateId, String),
+    #[error("the certificate {0} of {1} was revoked")]
+    Revoked(CertificateId, String),
+    #[error("the certificate {0} of {1} is not known since the cluster's state was put back")]
+    Forgotten(CertificateId, String),
 }
 
 /// Checks that a user's certificate is still valid: it may have expired or been revoked since the connection was
 /// opened. The expiry date comes from the certificate itself, because the state deletes expired certificates. A
 /// certificate that is missing in the state is valid: another node may just have signed it.
-pub fn check_certificate(user: &User, state: &State, now: Millis) -> Result<(), String> {
+pub fn check_certificate(
+    user: &User,
+    state: &State,
+    now: Millis,
+) -> Result<(), InvalidCertificate> {
     let recorded = state.certificates.get(&user.certificate);
     // The certificate may have been revoked in the state that was lost.
     let is_older = |forgotten: &Forgotten| forgotten.is_older(user.certificate.0);
     let problem = if user.expires_at <= now {
-        "has expired"
+        InvalidCertificate::Expired
     } else if recorded.is_some_and(|recorded| recorded.revoked_at.is_some()) {
-        "was revoked"
+        InvalidCertificate::Revoked
     } else if recorded.is_none() && state.forgotten.as_ref().is_some_and(is_older) {
-        "is not known since the cluster's state was put back"
+        InvalidCertificate::Forgotten
     } else {
         return Ok(());
     };
-    let (id, name) = (user.certificate, &user.name);
-    Err(format!("the certificate {id} of {name} {problem}"))
+    Err(problem(user.certificate, user.name.clone()))
 }

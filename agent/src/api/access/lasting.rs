@@ -47,7 +47,7 @@ async fn refused(node: Arc<Node>, user: User) -> Status {
     loop {
         let now = node.cluster.now();
         if let Err(why) = check_certificate(&user, &published.borrow_and_update().view, now) {
-            return ApiError::NotAllowed(why).into();
+            return ApiError::NotAllowed(why.to_string()).into();
         }
         if let Ok(Err(_)) = timeout(LOOK, published.changed()).await {
             // The node is being stopped, which ends its calls, too.

@@ -131,6 +131,7 @@ fn revoked_and_expired_certificates_are_refused() {
     assert!(
         check_certificate(&ann, &state, 2)
             .unwrap_err()
+            .to_string()
             .contains("revoked")
     );
     // A certificate from before a restore that the restored state does not know: it may have been revoked.
@@ -139,6 +140,7 @@ fn revoked_and_expired_certificates_are_refused() {
     assert!(
         check_certificate(&ann, &state, 2)
             .unwrap_err()
+            .to_string()
             .contains("put back")
     );
     ann.certificate = CertificateId(8 << 80);
@@ -154,6 +156,7 @@ fn revoked_and_expired_certificates_are_refused() {
     assert!(
         check_certificate(&ann, &state, 2)
             .unwrap_err()
+            .to_string()
             .contains("expired")
     );
 }
@@ -203,12 +206,12 @@ fn calls_from_another_incarnation_are_refused() {
             .iter()
             .any(|(service, _)| PEER_CALLS == format!("{service}/"))
     );
-    assert_eq!(check_incarnation(lease, Some(&own), &identity), Ok(()));
+    assert!(check_incarnation(lease, Some(&own), &identity).is_ok());
     assert!(check_incarnation(lease, Some(&other), &identity).is_err());
     assert!(check_incarnation(lease, None, &identity).is_err());
     // Users belong to no incarnation.
     let list = "forkypig.v1.VmService/ListVms";
-    assert_eq!(check_incarnation(list, None, &identity), Ok(()));
+    assert!(check_incarnation(list, None, &identity).is_ok());
 }
 
 #[test]

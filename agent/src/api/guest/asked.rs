@@ -14,6 +14,7 @@ use tokio::{sync::mpsc, time::Instant};
 
 use super::super::Api;
 use crate::{
+    errors::ApiError,
     node::Node,
     vms::{
         command::Command,
@@ -26,6 +27,22 @@ const FORK_PATIENCE: Duration = Duration::from_secs(120);
 /// Maximum length of the request name that a guest chooses. With a prefix, it becomes the id of a request to the
 /// cluster.
 const LONGEST_REQUEST: usize = 28;
+
+/// Why a fork that a guest requested failed.
+#[derive(Debug, thiserror::Error)]
+enum ForkError {
+    #[error("the request's name must be 1 to {LONGEST_REQUEST} hexadecimal digits")]
+    RequestName,
+    #[error("this VM was deleted")]
+    Deleted,
+    #[error(transparent)]
+    Api(ApiError),
+}
+
+/// The guest has forked no child with this name or id.
+#[derive(Debug, thiserror::Error)]
+#[error("this VM has not forked a VM {0:?} by itself")]
+struct UnknownChild(String);
 
 /// Handles the requests of all guests until the node stops.
 pub async fn run(node: Arc<Node>, mut requests: mpsc::Receiver<Asked>) {
@@ -65,7 +82,7 @@ impl Api {
                 let forked = match self.fork_for(vm, fork).await {
                     Ok(response) => forked(&response),
                     Err(error) => Forked {
-                        error,
+                        error: error.to_string(),
                         children: Vec::new(),
                     },
                 };
@@ -102,15 +119,13 @@ impl Api {
         }
     }
 
-    async fn fork_for(&self, vm: VmId, fork: message::Fork) -> Result<ForkResponse, String> {
+    async fn fork_for(&self, vm: VmId, fork: message::Fork) -> Result<ForkResponse, ForkError> {
         let is_name = |text: &str| {
             (1..=LONGEST_REQUEST).contains(&text.len())
                 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
         if !is_name(&fork.request) {
-            return Err(format!(
-                "the request's name must be 1 to {LONGEST_REQUEST} hexadecimal digits"
-            ));
+            return Err(ForkError::RequestName);
         }
         let request = ForkRequest {
             source: vm.to_string(),
@@ -127,11 +142,11 @@ impl Api {
         // A guest acts on behalf of its VM's owner.
         let by = match self.node.cluster.state().vms.get(&vm) {
             Some(vm) => Actor::user(vm.ownership.owner.as_str()),
-            None => return Err("this VM was deleted".to_owned()),
+            None => return Err(ForkError::Deleted),
         };
         self.fork_as_asked(&by, request, true, now, deadline)
             .await
-            .map_err(|error| error.to_string())
+            .map_err(ForkError::Api)
     }
 
     /// Reports how each child ended, until all have ended or the guest stops listening.
@@ -148,7 +163,7 @@ impl Api {
         };
         let mut waiting = match children(&state, vm, wanted) {
             Ok(children) => children,
-            Err(problem) => return refuse(stream, problem).await,
+            Err(problem) => return refuse(stream, problem.to_string()).await,
         };
         let mut published = self.node.cluster.raft.published();
         loop {
@@ -197,7 +212,11 @@ async fn refuse(stream: &Stream, error: String) -> Result<(), Broken> {
 }
 
 /// Returns the named children of a VM that the guest itself forked, or all of them if no name is given.
-fn children(state: &State, parent: VmId, wanted: &[String]) -> Result<BTreeSet<VmId>, String> {
+fn children(
+    state: &State,
+    parent: VmId,
+    wanted: &[String],
+) -> Result<BTreeSet<VmId>, UnknownChild> {
     let is_child = |vm: &Vm| {
         vm.by_guest
             && vm
@@ -214,7 +233,7 @@ fn children(state: &State, parent: VmId, wanted: &[String]) -> Result<BTreeSet<V
         all.iter()
             .find(|vm| vm.name == *name || vm.id.to_string() == *name)
             .map(|vm| vm.id)
-            .ok_or_else(|| format!("this VM has not forked a VM {name:?} by itself"))
+            .ok_or_else(|| UnknownChild(name.clone()))
     };
     wanted.iter().map(find).collect()
 }

@@ -15,6 +15,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use client::failure::chain;
 use qemu::{
     process::{Held, ProcessId},
     sys::spawn::given_listener,
@@ -40,6 +41,21 @@ const PAUSE: Duration = Duration::from_secs(1);
 const OOM_NEVER: &str = "-1000";
 /// Priority of the watchdog, before all other processes of the host: see `setpriority(2)`.
 const PRIORITY: i32 = -20;
+
+/// Why the watchdog did not carry out an order.
+#[derive(Debug, thiserror::Error)]
+enum OrderError {
+    #[error("the VM was stopped, and it is not decided yet whether it continues")]
+    Undecided,
+    #[error("cannot open the process")]
+    Open(#[source] io::Error),
+    #[error("the process has ended")]
+    Ended,
+    #[error("cannot signal the process")]
+    Signal(#[source] io::Error),
+    #[error("no leader has heard of this host lately: it may be taken for lost")]
+    Expired,
+}
 
 /// A watched QEMU process. While one process of a VM replaces another, both are watched.
 struct Watched {
@@ -109,7 +125,7 @@ impl State {
         }
     }
 
-    fn obey(&mut self, order: Order) -> Result<Option<u64>, String> {
+    fn obey(&mut self, order: Order) -> Result<Option<u64>, OrderError> {
         // Enforce the expiry first, so that a late order cannot continue a VM that had to be stopped.
         self.look();
         match order {
@@ -136,19 +152,21 @@ impl State {
         Ok(None)
     }
 
-    fn watch(&mut self, vm: String, process: ProcessId, known_until: u64) -> Result<(), String> {
+    fn watch(
+        &mut self,
+        vm: String,
+        process: ProcessId,
+        known_until: u64,
+    ) -> Result<(), OrderError> {
         if self.all.iter().any(|one| one.vm == vm && one.is_stopped) {
-            return Err(
-                "the VM was stopped, and it is not decided yet whether it continues".into(),
-            );
+            return Err(OrderError::Undecided);
         }
         let is_known = |one: &Watched| one.vm == vm && one.process.id() == process;
         if self.all.iter().any(is_known) {
             return Ok(());
         }
-        let held =
-            Held::open(process).map_err(|error| format!("cannot open the process: {error}"))?;
-        let held = held.ok_or("the process has ended")?;
+        let held = Held::open(process).map_err(OrderError::Open)?;
+        let held = held.ok_or(OrderError::Ended)?;
         self.all.push(Watched {
             vm,
             process: held,
@@ -157,10 +175,10 @@ impl State {
         check_time(known_until).inspect_err(|_| self.stop(|one| one.process.id() == process))
     }
 
-    fn signal(&self, vm: &str, signal: Signal) -> Result<(), String> {
+    fn signal(&self, vm: &str, signal: Signal) -> Result<(), OrderError> {
         for watched in self.all.iter().filter(|one| one.vm == vm) {
             let sent = watched.process.signal(signal);
-            sent.map_err(|error| format!("cannot signal the process: {error}"))?;
+            sent.map_err(OrderError::Signal)?;
         }
         Ok(())
     }
@@ -174,10 +192,10 @@ impl State {
     }
 }
 
-fn check_time(until: u64) -> Result<(), String> {
+fn check_time(until: u64) -> Result<(), OrderError> {
     match boottime() < until {
         true => Ok(()),
-        false => Err("no leader has heard of this host lately: it may be taken for lost".into()),
+        false => Err(OrderError::Expired),
     }
 }
 
@@ -256,7 +274,7 @@ fn talk(shared: &Shared, agent: UnixStream) -> io::Result<()> {
                     String::new()
                 }
                 Ok(None) => String::new(),
-                Err(problem) => problem,
+                Err(problem) => chain(&problem),
             };
             state.answer(problem)
         };

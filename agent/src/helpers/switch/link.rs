@@ -50,6 +50,9 @@ pub struct Switch {
     tasks: TaskTracker,
 }
 
+/// Why a VM could not be connected. The concrete type belongs to `vms`, which this module must not use.
+type PlugError = Arc<dyn std::error::Error + Send + Sync>;
+
 /// The connection state of all members.
 #[derive(Debug, Default)]
 struct Plugged {
@@ -58,7 +61,7 @@ struct Plugged {
     /// VMs that are being connected.
     under_way: BTreeSet<VmId>,
     /// Why a VM could not be connected.
-    problems: BTreeMap<VmId, String>,
+    problems: BTreeMap<VmId, PlugError>,
 }
 
 /// A connection to the switch process.
@@ -110,7 +113,7 @@ impl Switch {
     }
 
     /// The reason why a VM could not be connected.
-    pub fn problem(&self, vm: VmId) -> Option<String> {
+    pub fn problem(&self, vm: VmId) -> Option<PlugError> {
         self.plugged().problems.get(&vm).cloned()
     }
 
@@ -120,7 +123,7 @@ impl Switch {
     }
 
     /// Ends the attempt to connect a VM, and records the result.
-    pub fn end(&self, vm: VmId, pid: u32, outcome: Result<(), String>) {
+    pub fn end(&self, vm: VmId, pid: u32, outcome: Result<(), PlugError>) {
         let mut plugged = self.plugged();
         plugged.under_way.remove(&vm);
         match outcome {

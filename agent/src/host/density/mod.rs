@@ -12,6 +12,7 @@ mod usage;
 
 use std::{
     collections::BTreeSet,
+    io,
     path::Path,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -26,7 +27,7 @@ use qemu::{
 };
 use tokio::{
     sync::watch,
-    task::spawn_blocking,
+    task::{JoinError, spawn_blocking},
     time::{Instant, sleep, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
@@ -77,12 +78,23 @@ pub struct Merging {
     pub scanner_part: f64,
 }
 
+/// Why the VMs' memory cannot be merged.
+#[derive(Debug, thiserror::Error)]
+pub enum NoMerging {
+    /// The kernel lacks the feature.
+    #[error("this kernel cannot merge the memory of VMs")]
+    Unsupported,
+    /// The test for the feature failed.
+    #[error("trying to merge memory failed")]
+    Probe(#[source] io::Error),
+}
+
 /// The state of the host's memory.
 #[derive(Debug)]
 pub struct Density {
     setting: MergeMemory,
     /// `Ok` if the kernel can merge the VMs' memory, else the reason.
-    can_merge: Result<(), String>,
+    can_merge: Result<(), NoMerging>,
     bounds: Bounds,
     pressure: watch::Sender<Pressure>,
     merging: Mutex<Merging>,
@@ -90,7 +102,7 @@ pub struct Density {
 
 impl Density {
     /// Starts without any measurements. `can_merge` is `Ok` if VMs are started so that their memory can be merged.
-    pub fn new(setting: MergeMemory, can_merge: Result<(), String>, bounds: Bounds) -> Self {
+    pub fn new(setting: MergeMemory, can_merge: Result<(), NoMerging>, bounds: Bounds) -> Self {
         Self {
             setting,
             can_merge,
@@ -123,6 +135,7 @@ impl Density {
             ));
         }
         if let (MergeMemory::On | MergeMemory::Auto, Err(why)) = (self.setting, &self.can_merge) {
+            let why = chain(why);
             problems.push(format!(
                 "memory is not merged: {why}; start the agent with --merge-memory off, or use a \
                                    kernel that can merge memory"
@@ -141,7 +154,7 @@ impl Density {
     }
 
     /// The setting for merging, and `Err` with the reason if the kernel cannot merge the VMs' memory.
-    pub fn setting(&self) -> (MergeMemory, &Result<(), String>) {
+    pub fn setting(&self) -> (MergeMemory, &Result<(), NoMerging>) {
         (self.setting, &self.can_merge)
     }
 
@@ -155,15 +168,27 @@ impl Density {
     }
 }
 
+/// Why memory cannot be measured.
+#[derive(Debug, thiserror::Error)]
+pub enum MeasureError {
+    /// The figures of the QEMU processes cannot be read.
+    #[error("the VMs' memory use cannot be read")]
+    Vms(#[source] io::Error),
+    /// The figures of the host cannot be read.
+    #[error("the host's free memory cannot be read")]
+    Host(#[source] io::Error),
+    /// The measuring task has panicked.
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
+
 impl Host {
     /// Measures the host's memory, and the memory use of the QEMU processes `pids`.
-    pub async fn memory(&self, pids: Vec<u32>) -> Result<v1::HostMemory, String> {
+    pub async fn memory(&self, pids: Vec<u32>) -> Result<v1::HostMemory, MeasureError> {
         let usage = spawn_blocking(move || Usage::of(&pids))
-            .await
-            .map_err(|panic| panic.to_string())?
-            .map_err(|error| format!("the VMs' memory use cannot be read: {error}"))?;
-        let seen = pressure::look()
-            .map_err(|error| format!("the host's free memory cannot be read: {error}"))?;
+            .await?
+            .map_err(MeasureError::Vms)?;
+        let seen = pressure::look().map_err(MeasureError::Host)?;
         let merging = self.density.merging();
         let level = match self.density.pressure.borrow().level {
             Level::None => v1::MemoryPressure::None,
@@ -308,7 +333,7 @@ impl Merger {
             Ok(Merging {
                 reason: match (&density.can_merge, density.setting) {
                     (_, MergeMemory::Off) => "merging is turned off".to_owned(),
-                    (Err(why), _) => why.clone(),
+                    (Err(why), _) => chain(why),
                     (Ok(()), _) => "this kernel cannot merge memory".to_owned(),
                 },
                 ..Merging::default()
@@ -340,7 +365,7 @@ impl Merger {
         setting: MergeMemory,
         pressure: Pressure,
         pids: &[u32],
-    ) -> std::io::Result<Merging> {
+    ) -> io::Result<Merging> {
         let scanner_seconds = ksm::scanner_seconds()?;
         let now = Instant::now();
         let usage = Usage::of(pids)?;

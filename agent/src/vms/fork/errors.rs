@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use client::failure::chain;
+use proto::Cause;
 use qemu::{checksum::StreamUnfit, machine::capture::CaptureError, record::RecordError};
 use raft::state::{Rejection, SnapshotId};
 use tokio::task::JoinError;
@@ -94,6 +95,9 @@ pub enum OperationError {
     /// A VM's record cannot be read.
     #[error(transparent)]
     Record(#[from] RecordError),
+    /// An error that was also stored, or sent to another task.
+    #[error(transparent)]
+    Shared(Arc<Self>),
     /// A task has panicked.
     #[error("a task failed")]
     Task(#[from] JoinError),
@@ -108,7 +112,11 @@ impl From<&'static str> for OperationError {
 impl OperationError {
     /// True if a file system is full.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Capture(error) if error.is_disk_full())
+        match self {
+            Self::Capture(error) => error.is_disk_full(),
+            Self::Shared(error) => error.is_disk_full(),
+            _ => false,
+        }
     }
 
     /// True if a capture failed only because the capture of another member of the group did.
@@ -117,10 +125,10 @@ impl OperationError {
     }
 
     /// The text for the replicated state. Clients and other nodes recognise some causes by its first word, see
-    /// [`proto::NO_MEMORY`].
+    /// [`Cause`].
     pub fn reason(&self) -> String {
         match self.is_disk_full() {
-            true => format!("{}{}", proto::NO_DISK, chain(self)),
+            true => format!("{}{}", Cause::NoDisk, chain(self)),
             false => chain(self),
         }
     }

@@ -282,19 +282,20 @@ impl Copy {
         }
         failpoint::reached("group.plugged");
         // Count all guests before the first one starts.
-        let going_on = self.loaded.iter().map(|(part, (_, id, paused, handle))| {
+        let going_on = self.loaded.iter().map(|(_, (_, id, paused, handle))| {
             let one = hypervisor.vms.becoming().one();
             async move {
                 let went_on = go_on(handle, *id, 1, Then::unless_paused(*paused)).await;
-                let went_on = went_on.map_err(|problem| why(&parts[*part], &problem.reason()));
                 (one, went_on)
             }
         });
         // Wait for all members, because it must be known which ones run.
-        let went_on: Vec<(One, Result<Instant, String>)> = join_all(going_on).await;
-        let problem = went_on
-            .iter()
-            .find_map(|(_, went_on)| went_on.clone().err());
+        let went_on: Vec<(One, Result<Instant, OperationError>)> = join_all(going_on).await;
+        let mut members = self.loaded.iter().zip(&went_on);
+        let problem = members.find_map(|((part, _), (_, went_on))| {
+            let problem = went_on.as_ref().err()?;
+            Some(why(&parts[*part], &problem.reason()))
+        });
         if let Some(problem) = problem {
             return give_up(self.loaded, &problem).await;
         }

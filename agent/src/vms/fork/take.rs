@@ -105,10 +105,11 @@ impl Run {
                 (Ok(handle), true) => self.arrive(vm, operation, &arrival, handle).await,
                 (Err(problem), _) => Err(problem),
             };
+            let taken = taken.map_err(Arc::new);
             // The sender may have stopped waiting.
-            let _gone = done.send(taken.as_ref().map_err(OperationError::reason).copied());
+            let _gone = done.send(taken.clone());
             if taken.is_err() || arrival.last {
-                return taken;
+                return taken.map_err(OperationError::Shared);
             }
         }
     }

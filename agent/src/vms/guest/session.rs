@@ -12,7 +12,10 @@ use guest::channel::{
     mux::{Broken, Came, Side, Violation},
 };
 use prost::Message as _;
-use ring::rand::{SecureRandom as _, SystemRandom};
+use ring::{
+    error::Unspecified,
+    rand::{SecureRandom as _, SystemRandom},
+};
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep, sleep_until},
@@ -100,7 +103,7 @@ async fn speak(
             Ok(greeting) => {
                 session(identities, contact, becoming, asked, &mut wire, greeting).await
             }
-            Err(problem) => End::Unsound(problem),
+            Err(Unspecified) => End::Unsound("the host has no random numbers".to_owned()),
         };
         match end {
             End::Gone => return,
@@ -130,13 +133,11 @@ struct Greeting {
 }
 
 impl Greeting {
-    fn new(known: Arc<Introduction>) -> Result<Self, String> {
+    fn new(known: Arc<Introduction>) -> Result<Self, Unspecified> {
         let (mut session, mut entropy) = ([0; 8], vec![0; ENTROPY]);
         let random = SystemRandom::new();
         for bytes in [&mut session[..], &mut entropy[..]] {
-            random
-                .fill(bytes)
-                .map_err(|_| "the host has no random numbers".to_owned())?;
+            random.fill(bytes)?;
         }
         Ok(Self {
             known,

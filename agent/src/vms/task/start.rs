@@ -158,7 +158,7 @@ impl VmTask {
         self.has_ended(
             number,
             cause,
-            format!("boot-timeout: {problem}, {times} times"),
+            format!("{}{problem}, {times} times", proto::Cause::BootTimeout),
         );
     }
 

@@ -42,11 +42,35 @@ pub enum Command {
     },
 }
 
+/// An invalid command line.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum UsageError {
+    #[error("there is no command {0}")]
+    UnknownCommand(String),
+    #[error("{0} has no option {1}")]
+    UnknownOption(String, String),
+    #[error("{0} needs {1}")]
+    Missing(String, &'static str),
+    #[error("{0} takes no arguments")]
+    ExtraArguments(String),
+    #[error("CODE must be a number, not {0:?}")]
+    Code(String),
+    #[error("{0} needs a number of at least 1, not {1:?}")]
+    Number(String, String),
+    #[error("{0} needs a multiple of {PAGE_SIZE}, not {1:?}")]
+    PageOffset(String, String),
+}
+
+/// Returns the error for the command or option `name`, which lacks `argument`.
+fn needs(name: &str, argument: &'static str) -> UsageError {
+    UsageError::Missing(name.to_owned(), argument)
+}
+
 /// Parses the arguments of a command.
 ///
 /// # Errors
-/// Returns a message for the user.
-pub fn parse(command: &str, words: &[String]) -> Result<Command, String> {
+/// The command is unknown, or its arguments are invalid.
+pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
     if let Some(asked) = parse_asked(command, words)? {
         return Ok(asked);
     }
@@ -54,7 +78,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, String> {
     let (mut raw, mut raw_offset, mut port, mut kind) = (None, 0, None, None);
     let mut words = words.iter();
     while let Some(name) = words.next() {
-        let value = words.next().ok_or(format!("{name} needs a value"))?;
+        let value = words.next().ok_or_else(|| needs(name, "a value"))?;
         match (command, name.as_str()) {
             ("pulse" | "churn", "--disk") => disk = Some(PathBuf::from(value)),
             ("pulse" | "beat", "--interval-ms") => interval = Some(number(name, value)?),
@@ -64,14 +88,14 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, String> {
             ("pulse", "--raw-offset") => raw_offset = page_offset(name, value)?,
             ("echo", "--port") => port = Some(value.clone()),
             ("hostile", "--kind") => kind = Some(value.clone()),
-            _ => return Err(format!("{command} has no option {name}")),
+            _ => return Err(UsageError::UnknownOption(command.to_owned(), name.clone())),
         }
     }
     let interval = |default| Duration::from_millis(interval.map_or(default, u64::from));
     match command {
         "agent" => Ok(Command::Agent),
         "pulse" => Ok(Command::Pulse(Pulse {
-            disk: disk.ok_or("pulse needs --disk FILE")?,
+            disk: disk.ok_or_else(|| needs(command, "--disk FILE"))?,
             raw: raw.map(|device| Raw {
                 device,
                 offset: raw_offset,
@@ -90,27 +114,27 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, String> {
             rate: rate as usize,
         })),
         "echo" => Ok(Command::Echo {
-            port: port.ok_or("echo needs --port NAME")?,
+            port: port.ok_or_else(|| needs(command, "--port NAME"))?,
         }),
         "hostile" => Ok(Command::Hostile {
-            kind: kind.ok_or("hostile needs --kind KIND")?,
+            kind: kind.ok_or_else(|| needs(command, "--kind KIND"))?,
         }),
-        _ => Err(format!("there is no command {command}")),
+        _ => Err(UsageError::UnknownCommand(command.to_owned())),
     }
 }
 
 /// Parses the commands that are requests to the agent. Returns `None` for all other commands.
-fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, String> {
-    let one = |what: &str| match words {
+fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, UsageError> {
+    let one = |what| match words {
         [word] => Ok(word.clone()),
-        _ => Err(format!("{command} needs {what}")),
+        _ => Err(needs(command, what)),
     };
     let ask = match command {
         "fork" => parse_fork(words)?,
         "exit" => {
             let code = one("CODE")?;
             let parsed = code.parse();
-            let code = parsed.map_err(|_| format!("CODE must be a number, not {code:?}"))?;
+            let code = parsed.map_err(|_| UsageError::Code(code))?;
             Ask::Exit { code }
         }
         "wait" => Ask::Wait {
@@ -118,7 +142,7 @@ fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, Strin
         },
         "get" => Ask::Get { key: one("KEY")? },
         "identity" | "watch" | "up" if !words.is_empty() => {
-            return Err(format!("{command} takes no arguments"));
+            return Err(UsageError::ExtraArguments(command.to_owned()));
         }
         "identity" => Ask::Identity,
         "watch" => Ask::Watch,
@@ -128,15 +152,15 @@ fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, Strin
     Ok(Some(Command::Ask(ask)))
 }
 
-fn parse_fork(words: &[String]) -> Result<Ask, String> {
+fn parse_fork(words: &[String]) -> Result<Ask, UsageError> {
     let (mut count, mut fork_name) = (1, String::new());
     let mut words = words.iter();
     while let Some(name) = words.next() {
-        let value = words.next().ok_or(format!("{name} needs a value"))?;
+        let value = words.next().ok_or_else(|| needs(name, "a value"))?;
         match name.as_str() {
             "-n" | "--count" => count = number(name, value)?,
             "--name" => fork_name.clone_from(value),
-            _ => return Err(format!("fork has no option {name}")),
+            _ => return Err(UsageError::UnknownOption("fork".to_owned(), name.clone())),
         }
     }
     Ok(Ask::Fork {
@@ -145,21 +169,17 @@ fn parse_fork(words: &[String]) -> Result<Ask, String> {
     })
 }
 
-fn number(name: &str, value: &str) -> Result<u32, String> {
+fn number(name: &str, value: &str) -> Result<u32, UsageError> {
     match value.parse() {
         Ok(number) if number > 0 => Ok(number),
-        _ => Err(format!(
-            "{name} needs a number of at least 1, not {value:?}"
-        )),
+        _ => Err(UsageError::Number(name.to_owned(), value.to_owned())),
     }
 }
 
-fn page_offset(name: &str, value: &str) -> Result<u64, String> {
+fn page_offset(name: &str, value: &str) -> Result<u64, UsageError> {
     match value.parse::<u64>() {
         Ok(offset) if offset.is_multiple_of(PAGE_SIZE as u64) => Ok(offset),
-        _ => Err(format!(
-            "{name} needs a multiple of {PAGE_SIZE}, not {value:?}"
-        )),
+        _ => Err(UsageError::PageOffset(name.to_owned(), value.to_owned())),
     }
 }
 
@@ -167,7 +187,7 @@ fn page_offset(name: &str, value: &str) -> Result<u64, String> {
 mod tests {
     use super::*;
 
-    fn parse_text(text: &str) -> Result<Command, String> {
+    fn parse_text(text: &str) -> Result<Command, UsageError> {
         let mut words = text.split(' ').map(String::from);
         let command = words.next().unwrap();
         parse(&command, &words.collect::<Vec<_>>())
@@ -261,7 +281,10 @@ mod tests {
             ("fill --disk /p", "--disk"),
             ("frob", "frob"),
         ] {
-            assert!(parse_text(text).unwrap_err().contains(word), "{text}");
+            assert!(
+                parse_text(text).unwrap_err().to_string().contains(word),
+                "{text}"
+            );
         }
     }
 }

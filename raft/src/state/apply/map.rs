@@ -15,7 +15,7 @@ use crate::state::{
     model::{CaptureMode, Lease, Life, Map, MapResult, MapState, Millis, OperationState, State},
     names,
     owners::{Actor, Owned as _, Ownership},
-    response::{Kind, Outcome, Rejection, Response},
+    response::{Kind, MomentError, Outcome, Rejection, Response},
 };
 
 /// Maximum length of a text in a result, in bytes.
@@ -441,19 +441,18 @@ impl State {
 
     /// True if the map's snapshot can be forked now, false if its capture is still under way.
     ///
-    /// # Errors The snapshot is lost or its capture failed. The text is for users.
-    pub fn moment_of(&self, map: &Map) -> Result<bool, String> {
+    /// # Errors The snapshot is lost or its capture failed.
+    pub fn moment_of(&self, map: &Map) -> Result<bool, MomentError> {
         let captured = map.operation.and_then(|id| self.operations.get(&id));
         if let Some(OperationState::Failed { reason, .. }) = captured.map(|one| &one.state) {
-            return Err(format!("its VM could not be captured: {reason}"));
+            return Err(MomentError::NotCaptured(reason.clone()));
         }
         match self.snapshots.get(&map.snapshot) {
-            None => Err("the moment that it forks is gone".to_owned()),
+            None => Err(MomentError::Gone),
             Some(snapshot) if snapshot.content.is_none() => Ok(false),
-            Some(snapshot) if snapshot.nodes.is_empty() => Err(format!(
-                "the moment that it forks was lost: {}",
-                snapshot.lost
-            )),
+            Some(snapshot) if snapshot.nodes.is_empty() => {
+                Err(MomentError::Lost(snapshot.lost.clone()))
+            }
             Some(_) => Ok(true),
         }
     }

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{MutexGuard, PoisonError},
+    sync::{Arc, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use tokio::{
     time::Instant,
 };
 
-use crate::vms::fork::Forks;
+use crate::vms::fork::{Forks, errors::OperationError};
 
 /// A transfer from the VM's old node.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub struct Sent {
     /// The transfer.
     pub arrival: Arrival,
     /// Answered when the files are on this node.
-    pub done: oneshot::Sender<Result<(), String>>,
+    pub done: oneshot::Sender<Result<(), Arc<OperationError>>>,
 }
 
 /// Registers the operation as the receiver of its transfers until this is dropped.

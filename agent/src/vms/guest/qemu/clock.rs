@@ -7,7 +7,7 @@ use tokio::time::timeout;
 
 use super::{
     LONGEST_SHOWN,
-    wire::{PATIENCE, Wire, question, synchronize},
+    wire::{PATIENCE, Refusal, Wire, question, synchronize},
 };
 use crate::vms::guest::{clock::Bounds, now_ns, shown};
 
@@ -21,7 +21,7 @@ pub(super) async fn set_clock_again(wire: &mut Wire) -> io::Result<()> {
     match timeout(PATIENCE, set_clock(wire)).await {
         Ok(set) => {
             if let Err(problem) = set? {
-                let problem = shown(&problem, LONGEST_SHOWN);
+                let problem = shown(&problem.to_string(), LONGEST_SHOWN);
                 tracing::warn!(problem, "cannot set a guest's clock");
             }
         }
@@ -33,26 +33,35 @@ pub(super) async fn set_clock_again(wire: &mut Wire) -> io::Result<()> {
     Ok(())
 }
 
+/// Why the guest's agent did not set the clock.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ClockError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("it does not say what time it is")]
+    NoTime,
+}
+
 /// Sets the clock, and measures the offset afterwards. On a busy host the message arrives late, so a later time is sent
-/// until the offset is known to be small. The inner result is the agent's error message.
-pub(super) async fn set_clock(wire: &mut Wire) -> io::Result<Result<(), String>> {
+/// until the offset is known to be small. The outer error is a failure of the connection.
+pub(super) async fn set_clock(wire: &mut Wire) -> io::Result<Result<(), ClockError>> {
     let mut ahead: i64 = 0;
     for _ in 0..CLOCK_SETTINGS {
         let time = json!({ "time": now_ns().saturating_add_signed(ahead) });
         if let Err(problem) = question(wire, "guest-set-time", &time).await?
             && !is_near(wire).await?
         {
-            return Ok(Err(problem));
+            return Ok(Err(problem.into()));
         }
         let mut known = Bounds::default();
         for _ in 0..CLOCK_LOOKS {
             let before = now_ns();
             let shown = match question(wire, "guest-get-time", &json!({})).await? {
                 Ok(shown) => shown,
-                Err(problem) => return Ok(Err(problem)),
+                Err(problem) => return Ok(Err(problem.into())),
             };
             let Some(shown) = shown.as_u64() else {
-                return Ok(Err("it does not say what time it is".to_owned()));
+                return Ok(Err(ClockError::NoTime));
             };
             known.narrow(shown, before, now_ns());
             if known.is_right() {

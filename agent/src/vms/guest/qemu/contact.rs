@@ -94,8 +94,9 @@ async fn greet(wire: &mut Wire) -> io::Result<(Option<String>, Vec<String>)> {
 async fn answer(wire: &mut Wire, asked: Question) -> io::Result<()> {
     let asking = question(wire, asked.command, &asked.arguments);
     let answered = match timeout(PATIENCE, asking).await {
-        Ok(answered) => answered?
-            .map_err(|problem| Unheard::Broken(Broken::Failed(shown(&problem, LONGEST_SHOWN)))),
+        Ok(answered) => answered?.map_err(|problem| {
+            Unheard::Broken(Broken::Failed(shown(&problem.to_string(), LONGEST_SHOWN)))
+        }),
         Err(_) => {
             synchronize(wire).await?;
             Err(Unheard::Broken(Broken::Failed(format!(

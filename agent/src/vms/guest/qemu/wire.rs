@@ -84,21 +84,23 @@ async fn line(wire: &mut Wire) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
+/// An error answer of the guest's agent, with its message if it has one. The message is untrusted.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .0.as_deref().unwrap_or("it gave no reason"))]
+pub(super) struct Refusal(Option<String>);
+
 /// Asks a question. The inner result is the answer, or the agent's error message.
 pub(super) async fn question(
     wire: &mut Wire,
     command: &str,
     arguments: &Value,
-) -> io::Result<Result<Value, String>> {
+) -> io::Result<Result<Value, Refusal>> {
     let ask = json!({"execute": command, "arguments": arguments});
     wire.write_all(format!("{ask}\n").as_bytes()).await?;
     let line = line(wire).await?;
     let mut answer: Value = serde_json::from_slice(&line)?;
     Ok(match answer.get_mut("return") {
         Some(value) => Ok(value.take()),
-        None => Err(answer["error"]["desc"]
-            .as_str()
-            .unwrap_or("it gave no reason")
-            .to_owned()),
+        None => Err(Refusal(answer["error"]["desc"].as_str().map(str::to_owned))),
     })
 }

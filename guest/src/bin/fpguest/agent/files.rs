@@ -20,13 +20,13 @@ use fp_guest::{
 };
 use tokio::task::{JoinError, spawn_blocking};
 
-use super::users::User;
+use super::users::{UnknownUser, User};
 
 /// Sends files to the host.
 pub async fn send(stream: Stream, request: Send) {
     let path = match path(request.path) {
         Ok(path) => path,
-        Err(problem) => return stream.fail(problem),
+        Err(problem) => return stream.fail(problem.to_string()),
     };
     let (mut ends, Mover { mut said, heard }) = files::sender();
     let work = spawn_blocking(move || files::send(From::Path(path), &mut ends, &Meter::default()));
@@ -60,7 +60,7 @@ pub async fn receive(stream: Stream, request: Receive) {
             path,
             name: request.name,
         },
-        Err(problem) => return stream.fail(problem),
+        Err(problem) => return stream.fail(problem.to_string()),
     };
     let (mut ends, Mover { mut said, heard }) = files::receiver();
     let work =
@@ -98,10 +98,19 @@ fn end(stream: &Stream, outcome: Result<Result<(), CopyError>, JoinError>) {
     }
 }
 
+/// Why a path cannot be resolved.
+#[derive(Debug, thiserror::Error)]
+enum PathError {
+    #[error("the path contains a zero byte")]
+    ZeroByte,
+    #[error(transparent)]
+    Home(#[from] UnknownUser),
+}
+
 /// Resolves a path that the host sent. Relative paths start at root's home directory.
-fn path(path: Vec<u8>) -> Result<PathBuf, String> {
+fn path(path: Vec<u8>) -> Result<PathBuf, PathError> {
     if path.contains(&0) {
-        return Err("the path contains a zero byte".to_owned());
+        return Err(PathError::ZeroByte);
     }
     let home = User::find("root")?.home;
     Ok(Path::new(&home).join(OsString::from_vec(path)))

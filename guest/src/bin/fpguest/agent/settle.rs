@@ -6,7 +6,7 @@ use std::{
     fs, io,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
-    process::Stdio,
+    process::{ExitStatus, Stdio},
     time::Duration,
 };
 
@@ -22,6 +22,21 @@ const HOOK_PATIENCE: Duration = Duration::from_secs(30);
 /// Maximum number of characters of a hook's error output that are reported.
 const MOST_ERRORS: usize = 400;
 
+/// Why a step failed.
+#[derive(Debug, thiserror::Error)]
+enum StepError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("the host sent no SSH host keys")]
+    NoKeys,
+    #[error("sshd cannot reload its keys: {0}")]
+    Reload(io::Error),
+    #[error("the hook ran longer than {} s and was ended", HOOK_PATIENCE.as_secs())]
+    HookTimeout,
+    #[error("{status}: {said}")]
+    Hook { status: ExitStatus, said: String },
+}
+
 /// Runs all steps, and returns the failed ones. `message` is the host's message that starts them.
 pub async fn settle(
     root: &Root,
@@ -30,14 +45,14 @@ pub async fn settle(
     message: Settle,
 ) -> Vec<Failed> {
     let mut failed = Vec::new();
-    let mut note = |step: String, result: Result<(), String>| {
-        failed.extend(result.err().map(|reason| Failed { step, reason }));
+    let mut note = |step: String, result: Result<(), StepError>| {
+        failed.extend(result.err().map(|error| Failed {
+            step,
+            reason: error.to_string(),
+        }));
     };
     let kept = identity::keep_hostname(root, &identity.name);
-    note(
-        "hostname".to_owned(),
-        kept.map_err(|error| error.to_string()),
-    );
+    note("hostname".to_owned(), kept.map_err(StepError::Io));
     if wants_host_keys {
         note(
             "ssh-host-keys".to_owned(),
@@ -52,17 +67,16 @@ pub async fn settle(
                     note(format!("hook {name}"), run(&hook, identity).await);
                 }
             }
-            Err(error) => note("hooks".to_owned(), Err(error.to_string())),
+            Err(error) => note("hooks".to_owned(), Err(error.into())),
         }
     }
     failed
 }
 
-fn take_keys(root: &Root, keys: Option<HostKeys>) -> Result<(), String> {
-    let keys = keys.ok_or("the host sent no SSH host keys")?;
-    identity::set_host_keys(root, &keys.ed25519, &keys.ed25519_public)
-        .map_err(|error| error.to_string())?;
-    reload_sshd(root).map_err(|error| format!("sshd cannot reload its keys: {error}"))
+fn take_keys(root: &Root, keys: Option<HostKeys>) -> Result<(), StepError> {
+    let keys = keys.ok_or(StepError::NoKeys)?;
+    identity::set_host_keys(root, &keys.ed25519, &keys.ed25519_public)?;
+    reload_sshd(root).map_err(StepError::Reload)
 }
 
 /// Makes sshd reload its keys, if it is running.
@@ -111,7 +125,7 @@ fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
     ]
 }
 
-async fn run(hook: &Path, identity: &Identity) -> Result<(), String> {
+async fn run(hook: &Path, identity: &Identity) -> Result<(), StepError> {
     let child = Command::new(hook)
         .envs(environment(identity))
         .current_dir("/")
@@ -120,23 +134,18 @@ async fn run(hook: &Path, identity: &Identity) -> Result<(), String> {
         .stderr(Stdio::piped())
         .process_group(0)
         .kill_on_drop(true)
-        .spawn()
-        .map_err(|error| error.to_string())?;
-    let output = match timeout(HOOK_PATIENCE, child.wait_with_output()).await {
-        Ok(output) => output.map_err(|error| error.to_string())?,
-        Err(_) => {
-            let seconds = HOOK_PATIENCE.as_secs();
-            return Err(format!(
-                "the hook ran longer than {seconds} s and was ended"
-            ));
-        }
-    };
+        .spawn()?;
+    let output = timeout(HOOK_PATIENCE, child.wait_with_output()).await;
+    let output = output.map_err(|_| StepError::HookTimeout)??;
     if output.status.success() {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let said: String = said.trim().chars().take(MOST_ERRORS).collect();
-    Err(format!("{}: {said}", output.status))
+    Err(StepError::Hook {
+        status: output.status,
+        said,
+    })
 }
 
 #[cfg(test)]
@@ -183,8 +192,8 @@ mod tests {
             fs::read_to_string(&out).unwrap(),
             "first web-2 1 3\nsecond web-2 1 3\n"
         );
-        assert_eq!(results[..2], [Ok(()), Ok(())]);
-        let reason = results[2].as_ref().unwrap_err();
+        assert!(results[..2].iter().all(Result::is_ok), "{results:?}");
+        let reason = results[2].as_ref().unwrap_err().to_string();
         assert!(
             reason.contains('7') && reason.contains("no luck"),
             "{reason}"

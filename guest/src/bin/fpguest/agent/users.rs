@@ -10,6 +10,11 @@ use std::{
 
 use super::kernel;
 
+/// The guest has no user with this name or number.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no user {0:?} in the guest")]
+pub struct UnknownUser(String);
+
 /// A user to run programs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
@@ -30,13 +35,13 @@ impl User {
     ///
     /// # Errors
     /// Fails if the user does not exist.
-    pub fn find(name: &str) -> Result<Self, String> {
+    pub fn find(name: &str) -> Result<Self, UnknownUser> {
         let name = if name.is_empty() { "root" } else { name };
         let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let group = fs::read_to_string("/etc/group").unwrap_or_default();
         parse(&passwd, &group, name)
             .or_else(|| (name == "root").then(root))
-            .ok_or_else(|| format!("there is no user {name:?} in the guest"))
+            .ok_or_else(|| UnknownUser(name.to_owned()))
     }
 
     /// Makes a program run as this user.

@@ -76,7 +76,7 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
         Ok(program) => program,
         Err(error) => {
             let told = FromProgram {
-                end: Some(End::NotStarted(error)),
+                end: Some(End::NotStarted(error.to_string())),
                 ..FromProgram::default()
             };
             if stream.tell(&told).await.is_ok() {

@@ -23,7 +23,11 @@ use tokio::{
     process::{Child, Command},
 };
 
-use super::super::{kernel, terminal::Terminal, users::User};
+use super::super::{
+    kernel,
+    terminal::Terminal,
+    users::{UnknownUser, User},
+};
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -48,12 +52,27 @@ pub struct Program {
     pub terminal: Option<Terminal>,
 }
 
+/// Why a program was not started. Strings hold the program's name.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("no command was given")]
+    NoCommand,
+    #[error(transparent)]
+    User(#[from] UnknownUser),
+    #[error("an environment variable is not of the form NAME=VALUE")]
+    Environment,
+    #[error("{0}: the program or its working directory does not exist")]
+    NotFound(String),
+    #[error("{0}: {1}")]
+    Spawn(String, io::Error),
+}
+
 /// Starts a program.
 ///
 /// # Errors
-/// Returns the reason, for the host's user.
-pub fn start(request: &Exec) -> Result<Program, String> {
-    let (name, arguments) = request.argv.split_first().ok_or("no command was given")?;
+/// The request is invalid, or the process cannot be created.
+pub fn start(request: &Exec) -> Result<Program, StartError> {
+    let (name, arguments) = request.argv.split_first().ok_or(StartError::NoCommand)?;
     let user = User::find(&request.user)?;
     let mut command = std::process::Command::new(OsStr::from_bytes(name));
     command
@@ -71,7 +90,7 @@ pub fn start(request: &Exec) -> Result<Program, String> {
         let mut parts = setting.splitn(2, |byte| *byte == b'=');
         let (key, value) = (parts.next().unwrap_or_default(), parts.next());
         let value = value.filter(|_| !key.is_empty());
-        let value = value.ok_or("an environment variable is not of the form NAME=VALUE")?;
+        let value = value.ok_or(StartError::Environment)?;
         command.env(OsStr::from_bytes(key), OsStr::from_bytes(value));
     }
     match request.cwd.as_slice() {
@@ -84,12 +103,10 @@ pub fn start(request: &Exec) -> Result<Program, String> {
         None => with_pipes(command, request.input),
     };
     spawned.map_err(|error| {
-        let name = String::from_utf8_lossy(name);
+        let name = String::from_utf8_lossy(name).into_owned();
         match error.kind() {
-            io::ErrorKind::NotFound => {
-                format!("{name}: the program or its working directory does not exist")
-            }
-            _ => format!("{name}: {error}"),
+            io::ErrorKind::NotFound => StartError::NotFound(name),
+            _ => StartError::Spawn(name, error),
         }
     })
 }
