@@ -162,6 +162,11 @@ impl Cluster {
             if timeout_at(until, self.clock.known()).await.is_err() {
                 return Err(ProposeError::no_leader());
             }
+            // A new cluster's first node answers calls, and may lead, before it has applied `Found`.
+            let is_founded = |state: &Arc<State>| state.cluster.is_some().then_some(());
+            if self.identity.is_founder() && self.wait_for(until, is_founded).await.is_none() {
+                return Err(ProposeError::no_leader());
+            }
         }
         let proposal = Proposal {
             request,
