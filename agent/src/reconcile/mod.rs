@@ -36,8 +36,10 @@ const PACE: Duration = Duration::from_millis(10);
 /// Interval of rounds without news.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Interval of the regular search for unused files, which finds what a killed agent left. Deletions start a search at
-/// once.
+/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`], because
+/// the operations of that agent keep their files until they are completed.
+const FIRST_SWEEP: Duration = Duration::from_secs(2);
+/// Interval of the regular search. Deletions start a search at once.
 const SWEEP: Duration = Duration::from_secs(60);
 
 /// Pause between two attempts to start a search while another one runs.
@@ -45,11 +47,12 @@ const TURN_PAUSE: Duration = Duration::from_millis(50);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
 pub async fn sweep_now_and_then(node: Arc<Node>) {
+    let mut pause = FIRST_SWEEP;
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
             () = node.storage.left_over.notified() => {}
-            () = sleep(SWEEP) => {}
+            () = sleep(pause) => pause = SWEEP.min(pause * 2),
         }
         // A running search may have listed the files too early, so wait for the next turn.
         while !node.storage.begin_collection() {
