@@ -1,12 +1,14 @@
-//! Images: imports, lists, changes and deletes them.
+//! Images: imports, commits, lists, changes and deletes them.
 
+mod commit;
 mod upload;
 
 use prost::Message as _;
 use proto::v1::{
-    DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image, ImportImageHeader,
-    ImportImageRequest, ListImagesRequest, ListImagesResponse, ReplicateImageRequest,
-    UpdateImageRequest, image_service_server::ImageService, import_image_request::Part,
+    CommitImageRequest, DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image,
+    ImportImageHeader, ImportImageRequest, ListImagesRequest, ListImagesResponse,
+    ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
+    import_image_request::Part,
 };
 use raft::{
     state::{Command, ImageId, ObjectId, RequestKey, Response as Outcome, names},
@@ -82,6 +84,23 @@ impl ImageService for Api {
             node: self.node.cluster.here(),
         };
         match self.change(&by, key, command, deadline).await? {
+            Outcome::Image(id) => {
+                let state = self.node.cluster.state();
+                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
+                Ok(Response::new(convert::image(&state, &by, image)))
+            }
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn commit_image(
+        &self,
+        request: Request<CommitImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+        match self.commit(&by, &request, deadline).await? {
             Outcome::Image(id) => {
                 let state = self.node.cluster.state();
                 let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;

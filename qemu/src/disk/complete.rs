@@ -108,6 +108,12 @@ pub(super) fn check_qcow2_header(head: &[u8]) -> Result<(), NotADisk> {
     Ok(())
 }
 
+/// Returns whether a qcow2 header says that the disk's data is in another file.
+pub(super) fn has_data_file(head: &[u8]) -> Result<bool, NotADisk> {
+    let header = Fields(head);
+    Ok(header.be32(4)? > 2 && header.be64(72)? & DATA_FILE != 0)
+}
+
 /// Checks that all clusters of a qcow2 file begin before the file's end.
 pub(super) fn check_qcow2(
     file: &mut (impl Read + Seek),

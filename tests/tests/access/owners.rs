@@ -139,6 +139,7 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "ImageService/DeleteImage"
         | "ImageService/UpdateImage"
         | "ImageService/ReplicateImage" => vec![json!({"image": image})],
+        "ImageService/CommitImage" => vec![json!({"name": "mine", "snapshot": of_vm})],
         "VmService/CreateVm" => vec![json!({"name": "mine", "image": image})],
         "VmService/SetVmPower" => (1..=6)
             .map(|action| json!({"vm": vm, "action": action}))

@@ -74,6 +74,7 @@ fn sound(call: &str) -> serde_json::Value {
         "VmService/ProtectVm" => json!({"vm": "nobody"}),
         "SnapshotService/ReplicateSnapshot" => json!({"snapshot": "nothing", "replicas": 1}),
         "ClusterService/CreateCertificate" => json!({"name": "made", "role": 1}),
+        "ImageService/CommitImage" => json!({"name": "made", "snapshot": "nothing"}),
         "ImageService/ImportImage" => json!({"header": {"name": "made"}}),
         "GuestService/Exec" => json!({"start": {"vm": "v", "argv": ["dHJ1ZQ=="]}}),
         "GuestService/Forward" => json!({"start": {"vm": "v", "port": 80}}),

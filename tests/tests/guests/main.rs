@@ -4,6 +4,7 @@ mod agent_restart;
 mod cloud;
 mod console;
 mod debian;
+mod disks;
 mod endings;
 mod everyday;
 mod exec;

@@ -29,6 +29,27 @@ Examples:
       --cmdline 'console=ttyS0' \\
       --ready-line 'forkypig-guest ready' --boot-timeout 30s")]
     Import(Box<ImportArgs>),
+    /// Create an image from the disk of a snapshot.
+    #[command(after_help = "\
+Examples:
+  fpagent exec demo -- sync
+  fpagent snapshot create demo installed
+  fpagent image commit app demo@installed
+
+The image gets the kernel and the settings of the snapshot's image. It contains no memory:
+run `sync` in the guest before the snapshot, so that all files are on the disk.")]
+    Commit {
+        /// Name of the new image.
+        name: String,
+        /// Snapshot with the disk: SNAPSHOT, @SNAPSHOT or VM@SNAPSHOT.
+        snapshot: String,
+        /// The option `--owner`.
+        #[command(flatten)]
+        owner: OwnerArg,
+        /// The option `--request-id`.
+        #[command(flatten)]
+        change: Change,
+    },
     /// List all images.
     #[command(after_help = "Examples:\n  fpagent image ls -o wide")]
     Ls,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use proto::v1::{
-    DeleteImageRequest, GetImageRequest, GuestAgent, ImageFileKind, ImportImageHeader,
-    ListImagesRequest, ReplicateImageRequest, UpdateImageRequest,
+    CommitImageRequest, DeleteImageRequest, GetImageRequest, GuestAgent, ImageFileKind,
+    ImportImageHeader, ListImagesRequest, ReplicateImageRequest, UpdateImageRequest,
 };
 use tonic::Status;
 
@@ -46,9 +46,41 @@ pub(super) async fn replicate(
     copied.await.map(ImageView::from)
 }
 
+/// Creates an image from the disk of a snapshot. A large disk takes long: give `reach` the time limit
+/// [`COPIED_WITHIN`].
+pub(crate) async fn commit(
+    reach: &Reach,
+    request: CommitImageRequest,
+) -> Result<ImageView, Failure> {
+    let committed = reach.change(&request.request_id, async |attempt| {
+        attempt
+            .images()
+            .commit_image(attempt.request(request.clone()))
+            .await
+    });
+    committed.await.map(ImageView::from)
+}
+
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::Import(args) => import(context, *args).await,
+        ImageCommand::Commit {
+            name,
+            snapshot,
+            owner,
+            change,
+        } => {
+            let progress = Progress::spinner(format!("copying the disk of {snapshot}"));
+            let request = CommitImageRequest {
+                name,
+                snapshot,
+                request_id: change.id(),
+                owner: owner.owner,
+            };
+            let image = commit(&context.reach_for(COPIED_WITHIN)?, request).await?;
+            drop(progress);
+            context.one(image)
+        }
         ImageCommand::Ls => {
             let reach = context.reach()?;
             let listed = reach.call(async |attempt| {

@@ -1,5 +1,6 @@
 //! A fake agent that answers as a test tells it, over a Unix socket and TLS, with real certificates and tokens.
 
+mod images;
 mod services;
 
 use std::{

@@ -3,7 +3,7 @@
 use std::{pin::Pin, sync::atomic::Ordering};
 
 use futures::{Stream, stream};
-use proto::v1::{import_image_request::Part, *};
+use proto::v1::*;
 use tonic::{Request, Response, Status, Streaming};
 use trust::{
     authority::Authority,
@@ -14,7 +14,7 @@ use ulid::Ulid;
 
 use super::Shared;
 
-type Answer<T> = Result<Response<T>, Status>;
+pub(super) type Answer<T> = Result<Response<T>, Status>;
 
 fn vm(name: &str) -> Vm {
     Vm {
@@ -33,7 +33,7 @@ fn parts<T: Send + 'static, const N: usize>(parts: [T; N]) -> Response<Parts<T>>
     Response::new(Box::pin(stream::iter(parts.map(Ok))))
 }
 
-fn unused<T>() -> Answer<T> {
+pub(super) fn unused<T>() -> Answer<T> {
     Err(Status::unimplemented("no test needs it"))
 }
 
@@ -218,66 +218,6 @@ impl vm_service_server::VmService for Shared {
         } else {
             Box::pin(stream::iter([chunk("hello\nwor"), chunk("ld\n")]))
         }))
-    }
-}
-
-#[tonic::async_trait]
-impl image_service_server::ImageService for Shared {
-    async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> Answer<Image> {
-        let mut parts = request.into_inner();
-        let mut image = Image::default();
-        while let Some(part) = parts.message().await? {
-            match part.part {
-                Some(Part::Header(header)) => {
-                    image.guest_agent = header.guest_agent;
-                    (image.name, image.cmdline) = (header.name, header.cmdline);
-                }
-                Some(Part::BeginFile(kind)) => image.files.push(ImageFile {
-                    kind,
-                    ..Default::default()
-                }),
-                Some(Part::Chunk(chunk)) => {
-                    let file = image
-                        .files
-                        .last_mut()
-                        .ok_or_else(|| Status::invalid_argument("no file was begun"))?;
-                    file.size_bytes += chunk.len() as u64;
-                }
-                Some(Part::Zeros(count)) => {
-                    let file = image.files.last_mut();
-                    file.ok_or_else(|| Status::invalid_argument("no file was begun"))?
-                        .size_bytes += count;
-                }
-                None => return Err(Status::invalid_argument("an empty part")),
-            }
-        }
-        Ok(Response::new(image))
-    }
-
-    async fn list_images(
-        &self,
-        _request: Request<ListImagesRequest>,
-    ) -> Answer<ListImagesResponse> {
-        unused()
-    }
-
-    async fn get_image(&self, _request: Request<GetImageRequest>) -> Answer<Image> {
-        unused()
-    }
-
-    async fn update_image(&self, _request: Request<UpdateImageRequest>) -> Answer<Image> {
-        unused()
-    }
-
-    async fn replicate_image(&self, _request: Request<ReplicateImageRequest>) -> Answer<Image> {
-        unused()
-    }
-
-    async fn delete_image(
-        &self,
-        _request: Request<DeleteImageRequest>,
-    ) -> Answer<DeleteImageResponse> {
-        unused()
     }
 }
 

@@ -57,6 +57,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
         "forkypig.v1.ImageService",
         &[
             ("ImportImage", OPERATOR),
+            ("CommitImage", OPERATOR),
             ("ListImages", VIEWER),
             ("GetImage", VIEWER),
             ("DeleteImage", OPERATOR),

@@ -113,7 +113,14 @@ impl Api {
         }
     }
 
-    fn new_file(&self) -> Result<Incoming, ApiError> {
+    pub(super) fn importer(&self) -> Importer {
+        Importer {
+            qemu_img: self.node.qemu_img.clone(),
+            user: self.node.helper_user,
+        }
+    }
+
+    pub(super) fn new_file(&self) -> Result<Incoming, ApiError> {
         let name = format!("import-{}", Ulid::new());
         Incoming::begin(&self.node.vms.engine().layout, &name).map_err(write_failed)
     }
@@ -160,10 +167,7 @@ impl Api {
         &self,
         incoming: Incoming,
     ) -> Result<(DiskBlob, Option<Firmware>), ApiError> {
-        let importer = Importer {
-            qemu_img: self.node.qemu_img.clone(),
-            user: self.node.helper_user,
-        };
+        let importer = self.importer();
         let path = incoming.path().to_owned();
         let format = spawn_blocking(move || Format::of_file(&mut File::open(path)?));
         let format = format
@@ -174,7 +178,9 @@ impl Api {
             other => {
                 let mut converted = self.new_file()?;
                 let conversion = importer.convert(incoming.path(), other, converted.path());
-                self.while_there_is_room(conversion).await?;
+                self.while_there_is_room(conversion)
+                    .await?
+                    .map_err(disk_failed)?;
                 converted.is_written_by_others();
                 converted
             }
@@ -195,29 +201,30 @@ impl Api {
         Ok((blob, firmware))
     }
 
-    /// Runs a conversion. Ends it before it takes the disk space that is reserved for the log.
-    async fn while_there_is_room(
+    /// Runs work that writes files, and returns its result. Fails before the work takes the disk space that is reserved
+    /// for the log.
+    pub(super) async fn while_there_is_room<T, E>(
         &self,
-        conversion: impl Future<Output = Result<(), DiskError>>,
-    ) -> Result<(), ApiError> {
-        let mut conversion = std::pin::pin!(conversion);
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<T, E>, ApiError> {
+        let mut work = std::pin::pin!(work);
         let mut check = interval(CONVERSION_CHECK);
         check.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                converted = &mut conversion => {
-                    if converted.is_err() {
+                done = &mut work => {
+                    if done.is_err() {
                         // `qemu-img` fails in any way when the disk is full.
                         self.has_room()?;
                     }
-                    return converted.map_err(disk_failed);
+                    return Ok(done);
                 }
                 _ = check.tick() => self.has_room()?,
             }
         }
     }
 
-    async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
+    pub(super) async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
         if self.node.host.free_bytes().map_err(write_failed)? < self.node.host.reserves.disk {
             self.has_room()?;
         }

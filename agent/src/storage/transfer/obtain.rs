@@ -13,7 +13,7 @@ use qemu::{
     failpoint,
     write_back::{WriteBack, sync_folder},
 };
-use raft::state::{Command, Content, NodeId, SnapshotId, State, VmId};
+use raft::state::{Command, Content, NodeId, Snapshot, SnapshotId, State, VmId};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
@@ -134,6 +134,28 @@ impl Storage {
             },
         }
         Ok(Some(kept))
+    }
+
+    /// Fetches the missing disk layers of a snapshot, without its memory. The layers and their group stay while the
+    /// result is held. This node does not become a holder of the snapshot.
+    pub async fn borrow_layers(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        content: &Content,
+    ) -> Result<(Kept, Reserved), StorageError> {
+        let mut files = Files::default();
+        files.add_layers(&content.layers);
+        let kept = Kept::begin(self, snapshot.id, &files);
+        let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
+        self.until_collected().await;
+        let mut layers = file::of_snapshot(content);
+        layers.retain(|(file, _)| matches!(file, FileName::Layer(_)));
+        let sources = || self.holders(snapshot.id);
+        tokio::select! {
+            fetched = self.ensure_files(layers, &reserved, None, sources, &kept, None) => fetched?,
+            () = self.until_gone(snapshot.id) => return Err(StorageError::SnapshotGone),
+        }
+        Ok((kept, reserved))
     }
 
     /// Waits until no collection of unused files is running: a collection that listed the files earlier could remove

@@ -153,3 +153,44 @@ fn files_that_cannot_be_imported_are_refused_with_the_reason() {
         assert!(problem.contains(words), "{name}: {problem}");
     }
 }
+
+/// Flattens the files `chain` into the file `flat`, with twice the size of the raw disk.
+async fn flatten(disks: &Disks, chain: &[&str]) -> Result<(), DiskError> {
+    let importer = Importer {
+        qemu_img: "qemu-img".into(),
+        user: None,
+    };
+    let [scratch, flat] = ["scratch", "flat"].map(|name| PathBuf::from(disks.path(name)));
+    for path in [&scratch, &flat] {
+        File::create(path).unwrap();
+    }
+    let chain = chain
+        .iter()
+        .map(|name| File::open(disks.path(name)).unwrap());
+    importer
+        .flatten(chain.collect(), 2 * SIZE, &scratch, &flat)
+        .await?;
+    assert_eq!(importer.virtual_bytes(&flat).await?, 2 * SIZE);
+    Ok(())
+}
+
+#[tokio::test]
+async fn flattening_reads_only_the_stated_chain() {
+    let disks = Disks::new();
+    let [raw, top, flat, other] = ["raw", "top", "flat", "other"].map(|name| disks.path(name));
+    fs::write(&other, vec![1; 1 << 20]).unwrap();
+    disks.write("base", "qcow2", "compat=1.1");
+    qemu_img(&["create", "-q", "-f", "qcow2", &top, "8M"]);
+    for file in [&top, &disks.path("base")] {
+        qemu_img(&["rebase", "-u", "-F", "raw", "-b", &other, file]);
+    }
+    flatten(&disks, &["top", "base"]).await.unwrap();
+    qemu_img(&["compare", "-q", "-f", "raw", "-F", "qcow2", &raw, &flat]);
+
+    disks.write("split", "qcow2", &format!("data_file={other}"));
+    let refused = flatten(&disks, &["top", "split"]).await.unwrap_err();
+    assert!(
+        matches!(refused, DiskError::NotADisk(NotADisk::InOtherFiles)),
+        "{refused}"
+    );
+}
