@@ -32,6 +32,9 @@ use crate::{
 /// Lets QEMU allocate 2 KiB instead of 64 KiB for a small write, and copy nothing from the layers below.
 const SUBCLUSTERS: &str = "extended_l2=on";
 
+/// Position of the L1 table in a new overlay: behind the clusters of the header, the refcount table and its first block.
+const NEW_L1_OFFSET: u64 = 3 << 16;
+
 /// Mode of a frozen layer: a layer that is never written again.
 const FROZEN: u32 = 0o440;
 
@@ -172,6 +175,7 @@ impl Overlays {
 
     /// True if nothing was written to the overlay since it was created. The guest must be stopped and the disk flushed.
     /// A new overlay ends with its L1 table, and every write allocates at least an L2 table behind that.
+    /// Growing an overlay can move its L1 table behind the written data, so a moved table counts as a write.
     pub fn is_untouched(&self, name: &LayerName) -> io::Result<bool> {
         let file = File::open(self.layout.layer(name))?;
         // `l1_size` and `l1_table_offset` in the header (docs/interop/qcow2.rst in QEMU).
@@ -179,7 +183,8 @@ impl Overlays {
         file.read_exact_at(&mut entries, 36)?;
         file.read_exact_at(&mut offset, 40)?;
         let table_bytes = 8 * u64::from(u32::from_be_bytes(entries));
-        Ok(u64::from_be_bytes(offset).checked_add(table_bytes) == Some(file.metadata()?.len()))
+        Ok(u64::from_be_bytes(offset) == NEW_L1_OFFSET
+            && NEW_L1_OFFSET + table_bytes == file.metadata()?.len())
     }
 
     /// Lets the VM's lineage read a layer that is still being written: forks use the layer as a backing file.
@@ -279,6 +284,20 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[tokio::test]
+    async fn a_write_is_still_noticed_after_the_overlay_has_grown() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(dir.path(), None).unwrap();
+        let overlays = Overlays::new(layout.clone(), "qemu-img".into());
+        let (bytes, name) = (64 << 20, LayerName("A".into()));
+        overlays.prepare(bytes).await.unwrap();
+        overlays.create(&name, bytes, None).unwrap();
+        for command in ["write 0 4k", "truncate 2G"] {
+            qemu_io(&layout.layer(&name), command).await;
+        }
+        assert!(!overlays.is_untouched(&name).unwrap());
     }
 
     async fn qemu_io(path: &Path, command: &str) {

@@ -42,11 +42,12 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 
 pub use self::{
     commands::{
-        BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive, BlockdevSnapshot,
-        Capability, Command, Cont, DeviceDel, ExitPreconfig, HumanMonitorCommand, Job, JobDismiss,
-        JobFinalize, JobStatus, MigrateIncoming, MigrateSetCapabilities, ObjectAdd,
-        QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats, QueryJobs, QueryMigrate,
-        QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop, SystemPowerdown,
+        BlockResize, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive,
+        BlockdevSnapshot, Capability, Command, Cont, DeviceDel, ExitPreconfig, HumanMonitorCommand,
+        Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming, MigrateSetCapabilities,
+        ObjectAdd, QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats, QueryJobs,
+        QueryMigrate, QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop,
+        SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };

@@ -179,7 +179,6 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
     vm.prepare(
         &StreamName("held".into()),
         &LayerName("after-held".into()),
-        DISK,
         Mode::Auto,
     )
     .await?;

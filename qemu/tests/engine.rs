@@ -15,7 +15,7 @@ use qemu::{
     },
     names::{BaseName, LayerName, StreamName},
 };
-use support::{DISK, Host, memory::compare, records};
+use support::{Host, memory::compare, records};
 
 /// The guest writes to random pages, zeroes pages, and writes to its disk at full speed.
 async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {
@@ -189,7 +189,7 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
     let mut child = host.wait("child", &expected, 1).await?;
     for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
         parent
-            .prepare(stream, &LayerName(layer.into()), DISK, Mode::Auto)
+            .prepare(stream, &LayerName(layer.into()), Mode::Auto)
             .await?;
     }
     let captured = host

@@ -106,9 +106,7 @@ impl Lineage {
             // for several clients at once.
             let other = StreamName(format!("other{round}"));
             let layer = LayerName(format!("after-other{round}"));
-            self.vm
-                .prepare(&other, &layer, self.host.disk, Mode::Auto)
-                .await?;
+            self.vm.prepare(&other, &layer, Mode::Auto).await?;
             self.random.moment(Duration::from_millis(50)).await;
         }
         let captured = self

@@ -17,6 +17,7 @@ pub const FIRST: u32 = 1;
 /// - Images without a kernel can be started: the state contains the firmware for their disks, and what a VM gets when it
 ///   boots for the first time.
 /// - A snapshot can be deleted if only its own VM depends on it.
+/// - A VM's disk can grow, and a VM can continue from a snapshot with a smaller disk.
 /// - Rejections contain sizes with units.
 pub const SECOND: u32 = 2;
 

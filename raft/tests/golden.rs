@@ -119,7 +119,7 @@ fn states_are_read_as_they_were_written() {
 }
 
 /// Proposals whose encoding differs between versions 1 and 2.
-fn second_proposals() -> [(&'static str, Proposal); 4] {
+fn second_proposals() -> [(&'static str, Proposal); 5] {
     let all = samples::proposals()
         .into_iter()
         .map(|(_, proposal)| proposal);
@@ -146,6 +146,13 @@ fn second_proposals() -> [(&'static str, Proposal); 4] {
         },
         ..create.clone()
     };
+    let resize = Proposal {
+        command: Command::ResizeVm {
+            vm: "web".into(),
+            disk_bytes: 1 << 30,
+        },
+        ..create.clone()
+    };
     let timeout = Proposal {
         command: Command::SetBootTimeout {
             image: "tiny".into(),
@@ -157,6 +164,7 @@ fn second_proposals() -> [(&'static str, Proposal); 4] {
         ("create", create),
         ("import", import),
         ("report", report),
+        ("resize", resize),
         ("timeout", timeout),
     ]
 }

@@ -45,7 +45,7 @@ pub(super) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Status> {
 
 /// Converts an error of a forwarded call. A status with a source was created on this side, because the connection to
 /// the node broke. Any other status comes from the node and is passed on.
-fn cut(status: Status, node: &str) -> Status {
+pub(super) fn cut(status: Status, node: &str) -> Status {
     if std::error::Error::source(&status).is_none() {
         return status;
     }

@@ -7,6 +7,7 @@ mod copy_qemu;
 mod exec;
 mod exec_qemu;
 mod forward;
+mod resize;
 
 pub use asked::run as answer_guests;
 

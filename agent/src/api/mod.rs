@@ -281,6 +281,7 @@ fn subject(by: &Actor, command: &Command) -> String {
         Command::SetPower { vm, action } => format!("VM {vm}, {action:?}"),
         Command::DeleteVm { vm, .. }
         | Command::ResetVm { vm, .. }
+        | Command::ResizeVm { vm, .. }
         | Command::ProtectVm { vm, .. }
         | Command::SuspendVm { vm, .. } => format!("VM {vm}"),
         Command::MoveVm { vm, node, .. } => match node {

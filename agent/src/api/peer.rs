@@ -5,10 +5,10 @@ use std::pin::Pin;
 use futures::{Stream, StreamExt as _};
 use proto::peer::{
     DescribeFileRequest, DescribeFileResponse, FetchAuthorityRequest, FetchAuthorityResponse,
-    FetchImageRequest, FetchImageResponse, HandSecretsRequest, HandSecretsResponse, ObserveRequest,
-    ObserveResponse, PrepareForkRequest, PrepareForkResponse, ReadConsoleRequest,
-    ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReceiveVmRequest, ReceiveVmResponse,
-    RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
+    FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HandSecretsRequest,
+    HandSecretsResponse, ObserveRequest, ObserveResponse, PrepareForkRequest, PrepareForkResponse,
+    ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReceiveVmRequest,
+    ReceiveVmResponse, RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
     peer_service_server::PeerService,
 };
 use proto::v1::{
@@ -25,7 +25,7 @@ use super::{
     Api,
     carry::{Answers, first},
     certificate::internal,
-    console, console_log, observe, wait,
+    console, console_log, deadline, observe, wait,
 };
 use crate::{
     convert,
@@ -133,6 +133,14 @@ impl PeerService for Api {
         request: Request<ReceiveVmRequest>,
     ) -> Result<Response<ReceiveVmResponse>, Status> {
         self.receive(request.into_inner()).await.map(Response::new)
+    }
+
+    async fn grow_disk(
+        &self,
+        request: Request<GrowDiskRequest>,
+    ) -> Result<Response<GrowDiskResponse>, Status> {
+        let grown = self.grow_disk_here(&request.get_ref().vm, deadline(&request));
+        grown.await.map(Response::new)
     }
 
     async fn wait_guest(

@@ -14,7 +14,8 @@ use proto::{
         ForkResponse, GetGroupRequest, GetVmRequest, Group, ListGroupsRequest, ListGroupsResponse,
         ListVmsRequest, ListVmsResponse, MoveVmRequest, MoveVmResponse, PowerAction as Action,
         ProtectVmRequest, ReadLogsRequest, ReadLogsResponse, ResetVmRequest, ResetVmResponse,
-        SetVmPowerRequest, SuspendVmRequest, Vm, WaitVmRequest, vm_service_server::VmService,
+        ResizeVmRequest, ResizeVmResponse, SetVmPowerRequest, SuspendVmRequest, Vm, WaitVmRequest,
+        vm_service_server::VmService,
     },
 };
 use raft::state::{
@@ -245,6 +246,15 @@ impl VmService for Api {
         let (by, deadline) = asked(&request)?;
         let reset = self.reset(&by, request.into_inner(), deadline);
         reset.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn resize_vm(
+        &self,
+        request: Request<ResizeVmRequest>,
+    ) -> Result<Response<ResizeVmResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let resized = self.resize(&by, request.into_inner(), deadline);
+        resized.await.map(Response::new)
     }
 
     async fn suspend_vm(&self, request: Request<SuspendVmRequest>) -> Result<Response<Vm>, Status> {

@@ -45,6 +45,9 @@ pub enum CommandError {
     /// The VM's guest runs already.
     #[error("it runs already")]
     Runs,
+    /// The VM's guest does not run.
+    #[error("it is not running")]
+    NotRunning,
     /// An action on the process or its files failed.
     #[error(transparent)]
     Machine(#[from] MachineError),
@@ -119,6 +122,13 @@ pub enum Command {
         /// Answered with the frozen layers, the newest first. `None` if the VM has never run here.
         done: oneshot::Sender<Result<Option<Vec<LayerName>>, CommandError>>,
     },
+    /// Grow the disk of a running guest.
+    GrowDisk {
+        /// New size of the disk in bytes.
+        disk_bytes: u64,
+        /// Answered when QEMU has notified the guest.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
     /// Start a process that waits for a stream.
     Prestart {
         /// How to start the process.
@@ -169,8 +179,6 @@ pub enum Command {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.
         layer: LayerName,
-        /// Size of the VM's disk in bytes.
-        disk_bytes: u64,
         /// Mode of the capture.
         mode: Mode,
     },

@@ -23,7 +23,7 @@ pub const NEWEST: u32 = 1;
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
     /// The operation.
-    #[prost(oneof = "request::What", tags = "1, 2, 3, 4, 5, 6, 16, 17, 18")]
+    #[prost(oneof = "request::What", tags = "1, 2, 3, 4, 5, 6, 7, 16, 17, 18")]
     pub what: Option<request::What>,
 }
 
@@ -35,7 +35,7 @@ impl From<request::What> for Request {
 
 /// The operation of a [`Request`].
 pub mod request {
-    use super::{Continue, Exec, Exit, Fork, Forward, Look, Oneof, Receive, Send, Wait};
+    use super::{Continue, Exec, Exit, Fork, Forward, Grow, Look, Oneof, Receive, Send, Wait};
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
     /// from 16 on.
@@ -64,6 +64,9 @@ pub mod request {
         /// same.
         #[prost(message, tag = "6")]
         Continue(Continue),
+        /// Grows the root partition and file system. Answered by one [`super::Answer`].
+        #[prost(message, tag = "7")]
+        Grow(Grow),
         /// Forks this VM. Answered by one [`super::Forked`].
         #[prost(message, tag = "16")]
         Fork(Fork),
@@ -94,6 +97,14 @@ pub struct Forward {
     /// The port.
     #[prost(uint32, tag = "2")]
     pub port: u32,
+}
+
+/// Grows the root partition and file system to the end of their disk.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Grow {
+    /// The new size of the disk in bytes. The guest waits until its kernel reports this size.
+    #[prost(uint64, tag = "1")]
+    pub disk_bytes: u64,
 }
 
 /// Asks for the guest's state.

@@ -63,6 +63,7 @@ impl Machine {
         // A fork shares its base.
         self.early = Early::new(None);
         self.record.layers.extend(shape.below);
+        self.known_disk_bytes = Some(shape.disk_bytes);
         // Save the record before creating the overlay: it shows that the file belongs to this VM.
         self.record.save(&self.dir)?;
         failpoint::reached("shape.saved");

@@ -8,6 +8,7 @@ mod firmware;
 mod load;
 pub mod merge;
 mod network;
+mod resize;
 mod rest;
 mod seed;
 mod start;
@@ -167,6 +168,8 @@ pub struct Machine {
     pub(crate) memory: Option<Arc<Mutex<Memory>>>,
     /// An overlay that is open in QEMU but not in use yet.
     pub(crate) spare: Option<LayerName>,
+    /// Size of the disk, bytes. `None` if QEMU must be asked.
+    known_disk_bytes: Option<u64>,
     /// Work done ahead for a capture.
     pub(crate) prepared: Option<Prepared>,
     /// State of the base that is created before a capture needs it.

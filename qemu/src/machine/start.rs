@@ -161,6 +161,7 @@ impl Machine {
         match connected {
             Ok(session) => Ok(Self {
                 supports: program.supports,
+                known_disk_bytes: launch.new_layer.then_some(launch.disk_bytes),
                 kernel_ran: !matches!(launch.start, Start::Boot { .. }),
                 ..Self::of(engine, dir, record, process, session, group)
             }),
@@ -286,6 +287,7 @@ impl Machine {
             events,
             memory: None,
             spare: None,
+            known_disk_bytes: None,
             prepared: None,
             early: Early::new(engine.early_bases.as_ref().filter(|_| is_booted)),
             merging: Merging::default(),

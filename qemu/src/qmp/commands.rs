@@ -28,6 +28,7 @@ macro_rules! commands {
 }
 
 commands! {
+    BlockResize = "block_resize" -> Done;
     BlockStream = "block-stream" -> Done;
     BlockdevAdd = "blockdev-add" -> Done;
     BlockdevDel = "blockdev-del" -> Done;
@@ -165,6 +166,16 @@ pub struct BlockStream {
     pub auto_finalize: bool,
     /// Whether QEMU forgets the job when it has ended.
     pub auto_dismiss: bool,
+}
+
+/// Changes the size of a block node, and notifies the guest if its disk uses the node.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub struct BlockResize {
+    /// The node.
+    pub node_name: String,
+    /// The new size, bytes.
+    pub size: u64,
 }
 
 /// Asks for all jobs.

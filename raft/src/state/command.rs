@@ -195,6 +195,8 @@ pub enum Command {
     SetPower { vm: String, action: PowerAction },
     /// Deletes a VM. A running VM is deleted only with `force`.
     DeleteVm { vm: String, force: bool },
+    /// Grows a VM's disk.
+    ResizeVm { vm: String, disk_bytes: u64 },
     /// Reports the host ports that forward to a VM's published ports, by guest port.
     ReportPorts { vm: VmId, ports: BTreeMap<u16, u16> },
     /// Reports the states of VMs as their node sees them.

@@ -82,6 +82,7 @@ impl Command {
             | Self::CreateVm { .. }
             | Self::SetPower { .. }
             | Self::DeleteVm { .. }
+            | Self::ResizeVm { .. }
             | Self::CreateSnapshot { .. }
             | Self::ResetVm { .. }
             | Self::SuspendVm { .. }

@@ -103,6 +103,12 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
         .output()?;
     anyhow::ensure!(login.stdout == b"0\n", "{login:?}");
 
+    node.fp(&["vm", "resize", "web", "--disk", "6G", "--timeout", BOOT])?
+        .success()?;
+    let size = shell(&cluster, 1, "web", "df --output=size -BM / | tail -n 1")?;
+    let size: u32 = size.trim().trim_end_matches('M').parse()?;
+    anyhow::ensure!(size > 5_400, "the resized file system has only {size} MiB");
+
     node.fp(&["fork", "web", "-n", "2"])?.success()?;
     let mut keys = Vec::new();
     for name in ["web-1", "web-2"] {

@@ -61,3 +61,37 @@ fn a_committed_image_outlives_its_snapshot() -> anyhow::Result<()> {
     }
     check(&cluster, "w", 1, &["one", "two"])
 }
+
+#[test]
+fn a_disk_grows_and_keeps_its_data() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(2)?;
+    boot(&cluster, 1, &[("v", &["--node", "node1", "--disk", "1G"])])?;
+    write(&cluster, "v", "one")?;
+    fp(&cluster, "vm pause v")?;
+    refused(&cluster, "vm resize v --disk 2G", "resume it")?;
+    // The second capture finds no writes, and leaves an unused overlay of the old size open in QEMU.
+    fp(&cluster, "snapshot create v small")?;
+    fp(&cluster, "snapshot create v unchanged")?;
+    fp(&cluster, "vm resume v")?;
+    cluster.node_mut(1).kill()?;
+    cluster.node_mut(1).start()?;
+    cluster.wait_online(2)?;
+    ready(&cluster, 2, "v")?;
+
+    refused(&cluster, "vm resize v --disk 512M", "cannot shrink")?;
+    fp(&cluster, "vm resize v --disk 2G")?;
+    write(&cluster, "v", "two")?;
+    fp(&cluster, "fork v")?;
+    check(&cluster, "v-1", 2, &["one", "two"])?;
+    fp(&cluster, "vm resize v --disk 2G")?;
+    check(&cluster, "v", 2, &["one", "two"])?;
+
+    fp(&cluster, "vm reset v --to small")?;
+    check(&cluster, "v", 1, &["one"])?;
+    for line in ["vm stop v --force", "vm resize v --disk 3G", "vm start v"] {
+        fp(&cluster, line)?;
+    }
+    ready(&cluster, 2, "v")?;
+    fp(&cluster, "vm move v --node node2")?;
+    check(&cluster, "v", 3, &["one"])
+}

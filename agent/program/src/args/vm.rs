@@ -80,6 +80,23 @@ Examples:
     /// End a VM and start it from its disk.
     #[command(after_help = "Examples:\n  fpagent vm restart demo")]
     Restart(PowerArgs),
+    /// Grow the disk of a running or stopped VM, with its root partition and file system.
+    #[command(after_help = "\
+Examples:
+  fpagent vm resize demo --disk 20G
+
+A disk never shrinks. The guest agent grows ext4, XFS and btrfs: at once in a running VM,
+otherwise at the next boot. If the command fails or is interrupted, repeat it.")]
+    Resize {
+        /// Name or id of the VM.
+        vm: String,
+        /// New total size of the disk, such as 20G.
+        #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
+        disk: u64,
+        /// The option `--request-id`.
+        #[command(flatten)]
+        change: Change,
+    },
     /// Reset a VM to a snapshot: memory, devices and disk. The VM's later changes are lost.
     #[command(after_help = "\
 Examples:
@@ -88,7 +105,7 @@ Examples:
   fpagent vm reset demo --to @golden --paused
 
 The snapshot must be of a VM with the same image, size and machine type, and be on the
-VM's node. If the reset fails, the VM continues unchanged.")]
+VM's node. Its disk may be smaller. If the reset fails, the VM continues unchanged.")]
     Reset {
         /// Name or id of the VM.
         vm: String,

@@ -4,7 +4,7 @@ use futures::{StreamExt as _, stream};
 use proto::v1::{
     Accelerator, CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, Limits,
     Machine, MoveVmRequest, OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest,
-    RestartPolicy, SetVmPowerRequest, SuspendVmRequest, Unready,
+    ResizeVmRequest, RestartPolicy, SetVmPowerRequest, SuspendVmRequest, Unready,
 };
 use serde::Serialize;
 
@@ -79,6 +79,14 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             };
             reset(context, request).await
         }
+        VmCommand::Resize { vm, disk, change } => {
+            let request = ResizeVmRequest {
+                vm,
+                disk_bytes: disk,
+                request_id: change.id(),
+            };
+            resize(context, request).await
+        }
         VmCommand::Suspend { vm, change } => {
             let _progress = Progress::spinner(format!("suspending {vm}"));
             let request = SuspendVmRequest {
@@ -126,6 +134,27 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             context.one(VmView::from(protected.await?))
         }
         VmCommand::Rm { vms, force, change } => remove(context, vms, force, &change).await,
+    }
+}
+
+async fn resize(context: &Context, request: ResizeVmRequest) -> Result<(), Failure> {
+    let progress = Progress::spinner(format!("resizing {}", request.vm));
+    let reach = context.reach()?;
+    let resized = reach.change(&request.request_id, async |attempt| {
+        attempt
+            .vms()
+            .resize_vm(attempt.request(request.clone()))
+            .await
+    });
+    let resized = resized.await?;
+    drop(progress);
+    context.one(VmView::from(resized.vm.unwrap_or_default()))?;
+    match resized.file_system_problem.as_str() {
+        "" => Ok(()),
+        problem => Err(Failure::refused(
+            format!("the disk has grown, but not its root file system: {problem}"),
+            "fix this and repeat the command, or grow the file system in the guest yourself",
+        )),
     }
 }
 

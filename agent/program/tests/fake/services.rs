@@ -145,6 +145,10 @@ impl vm_service_server::VmService for Shared {
         }))
     }
 
+    async fn resize_vm(&self, _request: Request<ResizeVmRequest>) -> Answer<ResizeVmResponse> {
+        unused()
+    }
+
     async fn protect_vm(&self, _request: Request<ProtectVmRequest>) -> Answer<Vm> {
         unused()
     }

@@ -112,6 +112,7 @@ impl Api {
             | What::Send(_)
             | What::Receive(_)
             | What::Forward(_)
+            | What::Grow(_)
             | What::Look(_) => {
                 stream.fail("a guest cannot send this request to its host");
                 Ok(())

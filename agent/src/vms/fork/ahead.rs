@@ -44,7 +44,7 @@ pub(super) async fn prepare(
             let handle = hypervisor.vms.get(id).ok_or("the VM is not here")?;
             let stream = names::stream_name(fresh_file(operation));
             capture = Some((id, stream.clone()));
-            let (disk_bytes, mode) = (vm.spec.disk_bytes, engine_mode(mode));
+            let mode = engine_mode(mode);
             let asked = stream.clone();
             let (expected, first) = handle
                 .ask(|done| Command::Expect {
@@ -59,7 +59,6 @@ pub(super) async fn prepare(
                 .tell(Command::Prepare {
                     stream,
                     layer: names::layer_name(fresh_file(operation)),
-                    disk_bytes,
                     mode,
                 })
                 .await?;
@@ -103,7 +102,12 @@ pub(super) async fn prepare(
         let started = hypervisor
             .tasks
             .spawn(async move { start_child(&context, &child, hardware, &with).await });
-        (number, Starting { parts, started })
+        let starting = Starting {
+            parts,
+            disk_bytes: spec.disk_bytes,
+            started,
+        };
+        (number, starting)
     };
     let there = ready.as_ref().map_or(0, |(_, members)| members.len());
     // Pool members take the highest child numbers; processes are started for the rest.

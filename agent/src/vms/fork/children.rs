@@ -119,7 +119,12 @@ pub(super) async fn load_child(
         return Ok(handle);
     }
     let waits = match starting {
-        Some(starting) if starting.parts == *parts => matches!(starting.started.await, Ok(Ok(()))),
+        // The parent may have been resized between the start of the process and the operation.
+        Some(starting)
+            if starting.parts == *parts && starting.disk_bytes == child.spec.disk_bytes =>
+        {
+            matches!(starting.started.await, Ok(Ok(())))
+        }
         Some(starting) => {
             // The captured files differ from the expected ones, so the process that was started in advance is useless.
             tracing::debug!(vm = %child.id, expected = ?starting.parts, captured = ?parts, "restarting a child");

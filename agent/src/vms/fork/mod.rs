@@ -99,6 +99,7 @@ struct Prepared {
 #[derive(Debug)]
 struct Starting {
     parts: Parts,
+    disk_bytes: u64,
     started: JoinHandle<Result<(), OperationError>>,
 }
 

@@ -16,13 +16,12 @@ impl VmTask {
         &mut self,
         stream: StreamName,
         layer: LayerName,
-        disk_bytes: u64,
         mode: Mode,
     ) -> Result<(), CaptureError> {
         let machine = self.machine.as_mut().ok_or_else(no_process)?;
         machine.kernel_runs().await?;
         machine.detach_seed().await?;
-        machine.prepare(&stream, &layer, disk_bytes, mode).await
+        machine.prepare(&stream, &layer, mode).await
     }
 
     pub(super) async fn capture(

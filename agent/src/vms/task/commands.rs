@@ -69,6 +69,10 @@ impl VmTask {
                 answer(done, frozen);
                 return Next::Stay;
             }
+            Command::GrowDisk { disk_bytes, done } => {
+                answer(done, self.grow_disk(disk_bytes).await);
+                return Next::Stay;
+            }
             Command::Prestart { launch, done } => {
                 answer(done, self.prestart(*launch).await);
                 return Next::Stay;
@@ -115,10 +119,9 @@ impl VmTask {
             Command::Prepare {
                 stream,
                 layer,
-                disk_bytes,
                 mode,
             } => {
-                let prepared = self.prepare(stream, layer, disk_bytes, mode).await;
+                let prepared = self.prepare(stream, layer, mode).await;
                 if let Err(error) = prepared {
                     tracing::debug!(vm = %self.name, error = %chain(&error), "cannot prepare a capture");
                 }
@@ -154,6 +157,16 @@ impl VmTask {
         }
         self.not_busy();
         Next::Stay
+    }
+
+    async fn grow_disk(&mut self, bytes: u64) -> Result<(), CommandError> {
+        // The disk of a guest that was loaded but not started may be inactive in QEMU.
+        if !matches!(self.seen.borrow().phase, VmPhase::Running { .. }) {
+            return Err(CommandError::NotRunning);
+        }
+        let machine = self.machine.as_mut().ok_or(CommandError::NoProcess)?;
+        let grown = machine.grow_disk(bytes).await;
+        Ok(grown.inspect_err(|error| self.lost_touch(error))?)
     }
 
     async fn pause(&mut self) -> Result<(), MachineError> {

@@ -99,6 +99,11 @@ impl VmTask {
         self.publish(VmPhase::Booting { boot });
         let started = async {
             let mut machine = Machine::launch(&self.engine, launch.clone()).await?;
+            // The VM may have been resized while it was stopped.
+            if let Err(error) = machine.ensure_disk_size(launch.disk_bytes).await {
+                machine.kill().await?;
+                return Err(error.into());
+            }
             self.let_run(&mut machine).await?;
             Ok::<_, CannotRun>(machine)
         };

@@ -148,7 +148,7 @@ impl Machine {
     ///
     /// `running` says whether the guest runs now. If so, it continues afterwards, unless `afterwards` is
     /// [`Afterwards::Hold`]. `with` is the machine's part in a joint capture: either all its machines are captured at
-    /// the same instant, or none.
+    /// the same instant, or none. `disk_bytes` is the disk size of the snapshot; a smaller disk grows first.
     #[allow(clippy::too_many_arguments)] // The parameters are unrelated.
     pub async fn capture(
         &mut self,
@@ -160,7 +160,8 @@ impl Machine {
         afterwards: Afterwards,
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
-        self.prepare(stream, layer, disk_bytes, mode).await?;
+        self.ensure_disk_size(disk_bytes).await?;
+        self.prepare(stream, layer, mode).await?;
         wait_for_others(with.as_ref(), Stage::Prepared).await?;
         let Some(prepared) = self.prepared.take() else {
             return Err(CaptureError::Machine(MachineError::NotReady(

@@ -33,7 +33,6 @@ impl Machine {
         &mut self,
         stream: &StreamName,
         layer: &LayerName,
-        disk_bytes: u64,
         mode: Mode,
     ) -> Result<(), CaptureError> {
         if self
@@ -53,7 +52,7 @@ impl Machine {
             ));
         }
         let live = tracked && mode != Mode::Paused;
-        self.open_next_overlay(layer, disk_bytes).await?;
+        self.open_next_overlay(layer).await?;
         self.flush_disk().await?;
         failpoint::reached("capture.flushed");
 
@@ -142,11 +141,7 @@ impl Machine {
     }
 
     /// Opens the overlay in QEMU that the disk will switch to.
-    async fn open_next_overlay(
-        &mut self,
-        name: &LayerName,
-        disk_bytes: u64,
-    ) -> Result<(), MachineError> {
+    async fn open_next_overlay(&mut self, name: &LayerName) -> Result<(), MachineError> {
         if self.record.layers.is_empty() || self.spare.is_some() {
             return Ok(());
         }
@@ -156,6 +151,7 @@ impl Machine {
                 "an overlay with this name exists already",
             ));
         }
+        let disk_bytes = self.disk_bytes().await?;
         self.engine.overlays.prepare(disk_bytes).await?;
         self.engine
             .overlays

@@ -30,7 +30,7 @@ use crate::{
     names::{LayerName, StreamName},
     qmp::{
         BlockStream, BlockdevAdd, Event, Job, JobDismiss, JobFinalize, JobStatus, QmpError,
-        QueryBlock, QueryJobs,
+        QueryJobs,
     },
     record::{Merge, Stage},
     spec::backed_node,
@@ -234,15 +234,6 @@ impl Machine {
             .collect::<io::Result<Vec<_>>>()
             .map_err(system("cannot read the sizes of the disk's layers"))?;
         Ok(plan_merge(&sizes, self.merge_limit()))
-    }
-
-    /// Returns the size of the disk as the guest sees it, bytes.
-    async fn disk_bytes(&self) -> Result<u64, MachineError> {
-        let devices = self.qmp.run(QueryBlock).await?;
-        devices
-            .into_iter()
-            .find_map(|device| Some(device.inserted?.image.virtual_size))
-            .ok_or(MachineError::NotReady("the machine has no disk"))
     }
 
     /// Replaces the merged layers in the chain by the new one. Returns `true` if the job is still running.

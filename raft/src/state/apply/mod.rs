@@ -24,6 +24,7 @@ mod quota;
 mod removal;
 mod replicas;
 mod reset;
+mod resize;
 mod schedule;
 mod settings;
 mod share;
@@ -191,6 +192,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::CreateVm { .. } => vm::create(state, by, now, command),
         Command::SetPower { vm, action } => vm::set_power(state, by, now, vm, *action),
         Command::DeleteVm { vm, force } => vm::delete(state, by, now, vm, *force),
+        Command::ResizeVm { vm, disk_bytes } => resize::resize(state, by, vm, *disk_bytes),
         Command::ReportPorts { vm, ports } => published::report(state, *vm, ports),
         Command::ReportVms { node, reports } => vm::report(state, *node, reports),
         Command::ReportSteps { vm, boot, failed } => vm::report_steps(state, *vm, *boot, failed),

@@ -20,7 +20,9 @@ use crate::state::{
     owners::{Actor, Owned as _},
     quotas::Usage,
     response::{Kind, Outcome, Rejection},
+    sizes::size,
 };
+use crate::version::SECOND;
 
 pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     let Command::ResetVm {
@@ -41,7 +43,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Comman
     let snapshot = match (to, vm.source, vm.power) {
         (Some((snapshot, of)), _, _) => {
             let found = Arc::clone(names::snapshot_of(state, by, snapshot, of.as_deref())?);
-            check_fits(&vm, &found)?;
+            check_fits(state.version, &vm, &found)?;
             found
         }
         (None, Source::Snapshot(id), Power::Suspended) => {
@@ -166,13 +168,18 @@ fn open_of(
 }
 
 /// Refuses a snapshot of a different machine: other image, size, machine type or group member.
-pub(super) fn check_fits(vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
+///
+/// Since version 2, the snapshot's disk may be smaller. A larger disk is refused, because only a resize checks the quota.
+pub(super) fn check_fits(version: u32, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
     let machine = |spec: &VmSpec| {
         (
             spec.image,
             spec.cpus,
             spec.memory_bytes,
-            spec.disk_bytes,
+            match version >= SECOND {
+                true => u64::from(spec.disk_bytes > 0),
+                false => spec.disk_bytes,
+            },
             spec.machine,
         )
     };
@@ -186,6 +193,14 @@ pub(super) fn check_fits(vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> 
         return Err(invalid("snapshot", problem));
     }
     if machine(&vm.spec) == machine(&snapshot.spec) {
+        if snapshot.spec.disk_bytes > vm.spec.disk_bytes {
+            let problem = format!(
+                "has a larger disk than {:?}: grow the VM's disk to {} with `fpagent vm resize` first",
+                vm.name,
+                size(version, snapshot.spec.disk_bytes)
+            );
+            return Err(invalid("snapshot", problem));
+        }
         return Ok(());
     }
     Err(invalid(

@@ -37,7 +37,7 @@ const MAX_SELF_FORK: u32 = 1_000;
 /// Maximum size of what a guest gets when it boots for the first time, bytes.
 const MAX_FIRST_BOOT: usize = 64 << 10;
 /// Disk sizes are multiples of this, in bytes.
-const SECTOR: u64 = 512;
+pub(super) const SECTOR: u64 = 512;
 
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     let Command::CreateVm {

@@ -20,6 +20,7 @@ mod removal;
 mod replicas;
 mod requests;
 mod reset;
+mod resize;
 mod resting;
 mod samples;
 mod schedule;

@@ -3,7 +3,7 @@
 use super::*;
 
 impl World {
-    fn reset_command(&mut self, vm: &str, to: Option<&str>) -> Command {
+    pub(super) fn reset_command(&mut self, vm: &str, to: Option<&str>) -> Command {
         Command::ResetVm {
             operation: OperationId(self.id()),
             vm: vm.into(),
@@ -23,7 +23,7 @@ impl World {
     }
 
     /// A running VM `a` with the snapshot `s`.
-    fn with_snapshot() -> (Self, VmId, SnapshotId) {
+    pub(super) fn with_snapshot() -> (Self, VmId, SnapshotId) {
         let mut world = Self::new();
         let vm = world.running("a");
         let operation = world.capture("a", Some("s"));
@@ -31,7 +31,7 @@ impl World {
         (world, vm, operation.snapshot())
     }
 
-    fn suspended(&mut self, vm: &str) -> SnapshotId {
+    pub(super) fn suspended(&mut self, vm: &str) -> SnapshotId {
         let command = self.suspend_command(vm);
         let operation = self.begun(command);
         self.ready(operation);

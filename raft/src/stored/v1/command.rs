@@ -184,6 +184,7 @@ mirrors! {
         // The following variants are written only when the cluster uses version 2 or later.
         ReportPorts { vm: Id, ports: BTreeMap<u16, u16> },
         SetBootTimeout { image: String, boot_timeout_ms: u64 },
+        ResizeVm { vm: String, disk_bytes: u64 },
     }
     enum ObjectName { Image(name: String), Vm(name: String), Snapshot(name: String) }
     enum ScheduleChange { Stop, Follow(schedule: Schedule) }

@@ -149,6 +149,10 @@ impl Run {
             });
             Ok(shaped.await??)
         });
-        Starting { parts, started }
+        Starting {
+            parts,
+            disk_bytes: vm.spec.disk_bytes,
+            started,
+        }
     }
 }

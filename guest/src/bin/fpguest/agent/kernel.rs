@@ -19,6 +19,12 @@ const ADD_ENTROPY: libc::c_ulong = 0x4008_5203;
 const RESEED: libc::c_ulong = 0x5207;
 /// `EXT4_IOC_RESIZE_FS`.
 const RESIZE_EXT4: libc::c_ulong = 0x4008_6610;
+/// `XFS_IOC_FSGEOMETRY_V1`.
+const XFS_GEOMETRY: libc::c_ulong = 0x8070_5864;
+/// `XFS_IOC_FSGROWFSDATA`.
+const RESIZE_XFS: libc::c_ulong = 0x4010_586e;
+/// `BTRFS_IOC_RESIZE`.
+const RESIZE_BTRFS: libc::c_ulong = 0x5000_9403;
 /// Maximum number of bytes that [`add_entropy`] accepts.
 pub const MOST_ENTROPY: usize = 256;
 
@@ -59,6 +65,55 @@ pub fn add_entropy(random: &File, bytes: &[u8]) -> io::Result<()> {
 pub fn resize_ext4(root: &File, blocks: u64) -> io::Result<()> {
     // SAFETY: EXT4_IOC_RESIZE_FS reads a 64-bit number.
     check(unsafe { libc::ioctl(root.as_raw_fd(), RESIZE_EXT4 as _, &raw const blocks) })?;
+    Ok(())
+}
+
+/// `struct xfs_fsop_geom_v1`.
+#[repr(C)]
+#[derive(Default)]
+struct XfsGeometry {
+    before: [u32; 7],
+    inode_percent: u32,
+    blocks: u64,
+    after: [u64; 9],
+}
+
+/// `struct xfs_growfs_data`.
+#[repr(C)]
+struct XfsGrowth {
+    blocks: u64,
+    inode_percent: u32,
+}
+
+/// Grows a mounted XFS file system to `blocks` of its blocks, if it is smaller.
+///
+/// # Errors
+/// Fails if the kernel refuses the new size.
+pub fn resize_xfs(root: &File, blocks: u64) -> io::Result<()> {
+    let mut now = XfsGeometry::default();
+    // SAFETY: XFS_IOC_FSGEOMETRY_V1 writes 112 bytes, which is the size of XfsGeometry.
+    check(unsafe { libc::ioctl(root.as_raw_fd(), XFS_GEOMETRY as _, &raw mut now) })?;
+    if blocks > now.blocks {
+        let growth = XfsGrowth {
+            blocks,
+            inode_percent: now.inode_percent,
+        };
+        // SAFETY: XFS_IOC_FSGROWFSDATA reads a struct xfs_growfs_data.
+        check(unsafe { libc::ioctl(root.as_raw_fd(), RESIZE_XFS as _, &raw const growth) })?;
+    }
+    Ok(())
+}
+
+/// Grows a mounted btrfs file system to the size of its first device.
+///
+/// # Errors
+/// Fails if the kernel refuses the new size.
+pub fn resize_btrfs(root: &File) -> io::Result<()> {
+    // A struct btrfs_ioctl_vol_args: an unused descriptor of eight bytes, then the size as text.
+    let mut arguments = [0_u8; 4096];
+    arguments[8..11].copy_from_slice(b"max");
+    // SAFETY: BTRFS_IOC_RESIZE reads 4096 bytes.
+    check(unsafe { libc::ioctl(root.as_raw_fd(), RESIZE_BTRFS as _, arguments.as_ptr()) })?;
     Ok(())
 }
 

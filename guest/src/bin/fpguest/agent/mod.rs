@@ -91,6 +91,8 @@ struct Me {
     tools: Tools,
     /// The applied incarnation and its failed steps.
     became: Option<(String, Vec<Failed>)>,
+    /// Set if the root file system could not grow at boot. Reported with the first identity only.
+    failed_growth: Option<Failed>,
     /// Whether the follow-up steps of the identity are complete.
     settled: bool,
     /// Waiting fork requests of programs, by request id. A child's identity is sent to the program
@@ -133,14 +135,6 @@ fn wants_agent(command_line: &str) -> bool {
         .any(|word| matches!(word, "fp.agent=off" | "fp.echo") || word.starts_with("fp.hostile="))
 }
 
-/// Returns whether the root file system may grow to the size of its disk. `fp.grow=off` on the
-/// kernel command line prevents this.
-fn wants_growth(command_line: &str) -> bool {
-    !command_line
-        .split_whitespace()
-        .any(|word| word == "fp.grow=off")
-}
-
 /// Runs the agent. Returns only on an error.
 ///
 /// # Errors
@@ -149,15 +143,10 @@ pub fn run() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    if wants_growth(&fs::read_to_string("/proc/cmdline").unwrap_or_default())
-        && let Err(error) = grow::root()
-    {
-        eprintln!(
-            "fpguest agent: cannot grow the root file system to the size of its disk: {error}"
-        );
-    }
+    let failed_growth = grow::at_boot();
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
+        agent.me().failed_growth = failed_growth;
         local::listen(&agent)?;
         let port = find_port().await?;
         serve(&agent, Wire::new(port)).await
@@ -304,7 +293,8 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
     {
         let mut me = agent.me();
         if is_news {
-            let failed = me.tools.apply(hello, &identity);
+            let mut failed = me.tools.apply(hello, &identity);
+            failed.extend(me.failed_growth.take().filter(|_| before.is_none()));
             me.became = Some((identity.incarnation.clone(), failed));
             me.settled = false;
         } else if me.became.is_none() {
@@ -421,6 +411,7 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Send(send)) => files::send(stream, send).await,
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
+        Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
         Some(request::What::Look(_)) => match look::look() {
             Ok(looks) => {
                 if stream.tell(&looks).await.is_ok() {

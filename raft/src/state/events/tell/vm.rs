@@ -1,7 +1,10 @@
 //! Events about VMs.
 
 use super::{Audience, Event, EventKind, Subject, Teller};
-use crate::state::model::{Phase, Power, Source, Vm};
+use crate::state::{
+    model::{Phase, Power, Source, Vm},
+    sizes::size,
+};
 
 impl Teller<'_> {
     pub(super) fn vms(&mut self) {
@@ -83,6 +86,10 @@ impl Teller<'_> {
         }
         if then.life != now.life {
             self.vm_event(EventKind::VmKept, now, super::objects::life_text(now.life));
+        }
+        if then.spec.disk_bytes < now.spec.disk_bytes {
+            let disk = size(self.after.version, now.spec.disk_bytes);
+            self.vm_event(EventKind::VmChanged, now, format!("disk of {disk}"));
         }
         let is_told = self.told.len() > told;
         // Ignores the flag that an open operation sets: the operation has its own events.

@@ -142,6 +142,13 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn grow_disk(
+        &self,
+        _: Request<GrowDiskRequest>,
+    ) -> Result<Response<GrowDiskResponse>, Status> {
+        without_guests()
+    }
+
     async fn wait_guest(
         &self,
         _: Request<WaitGuestRequest>,

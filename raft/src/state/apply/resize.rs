@@ -1,0 +1,60 @@
+//! Grows the disks of VMs.
+
+use super::{invalid, reset, vm::SECTOR};
+use crate::state::{
+    model::{Phase, Power, State, Vm},
+    names,
+    owners::{Actor, Owned as _},
+    quotas::Usage,
+    response::{Outcome, Rejection, Response},
+    sizes::size,
+};
+
+/// Largest size to which a disk can grow, in bytes. A size that QEMU refuses would prevent all later boots.
+const MAX_DISK: u64 = 64 << 40;
+
+pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -> Outcome {
+    let vm = names::vm(state, by, vm)?;
+    vm.check_ruled_by(by)?;
+    // An open operation has copied the VM's specification, or will replace it.
+    reset::check_free(state, vm)?;
+    reset::check_not_captured(state, vm, by)?;
+    check_resizable(vm)?;
+    let Some(more) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
+        let current = size(state.version, vm.spec.disk_bytes);
+        let problem = format!("cannot shrink: give the new total size, at least {current}");
+        return Err(invalid("disk", problem));
+    };
+    if disk_bytes > MAX_DISK || !disk_bytes.is_multiple_of(SECTOR) {
+        let most = size(state.version, MAX_DISK);
+        let problem = format!("must be a multiple of {SECTOR} bytes, and at most {most}");
+        return Err(invalid("disk", problem));
+    }
+    let usage = Usage {
+        disk_bytes: more,
+        ..Usage::default()
+    };
+    state.check_quota(&vm.ownership.owner, usage)?;
+    let id = vm.id;
+    if more > 0 {
+        state.vms.change(&id, |vm| {
+            vm.spec.disk_bytes = disk_bytes;
+            vm.generation += 1;
+        });
+    }
+    Ok(Response::Vm(id))
+}
+
+/// Refuses a VM whose guest can learn of a new size neither now nor at its next boot.
+fn check_resizable(vm: &Vm) -> Result<(), Rejection> {
+    let problem = match (vm.power, vm.phase) {
+        _ if vm.spec.disk_bytes == 0 => "has no disk: create a VM with --disk",
+        (Power::Suspended, _) => "is suspended: resume it first",
+        (Power::Stopped { .. }, _)
+        | (_, Phase::Stopped | Phase::Failed)
+        | (Power::Running, Phase::Running) => return Ok(()),
+        (Power::Paused, _) | (_, Phase::Paused) => "is paused: resume it first",
+        (Power::Running, _) => "is being started: wait until it is running, or stop it",
+    };
+    Err(reset::wrong_state(vm, problem))
+}
