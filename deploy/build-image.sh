@@ -12,7 +12,7 @@ Builds a guest image in OUT_DIR. Does nothing if the image there is up to date.
 Images:
   tiny          busybox and fpguest, which is also the guest's init. Boots in seconds to a root shell on the
                 serial console. The initrd contains the same programs, so a guest also runs without a disk.
-                Disk size: 1 GiB
+                Disk size: 1 GiB. Its kernel and initrd also start container images
   debian        Debian 12 with systemd, OpenSSH and Python. debootstrap builds it from the Debian mirror
                 that this machine uses. Must be built as root. Disk size: 4 GiB. For tests only: the serial
                 console is a root shell without a password. SSH accepts only keys; the guest generates its
@@ -112,6 +112,7 @@ cat >"$work/image.env" <<ENV
 CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0$cmdline_more"
 READY_LINE="forkypig-guest ready"
 ENV
+[ "$kind" != tiny ] || echo CONTAINERS=yes >>"$work/image.env"
 
 rm -f "$out/.stamp"
 for file in vmlinuz initrd disk.qcow2 image.env; do

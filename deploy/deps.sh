@@ -16,7 +16,7 @@ them to apt's sources if necessary. On other systems, only lists what is missing
 Options:
   --test   also install what the tests need: cargo-nextest, linters for shell scripts and Python,
            debootstrap for the Debian guest image, mmdebstrap for hosts with other QEMU versions, GRUB and
-           OVMF for cloud disks,
+           OVMF for cloud disks, skopeo and a registry (in .local/docker-registry) for container images,
            ssh-keyscan, ip for network namespaces, strace to record disk writes, and libfaketime to
            change clocks
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
@@ -41,7 +41,7 @@ needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools debootstrap:debootstrap ip:iproute2 faketime:faketime grub-mkimage:grub-common
         mcopy:mtools mkfs.vfat:dosfstools modprobe:kmod mmdebstrap:mmdebstrap flake8:flake8 mypy:mypy
-        sfdisk:fdisk shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
+        sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
 fi
@@ -136,15 +136,20 @@ if [ "$with_tests" = 1 ] && ! command -v cargo-nextest >/dev/null; then
     say "installing cargo-nextest"
     cargo install --locked cargo-nextest
 fi
-if [ "$with_etcd" = 1 ] && [ ! -x "$repo/.local/etcd/usr/bin/etcd" ] && ! command -v etcd >/dev/null; then
-    say "downloading etcd-server"
+# Unpacks the package of a server into .local/PROGRAM. Installing it would also start a service.
+unpack_server() ( # PROGRAM PACKAGE
+    if [ -x "$repo/.local/$1/usr/bin/$1" ] || command -v "$1" >/dev/null; then return; fi
+    say "downloading $2"
     fetched=$(mktemp -d)
-    trap 'rm -rf "${installer:-}" "$fetched"' EXIT
+    trap 'rm -rf "$fetched"' EXIT
     chmod 755 "$fetched"
-    (cd "$fetched" && { apt-get download -qq etcd-server 2>/dev/null || { update && apt-get download -qq etcd-server; }; })
+    cd "$fetched"
+    apt-get download -qq "$2" 2>/dev/null || { update && apt-get download -qq "$2"; }
+    dpkg-deb -x ./*.deb root
     mkdir -p "$repo/.local"
-    dpkg-deb -x "$fetched"/etcd-server_*.deb "$fetched/etcd"
-    rm -rf "$repo/.local/etcd"
-    mv "$fetched/etcd" "$repo/.local/etcd"
-fi
+    rm -rf "$repo/.local/${1:?}"
+    mv root "$repo/.local/$1"
+)
+if [ "$with_tests" = 1 ]; then unpack_server docker-registry docker-registry; fi
+if [ "$with_etcd" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"

@@ -240,6 +240,7 @@ env_lines() {
     printf 'export FPAGENT_ADDR=%q\n' "$(address 1)"
     printf 'export FPAGENT_NODES="%s"\n' "${addresses% }"
     printf 'export FPAGENT_CERTS=%q\n' "$(node 1)/certs/admin"
+    [ ! -d "$repo/.local/image/tiny" ] || printf 'export FPAGENT_GUEST=%q\n' "$repo/.local/image/tiny"
 }
 
 if [ "$command" = env ]; then

@@ -17,6 +17,7 @@
 //! ([`history::verify`]).
 
 pub mod channel;
+pub mod container;
 pub mod crc;
 pub mod files;
 pub mod group;

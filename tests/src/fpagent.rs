@@ -30,6 +30,16 @@ pub struct Answer {
     pub err: String,
 }
 
+impl From<std::process::Output> for Answer {
+    fn from(output: std::process::Output) -> Self {
+        Self {
+            code: output.status.code().unwrap_or(-1),
+            out: String::from_utf8_lossy(&output.stdout).into_owned(),
+            err: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
+    }
+}
+
 impl Answer {
     /// Parses the output as JSON. Fails if the command failed.
     pub fn json(&self) -> anyhow::Result<Value> {
@@ -87,11 +97,7 @@ pub fn run_on(
             binary().display()
         )
     })?;
-    Ok(Answer {
-        code: output.status.code().unwrap_or(-1),
-        out: String::from_utf8_lossy(&output.stdout).into_owned(),
-        err: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+    Ok(output.into())
 }
 
 /// Creates the command that [`run_on`] runs, without starting it.

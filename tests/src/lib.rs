@@ -8,6 +8,7 @@
 
 pub mod channels;
 pub mod cluster;
+pub mod containers;
 pub mod copies;
 pub mod failpoints;
 pub mod fpagent;

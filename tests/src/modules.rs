@@ -7,9 +7,10 @@ use std::{
 };
 
 /// The crates, relative to the repository.
-const CRATES: [&str; 8] = [
+const CRATES: [&str; 9] = [
     "agent",
     "agent/client",
+    "agent/container",
     "agent/program",
     "agent/trust",
     "guest",

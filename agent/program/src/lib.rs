@@ -15,6 +15,7 @@ mod secrets;
 mod signals;
 mod terminal;
 mod text;
+mod tiny;
 pub mod tree;
 pub mod views;
 

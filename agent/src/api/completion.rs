@@ -81,7 +81,7 @@ pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
             hint: "use --accel auto or tcg, or a node that has KVM",
         },
         Some(Cause::NoMemory) => ApiError::NoMemory(text),
-        Some(Cause::NoSpaceLeft) => ApiError::DiskFull(text),
-        Some(Cause::NoDisk) | None => ApiError::WorkFailed(text),
+        Some(Cause::NoDisk | Cause::NoSpaceLeft) => ApiError::DiskFull(text),
+        None => ApiError::WorkFailed(text),
     }
 }

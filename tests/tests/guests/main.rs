@@ -3,8 +3,10 @@
 mod agent_restart;
 mod cloud;
 mod console;
+mod containers;
 mod debian;
 mod disks;
+mod dockerfiles;
 mod endings;
 mod everyday;
 mod exec;

@@ -1,4 +1,4 @@
-//! The lease that keeps everything a map creates.
+//! The lease that keeps everything a map or a build creates.
 
 use std::time::Duration;
 
@@ -14,10 +14,11 @@ use crate::{failure::Failure, reach::Reach};
 /// Number of renewals during the lifetime of the lease.
 const RENEWALS: u32 = 6;
 
-/// A lease that this map holds.
+/// A lease that this process holds.
 pub struct Lease<'a> {
     reach: &'a Reach,
     id: String,
+    owner: String,
     /// Time after which the map's objects are deleted if the lease is not renewed.
     ttl: Duration,
 }
@@ -34,18 +35,28 @@ impl<'a> Lease<'a> {
             let request = attempt.request(request.clone());
             attempt.leases().create_lease(request).await
         });
-        let id = taken.await?.id;
-        Ok(Self { reach, id, ttl })
+        let taken = taken.await?;
+        Ok(Self::held(reach, taken.id, taken.owner, ttl))
     }
 
     /// Uses an existing lease.
-    pub fn held(reach: &'a Reach, id: String, ttl: Duration) -> Self {
-        Self { reach, id, ttl }
+    pub fn held(reach: &'a Reach, id: String, owner: String, ttl: Duration) -> Self {
+        Self {
+            reach,
+            id,
+            owner,
+            ttl,
+        }
     }
 
     /// Returns the id of the lease.
     pub fn id(&self) -> &str {
         &self.id
+    }
+
+    /// Returns the owner of the lease.
+    pub fn owner(&self) -> &str {
+        &self.owner
     }
 
     /// Returns the option that binds a new object to the lease.

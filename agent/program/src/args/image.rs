@@ -5,7 +5,13 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use units::parse_duration;
 
-use super::{Change, error::ValueError, guest::GuestAgent, owner::OwnerArg};
+use super::{
+    Change,
+    build::{BUILD_EXAMPLES, BuildArgs, TinyArg},
+    error::ValueError,
+    guest::GuestAgent,
+    owner::OwnerArg,
+};
 
 /// Help of `image`.
 pub const IMAGE_EXAMPLES: &str = "\
@@ -17,18 +23,26 @@ Examples:
 /// Subcommands of `image`.
 #[derive(Debug, Subcommand)]
 pub enum ImageCommand {
-    /// Import an image: a disk, a kernel with an optional initrd, or both.
+    /// Import an image: a disk, a kernel with an optional initrd, both, or a container image.
     ///
     /// The disk can be a raw, qcow2, VMDK, VDI, VHD or VHDX file, also compressed with gzip, xz, zstd or bzip2.
     /// The file must contain the whole disk.
     #[command(after_help = "\
 Examples:
   fpagent image import ubuntu noble-server-cloudimg-amd64.img
+  fpagent image import nginx docker://nginx:stable
+  fpagent image import app docker-archive:app.tar
   fpagent image import appliance appliance.vmdk.xz
   fpagent image import tiny --kernel vmlinuz --initrd initrd --disk disk.qcow2 \\
       --cmdline 'console=ttyS0' \\
       --ready-line 'forkypig-guest ready' --boot-timeout 30s")]
     Import(Box<ImportArgs>),
+    /// Run a Dockerfile in a VM. The results are a snapshot to fork and an image to boot.
+    ///
+    /// Programs that RUN leaves running are part of the snapshot. With the additional instruction `READY COMMAND`, the
+    /// build also starts the entry point, and waits until COMMAND succeeds. Unchanged steps do not run again.
+    #[command(after_help = BUILD_EXAMPLES)]
+    Build(Box<BuildArgs>),
     /// Create an image from the disk of a snapshot.
     #[command(after_help = "\
 Examples:
@@ -102,7 +116,7 @@ Examples:
 pub struct ImportArgs {
     /// Name of the image.
     pub name: String,
-    /// Root disk.
+    /// Root disk, or a container image: docker://REGISTRY/NAME:TAG, docker-archive:FILE, oci:DIR or oci-archive:FILE.
     #[arg(value_name = "DISK", conflicts_with = "disk")]
     pub file: Option<PathBuf>,
     /// Expected SHA-256 of the disk's file, as its publisher lists it. Another file is refused.
@@ -142,6 +156,9 @@ pub struct ImportArgs {
     /// Agent program in the guests.
     #[arg(long, value_enum, default_value_t)]
     pub guest_agent: GuestAgent,
+    /// The option `--guest`.
+    #[command(flatten)]
+    pub tiny: TinyArg,
     /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,

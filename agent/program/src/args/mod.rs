@@ -1,6 +1,7 @@
 //! Command-line arguments, read with clap. Scripts depend on the names of commands and options:
 //! never rename or remove one.
 
+pub mod build;
 pub mod choices;
 pub mod cluster;
 mod error;
@@ -168,8 +169,7 @@ pub struct DoctorArgs {
         long,
         value_name = "DIR",
         env = "FPAGENT_GUEST",
-        default_value = "/usr/share/fpagent/tiny",
-        requires = "boot"
+        default_value = "/usr/share/fpagent/tiny"
     )]
     pub guest: PathBuf,
 }

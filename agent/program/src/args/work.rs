@@ -74,10 +74,10 @@ pub struct ExecArgs {
     /// Environment variable for the program; repeatable.
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = label)]
     pub env: Vec<(String, String)>,
-    /// Working directory of the program [default: the user's home directory].
+    /// Working directory of the program [default: the user's home directory, or that of a container image].
     #[arg(long, value_name = "DIR")]
     pub cwd: Option<PathBuf>,
-    /// Name or number of the user that runs the program.
+    /// Name or number of the user that runs the program, optionally with `:GROUP`.
     #[arg(long, short, default_value = "root")]
     pub user: String,
     /// Program to run, with its arguments.

@@ -18,7 +18,9 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{args::DoctorArgs, context::Context, progress::Progress, views::cluster::CheckView};
+use crate::{
+    args::DoctorArgs, context::Context, progress::Progress, tiny::Tiny, views::cluster::CheckView,
+};
 use client::{
     failure::Failure,
     reach::{Address, Reach},
@@ -71,7 +73,7 @@ async fn host(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
 }
 
 async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Failure> {
-    let guest = Guest::read(guest)?;
+    let guest = Tiny::read(guest)?;
     let _progress = Progress::spinner("booting and forking a small guest");
     if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
         checks.extend(guest.try_out(&Fpagent::of(context)?).await);
@@ -89,48 +91,13 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
     checked
 }
 
-/// The files of the guest, as built by `deploy/build-image.sh tiny`.
-struct Guest {
-    folder: PathBuf,
-    cmdline: String,
-    ready_line: String,
-}
-
-impl Guest {
-    fn read(folder: &Path) -> Result<Self, Failure> {
-        let file = folder.join("image.env");
-        let text = fs::read_to_string(&file).map_err(|error| {
-            Failure::refused(
-                format!("there is no guest to boot: {}: {error}", file.display()),
-                "give its directory with --guest; the fpagent package has one, and `deploy/build-image.sh \
-                 tiny DIR` builds one",
-            )
-        })?;
-        let value = |name: &str| {
-            let line = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-            line.map(|value| value.trim().trim_matches('"').to_owned())
-        };
-        let incomplete = || {
-            Failure::refused(
-                format!("{} has no CMDLINE or no READY_LINE", file.display()),
-                "build the guest again with `deploy/build-image.sh tiny DIR`",
-            )
-        };
-        Ok(Self {
-            folder: folder.to_owned(),
-            cmdline: value("CMDLINE").ok_or_else(incomplete)?,
-            ready_line: value("READY_LINE").ok_or_else(incomplete)?,
-        })
-    }
-
+impl Tiny {
     /// Runs the steps until one fails, and deletes what they created.
     async fn try_out(&self, fpagent: &Fpagent) -> Vec<CheckView> {
         let name = format!("doctor-{}", std::process::id());
         let fork = format!("{name}-fork");
-        let file = |name: &str| self.folder.join(name).display().to_string();
-        let (kernel, initrd, disk) = (file("vmlinuz"), file("initrd"), file("disk.qcow2"));
+        let file = |path: &Path| path.display().to_string();
+        let (kernel, initrd, disk) = (file(&self.kernel), file(&self.initrd), file(&self.disk));
         let import = [
             "image",
             "import",

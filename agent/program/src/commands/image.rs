@@ -1,16 +1,17 @@
 //! `fpagent image`: imports, shows, copies and deletes images.
 
-use std::time::Duration;
+use std::{path::Path, time::Duration};
 
+use container::image::Location;
 use proto::v1::{
     CommitImageRequest, DeleteImageRequest, GetImageRequest, GuestAgent, ImageFileKind,
     ImportImageHeader, ListImagesRequest, ReplicateImageRequest, UpdateImageRequest,
 };
-use tonic::Status;
 
 use super::{
-    checksum,
-    upload::{LocalFile, Upload},
+    build, checksum,
+    container::{Container, FREE_BYTES, about, interruptible, kernel, name_ports},
+    upload::{self, LocalFile},
 };
 use crate::{
     args::image::{ImageCommand, ImportArgs},
@@ -48,10 +49,7 @@ pub(super) async fn replicate(
 
 /// Creates an image from the disk of a snapshot. A large disk takes long: give `reach` the time limit
 /// [`COPIED_WITHIN`].
-pub(crate) async fn commit(
-    reach: &Reach,
-    request: CommitImageRequest,
-) -> Result<ImageView, Failure> {
+async fn commit(reach: &Reach, request: CommitImageRequest) -> Result<ImageView, Failure> {
     let committed = reach.change(&request.request_id, async |attempt| {
         attempt
             .images()
@@ -64,6 +62,7 @@ pub(crate) async fn commit(
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {
     match command {
         ImageCommand::Import(args) => import(context, *args).await,
+        ImageCommand::Build(args) => build::run(context, *args).await,
         ImageCommand::Commit {
             name,
             snapshot,
@@ -158,6 +157,38 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
+    let header = ImportImageHeader {
+        name: args.name.clone(),
+        cmdline: args.cmdline,
+        ready_line: args.ready_line,
+        boot_timeout_ms: args.boot_timeout.map_or(0, |timeout| {
+            u64::try_from(timeout.as_millis())
+                .unwrap_or(u64::MAX)
+                .max(1)
+        }),
+        guest_agent: GuestAgent::from(args.guest_agent).into(),
+        owner: args.owner.owner,
+        request_id: args.change.id(),
+    };
+    let source = args.file.as_ref().and_then(|file| file.to_str());
+    if let Some((source, location)) = source.zip(source.and_then(Location::parse)) {
+        if args.kernel.is_some()
+            || args.sha256.is_some()
+            || header.guest_agent() != GuestAgent::Forkypig
+        {
+            return Err(Failure::usage(
+                "--kernel, --sha256 and --guest-agent do not apply to container images",
+                "NAME@sha256:HEX selects an image by its digest",
+            ));
+        }
+        let imported = interruptible(import_container(
+            context,
+            header,
+            &location,
+            &args.tiny.folder,
+        ));
+        return context.one(imported.await.map_err(|failure| about(source, &failure))?);
+    }
     let files = [
         (ImageFileKind::Kernel, &args.kernel),
         (ImageFileKind::Initrd, &args.initrd),
@@ -176,60 +207,22 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         let disk = disk.ok_or_else(|| Failure::usage("--sha256 needs a disk", ""))?;
         checksum::check(disk, expected).await?;
     }
-    let header = ImportImageHeader {
-        name: args.name.clone(),
-        cmdline: args.cmdline,
-        ready_line: args.ready_line,
-        boot_timeout_ms: args.boot_timeout.map_or(0, |timeout| {
-            u64::try_from(timeout.as_millis())
-                .unwrap_or(u64::MAX)
-                .max(1)
-        }),
-        guest_agent: GuestAgent::from(args.guest_agent).into(),
-        owner: args.owner.owner,
-        request_id: args.change.id(),
-    };
-    let image = send(&context.reach_for(COPIED_WITHIN)?, &header, &checked).await?;
+    let image = upload::send(&context.reach_for(COPIED_WITHIN)?, &header, &checked).await?;
     context.one(image)
 }
 
-async fn send(
-    reach: &Reach,
-    header: &ImportImageHeader,
-    files: &[LocalFile],
+async fn import_container(
+    context: &Context,
+    header: ImportImageHeader,
+    location: &Location,
+    tiny: &Path,
 ) -> Result<ImageView, Failure> {
-    let total = files.iter().map(|file| file.size).sum();
-    let progress = Progress::bytes(format!("importing {}", header.name), total);
-    // If a file cannot be read, end the call with an error: the agent must never take a part of a
-    // file for the whole.
-    let unreadable = std::cell::RefCell::new(None);
-    let imported = reach.change(&header.request_id, async |attempt| {
-        let mut upload = Upload::new(header.clone(), files.to_vec());
-        let sent = upload.sent();
-        let request = attempt.request(upload.stream());
-        let mut images = attempt.images();
-        let mut call = std::pin::pin!(images.import_image(request));
-        let mut shown = tokio::time::interval(Duration::from_millis(100));
-        loop {
-            tokio::select! {
-                answer = &mut call => return answer,
-                failure = upload.failure() => {
-                    *unreadable.borrow_mut() = Some(failure);
-                    return Err(Status::aborted("a file could not be read"));
-                }
-                _ = shown.tick() => {
-                    let sent = sent.load(std::sync::atomic::Ordering::Relaxed);
-                    progress.at(sent);
-                    if sent >= total {
-                        progress.say(format!("converting {}", header.name));
-                    }
-                }
-            }
-        }
-    });
-    let imported = imported.await;
-    match unreadable.into_inner() {
-        Some(failure) => Err(failure),
-        None => imported.map(ImageView::from),
-    }
+    let (tiny, reach) = (kernel(tiny)?, context.reach_for(COPIED_WITHIN)?);
+    let container = Container::find(location).await?;
+    let config = &container.image.config;
+    let image = container
+        .import(&reach, &tiny, header, config, FREE_BYTES)
+        .await?;
+    name_ports(config);
+    Ok(image)
 }

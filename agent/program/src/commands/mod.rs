@@ -4,9 +4,11 @@
 pub mod authority;
 pub mod backup;
 mod boot_progress;
+mod build;
 pub mod cert;
 mod checksum;
 pub mod console;
+mod container;
 pub mod copy;
 mod detached;
 pub mod doctor;

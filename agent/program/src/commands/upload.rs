@@ -2,19 +2,66 @@
 
 mod source;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
 };
 
 use futures::{Stream, stream};
 use proto::v1::{ImportImageHeader, ImportImageRequest, import_image_request::Part};
 use tokio::sync::mpsc;
+use tonic::Status;
 
-use client::failure::Failure;
+use client::{failure::Failure, reach::Reach};
 
 pub use self::source::LocalFile;
 use self::source::{Piece, Source};
+use crate::{progress::Progress, views::image::ImageView};
+
+/// Imports an image, and shows the progress.
+pub(super) async fn send(
+    reach: &Reach,
+    header: &ImportImageHeader,
+    files: &[LocalFile],
+) -> Result<ImageView, Failure> {
+    let total = files.iter().map(|file| file.size).sum();
+    let progress = Progress::bytes(format!("importing {}", header.name), total);
+    // If a file cannot be read, end the call with an error: the agent must never take a part of a
+    // file for the whole.
+    let unreadable = std::cell::RefCell::new(None);
+    let imported = reach.change(&header.request_id, async |attempt| {
+        let mut upload = Upload::new(header.clone(), files.to_vec());
+        let sent = upload.sent();
+        let request = attempt.request(upload.stream());
+        let mut images = attempt.images();
+        let mut call = std::pin::pin!(images.import_image(request));
+        let mut shown = tokio::time::interval(Duration::from_millis(100));
+        loop {
+            tokio::select! {
+                answer = &mut call => return answer,
+                failure = upload.failure() => {
+                    *unreadable.borrow_mut() = Some(failure);
+                    return Err(Status::aborted("a file could not be read"));
+                }
+                _ = shown.tick() => {
+                    let sent = sent.load(Ordering::Relaxed);
+                    progress.at(sent);
+                    if sent >= total {
+                        progress.say(format!("converting {}", header.name));
+                    }
+                }
+            }
+        }
+    });
+    let imported = imported.await;
+    match unreadable.into_inner() {
+        Some(failure) => Err(failure),
+        None => imported.map(ImageView::from),
+    }
+}
 
 /// One try to send an image.
 pub struct Upload {

@@ -11,6 +11,7 @@ mod mounts;
 mod plan;
 mod start;
 mod sys;
+mod system;
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -22,6 +23,7 @@ use rustix::system::{RebootCommand, reboot};
 
 use plan::{Next, Plan};
 use sys::Signals;
+use system::System;
 
 use crate::agent;
 
@@ -40,7 +42,8 @@ pub fn run() -> ExitCode {
         return ExitCode::FAILURE;
     }
     let signals = Signals::block();
-    mounts::all();
+    let system = System::find();
+    mounts::all(system.run);
     start::take_console();
     // Ctrl-Alt-Del then sends a signal to this process instead of resetting the machine.
     start::or_tell(
@@ -49,13 +52,20 @@ pub fn run() -> ExitCode {
     );
 
     let begun = Instant::now();
-    let mut plan = Plan::new(start::script(start::RC), agent::is_wanted());
+    let mut plan = Plan::new(start::script(system.rc), agent::is_wanted());
+    if !system.has_shell {
+        plan.omit_shell();
+    }
     let ending = loop {
         reap(|pid| plan.ended(pid, begun.elapsed()));
         let pause = loop {
             match plan.next(begun.elapsed()) {
                 Next::Start(service) => {
-                    plan.started(service, start::service(service), begun.elapsed());
+                    plan.started(
+                        service,
+                        start::service(service, system.program),
+                        begun.elapsed(),
+                    );
                 }
                 Next::Wait(pause) => break pause,
             }
@@ -64,7 +74,7 @@ pub fn run() -> ExitCode {
             break ending;
         }
     };
-    end::machine(ending, plan.shell(), &signals)
+    end::machine(ending, system.stop, plan.shell(), &signals)
 }
 
 /// Reaps all processes that have ended, including orphans, and passes each to `ended`. Returns

@@ -8,6 +8,7 @@ mod ask;
 mod beat;
 mod churn;
 mod echo;
+mod entrypoint;
 mod fill;
 mod hostile;
 mod init;
@@ -31,7 +32,7 @@ usage: fpguest agent
        fpguest fill [--mib 64] [--rate MIB]
        fpguest echo --port NAME
        fpguest hostile --kind KIND
-       fpguest init
+       fpguest init | entrypoint
 
 agent  serves the host through the virtio-serial port org.forkypig.agent, and programs in this VM
        through the socket /run/forkypig/agent.sock
@@ -58,6 +59,8 @@ hostile
        rubbish zeros version another length endless tiny overrun opens credits foreign; honest runs
        the real agent; name uses the VM's name as the kind
 init   runs as the first process of a guest; the kernel starts it as /sbin/init
+entrypoint
+       runs the program of a container image, and ends this VM with its exit code
 ";
 
 fn main() -> ExitCode {
@@ -75,6 +78,7 @@ fn main() -> ExitCode {
     }
     let outcome = options::parse(command, rest).map(|command| match command {
         options::Command::Agent => agent::run(),
+        options::Command::Entrypoint => entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Up => ask::wait_until_known(),
         options::Command::Pulse(pulse) => pulse::run(&pulse),

@@ -15,6 +15,8 @@ use crate::pulse::{Pulse, Raw};
 pub enum Command {
     /// `fpguest agent`
     Agent,
+    /// `fpguest entrypoint`
+    Entrypoint,
     /// `fpguest fork`, `exit`, `wait`, `get`, `identity` or `watch`
     Ask(Ask),
     /// `fpguest up`
@@ -94,6 +96,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
     let interval = |default| Duration::from_millis(interval.map_or(default, u64::from));
     match command {
         "agent" => Ok(Command::Agent),
+        "entrypoint" => Ok(Command::Entrypoint),
         "pulse" => Ok(Command::Pulse(Pulse {
             disk: disk.ok_or_else(|| needs(command, "--disk FILE"))?,
             raw: raw.map(|device| Raw {

@@ -7,13 +7,13 @@ mod files;
 mod forward;
 mod grow;
 mod identity;
-mod kernel;
+pub mod kernel;
 pub mod local;
 mod look;
 mod port;
 mod settle;
 mod terminal;
-mod users;
+pub mod users;
 
 use std::{
     collections::BTreeMap,

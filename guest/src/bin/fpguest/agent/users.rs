@@ -2,11 +2,14 @@
 //! agent is linked statically and cannot use the name service.
 
 use std::{
+    ffi::OsStr,
     fs::{self, File},
     io,
     os::unix::fs::fchown,
     process::Command,
 };
+
+use fp_guest::container::{Config, PATH};
 
 use super::kernel;
 
@@ -30,8 +33,8 @@ pub struct User {
 }
 
 impl User {
-    /// Finds a user by name or number. An empty `name` means root. Root exists even if
-    /// `/etc/passwd` has no entry for it.
+    /// Finds `USER[:GROUP]`, each a name or a number. An empty `name` means root. Root and numbers
+    /// need no entry in `/etc/passwd`.
     ///
     /// # Errors
     /// Fails if the user does not exist.
@@ -39,17 +42,26 @@ impl User {
         let name = if name.is_empty() { "root" } else { name };
         let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let group = fs::read_to_string("/etc/group").unwrap_or_default();
-        parse(&passwd, &group, name)
-            .or_else(|| (name == "root").then(root))
-            .ok_or_else(|| UnknownUser(name.to_owned()))
+        resolve(&passwd, &group, name).ok_or_else(|| UnknownUser(name.to_owned()))
     }
 
-    /// Makes a program run as this user.
-    pub fn apply(&self, command: &mut Command) {
-        if self.uid == 0 && self.gid == 0 {
-            return;
+    /// Prepares a program that runs as this user. A container image adds its environment and its
+    /// working directory.
+    pub fn command(&self, program: &OsStr, container: Option<&Config>) -> Command {
+        let mut command = Command::new(program);
+        command
+            .env_clear()
+            .env("PATH", PATH)
+            .env("HOME", &self.home)
+            .env("USER", &self.name)
+            .env("LOGNAME", &self.name)
+            .env("SHELL", &self.shell)
+            .envs(container.into_iter().flat_map(Config::variables))
+            .current_dir(container.map_or(&*self.home, Config::folder));
+        if self.uid != 0 || self.gid != 0 {
+            kernel::with_user(&mut command, self.uid, self.gid, self.groups.clone());
         }
-        kernel::with_user(command, self.uid, self.gid, self.groups.clone());
+        command
     }
 
     /// Makes this user the owner of a file.
@@ -61,15 +73,35 @@ impl User {
     }
 }
 
-fn root() -> User {
-    User {
-        name: "root".to_owned(),
+fn resolve(passwd: &str, groups: &str, wanted: &str) -> Option<User> {
+    let (name, group) = wanted.split_once(':').unwrap_or((wanted, ""));
+    let number = |text: &str| {
+        if text == "root" {
+            Some(0)
+        } else {
+            text.parse().ok()
+        }
+    };
+    let unlisted = |uid| User {
+        name: name.to_owned(),
         home: "/".to_owned(),
         shell: "/bin/sh".to_owned(),
-        uid: 0,
+        uid,
         gid: 0,
         groups: Vec::new(),
+    };
+    let mut user = parse(passwd, groups, name).or_else(|| number(name).map(unlisted))?;
+    if !group.is_empty() {
+        let line = groups
+            .lines()
+            .find(|line| line.split(':').next() == Some(group));
+        user.gid = number(
+            line.and_then(|line| line.split(':').nth(2))
+                .unwrap_or(group),
+        )?;
+        user.groups.clear();
     }
+    Some(user)
 }
 
 fn parse(passwd: &str, group: &str, wanted: &str) -> Option<User> {
@@ -119,6 +151,15 @@ mod tests {
 
     const PASSWD: &str = "root:x:0:0:root:/root:/bin/bash\nann:x:1000:1001::/home/ann:\nbroken\n";
     const GROUP: &str = "root:x:0:\nann:x:1001:\naudio:x:29:bob,ann\nwheel:x:10:bob\n";
+
+    #[test]
+    fn users_are_named_as_in_container_images() {
+        let ids = |wanted| resolve(PASSWD, GROUP, wanted).map(|user| (user.uid, user.gid));
+        assert_eq!(ids("ann:wheel"), Some((1000, 10)));
+        assert_eq!(ids("65532"), Some((65532, 0)));
+        assert_eq!(ids("7:8"), Some((7, 8)));
+        assert_eq!(ids("ann:none"), None);
+    }
 
     #[test]
     fn a_user_is_found_by_name_and_number_with_its_groups() {

@@ -11,7 +11,7 @@ use rustix::system::{RebootCommand, reboot};
 
 use super::plan::{Ending, Process};
 use super::reap;
-use super::start::{STOP, or_tell, script};
+use super::start::{or_tell, script};
 use super::sys::Signals;
 
 /// Timeout for the image's own stop script.
@@ -21,11 +21,11 @@ const GRACE: Duration = Duration::from_secs(2);
 /// How long processes may take to end after SIGKILL. A process may be waiting for a disk.
 const KILL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Shuts the machine down. The shell gets SIGHUP in addition, because an interactive shell ignores
-/// SIGTERM.
-pub fn machine(ending: Ending, shell: Option<Process>, signals: &Signals) -> ! {
-    if std::path::Path::new(STOP).exists()
-        && let Some(stop) = script(STOP)
+/// Runs the script `stop`, if it exists, and shuts the machine down.
+/// The shell gets SIGHUP in addition, because an interactive shell ignores SIGTERM.
+pub fn machine(ending: Ending, stop: &str, shell: Option<Process>, signals: &Signals) -> ! {
+    if std::path::Path::new(stop).exists()
+        && let Some(stop) = script(stop)
     {
         let mut runs = true;
         wait_until(STOP_PATIENCE, signals, || {

@@ -37,7 +37,7 @@ const DATA: MountFlags = MountFlags::NOSUID
 
 /// The file systems to mount. A mount point inside another file system comes after that file
 /// system.
-const MOUNTS: [Mount; 6] = [
+const MOUNTS: [Mount; 5] = [
     of("/proc", "proc", DATA, c""),
     of("/sys", "sysfs", DATA, c""),
     of("/dev", "devtmpfs", MountFlags::NOSUID, c"mode=0755"),
@@ -54,22 +54,22 @@ const MOUNTS: [Mount; 6] = [
         MountFlags::NOSUID.union(MountFlags::NODEV),
         c"mode=1777",
     ),
-    of(
-        "/run",
-        "tmpfs",
-        MountFlags::NOSUID.union(MountFlags::NODEV),
-        c"mode=0755",
-    ),
 ];
 
-/// Mounts the missing file systems.
-pub fn all() {
+/// Mounts the missing file systems, and one in memory at `run`.
+pub fn all(run: &'static str) {
+    let run = of(
+        run,
+        "tmpfs",
+        MountFlags::NOSUID | MountFlags::NODEV,
+        c"mode=0755",
+    );
     for Mount {
         folder,
         kind,
         flags,
         options,
-    } in MOUNTS
+    } in MOUNTS.into_iter().chain([run])
     {
         if !is_mounted(Path::new(folder)) {
             // The folder may exist. If it cannot be created, mounting fails and reports the reason.

@@ -60,7 +60,7 @@ pub struct Plan {
     rc: Option<Process>,
     /// `None` if the agent should not run.
     agent: Option<Respawn>,
-    shell: Respawn,
+    shell: Option<Respawn>,
 }
 
 impl Plan {
@@ -70,8 +70,13 @@ impl Plan {
         Self {
             rc,
             agent: agent.then(Respawn::new),
-            shell: Respawn::new(),
+            shell: Some(Respawn::new()),
         }
+    }
+
+    /// Never starts the shell.
+    pub fn omit_shell(&mut self) {
+        self.shell = None;
     }
 
     /// Returns the next action.
@@ -79,7 +84,8 @@ impl Plan {
         let mut pause: Option<Duration> = None;
         // The agent does not depend on the start script. The script, however, waits for the agent.
         let agent = self.agent.iter().map(|agent| (Service::Agent, agent));
-        let shell = Some((Service::Shell, &self.shell)).filter(|_| self.rc.is_none());
+        let shell = self.shell.as_ref().filter(|_| self.rc.is_none());
+        let shell = shell.map(|shell| (Service::Shell, shell));
         for (service, respawn) in agent.chain(shell) {
             match respawn.due(now) {
                 Some(Duration::ZERO) => return Next::Start(service),
@@ -94,7 +100,7 @@ impl Plan {
     pub fn started(&mut self, service: Service, process: Option<Process>, now: Duration) {
         let respawn = match service {
             Service::Agent => self.agent.as_mut(),
-            Service::Shell => Some(&mut self.shell),
+            Service::Shell => self.shell.as_mut(),
         };
         if let Some(respawn) = respawn {
             respawn.started(process, now);
@@ -107,14 +113,14 @@ impl Plan {
         if self.rc == Some(process) {
             self.rc = None;
         }
-        for respawn in self.agent.iter_mut().chain([&mut self.shell]) {
+        for respawn in self.agent.iter_mut().chain(&mut self.shell) {
             respawn.ended(process, now);
         }
     }
 
     /// Returns the shell's process if it is running.
     pub fn shell(&self) -> Option<Process> {
-        match self.shell.state {
+        match self.shell.as_ref()?.state {
             State::Runs { process, .. } => Some(process),
             State::Due { .. } => None,
         }

@@ -16,12 +16,6 @@ use rustix::termios::{
 use super::plan::{Process, Service};
 use super::sys::lead_session;
 
-/// The start script. It runs before the shell starts.
-pub const RC: &str = "/etc/init.d/rc";
-/// The optional script that runs before the machine is shut down.
-pub const STOP: &str = "/etc/init.d/stop";
-
-const PROGRAM: &str = "/bin/fpguest";
 const SHELL: &str = "/bin/sh";
 const TERMINAL: &str = "/dev/ttyS0";
 /// The environment of all programs. Parameters of the kernel command line are not passed on.
@@ -54,10 +48,10 @@ pub fn script(path: &str) -> Option<Process> {
 }
 
 /// Starts a service. Returns `None` if the service could not be started.
-pub fn service(service: Service) -> Option<Process> {
+pub fn service(service: Service, fpguest: &str) -> Option<Process> {
     match service {
         Service::Agent => {
-            let mut command = Command::new(PROGRAM);
+            let mut command = Command::new(fpguest);
             command.arg("agent").stdin(Stdio::null());
             // The kernel log is limited in size, does not use the disk, and keeps the messages off
             // the console.

@@ -11,7 +11,10 @@ use std::{
     process::Stdio,
 };
 
-use fp_guest::channel::message::{Exec, Size};
+use fp_guest::{
+    channel::message::{Exec, Size},
+    container::{CONFIG, Config},
+};
 use rustix::{
     fs::OFlags,
     process::Pid,
@@ -28,8 +31,6 @@ use super::super::{
     terminal::Terminal,
     users::{UnknownUser, User},
 };
-
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A program's standard input.
 pub type Input = Box<dyn AsyncWrite + Send + Unpin>;
@@ -61,6 +62,8 @@ pub enum StartError {
     User(#[from] UnknownUser),
     #[error("an environment variable is not of the form NAME=VALUE")]
     Environment,
+    #[error("{CONFIG}: {0}")]
+    Container(io::Error),
     #[error("{0}: the program or its working directory does not exist")]
     NotFound(String),
     #[error("{0}: {1}")]
@@ -74,15 +77,9 @@ pub enum StartError {
 pub fn start(request: &Exec) -> Result<Program, StartError> {
     let (name, arguments) = request.argv.split_first().ok_or(StartError::NoCommand)?;
     let user = User::find(&request.user)?;
-    let mut command = std::process::Command::new(OsStr::from_bytes(name));
-    command
-        .args(arguments.iter().map(|argument| OsStr::from_bytes(argument)))
-        .env_clear()
-        .env("PATH", PATH)
-        .env("HOME", &user.home)
-        .env("USER", &user.name)
-        .env("LOGNAME", &user.name)
-        .env("SHELL", &user.shell);
+    let container = Config::load().map_err(StartError::Container)?;
+    let mut command = user.command(OsStr::from_bytes(name), container.as_ref());
+    command.args(arguments.iter().map(|argument| OsStr::from_bytes(argument)));
     if request.terminal.is_some() {
         command.env("TERM", "xterm");
     }
@@ -93,11 +90,9 @@ pub fn start(request: &Exec) -> Result<Program, StartError> {
         let value = value.ok_or(StartError::Environment)?;
         command.env(OsStr::from_bytes(key), OsStr::from_bytes(value));
     }
-    match request.cwd.as_slice() {
-        [] => command.current_dir(&user.home),
-        folder => command.current_dir(OsStr::from_bytes(folder)),
-    };
-    user.apply(&mut command);
+    if !request.cwd.is_empty() {
+        command.current_dir(OsStr::from_bytes(&request.cwd));
+    }
     let spawned = match request.terminal {
         Some(size) => with_terminal(command, size, &user),
         None => with_pipes(command, request.input),

@@ -1,0 +1,239 @@
+//! Collects the files of a `COPY` or `ADD`, and writes them as a tar archive for the guest.
+
+use std::{
+    fs::{self, File},
+    io::{self, BufWriter, Read as _, Write as _},
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use tar::{EntryType, Header};
+
+use crate::{
+    archive::{self, about, inside},
+    context::Context,
+    digest::{self, Hashing},
+    scratch::Scratch,
+};
+
+/// Files with paths relative to the destination.
+#[derive(Debug, Default)]
+pub struct Bundle {
+    items: Vec<Item>,
+    /// Whether a source was a folder or an archive, of which only the content is copied.
+    has_folder: bool,
+}
+
+#[derive(Debug)]
+struct Item {
+    path: PathBuf,
+    kind: EntryType,
+    /// For a file, where its content is; for a link, its target.
+    source: PathBuf,
+    mode: u32,
+    owner: (u64, u64),
+    modified: u64,
+}
+
+impl Bundle {
+    /// Adds a file of the context, or the content of a folder. With `unpacks`, a tar archive counts as a folder.
+    pub fn add_local(
+        &mut self,
+        context: &Context,
+        path: &Path,
+        unpacks: bool,
+        scratch: &Scratch,
+    ) -> io::Result<()> {
+        let real = context.resolve(path).map_err(|error| about(path, &error))?;
+        let source = context.absolute(&real);
+        if source.is_dir() {
+            self.has_folder = true;
+            for child in context.below(&real)? {
+                let name = child.strip_prefix(&real).map_err(io::Error::other)?;
+                self.add_file(name, context.absolute(&child), None)?;
+            }
+            Ok(())
+        } else if unpacks && is_archive(&source) {
+            self.add_archive(&source, true, scratch)
+                .map_err(|error| about(path, &error))
+        } else {
+            self.add_file(path.file_name().unwrap_or_default().as_ref(), source, None)
+        }
+    }
+
+    /// Adds `source` under the name `path`, for root. Skips sockets and other special files.
+    pub fn add_file(&mut self, path: &Path, source: PathBuf, mode: Option<u32>) -> io::Result<()> {
+        let found = source.symlink_metadata()?;
+        let (kind, source) = match found.file_type() {
+            kind if kind.is_dir() => (EntryType::Directory, PathBuf::new()),
+            kind if kind.is_file() => (EntryType::Regular, source),
+            kind if kind.is_symlink() => (EntryType::Symlink, fs::read_link(source)?),
+            _ => return Ok(()),
+        };
+        self.items.push(Item {
+            path: path.to_owned(),
+            kind,
+            source,
+            mode: mode.unwrap_or(found.mode() & 0o7777),
+            owner: (0, 0),
+            modified: found.mtime().try_into().unwrap_or_default(),
+        });
+        Ok(())
+    }
+
+    /// Adds the entries of a tar archive with their owners. Unless `is_folder`, it stands for its only file.
+    pub fn add_archive(
+        &mut self,
+        file: &Path,
+        is_folder: bool,
+        scratch: &Scratch,
+    ) -> io::Result<()> {
+        self.has_folder |= is_folder;
+        archive::for_each(
+            &mut archive::decompress(File::open(file)?)?,
+            |path, entry| {
+                let header = entry.header().clone();
+                let target = entry.link_name()?.unwrap_or_default().into_owned();
+                let (kind, source) = match header.entry_type() {
+                    _ if path.file_name().is_none() => return Ok(()),
+                    // The guest's kernel provides /dev.
+                    EntryType::Char | EntryType::Block => return Ok(()),
+                    kind @ (EntryType::Directory | EntryType::Fifo | EntryType::Symlink) => {
+                        (kind, target)
+                    }
+                    EntryType::Link => (EntryType::Link, inside(&target)?),
+                    _ => {
+                        scratch.check_room(entry.size())?;
+                        (EntryType::Regular, scratch.store(entry)?.0)
+                    }
+                };
+                self.items.push(Item {
+                    path: path.to_owned(),
+                    kind,
+                    source,
+                    mode: header.mode()? & 0o7777,
+                    owner: (header.uid()?, header.gid()?),
+                    modified: header.mtime()?,
+                });
+                Ok(())
+            },
+        )
+    }
+
+    /// True if the bundle is one file. Then the destination may be its new name.
+    pub fn is_one_file(&self) -> bool {
+        !self.has_folder && self.items.len() == 1
+    }
+
+    /// Returns a digest of everything except the times, which change with each checkout.
+    pub fn digest(&self, scratch: &Scratch) -> io::Result<String> {
+        let mut list = vec![u8::from(self.has_folder)];
+        for Item {
+            path,
+            kind,
+            source,
+            mode,
+            owner,
+            modified: _,
+        } in &self.items
+        {
+            write!(list, "{path:?} {} {mode} {owner:?} ", kind.as_byte())?;
+            if kind.is_file() {
+                let mut content =
+                    Hashing::new(File::open(source).map_err(|error| about(source, &error))?);
+                scratch.advance(io::copy(&mut content, &mut io::sink())?)?;
+                writeln!(list, "{}", content.digest())?;
+            } else {
+                writeln!(list, "{source:?}")?;
+            }
+        }
+        Ok(digest::of(&list))
+    }
+
+    /// Writes the archive. `owner` and `mode` replace those of all files.
+    pub fn write(
+        &self,
+        owner: Option<(u64, u64)>,
+        mode: Option<u32>,
+        scratch: &Scratch,
+    ) -> io::Result<PathBuf> {
+        let (file, path) = scratch.create()?;
+        let mut archive = tar::Builder::new(BufWriter::new(file));
+        for item in &self.items {
+            let (mut header, (uid, gid)) = (Header::new_gnu(), owner.unwrap_or(item.owner));
+            header.set_entry_type(item.kind);
+            header.set_mode(mode.unwrap_or(item.mode));
+            header.set_uid(uid);
+            header.set_gid(gid);
+            header.set_mtime(item.modified);
+            header.set_size(0);
+            match item.kind {
+                EntryType::Symlink | EntryType::Link => {
+                    archive.append_link(&mut header, &item.path, &item.source)?
+                }
+                EntryType::Regular => {
+                    let content = File::open(&item.source)?;
+                    let size = content.metadata()?.len();
+                    scratch.check_room(size)?;
+                    header.set_size(size);
+                    let mut content = content.take(size);
+                    archive.append_data(&mut header, &item.path, &mut content)?;
+                    if content.limit() > 0 {
+                        return Err(about(
+                            &item.source,
+                            &archive::invalid("the file became shorter"),
+                        ));
+                    }
+                    scratch.advance(size)?;
+                }
+                _ => archive.append_data(&mut header, &item.path, io::empty())?,
+            }
+        }
+        archive.into_inner()?.flush()?;
+        Ok(path)
+    }
+}
+
+/// Recognizes a tar archive by its first header, as Docker does.
+fn is_archive(path: &Path) -> bool {
+    let has_header = || {
+        let mut archive = tar::Archive::new(archive::decompress(File::open(path)?)?);
+        io::Result::Ok(matches!(archive.entries()?.raw(true).next(), Some(Ok(_))))
+    };
+    path.is_file() && has_header().unwrap_or(false)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{os::unix::fs::PermissionsExt as _, time::SystemTime};
+
+    use super::*;
+
+    #[test]
+    fn the_digest_depends_on_content_name_and_mode_but_not_on_time() {
+        let (folder, scratch) = (tempfile::tempdir().unwrap(), Scratch::new().unwrap());
+        let context = Context::new(folder.path(), "").unwrap();
+        let mut last = String::new();
+        let mut has_changed = |change: io::Result<()>| {
+            change.unwrap();
+            let mut bundle = Bundle::default();
+            bundle
+                .add_local(&context, "".as_ref(), false, &scratch)
+                .unwrap();
+            std::mem::replace(&mut last, bundle.digest(&scratch).unwrap()) != last
+        };
+        let file = folder.path().join("a");
+        assert!(has_changed(fs::write(&file, "1")));
+        assert!(!has_changed(
+            File::open(&file)
+                .unwrap()
+                .set_modified(SystemTime::UNIX_EPOCH)
+        ));
+        assert!(has_changed(fs::write(&file, "2")));
+        assert!(has_changed(fs::set_permissions(
+            &file,
+            fs::Permissions::from_mode(0o700)
+        )));
+        assert!(has_changed(fs::rename(&file, folder.path().join("b"))));
+    }
+}

@@ -1,0 +1,144 @@
+//! Reads Dockerfiles. A [`Scope`] turns their instructions into actions. Pure.
+
+mod parse;
+mod scope;
+mod words;
+
+pub use self::scope::{Action, Scope, Variables};
+
+/// A Dockerfile. Its variables are not replaced yet.
+#[derive(Debug, PartialEq)]
+pub struct Dockerfile {
+    /// The instructions before the first `FROM`. All are `ARG`.
+    pub globals: Vec<Instruction>,
+    /// The stages; at least one.
+    pub stages: Vec<Stage>,
+    escape: char,
+}
+
+/// A `FROM` and the instructions after it.
+#[derive(Debug, PartialEq)]
+pub struct Stage {
+    /// The line of `FROM`.
+    pub line: usize,
+    /// The name after `AS`.
+    pub name: Option<String>,
+    /// The instructions.
+    pub instructions: Vec<Instruction>,
+    base: String,
+    platform: Option<String>,
+}
+
+/// An instruction other than `FROM`.
+#[derive(Debug, PartialEq)]
+pub struct Instruction {
+    /// The number of its first line.
+    pub line: usize,
+    /// Its first line.
+    pub text: String,
+    kind: Kind,
+}
+
+#[derive(Debug, PartialEq)]
+enum Kind {
+    Arg(String),
+    Env(String),
+    Workdir(String),
+    User(String),
+    StopSignal(String),
+    Expose(Vec<String>),
+    Volume(Vec<String>),
+    Shell(Vec<String>),
+    Run(Command),
+    Cmd(Command),
+    Entrypoint(Command),
+    Ready(Command),
+    Copy(Transfer),
+    /// Means nothing for a VM, such as `LABEL`.
+    Ignored,
+}
+
+#[derive(Debug, PartialEq)]
+enum Command {
+    Exec(Vec<String>),
+    Shell(String),
+    /// A here-document that begins with `#!`.
+    Script(String),
+}
+
+/// `COPY` or `ADD`.
+#[derive(Debug, Default, PartialEq, serde::Serialize)]
+pub struct Transfer {
+    /// True for `ADD`, which also downloads files and unpacks archives.
+    pub is_add: bool,
+    /// What is copied.
+    pub sources: Vec<Source>,
+    /// Where it is copied to. Ends with `/` if it must be a folder.
+    pub destination: String,
+    /// `--from`: a stage or an image.
+    pub from: Option<String>,
+    /// `--chown`
+    pub owner: Option<String>,
+    /// `--chmod`
+    pub mode: Option<String>,
+    /// `--checksum`
+    pub checksum: Option<String>,
+}
+
+/// A source of a [`Transfer`].
+#[derive(Debug, PartialEq, serde::Serialize)]
+pub enum Source {
+    /// A path with wildcards, or a URL.
+    Path(String),
+    /// A here-document.
+    Text {
+        /// The content of the file.
+        content: String,
+        /// Whether the content has variables.
+        expands: bool,
+    },
+}
+
+/// Why a Dockerfile cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum SyntaxError {
+    /// The parser's error, which names the line.
+    #[error(transparent)]
+    Parser(#[from] parse_dockerfile::Error),
+    /// A problem in this line.
+    #[error("line {0}: {1}")]
+    Line(usize, Problem),
+}
+
+/// What is wrong with an instruction.
+#[derive(Debug, PartialEq, thiserror::Error)]
+pub enum Problem {
+    /// Docker has this feature, and we do not.
+    #[error("{0} is not supported")]
+    Unsupported(String),
+    /// A quote or a brace is not closed.
+    #[error("a closing {0} is missing")]
+    Unclosed(char),
+    /// A word of `ENV` or `ARG` is no assignment.
+    #[error("{0:?} is not NAME=VALUE")]
+    Assignment(String),
+    /// `${NAME:?MESSAGE}` found no value.
+    #[error("{0} has no value: {1}")]
+    Unset(String, String),
+}
+
+impl Dockerfile {
+    /// Finds a stage by name, among the first `before`.
+    pub fn stage(&self, name: &str, before: usize) -> Option<usize> {
+        let is_named = |stage: &Stage| {
+            stage
+                .name
+                .as_ref()
+                .is_some_and(|its| its.eq_ignore_ascii_case(name))
+        };
+        self.stages.iter().take(before).position(is_named)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,273 @@
+//! The variables and settings of a stage, as its instructions change them.
+
+use std::{collections::BTreeMap, path::Path};
+
+use guest::container::{BUSYBOX, Config, PATH};
+
+use super::{
+    Command, Dockerfile, Instruction, Kind, Problem, Source, Stage, SyntaxError, Transfer,
+    words::Words,
+};
+
+/// Names and values.
+pub type Variables = BTreeMap<String, String>;
+
+const PLATFORM: &str = "linux/amd64";
+/// Runs `$1`, a script that names its interpreter.
+const RUN_SCRIPT: &str = r#"file=$(mktemp -p /dev/shm); printf %s "$1" >"$file"; chmod 700 "$file"; "$file"; code=$?; rm "$file"; exit $code"#;
+
+/// What an instruction asks of the VM.
+#[derive(Debug, PartialEq)]
+pub enum Action {
+    /// Nothing: it has only changed the scope.
+    Set,
+    /// Nothing: it has no meaning for a VM.
+    Ignored,
+    /// Run a program.
+    Run(Vec<String>),
+    /// Create these folders, if they are missing.
+    Folders(Vec<String>),
+    /// Copy files to an absolute path.
+    Copy(Transfer),
+}
+
+/// The state of a stage.
+#[derive(Debug, Clone)]
+pub struct Scope {
+    /// The settings of the result.
+    pub config: Config,
+    /// The program of the last `READY`.
+    pub ready: Option<Vec<String>>,
+    /// The values of `--build-arg`.
+    given: Variables,
+    /// The values for `ARG` without a default.
+    globals: Variables,
+    arguments: Variables,
+    /// Whether this stage has a `CMD` of its own.
+    has_cmd: bool,
+    escape: char,
+}
+
+impl Scope {
+    /// Returns the scope of the lines with `FROM`. `given` are the values of `--build-arg`.
+    pub fn global(file: &Dockerfile, given: Variables) -> Result<Self, SyntaxError> {
+        let platform = [
+            ("PLATFORM", PLATFORM),
+            ("OS", "linux"),
+            ("ARCH", "amd64"),
+            ("VARIANT", ""),
+        ];
+        let predefined = ["BUILD", "TARGET"].into_iter().flat_map(|side| {
+            platform.map(|(name, value)| (format!("{side}{name}"), value.to_owned()))
+        });
+        let mut scope = Self {
+            config: Config::default(),
+            ready: None,
+            given,
+            globals: Variables::new(),
+            arguments: predefined.collect(),
+            has_cmd: false,
+            escape: file.escape,
+        };
+        for one in &file.globals {
+            scope
+                .apply(one)
+                .map_err(|problem| SyntaxError::Line(one.line, problem))?;
+        }
+        Ok(scope)
+    }
+
+    /// Returns the name of the image or stage from which `stage` starts.
+    pub fn base_of(&self, stage: &Stage) -> Result<String, Problem> {
+        match self.optional(stage.platform.as_deref())? {
+            Some(other) if other != PLATFORM => {
+                Err(Problem::Unsupported(format!("the platform {other}")))
+            }
+            _ => self.word(&stage.base),
+        }
+    }
+
+    /// Returns the scope of a stage that starts from an image. `self` is the global scope.
+    pub fn for_image(&self, mut config: Config) -> Self {
+        if config.variables().all(|(name, _)| name != "PATH") {
+            config.set_variable("PATH", PATH);
+        }
+        Self {
+            config,
+            globals: self.arguments.clone(),
+            arguments: Variables::new(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the scope of a stage that starts from this one.
+    pub fn inherited(&self) -> Self {
+        Self {
+            has_cmd: false,
+            ..self.clone()
+        }
+    }
+
+    /// The variables of `ARG` and `ENV`.
+    pub fn variables(&self) -> Variables {
+        let mut all = self.arguments.clone();
+        all.extend(
+            self.config
+                .variables()
+                .map(|(name, value)| (name.into(), value.into())),
+        );
+        all
+    }
+
+    /// The environment of programs. Like Docker, passes on the settings of proxies without `ARG`.
+    pub fn environment(&self) -> Vec<String> {
+        let mut all = self.given.clone();
+        all.retain(|name, _| name.to_ascii_lowercase().ends_with("_proxy"));
+        all.extend(self.variables());
+        all.iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect()
+    }
+
+    /// Applies an instruction.
+    pub fn apply(&mut self, instruction: &Instruction) -> Result<Action, Problem> {
+        match &instruction.kind {
+            Kind::Ignored => return Ok(Action::Ignored),
+            Kind::Run(command) => return Ok(Action::Run(self.program(command))),
+            Kind::Copy(transfer) => return self.transfer(transfer).map(Action::Copy),
+            Kind::Volume(paths) => {
+                let paths = paths.iter().map(|path| self.path(path));
+                return paths.collect::<Result<_, _>>().map(Action::Folders);
+            }
+            Kind::Workdir(path) => {
+                self.config.working_dir = self.path(path)?;
+                return Ok(Action::Folders(vec![self.config.working_dir.clone()]));
+            }
+            Kind::Arg(text) => self.declare(text)?,
+            Kind::Env(text) => self.assign(text)?,
+            Kind::User(user) => self.config.user = self.word(user)?,
+            Kind::StopSignal(signal) => self.config.stop_signal = self.word(signal)?,
+            Kind::Shell(shell) => self.config.shell.clone_from(shell),
+            Kind::Ready(command) => self.ready = Some(self.program(command)),
+            Kind::Expose(ports) => {
+                for port in self.word(&ports.join(" "))?.split_whitespace() {
+                    let protocol = if port.contains('/') { "" } else { "/tcp" };
+                    self.config
+                        .exposed_ports
+                        .entry(format!("{port}{protocol}"))
+                        .or_default();
+                }
+            }
+            Kind::Cmd(command) => (self.config.cmd, self.has_cmd) = (self.program(command), true),
+            Kind::Entrypoint(command) => {
+                self.config.entrypoint = self.program(command);
+                // An inherited command was meant for another entry point.
+                if !self.has_cmd {
+                    self.config.cmd.clear();
+                }
+            }
+        }
+        Ok(Action::Set)
+    }
+
+    fn declare(&mut self, text: &str) -> Result<(), Problem> {
+        for word in Words::new(text, &self.variables(), self.escape).split()? {
+            let (name, default) = match word.split_once('=') {
+                Some(("", _)) => return Err(Problem::Assignment(word)),
+                Some((name, default)) => (name, Some(default)),
+                None => (&*word, self.globals.get(&word).map(String::as_str)),
+            };
+            if let Some(value) = self.given.get(name).map(String::as_str).or(default) {
+                self.arguments.insert(name.to_owned(), value.to_owned());
+            }
+        }
+        Ok(())
+    }
+
+    fn assign(&mut self, text: &str) -> Result<(), Problem> {
+        let words = match text.split_once(char::is_whitespace) {
+            // The older form: `ENV NAME a value`.
+            Some((name, value)) if !name.contains('=') => {
+                vec![self.word(&format!("{name}={}", value.trim_start()))?]
+            }
+            _ => Words::new(text, &self.variables(), self.escape).split()?,
+        };
+        for word in words {
+            match word.split_once('=') {
+                Some(("", _)) | None => return Err(Problem::Assignment(word)),
+                Some((name, value)) => self.config.set_variable(name, value),
+            }
+        }
+        Ok(())
+    }
+
+    fn program(&self, command: &Command) -> Vec<String> {
+        match command {
+            Command::Exec(words) => words.clone(),
+            Command::Script(text) => [BUSYBOX, "sh", "-c", RUN_SCRIPT, "sh", text]
+                .map(Into::into)
+                .into(),
+            Command::Shell(text) if self.config.shell.is_empty() => {
+                ["/bin/sh", "-c", text].map(Into::into).into()
+            }
+            Command::Shell(text) => self.config.shell.iter().chain([text]).cloned().collect(),
+        }
+    }
+
+    fn transfer(&self, written: &Transfer) -> Result<Transfer, Problem> {
+        let source = |source: &Source| {
+            let content = match source {
+                Source::Path(path) => return self.word(path).map(Source::Path),
+                Source::Text {
+                    content,
+                    expands: false,
+                } => content.clone(),
+                Source::Text { content, .. } => {
+                    Words::new(content, &self.variables(), self.escape).document()?
+                }
+            };
+            Ok(Source::Text {
+                content,
+                expands: false,
+            })
+        };
+        let mut destination = self.path(&written.destination)?;
+        if matches!(
+            self.word(&written.destination)?.rsplit('/').next(),
+            Some("" | "." | "..")
+        ) {
+            destination.push('/');
+        }
+        Ok(Transfer {
+            is_add: written.is_add,
+            sources: written
+                .sources
+                .iter()
+                .map(source)
+                .collect::<Result<_, _>>()?,
+            destination,
+            from: self.optional(written.from.as_deref())?,
+            owner: self.optional(written.owner.as_deref())?,
+            mode: self.optional(written.mode.as_deref())?,
+            checksum: self.optional(written.checksum.as_deref())?,
+        })
+    }
+
+    /// Makes a path absolute.
+    fn path(&self, text: &str) -> Result<String, Problem> {
+        let path = Path::new(self.config.folder()).join(self.word(text)?);
+        Ok(path
+            .components()
+            .collect::<std::path::PathBuf>()
+            .display()
+            .to_string())
+    }
+
+    fn word(&self, text: &str) -> Result<String, Problem> {
+        Words::new(text, &self.variables(), self.escape).whole()
+    }
+
+    fn optional(&self, text: Option<&str>) -> Result<Option<String>, Problem> {
+        text.map(|text| self.word(text)).transpose()
+    }
+}

@@ -1,0 +1,14 @@
+//! Container images and Dockerfiles, for the command line. Needs neither root nor a cluster.
+//!
+//! [`image`] finds an image and its layers. [`root`] turns the layers into a disk. [`dockerfile`] turns a Dockerfile
+//! into the actions of a build, and [`bundle`] packs the files that an action copies, usually from a [`context`].
+
+mod archive;
+pub mod bundle;
+pub mod context;
+pub mod digest;
+pub mod dockerfile;
+pub mod http;
+pub mod image;
+pub mod root;
+pub mod scratch;

@@ -1,0 +1,216 @@
+//! The calls with which a build manages its VMs, snapshots and images.
+
+use std::time::Duration;
+
+use client::{failure::Failure, map::lease::Lease, reach::Reach};
+use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
+use ulid::Ulid;
+
+use super::machine::Machine;
+
+/// Start of the names of all that a build creates for itself.
+pub(super) const PREFIX: &str = "fpbuild-";
+/// Marks the images of builds on their kernel's command line.
+pub(super) const MARK: &str = "fp.built";
+/// Time for which a replaced snapshot stays, because another build may be about to fork it.
+const REPLACED_TTL: Duration = Duration::from_secs(600);
+
+/// Makes a call that changes nothing.
+macro_rules! ask {
+    ($cluster:expr, $service:ident.$call:ident, $request:expr) => {
+        $cluster
+            .reach
+            .call(async |attempt| attempt.$service().$call(attempt.request($request)).await)
+            .await
+    };
+}
+
+/// Makes a call with a new request id. Other fields that are not named get their defaults.
+macro_rules! change {
+    ($cluster:expr, $service:ident.$call:ident, $kind:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        #[allow(clippy::needless_update)]
+        let request = v1::$kind { $($field: $value,)* request_id: Ulid::new().to_string(), ..Default::default() };
+        let call = async |attempt: client::reach::Attempt| attempt.$service().$call(attempt.request(request.clone())).await;
+        $cluster.reach.change(&request.request_id, call).await
+    }};
+}
+
+/// The cluster, as a build uses it.
+#[derive(Clone, Copy)]
+pub(super) struct Cluster<'a> {
+    pub reach: &'a Reach,
+    /// Keeps the build's VMs.
+    pub lease: &'a Lease<'a>,
+}
+
+impl<'a> Cluster<'a> {
+    pub async fn boot(self, mut request: v1::CreateVmRequest) -> Result<Machine<'a>, Failure> {
+        (request.name, request.request_id) = (new_name(), Ulid::new().to_string());
+        (request.keep, request.wait) = (Some(self.lease.keeps()), true);
+        let created = self.reach.change(&request.request_id, async |attempt| {
+            attempt
+                .vms()
+                .create_vm(attempt.request(request.clone()))
+                .await
+        });
+        Ok(Machine::new(self.reach, created.await?.id))
+    }
+
+    pub async fn fork(self, snapshot: &str, name: String) -> Result<Machine<'a>, Failure> {
+        let (source, keep) = (format!("@{snapshot}"), Some(self.lease.keeps()));
+        let forked = change!(
+            self,
+            vms.fork,
+            ForkRequest {
+                source: source,
+                count: 1,
+                name: name,
+                keep: keep
+            }
+        )?;
+        let child = forked.children.into_iter().next().unwrap_or_default();
+        match child.error.as_str() {
+            "" => Ok(Machine::new(self.reach, child.id)),
+            error => Err(Failure::refused(
+                error,
+                "--no-cache builds without the snapshots of earlier builds",
+            )),
+        }
+    }
+
+    pub async fn remove(self, machine: Machine<'_>) -> Result<(), Failure> {
+        change!(
+            self,
+            vms.delete_vm,
+            DeleteVmRequest {
+                vm: machine.id,
+                force: true
+            }
+        )
+        .map(drop)
+    }
+
+    /// Finds a snapshot of the build's owner.
+    pub async fn snapshot(self, name: &str) -> Result<Option<Snapshot>, Failure> {
+        let found = optional(ask!(
+            self,
+            snapshots.get_snapshot,
+            v1::GetSnapshotRequest {
+                snapshot: name.into()
+            }
+        ))?;
+        Ok(found.filter(|found| found.name == name && found.owner == self.lease.owner()))
+    }
+
+    /// Takes a snapshot, which ends with the build unless it gets a name.
+    pub async fn capture(self, machine: &Machine<'_>) -> Result<String, Failure> {
+        let (vm, keep) = (machine.id.clone(), Some(self.lease.keeps()));
+        Ok(change!(
+            self,
+            snapshots.create_snapshot,
+            CreateSnapshotRequest {
+                vm: vm,
+                name: new_name(),
+                keep: keep
+            }
+        )?
+        .id)
+    }
+
+    /// Moves a name to a snapshot, and keeps it for `ttl` or for ever. Forks of the replaced snapshot continue.
+    pub async fn name(
+        self,
+        id: &str,
+        name: &str,
+        ttl: Option<Duration>,
+    ) -> Result<Snapshot, Failure> {
+        self.keep(id, ttl).await?;
+        if let Some(old) = self.snapshot(name).await? {
+            self.tag(&old.id, new_name()).await?;
+            self.keep(&old.id, Some(REPLACED_TTL)).await?;
+        }
+        self.tag(id, name.to_owned()).await
+    }
+
+    async fn tag(self, id: &str, name: String) -> Result<Snapshot, Failure> {
+        change!(
+            self,
+            snapshots.tag_snapshot,
+            TagSnapshotRequest {
+                snapshot: id.into(),
+                name: name
+            }
+        )
+    }
+
+    pub async fn keep(self, snapshot: &str, ttl: Option<Duration>) -> Result<(), Failure> {
+        let object = Some(Object::Snapshot(snapshot.to_owned()));
+        let keep = ttl.map(|ttl| Keep {
+            how_long: Some(HowLong::TtlMs(units::millis(ttl))),
+        });
+        change!(
+            self,
+            leases.set_keep,
+            SetKeepRequest {
+                object: object,
+                keep: keep
+            }
+        )
+        .map(drop)
+    }
+
+    /// Lists the images of the build's owner.
+    pub async fn images(self) -> Result<Vec<Image>, Failure> {
+        let mut images = ask!(self, images.list_images, v1::ListImagesRequest {})?.images;
+        images.retain(|image| image.owner == self.lease.owner());
+        Ok(images)
+    }
+
+    pub async fn image(self, name: &str) -> Result<Option<Image>, Failure> {
+        Ok(self
+            .images()
+            .await?
+            .into_iter()
+            .find(|image| image.name == name))
+    }
+
+    pub async fn commit(self, snapshot: &str, name: &str) -> Result<Image, Failure> {
+        change!(
+            self,
+            images.commit_image,
+            CommitImageRequest {
+                snapshot: snapshot.into(),
+                name: name.into()
+            }
+        )
+    }
+
+    pub async fn remove_image(self, image: Image) -> Result<(), Failure> {
+        optional(change!(
+            self,
+            images.delete_image,
+            DeleteImageRequest { image: image.id }
+        ))
+        .map(drop)
+    }
+}
+
+fn optional<T>(answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
+    match answer {
+        Err(failure) if failure.reason == Reason::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+pub(super) fn new_name() -> String {
+    format!("{PREFIX}{}", Ulid::new()).to_lowercase()
+}
+
+/// Returns the name under which later builds find the result of `inputs`.
+pub(super) fn cache_name(inputs: &serde_json::Value) -> String {
+    let digest = container::digest::of(inputs.to_string().as_bytes());
+    format!(
+        "{PREFIX}{}",
+        &digest[container::digest::PREFIX.len()..][..32]
+    )
+}

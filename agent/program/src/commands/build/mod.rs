@@ -1,0 +1,118 @@
+//! `fpagent image build`: runs a Dockerfile in VMs, through the public API. docs/internals/containers.md has the design.
+
+mod cluster;
+mod copy;
+mod finish;
+mod machine;
+mod stage;
+mod steps;
+
+use std::{env, fs, io, path::Path, time::Duration};
+
+use client::{failure::Failure, map::lease::Lease};
+use container::dockerfile::{Dockerfile, Scope, Variables};
+
+use self::{cluster::Cluster, stage::Stages};
+use super::container::{about, interruptible, kernel, name_ports, refused};
+use crate::{args::build::BuildArgs, context::Context, text, views::snapshot::SnapshotView};
+
+/// The VMs of a build are deleted this long after the command was killed.
+const LEASE: Duration = Duration::from_secs(60);
+/// Time limit for one call, which may convert or transfer a whole disk.
+const PATIENCE: Duration = Duration::from_secs(3600);
+
+pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
+    let path = args
+        .file
+        .clone()
+        .unwrap_or_else(|| args.context.join("Dockerfile"));
+    let in_file = |failure| about(path.display(), &failure);
+    let text = read(&path)?.ok_or_else(|| {
+        in_file(Failure::refused(
+            "there is no such file",
+            "name the Dockerfile with -f",
+        ))
+    })?;
+    let file = Dockerfile::parse(&text).map_err(refused).map_err(in_file)?;
+    let global = Scope::global(&file, arguments(&args.arguments))
+        .map_err(refused)
+        .map_err(in_file)?;
+    let target = match &args.target {
+        None => file.stages.len() - 1,
+        Some(name) => file
+            .stage(name, usize::MAX)
+            .ok_or_else(|| in_file(Failure::usage(format!("there is no stage {name:?}"), "")))?,
+    };
+    let files = files(&args.context, &path)?;
+    let (name, tiny) = (name(&args)?, kernel(&args.tiny.folder)?);
+
+    let (quick, reach) = (context.reach()?, context.reach_for(PATIENCE)?);
+    let lease = Lease::take(&quick, LEASE).await?;
+    let cluster = Cluster {
+        reach: &reach,
+        lease: &lease,
+    };
+    let build = async {
+        finish::check_name(cluster, &name).await?;
+        let mut stages = Stages::new(cluster, &args, &file, global, files, tiny);
+        let built = stages.build(target).await.map_err(in_file)?;
+        name_ports(&built.scope.config);
+        finish::finish(cluster, built, &name, args.ready_timeout).await
+    };
+    let built = tokio::select! {
+        built = interruptible(build) => built,
+        lost = lease.keep() => Err(lost),
+    };
+    let ended = lease.end().await;
+    let (snapshot, image) = built?;
+    ended?;
+    if !context.for_people() {
+        return context.data(
+            &serde_json::json!({ "snapshot": SnapshotView::from(snapshot), "image": image }),
+        );
+    }
+    context.say(format_args!(
+        "{name} built: fork it with `fpagent fork @{name}`, or boot it with `fpagent vm create NAME --image {name}`"
+    ))
+}
+
+/// Reads a text file, if it exists.
+fn read(path: &Path) -> Result<Option<String>, Failure> {
+    let text = match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        bytes => {
+            bytes.and_then(|bytes| String::from_utf8(text::clean(bytes)).map_err(io::Error::other))
+        }
+    };
+    text.map(Some)
+        .map_err(|error| about(path.display(), &refused(error)))
+}
+
+fn files(folder: &Path, dockerfile: &Path) -> Result<container::context::Context, Failure> {
+    let ignore = match read(&dockerfile.with_added_extension("dockerignore"))? {
+        Some(own) => own,
+        None => read(&folder.join(".dockerignore"))?.unwrap_or_default(),
+    };
+    container::context::Context::new(folder, &ignore)
+        .map_err(|error| about(folder.display(), &refused(error)))
+}
+
+fn arguments(given: &[String]) -> Variables {
+    let pair = |text: &String| match text.split_once('=') {
+        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+        None => Some((text.clone(), env::var(text).ok()?)),
+    };
+    given.iter().filter_map(pair).collect()
+}
+
+fn name(args: &BuildArgs) -> Result<String, Failure> {
+    let folder = args.context.canonicalize()?;
+    let default = folder.file_name().unwrap_or_default().to_string_lossy();
+    let name = args
+        .name
+        .clone()
+        .unwrap_or_else(|| default.to_lowercase().replace(['_', '.', ' '], "-"));
+    trust::names::check_name(&name)
+        .map_err(|error| Failure::usage(error, "choose a name with -t"))?;
+    Ok(name)
+}

@@ -1,0 +1,204 @@
+//! Builds a stage, and the stages and images that it needs.
+
+use std::{collections::BTreeMap, fs, sync::Arc};
+
+use client::failure::Failure;
+use container::{
+    context::Context,
+    digest,
+    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage},
+    image::Location,
+};
+use guest::container::Config;
+use proto::v1::ImportImageHeader;
+use serde_json::json;
+use ulid::Ulid;
+
+use super::{
+    cluster::{Cluster, MARK, cache_name},
+    copy,
+    machine::program,
+    steps::Steps,
+};
+use crate::{
+    args::build::BuildArgs,
+    commands::container::{Container, about, refused},
+    tiny::Tiny,
+};
+
+/// A stage, as far as it is built.
+pub(super) struct Built<'a> {
+    pub scope: Scope,
+    pub steps: Steps<'a>,
+}
+
+/// Builds the stages of a Dockerfile.
+pub(super) struct Stages<'a> {
+    cluster: Cluster<'a>,
+    args: &'a BuildArgs,
+    file: &'a Dockerfile,
+    global: Scope,
+    files: Arc<Context>,
+    tiny: Tiny,
+    /// The scope and the last snapshot of the stages that others have needed.
+    done: BTreeMap<usize, (Scope, String)>,
+}
+
+impl<'a> Stages<'a> {
+    pub fn new(
+        cluster: Cluster<'a>,
+        args: &'a BuildArgs,
+        file: &'a Dockerfile,
+        global: Scope,
+        files: Context,
+        tiny: Tiny,
+    ) -> Self {
+        Self {
+            cluster,
+            args,
+            file,
+            global,
+            files: Arc::new(files),
+            tiny,
+            done: BTreeMap::new(),
+        }
+    }
+
+    pub async fn build(&mut self, index: usize) -> Result<Built<'a>, Failure> {
+        let stage: &Stage = &self.file.stages[index];
+        let at = |line: usize| move |failure| about(format_args!("line {line}"), &failure);
+        let base = self
+            .global
+            .base_of(stage)
+            .map_err(refused)
+            .map_err(at(stage.line))?;
+        eprintln!("==> {}: FROM {base}", stage.line);
+        let mut built = self.open(&base, index).await.map_err(at(stage.line))?;
+        for instruction in &stage.instructions {
+            eprintln!("==> {}: {}", instruction.line, instruction.text);
+            self.apply(instruction, &mut built, index)
+                .await
+                .map_err(at(instruction.line))?;
+        }
+        Ok(built)
+    }
+
+    async fn apply(
+        &mut self,
+        instruction: &Instruction,
+        built: &mut Built<'a>,
+        index: usize,
+    ) -> Result<(), Failure> {
+        let Built { scope, steps } = built;
+        match scope.apply(instruction).map_err(refused)? {
+            Action::Set => Ok(()),
+            Action::Ignored => {
+                eprintln!("    ignored");
+                Ok(())
+            }
+            Action::Run(words) => {
+                let inputs = json!([
+                    "run",
+                    words,
+                    scope.variables(),
+                    scope.config.user,
+                    scope.config.folder()
+                ]);
+                steps
+                    .step(inputs, async |machine| {
+                        machine.run(program(&words, scope)).await
+                    })
+                    .await
+            }
+            Action::Folders(paths) => copy::folders(steps, &paths, &scope.config.user).await,
+            Action::Copy(transfer) => match &transfer.from {
+                None => copy::from_context(steps, &transfer, &self.files).await,
+                Some(name) => {
+                    let source = self.open(name, index).await?.steps.end().await?;
+                    copy::from_snapshot(steps, &transfer, self.cluster, &source).await
+                }
+            },
+        }
+    }
+
+    /// Returns the result of one of the first `before` stages, or else of booting an image.
+    async fn open(&mut self, name: &str, before: usize) -> Result<Built<'a>, Failure> {
+        let by_number = name.parse().ok().filter(|number| *number < before);
+        let Some(index) = self.file.stage(name, before).or(by_number) else {
+            return self
+                .boot(name)
+                .await
+                .map_err(|failure| about(name, &failure));
+        };
+        if !self.done.contains_key(&index) {
+            let built = Box::pin(self.build(index)).await;
+            let built = built.map_err(|failure| about(format_args!("stage {name}"), &failure))?;
+            self.done
+                .insert(index, (built.scope, built.steps.end().await?));
+            eprintln!("==> stage {name} is built");
+        }
+        let (scope, snapshot) = &self.done[&index];
+        Ok(Built {
+            scope: scope.inherited(),
+            steps: Steps::after(self.cluster, self.args, snapshot.clone()),
+        })
+    }
+
+    /// Imports an image without its entry point, unless an earlier build has, and boots it.
+    async fn boot(&self, name: &str) -> Result<Built<'a>, Failure> {
+        let container = match Location::parse(name) {
+            _ if name == "scratch" => Container::empty()?,
+            Some(location) => Container::find(&location).await?,
+            None => Container::find(&Location::Registry(name.to_owned())).await?,
+        };
+        let config = container.image.config.clone();
+        if !config.on_build.is_empty() {
+            return Err(Failure::refused(
+                "the image uses ONBUILD, which is not supported",
+                "",
+            ));
+        }
+        // The initrd contains the kernel's modules, so it changes with the kernel.
+        let initrd = fs::read(&self.tiny.initrd)
+            .map_err(|error| about(self.tiny.initrd.display(), &refused(error)))?;
+        let name = cache_name(&json!([
+            container.image.id,
+            digest::of(&initrd),
+            self.tiny.cmdline,
+            self.args.disk
+        ]));
+        let image = match self.cluster.image(&name).await? {
+            Some(image) => image.id,
+            None => {
+                let header = ImportImageHeader {
+                    name: name.clone(),
+                    cmdline: MARK.to_owned(),
+                    request_id: Ulid::new().to_string(),
+                    ..ImportImageHeader::default()
+                };
+                let idle = Config {
+                    working_dir: config.working_dir.clone(),
+                    ..Config::default()
+                };
+                match container
+                    .import(
+                        self.cluster.reach,
+                        &self.tiny,
+                        header,
+                        &idle,
+                        self.args.disk,
+                    )
+                    .await
+                {
+                    Ok(image) => image.id,
+                    // Another build may have been faster.
+                    Err(failure) => self.cluster.image(&name).await?.ok_or(failure)?.id,
+                }
+            }
+        };
+        Ok(Built {
+            scope: self.global.for_image(config),
+            steps: Steps::boot(self.cluster, self.args, image).await?,
+        })
+    }
+}

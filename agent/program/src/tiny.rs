@@ -1,0 +1,53 @@
+//! The files that `deploy/build-image.sh tiny` builds. `doctor` boots them, and container images get their kernel and
+//! initrd.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use client::failure::Failure;
+
+/// A folder with the tiny image.
+pub struct Tiny {
+    pub kernel: PathBuf,
+    pub initrd: PathBuf,
+    pub disk: PathBuf,
+    pub cmdline: String,
+    pub ready_line: String,
+    /// False for other images, and for those of earlier versions.
+    pub starts_containers: bool,
+}
+
+impl Tiny {
+    pub fn read(folder: &Path) -> Result<Self, Failure> {
+        let file = folder.join("image.env");
+        let text = fs::read_to_string(&file).map_err(|error| {
+            Failure::refused(
+                format!("there is no guest to boot: {}: {error}", file.display()),
+                "give its directory with --guest; the fpagent package has one, and `deploy/build-image.sh \
+                 tiny DIR` builds one",
+            )
+        })?;
+        let value = |name: &str| {
+            let line = text
+                .lines()
+                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+            line.map(|value| value.trim().trim_matches('"').to_owned())
+        };
+        let incomplete = || {
+            Failure::refused(
+                format!("{} has no CMDLINE or no READY_LINE", file.display()),
+                "build the guest again with `deploy/build-image.sh tiny DIR`",
+            )
+        };
+        Ok(Self {
+            kernel: folder.join("vmlinuz"),
+            initrd: folder.join("initrd"),
+            disk: folder.join("disk.qcow2"),
+            cmdline: value("CMDLINE").ok_or_else(incomplete)?,
+            ready_line: value("READY_LINE").ok_or_else(incomplete)?,
+            starts_containers: value("CONTAINERS").is_some(),
+        })
+    }
+}

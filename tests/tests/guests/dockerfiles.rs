@@ -1,0 +1,99 @@
+//! `image build` runs Dockerfiles in VMs.
+
+use std::fs;
+
+use harness::{
+    cluster::Cluster,
+    containers::{image, save, script},
+    guests::shell,
+};
+use serde_json::json;
+
+const CONTEXT: &str = "
+mkdir -p app/site/sub && cd app
+echo page >site/index.html && ln -s ../index.html site/sub/link && touch site/a.log
+tar -czf pack.tgz site/index.html && echo '**/*.log' >.dockerignore";
+
+const DOCKERFILE: &str = r#"
+ARG BASE=docker-archive:base.tar
+FROM $BASE AS tools
+ARG WORD=default
+RUN <<END
+#!/bin/sh
+mkdir /out; echo "$WORD" >/out/word
+END
+
+FROM docker-archive:missing.tar AS unused
+
+FROM $BASE
+ENV PLACE=/srv/app
+USER web
+WORKDIR $PLACE
+COPY --chown=web site .
+COPY --from=tools --chmod=604 /out/w* new/name
+ADD pack.tgz /bin/
+RUN httpd -p 81 && \
+    echo started $((40 + 2))
+EXPOSE 80
+ENTRYPOINT ["sh", "-c"]
+CMD ["sleep 1; httpd -f"]
+"#;
+
+const READY: &str = "READY nc 127.0.0.1 80 </dev/null";
+
+#[test]
+fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let (folder, node) = (cluster.folder(), cluster.node(1));
+    let fp = |words: &str| node.fp(&words.split(' ').collect::<Vec<_>>())?.success();
+    let words = |vm, text| {
+        anyhow::Ok(
+            shell(&cluster, 1, vm, text)?
+                .split_whitespace()
+                .collect::<Vec<_>>()
+                .join(" "),
+        )
+    };
+    let build = |text: String| {
+        fs::write(folder.join("app/Dockerfile"), text)?;
+        image(
+            &cluster,
+            "build app --memory 256M --disk 1G --build-arg WORD=given",
+        )
+    };
+    save(folder, "base.tar", "amd64", &json!({"Cmd": ["sh"]}))?;
+    script(folder, CONTEXT)?;
+
+    let failed = build(format!("{DOCKERFILE}RUN exit 5"))?;
+    assert_eq!(failed.code, 1);
+    for text in ["started 42", "line 24: the command ended with exit code 5"] {
+        assert!(failed.err.contains(text), "{}", failed.err);
+    }
+    assert_eq!(node.json(&["vm", "ls"])?["items"], json!([]));
+
+    // As Windows saves it.
+    let second =
+        build(format!("\u{feff}{DOCKERFILE}{READY}\nRUN echo one >last").replace('\n', "\r\n"))?;
+    second.success()?;
+    assert_eq!(second.err.matches("unchanged").count(), 8, "{}", second.err);
+    fp("fork @app --name warm")?;
+    let pages = "wget -qO- http://127.0.0.1/last http://127.0.0.1:81/sub/link";
+    assert_eq!(words("warm", pages)?, "one page");
+    let files = "ls; cat new/name /usr/bin/site/index.html; stat -c %u:%g . sub last; stat -c %u:%a new/name";
+    assert_eq!(
+        words("warm", files)?,
+        "index.html last new sub given page 70:71 70:71 70:71 0:604"
+    );
+
+    // Without READY, each fork starts the entry point. A fork of the replaced build continues.
+    build(format!("{DOCKERFILE}RUN echo two >last"))?.success()?;
+    fp("fork @app --name late")?;
+    fp("vm create cold --image app --wait")?;
+    for (vm, last) in [("warm", "one"), ("late", "two"), ("cold", "two")] {
+        fp(&format!("vm wait {vm} --for port:80"))?;
+        assert_eq!(words(vm, "wget -qO- http://127.0.0.1/last")?, last);
+    }
+
+    fp("snapshot create warm mine")?;
+    image(&cluster, "build app -t mine")?.refused(&["was not made by a build"])
+}
