@@ -235,6 +235,9 @@ async fn guest(node: &Arc<Node>, found: &Found, deadline: Instant) -> Result<Gue
     }
     let handle = handle.ok_or_else(|| found.unheard(Unheard::Silent))?;
     let guest = handle.guest().clone();
+    if guest.is_absent() {
+        return Err(found.unheard(Unheard::Absent));
+    }
     let deadline = deadline.min(Instant::now() + CONTACT_PATIENCE);
     let mut contact = guest.watch();
     let heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent));

@@ -157,9 +157,16 @@ impl PeerService for Api {
         Ok(Response::new(match waited {
             Waited::Met => WaitGuestResponse {
                 met: true,
-                never: String::new(),
+                ..Default::default()
             },
-            Waited::Never(never) => WaitGuestResponse { met: false, never },
+            Waited::Never(never) => WaitGuestResponse {
+                never,
+                ..Default::default()
+            },
+            Waited::Absent => WaitGuestResponse {
+                absent: true,
+                ..Default::default()
+            },
             Waited::Open => WaitGuestResponse::default(),
         }))
     }

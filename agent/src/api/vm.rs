@@ -73,13 +73,16 @@ impl VmService for Api {
             None => (
                 spec::machine(request.machine()).unwrap_or(model::Machine::Microvm),
                 DEFAULT_MEMORY,
-                // Refused, with the reason.
                 request
                     .first_boot
                     .take()
-                    .map(|first| spec::first_boot(first, GuestAgent::None)),
+                    .map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
             ),
         };
+        if first_boot.is_some() {
+            self.upgraded(deadline, "a VM cannot have settings for its first boot")
+                .await?;
+        }
         let command = Command::CreateVm {
             id: VmId(Ulid::new().0),
             name: request.name,

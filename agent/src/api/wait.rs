@@ -116,15 +116,16 @@ impl Api {
         let Some(vm) = state.vms.get(&id) else {
             return Ok(false);
         };
-        let never = |why| ApiError::Guest {
+        let never = |problem| ApiError::Guest {
             vm: name.to_owned(),
-            problem: Unheard::Unsound(why),
+            problem,
         };
         if vm.node == self.node.cluster.here() {
             let turn = deadline.min(Instant::now() + TURN);
             return match in_guest(&self.node, id, port, turn).await {
                 Waited::Met => Ok(true),
-                Waited::Never(why) => Err(never(why)),
+                Waited::Never(why) => Err(never(Unheard::Unsound(why))),
+                Waited::Absent => Err(never(Unheard::Absent)),
                 Waited::Open => Ok(false),
             };
         }
@@ -135,8 +136,11 @@ impl Api {
         let mut client = self.client(&state, vm.node).await?;
         match timeout_at(deadline, client.wait_guest(asked)).await {
             Ok(Ok(answer)) => match answer.into_inner() {
-                WaitGuestResponse { met, never: why } if why.is_empty() => Ok(met),
-                WaitGuestResponse { never: why, .. } => Err(never(why)),
+                WaitGuestResponse { absent: true, .. } => Err(never(Unheard::Absent)),
+                WaitGuestResponse {
+                    met, never: why, ..
+                } if why.is_empty() => Ok(met),
+                WaitGuestResponse { never: why, .. } => Err(never(Unheard::Unsound(why))),
             },
             Ok(Err(status)) => {
                 tracing::debug!(%status, "a node could not wait for a guest; trying again");
@@ -155,6 +159,7 @@ pub(super) async fn in_guest(node: &Node, vm: VmId, port: u32, deadline: Instant
         return Waited::Open;
     };
     match port {
+        _ if handle.guest().is_absent() => Waited::Absent,
         0 => wait::settled(handle.guest(), deadline).await,
         port => wait::listens(handle.guest(), port, deadline).await,
     }

@@ -129,6 +129,12 @@ impl ApiError {
                     "check that the VM runs and that its image contains fpguest: see `fpagent vm show` and `fpagent \
                      logs`",
                 ),
+                Unheard::Absent => Answer::new(
+                    FailedPrecondition,
+                    Reason::GuestUnheard,
+                    "copy /usr/share/fpagent/fpguest into the guest, for example with scp, and run `fpguest agent` there \
+                     as root; see docs/guides/images.md",
+                ),
                 Unheard::NotYet => Answer::new(Unavailable, Reason::GuestUnheard, "try again"),
                 Unheard::Unable(_) => Answer::new(
                     Unimplemented,

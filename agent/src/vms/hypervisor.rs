@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft::state::{GuestAgent, State, Vm};
+use raft::state::{GuestAgent, Source, State, Vm};
 use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -57,9 +57,24 @@ impl Hypervisor {
             .images
             .get(&vm.spec.image)
             .map(|image| image.guest_agent);
+        // A guest with our kernel may have been captured just before its agent started.
+        let lacked_agent = match vm.source {
+            Source::Snapshot(id) if state.firmware.contains_key(&vm.spec.image) => {
+                let content = state
+                    .snapshots
+                    .get(&id)
+                    .and_then(|snapshot| snapshot.content.as_ref());
+                content.is_some_and(|content| !content.agent)
+            }
+            _ => false,
+        };
+        handle
+            .guest()
+            .expect_agent(agent != Some(GuestAgent::None) && !lacked_agent);
         handle.guest().introduce(Introduction {
             identity,
             is_qemu: agent == Some(GuestAgent::Qemu),
+            first_boot: identity::first_boot(state, vm),
         });
     }
 }

@@ -218,7 +218,8 @@ pub fn boot(
 
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
 pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Unfit> {
-    let Some(first) = state.first_boots.get(&vm.id) else {
+    let first = state.first_boots.get(&vm.id);
+    let Some(first) = first.filter(|_| state.firmware.contains_key(&vm.spec.image)) else {
         return Ok(None);
     };
     let agent = match first.installs_agent {

@@ -149,7 +149,18 @@ fn disks_without_cloud_init_or_with_uefi_boot() -> anyhow::Result<()> {
         let log = node.fp(&["logs", name])?;
         anyhow::ensure!(log.out.contains("login:"), "{}", log.out);
         // Without cloud-init there is no agent in the guest, but forks need none.
-        node.fp(&["fork", name])?.success()?;
+        let forked = node.fp(&["fork", name])?;
+        forked.success()?;
+        assert_eq!(forked.err.contains("no guest agent"), name == "plain");
+        for vm in ["plain", "plain-1"].into_iter().filter(|_| name == "plain") {
+            for words in [
+                &["exec", vm, "--", "true"][..],
+                &["vm", "wait", vm, "--for", "ready"],
+            ] {
+                node.fp(words)?
+                    .refused(&["has no agent", "`fpguest agent`"])?;
+            }
+        }
         node.fp(&["vm", "rm", "--force", name, &format!("{name}-1")])?
             .success()?;
     }

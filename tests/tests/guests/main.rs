@@ -11,6 +11,7 @@ mod endings;
 mod everyday;
 mod exec;
 mod files;
+mod first_boot;
 mod first_process;
 mod forks;
 mod halts;

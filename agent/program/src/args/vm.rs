@@ -359,16 +359,16 @@ pub struct CreateArgs {
     pub change: Change,
 }
 
-/// Options for the first boot of a VM whose image boots from its disk. cloud-init in the image applies them.
+/// Options for the first boot of a VM. cloud-init applies them, or else the guest's agent.
 #[derive(Debug, Default, PartialEq, Eq, Args)]
 pub struct FirstBootArgs {
-    /// File with public SSH keys that may log in as the system's default user; repeatable.
+    /// File with public SSH keys that may log in as the system's default user (root without cloud-init); repeatable.
     #[arg(long = "ssh-key", value_name = "FILE")]
     pub ssh_keys: Vec<PathBuf>,
     /// Password of the system's default user: @FILE, or @- for standard input.
     #[arg(long, value_name = "@FILE", value_parser = secret_from)]
     pub password: Option<SecretFrom>,
-    /// File with settings or a script for cloud-init.
+    /// File with settings or a script for cloud-init. Without cloud-init, only a script.
     #[arg(long, value_name = "FILE")]
     pub user_data: Option<PathBuf>,
     /// Do not install Forky Pig's agent in the guest. `exec`, `cp` and `forward` need it.

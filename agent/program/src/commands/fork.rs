@@ -4,9 +4,16 @@ use proto::v1::{CaptureMode, ForkRequest};
 use tokio::signal::ctrl_c;
 
 use crate::{
-    args::fork::ForkArgs, context::Context, progress::Progress, secrets, views::fork::ForkView,
+    args::fork::ForkArgs,
+    context::Context,
+    progress::Progress,
+    secrets,
+    views::fork::{ChildView, ForkView},
 };
 use client::failure::Failure;
+
+const NO_AGENT: &str = "no guest agent has answered, so forks may keep their parent's name and keys. They also repeat its \
+                        random numbers, unless the image boots from its disk and has Linux 5.18 or newer";
 
 pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure> {
     // Read secrets before the progress line starts, because a user may type them into a pipe.
@@ -41,6 +48,10 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
     };
     let fork = ForkView::from(forked);
     drop(progress);
+    let is_unchanged = |child: &ChildView| child.error.is_empty() && child.ready_ms == 0.0;
+    if !request.paused && fork.children.iter().any(is_unchanged) {
+        eprintln!("fpagent: warning: {NO_AGENT}");
+    }
     if context.for_people() {
         context.list(&fork.children)?;
         context.say(fork.summary())?;

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use guest::{
-    channel::message::{Identity, Network, Origin},
+    channel::message::{FirstBoot, Identity, Network, Origin},
     group,
 };
+use prost::Message as _;
 use raft::state::{self as model, InGroup, Response, Source, State, Vm, VmId};
 use sha2::{Digest as _, Sha256};
 
@@ -55,6 +56,26 @@ pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&Given>) -> I
         asked_for: asked_for(state, vm),
         group: vm.group.as_ref().map(group_network),
     }
+}
+
+/// The settings of a VM's first boot, if this is it.
+pub fn first_boot(state: &State, vm: &Vm) -> Option<FirstBoot> {
+    /// Leaves room for SSH host keys in the same message.
+    const MOST: usize = guest::channel::frame::MAX_PAYLOAD - (4 << 10);
+    let first = state.first_boots.get(&vm.id)?;
+    let whole = FirstBoot {
+        ssh_keys: first.ssh_keys.clone(),
+        password: first.password.clone(),
+        user_data: first.user_data.clone(),
+    };
+    Some(match whole.encoded_len() <= MOST {
+        true => whole,
+        // Only cloud-init can get so much. A guest without it reports a failed step.
+        false => FirstBoot {
+            user_data: "too long".to_owned(),
+            ..FirstBoot::default()
+        },
+    })
 }
 
 /// The id of the guest's own request that created this VM. Empty if no guest asked for the VM, or the request is no

@@ -12,14 +12,19 @@ mod session;
 pub mod wait;
 
 use std::{
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
-    message::{Answer, Failed, Forward, Identity, Note, Request, Welcome, note, request},
+    message::{
+        Answer, Failed, FirstBoot, Forward, Identity, Note, Request, Welcome, note, request,
+    },
     mux::Broken,
 };
 use tokio::{
@@ -100,6 +105,8 @@ pub struct Guest {
     line: Line,
     identity: watch::Sender<Option<Arc<Introduction>>>,
     contact: watch::Sender<Contact>,
+    /// See [`Guest::is_absent`].
+    unexpected: Arc<AtomicBool>,
 }
 
 /// The identity for a guest, and the kind of its agent.
@@ -109,6 +116,8 @@ pub struct Introduction {
     pub identity: Identity,
     /// True if the guest runs QEMU's guest agent, which does not apply identities.
     pub is_qemu: bool,
+    /// The settings of the first boot, if this is it.
+    pub first_boot: Option<FirstBoot>,
 }
 
 /// Reasons why a guest's agent cannot be asked.
@@ -117,6 +126,9 @@ pub enum Unheard {
     /// The agent does not answer.
     #[error("the guest's agent does not answer")]
     Silent,
+    /// The guest has started without an agent.
+    #[error("the guest has no agent")]
+    Absent,
     /// The agent did not answer in time, after a restart of the VM or of this agent.
     #[error("the guest's agent does not answer yet")]
     NotYet,
@@ -177,6 +189,7 @@ impl Guest {
             line,
             identity: watch::Sender::new(None),
             contact: watch::Sender::new(Contact::Silent),
+            unexpected: Arc::default(),
         };
         let ends = Ends {
             connections,
@@ -271,6 +284,25 @@ impl Guest {
             Contact::Qemu(qemu) => qemu.tell_time(),
             Contact::Silent | Contact::Unsound(_) => {}
         }
+    }
+
+    /// Records whether the guest is believed to have an agent. It is greeted in any case: a user may install one.
+    pub fn expect_agent(&self, is_expected: bool) {
+        self.unexpected.store(!is_expected, Ordering::Relaxed);
+    }
+
+    /// True if it is useless to wait for the agent.
+    pub fn is_absent(&self) -> bool {
+        // QEMU's agent may start long after the login prompt.
+        let is_qemu = self
+            .identity
+            .borrow()
+            .as_ref()
+            .is_some_and(|known| known.is_qemu);
+        if is_qemu || self.answers() {
+            self.expect_agent(true);
+        }
+        self.unexpected.load(Ordering::Relaxed)
     }
 
     /// True if an agent of either kind answers.

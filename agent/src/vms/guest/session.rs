@@ -207,7 +207,7 @@ async fn session(
             tokio::join!(clock.keep(&link), async {
                 if !settled {
                     becoming.is_over().await;
-                    have_settle(&link, wants_keys);
+                    have_settle(&link, wants_keys, &greeting.known);
                 }
             });
         } => End::Gone,
@@ -273,7 +273,7 @@ fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
 }
 
 /// Tells a guest to perform the steps after it has applied its identity.
-fn have_settle(link: &Link, wants_keys: bool) {
+fn have_settle(link: &Link, wants_keys: bool, known: &Introduction) {
     let host_keys = match wants_keys.then(keys::new_host_keys) {
         Some(Ok(keys)) => Some(keys),
         Some(Err(error)) => {
@@ -284,7 +284,10 @@ fn have_settle(link: &Link, wants_keys: bool) {
         None => None,
     };
     link.note(&Note {
-        what: Some(note::What::Settle(Settle { host_keys })),
+        what: Some(note::What::Settle(Settle {
+            host_keys,
+            first_boot: known.first_boot.clone(),
+        })),
     });
 }
 

@@ -19,6 +19,8 @@ pub enum Waited {
     Met,
     /// The condition cannot be met, for this reason.
     Never(String),
+    /// The guest has no agent.
+    Absent,
     /// The deadline has passed.
     Open,
 }
@@ -56,6 +58,7 @@ pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
             Ok(Err(error @ Unheard::Unable(_))) => return Waited::Never(error.to_string()),
             Ok(Err(
                 Unheard::Silent
+                | Unheard::Absent
                 | Unheard::NotYet
                 | Unheard::AtRest(_)
                 | Unheard::Late

@@ -120,7 +120,9 @@ impl VmTask {
                     Next::Stay
                 }
                 () = ready(self.boot.as_mut()) => {
-                    self.boot = None;
+                    if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
+                        self.guest.expect_agent(self.guest.answers());
+                    }
                     self.detach_seed().await;
                     self.publish_running();
                     Next::Stay

@@ -52,6 +52,15 @@ pub(super) struct Boot {
 }
 
 impl Boot {
+    /// True if a login prompt ends the boot. `fpguest` would have answered before it.
+    pub(super) fn ends_at_login(&self) -> bool {
+        match &self.launch.ready_line {
+            console::ReadyLine::Login => true,
+            console::ReadyLine::Text(line) => self.contact.is_some() && line == console::LOGIN,
+            console::ReadyLine::None => false,
+        }
+    }
+
     /// Waits until the guest has printed its ready line, or its agent answers.
     pub(super) async fn ready(&mut self) {
         let answers = async {
@@ -131,6 +140,7 @@ impl VmTask {
         let waited = boot.patience.as_secs_f64();
         if boot.launch.start == Start::Firmware && self.asks_for_login() {
             tracing::warn!(vm = %self.name, "the guest has booted, but its agent does not answer");
+            self.guest.expect_agent(false);
             return self.publish_running();
         }
         self.end_process().await;

@@ -218,6 +218,30 @@ pub struct Settle {
     /// SSH host keys, for a guest that wants them.
     #[prost(message, optional, tag = "1")]
     pub host_keys: Option<HostKeys>,
+    /// The user's settings, if this is the VM's first boot.
+    #[prost(message, optional, tag = "2")]
+    pub first_boot: Option<FirstBoot>,
+}
+
+/// Settings that the agent applies if the guest has no cloud-init. Empty fields are skipped.
+#[derive(Clone, PartialEq, Message)]
+#[prost(skip_debug)]
+pub struct FirstBoot {
+    /// Public SSH keys.
+    #[prost(string, repeated, tag = "1")]
+    pub ssh_keys: Vec<String>,
+    /// A password, hashed for crypt(3).
+    #[prost(string, tag = "2")]
+    pub password: String,
+    /// A script. The guest reports any other text as a failed step.
+    #[prost(string, tag = "3")]
+    pub user_data: String,
+}
+
+impl fmt::Debug for FirstBoot {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        out.debug_struct("FirstBoot").finish_non_exhaustive()
+    }
 }
 
 /// Reports that the follow-up steps of the identity are complete.

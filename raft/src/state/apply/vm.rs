@@ -10,8 +10,8 @@ use crate::state::{
     command::{Command, PowerAction, VmReport},
     ids::{NodeId, VmId},
     model::{
-        Firmware, FirstBoot, Ha, Image, Limits, Machine, Millis, ObjectId, Phase, Power, Source,
-        State, Vm, VmSpec,
+        Firmware, FirstBoot, GuestAgent, Ha, Image, Limits, Machine, Millis, ObjectId, Phase,
+        Power, Source, State, Vm, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
@@ -200,19 +200,20 @@ fn check_start(
                 format!("{name:?} boots from its disk, which needs the machine q35"),
             ));
         }
-        (true, _) if first_boot.is_some() => {
-            return Err(invalid(
-                "firstBoot",
-                format!(
-                    "{name:?} has a kernel of its own; only an image that boots from its disk can have settings"
-                ),
-            ));
-        }
         _ => {}
     }
     let Some(first_boot) = first_boot else {
         return Ok(());
     };
+    let has_agent = first_boot.installs_agent && image.guest_agent == GuestAgent::ForkyPig;
+    let is_script = first_boot.user_data.is_empty() || first_boot.user_data.starts_with("#!");
+    if image.kernel.is_some() && !(has_agent && is_script) {
+        let problem = "settings need Forky Pig's agent, and user data must begin with #!";
+        return Err(invalid(
+            "firstBoot",
+            format!("{name:?} boots without cloud-init: {problem}"),
+        ));
+    }
     let keys: usize = first_boot.ssh_keys.iter().map(String::len).sum();
     if keys + first_boot.user_data.len() + first_boot.password.len() > MAX_FIRST_BOOT {
         return Err(invalid(

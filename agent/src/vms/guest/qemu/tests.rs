@@ -215,6 +215,7 @@ async fn connect(near: UnixStream) -> (Arc<Qemu>, JoinSet<()>) {
             ..Default::default()
         },
         is_qemu: true,
+        first_boot: None,
     });
     let (identity, mut identities) = watch::channel(None);
     let contact = watch::Sender::new(Contact::Silent);

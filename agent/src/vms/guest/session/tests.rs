@@ -71,6 +71,7 @@ fn identity(incarnation: &str) -> Introduction {
     Introduction {
         identity,
         is_qemu: false,
+        first_boot: None,
     }
 }
 

@@ -4,6 +4,7 @@
 
 mod exec;
 mod files;
+mod first_boot;
 mod forward;
 mod grow;
 mod identity;

@@ -1,5 +1,5 @@
 //! Runs the follow-up steps of an identity when the host asks for them: stores the host name on
-//! disk, installs SSH host keys, and runs the hooks of the image.
+//! disk, installs SSH host keys, applies the settings of a first boot, and runs the hooks of the image.
 
 use std::{
     ffi::OsString,
@@ -13,7 +13,10 @@ use std::{
 use fp_guest::channel::message::{Failed, HostKeys, Identity, Origin, Settle};
 use tokio::{process::Command, time::timeout};
 
-use super::identity::{self, Root};
+use super::{
+    first_boot,
+    identity::{self, Root},
+};
 
 /// The folder with the hooks that run in each fork, in the order of their names.
 const HOOKS: &str = "etc/forkypig/fork.d";
@@ -58,6 +61,20 @@ pub async fn settle(
             "ssh-host-keys".to_owned(),
             take_keys(root, message.host_keys),
         );
+    }
+    if let Some(first) = message.first_boot
+        && !first_boot::has_cloud_init(root, &identity.fork_id)
+    {
+        for (step, result) in [
+            ("ssh-key", first_boot::add_keys(root, &first.ssh_keys)),
+            ("password", first_boot::set_password(root, &first.password)),
+            (
+                "user-data",
+                first_boot::run_script(root, &first.user_data).await,
+            ),
+        ] {
+            note(step.to_owned(), result.map_err(StepError::Io));
+        }
     }
     if identity.origin() == Origin::Fork {
         match hooks(&root.file(HOOKS)) {
