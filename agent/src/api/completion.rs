@@ -34,6 +34,15 @@ impl Api {
                 | (Phase::Paused, Power::Paused)
                 | (Phase::Stopped, Power::Stopped { .. })
                 | (Phase::Failed, Power::Stopped { .. }) => Some(Ok(())),
+                // The guest has done its work so soon that it was never seen running.
+                (Phase::Stopped, Power::Running)
+                    if vm
+                        .ending
+                        .as_ref()
+                        .is_some_and(|ending| ending.exit_code == Some(0)) =>
+                {
+                    Some(Ok(()))
+                }
                 (Phase::Failed, _) => Some(Err(failure_of(vm))),
                 (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
                     let problem = format!("VM {:?} stands still: {}", vm.name, vm.reason);

@@ -20,7 +20,7 @@ FROM $BASE AS tools
 ARG WORD=default
 RUN <<END
 #!/bin/sh
-mkdir /out; echo "$WORD" >/out/word
+rm /etc/machine-id && mkdir /out; echo "$WORD" >/out/word
 END
 
 FROM docker-archive:missing.tar AS unused

@@ -1,6 +1,6 @@
 //! Imports container images: downloads the layers, makes a disk of them, and sends it with our kernel.
 
-use std::{error::Error, fmt::Display, io, path::Path, sync::Arc, time::Duration};
+use std::{error::Error, fmt::Display, path::Path, sync::Arc, time::Duration};
 
 use client::{
     failure::{Failure, FailureKind, chain},
@@ -13,7 +13,7 @@ use container::{
 };
 use guest::container::Config;
 use proto::v1::{ImageFileKind, ImportImageHeader};
-use tokio::task::spawn_blocking;
+use tokio::{runtime::Handle, task::spawn_blocking};
 
 use super::upload::{self, LocalFile};
 use crate::{progress::Progress, signals::Ending, tiny::Tiny, views::image::ImageView};
@@ -99,17 +99,26 @@ impl Work {
         }
     }
 
-    /// Runs `work` in another thread, and shows its progress.
+    /// Like [`Work::aside`], for work whose errors need no advice.
     pub async fn run<T: Send + 'static, E: Error + Send + 'static>(
         &self,
         what: &str,
         work: impl FnOnce(&Scratch) -> Result<T, E> + Send + 'static,
     ) -> Result<T, Failure> {
+        self.aside(what, work).await?.map_err(refused)
+    }
+
+    /// Runs `work` in another thread, and shows its progress.
+    async fn aside<T: Send + 'static>(
+        &self,
+        what: &str,
+        work: impl FnOnce(&Scratch) -> T + Send + 'static,
+    ) -> Result<T, Failure> {
         let scratch = Arc::clone(&self.0);
         let done = self
             .shown(what, 0, spawn_blocking(move || work(&scratch)))
             .await;
-        done.map_err(io::Error::other)?.map_err(refused)
+        done.map_err(refused)
     }
 }
 
@@ -135,10 +144,22 @@ impl Container {
     }
 
     pub async fn find(location: &Location) -> Result<Self, Failure> {
-        let (work, _progress) = (Work::new()?, Progress::spinner("looking for the image"));
-        let image = Image::find(location, work.scratch())
-            .await
-            .map_err(advised)?;
+        let (work, location) = (Work::new()?, location.clone());
+        let what = "reading the image";
+        let found = match location {
+            Location::Registry(_) => {
+                work.shown(what, 0, Image::find(&location, work.scratch()))
+                    .await
+            }
+            // This blocks while it decompresses an archive.
+            _ => {
+                work.aside(what, move |scratch| {
+                    Handle::current().block_on(Image::find(&location, scratch))
+                })
+                .await?
+            }
+        };
+        let image = found.map_err(advised)?;
         Ok(Self { image, work })
     }
 

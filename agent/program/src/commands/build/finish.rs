@@ -89,7 +89,13 @@ pub(super) async fn finish(
                 if let Err(unread) = machine.show_console().await {
                     eprintln!("{}", unread.line());
                 }
-                return Err(about("READY", &failure));
+                return Err(match failure.reason {
+                    Reason::GuestUnheard => Failure::refused(
+                        "the VM has ended before READY succeeded",
+                        "with READY, the entry point must keep running",
+                    ),
+                    _ => about("READY", &failure),
+                });
             }
         }
     }

@@ -84,7 +84,13 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
             bytes.and_then(|bytes| String::from_utf8(text::clean(bytes)).map_err(io::Error::other))
         }
     };
-    text.map(Some)
+    // Some editors end lines with a carriage return alone.
+    let lines = |text: String| match text.contains('\n') {
+        true => text,
+        false => text.replace('\r', "\n"),
+    };
+    text.map(lines)
+        .map(Some)
         .map_err(|error| about(path.display(), &refused(error)))
 }
 

@@ -1,14 +1,19 @@
 //! The cache of a build: a chain of snapshots, one for each step that changes the VM.
 
 use client::failure::Failure;
+use guest::container::BUSYBOX;
 use proto::v1::{CreateVmRequest, SnapshotState};
 use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, cache_name, new_name},
-    machine::Machine,
+    machine::{Machine, tool},
 };
 use crate::{args::build::BuildArgs, progress::Progress};
+
+/// The guest agent mounts a file over this one, which a step could then neither replace nor delete.
+const FREE_MACHINE_ID: &str =
+    "! grep -q ' /etc/machine-id ' /proc/mounts || umount -l /etc/machine-id";
 
 /// The steps of a stage so far.
 pub(super) struct Steps<'a> {
@@ -76,6 +81,9 @@ impl<'a> Steps<'a> {
             Some(machine) => machine,
             None => self.cluster.fork(&self.snapshot, new_name()).await?,
         };
+        machine
+            .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
+            .await?;
         let hint = format!(
             "`fpagent fork @{}` gives you the machine before this step",
             self.snapshot

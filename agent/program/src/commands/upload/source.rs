@@ -64,7 +64,13 @@ impl LocalFile {
                 Ok(reading) => reading,
                 Err(problem) => {
                     let message = format!("{}: {}", path.display(), chain(&problem));
-                    return Err(Failure::refused(message, ""));
+                    let hint = match problem {
+                        NotADisk::Archive(_) => {
+                            "if it is from `docker save`, import docker-archive:FILE"
+                        }
+                        _ => "",
+                    };
+                    return Err(Failure::refused(message, hint));
                 }
             },
             _ => Reading::Whole,
@@ -91,10 +97,14 @@ impl LocalFile {
 /// Opens a regular file that is not empty, and returns its size.
 fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
     let word = file_kind_word(kind);
+    let hint = match kind == ImageFileKind::Disk && path.to_string_lossy().contains(':') {
+        true => "check the path, or name a container image as docker://NAME:TAG",
+        false => "check the path",
+    };
     let cannot = |error: io::Error| {
         Failure::refused(
             format!("the {word} {} cannot be read: {error}", path.display()),
-            "check the path",
+            hint,
         )
     };
     let metadata = fs::metadata(path).map_err(cannot)?;
