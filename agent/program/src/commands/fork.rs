@@ -48,7 +48,12 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
     };
     let fork = ForkView::from(forked);
     drop(progress);
-    let is_unchanged = |child: &ChildView| child.error.is_empty() && child.ready_ms == 0.0;
+    // The two times are equal if no guest agent was asked.
+    let is_unchanged = |child: &ChildView| {
+        child.error.is_empty()
+            && child.failed_steps.is_empty()
+            && child.ready_ms == child.running_ms
+    };
     if !request.paused && fork.children.iter().any(is_unchanged) {
         eprintln!("fpagent: warning: {NO_AGENT}");
     }
