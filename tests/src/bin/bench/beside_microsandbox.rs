@@ -32,7 +32,7 @@ pub fn run(report: &mut Report, quick: bool, peer: &Path, table: &Path) -> anyho
     let rounds = if quick { 2 } else { 5 };
     let sizes: &[usize] = match (quick, host::is_emulated()?) {
         (true, _) => &[1, 10],
-        // An idle guest takes almost 3 % of an emulated host's processor.
+        // A hundred guests that resume together overload an emulated host.
         (false, true) => &[1, 10, 20],
         (false, false) => &[1, 10, 20, 100],
     };
