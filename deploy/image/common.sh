@@ -160,6 +160,8 @@ make_initrd() { # ROOT
     find "$1" -exec touch -h -d @0 {} +
     (cd "$1" && find . -print0 | LC_ALL=C sort -z |
         cpio --null --create --format=newc --reproducible --owner=0:0 --quiet) >"$work/initrd"
+    # The agent would otherwise pad a copy for each boot: see qemu/src/machine/initrd.rs.
+    truncate -s %4096 "$work/initrd"
 }
 
 make_disk() { # ROOT SIZE INODES

@@ -258,6 +258,11 @@ impl VmDir {
         format!("{}/seed.iso", self.relative)
     }
 
+    /// Path of a padded copy of the initrd, relative to the data directory.
+    pub fn initrd_for_qemu(&self) -> String {
+        format!("{}/initrd", self.relative)
+    }
+
     /// Subdirectory that the QEMU process owns.
     pub fn own(&self) -> PathBuf {
         self.path.join("qemu")

@@ -5,6 +5,7 @@ pub mod capture;
 mod end;
 mod events;
 mod firmware;
+mod initrd;
 mod load;
 pub mod merge;
 mod network;

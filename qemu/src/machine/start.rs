@@ -5,8 +5,8 @@ use std::{ffi::OsString, fs, path::PathBuf, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 
 use super::{
-    Engine, Machine, MachineError, block_nodes, load::activate_disk, log_tail, network, seed,
-    system,
+    Engine, Machine, MachineError, block_nodes, initrd, load::activate_disk, log_tail, network,
+    seed, system,
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
@@ -88,7 +88,7 @@ pub struct Launch {
 
 impl Machine {
     /// Starts a QEMU process and connects to it. The guest is not started yet.
-    pub async fn launch(engine: &Arc<Engine>, launch: Launch) -> Result<Self, MachineError> {
+    pub async fn launch(engine: &Arc<Engine>, mut launch: Launch) -> Result<Self, MachineError> {
         let program = engine.qemu.program()?;
         let dir = engine.layout.vm(&launch.vm);
         dir.create(launch.user)
@@ -127,6 +127,7 @@ impl Machine {
         if let Some(seed) = &launch.seed {
             seed::write(&dir, seed, launch.user)?;
         }
+        initrd::pad(&engine.layout, &dir, &mut launch).await?;
         // Clear the log: output of an earlier boot must not appear as the cause of a later failure.
         fs::write(dir.qemu_log(), b"").map_err(system("cannot create QEMU's log"))?;
         let qmp_socket = dir

@@ -17,6 +17,7 @@ mod forks;
 mod halts;
 mod hostile;
 mod identity;
+mod initrd;
 mod lifecycle;
 mod network;
 mod qemu_agent;
