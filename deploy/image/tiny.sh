@@ -9,7 +9,7 @@ unused+=,init_uprobe_trace,init_dynamic_event,init_trace_printk_function_export,
 unused+=,btf_module_init,kfunc_init,bpf_prog_test_run_init,bpf_tcp_ca_kfunc_init,bpf_rstat_kfunc_init
 unused+=,bpf_key_sig_kfuncs_init,cubictcp_register,slab_sysfs_init
 cmdline_more=" initcall_blacklist=$unused"
-# Periodic work of the kernel that wakes an idle guest. Without it, an idle fork takes a quarter of the processor time.
+# Reduces the kernel's periodic work, which wakes idle guests. The kernel then no longer reports a processor that hangs.
 cmdline_more+=" nowatchdog tsc=nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=60"
 
 check_host() { :; }
