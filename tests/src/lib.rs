@@ -20,6 +20,7 @@ pub mod linear;
 mod modules;
 pub mod nemesis;
 pub mod network;
+pub mod pages;
 pub mod panics;
 pub mod probe;
 pub mod processes;

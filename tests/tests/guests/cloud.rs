@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use harness::{
     cluster::Cluster,
     guests::{published, ready, shell},
+    pages::Page,
     repository,
 };
 
@@ -37,8 +38,6 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
         exported.success(),
         "run deploy/build-cloud-disk.sh .local/image/cloud"
     );
-    node.fp(&["image", "import", "cloud", &path("cloud.vmdk")])?
-        .success()?;
     let keygen = ["-q", "-t", "ed25519", "-N", "", "-f", &path("key")];
     anyhow::ensure!(Command::new("ssh-keygen").args(keygen).status()?.success());
     fs::write(path("password"), "hunter2\n")?;
@@ -46,32 +45,17 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
     let data =
         "\u{feff}#cloud-config\r\nwrite_files: [{path: /etc/made, content: by the user}]\r\n";
     fs::write(path("data"), data)?;
-    let (key, password, data) = (
-        path("key.pub"),
-        format!("@{}", path("password")),
-        path("data"),
-    );
-    let create = [
-        "vm",
-        "create",
-        "web",
-        "--image",
-        "cloud",
-        "--disk",
-        "4G",
-        "--publish",
-        "22",
-        "--ssh-key",
-        &key,
-        "--password",
-        &password,
-        "--user-data",
-        &data,
-        "--wait",
-        "--timeout",
-        BOOT,
-    ];
-    node.fp(&create)?.success()?;
+    let (guide, _) = Page::read("guides/images.md")?.split("deploy/build-image.sh")?;
+    let settings = format!("key.pub --password @password --user-data data --timeout {BOOT}");
+    let (boot, fork) = guide
+        .replace(&[
+            ("noble-server-cloudimg-amd64.img", "cloud.vmdk"),
+            ("~/.ssh/id_ed25519.pub", &settings),
+            ("10G", "4G"),
+            ("-n 10", "-n 2"),
+        ])?
+        .split("fpagent fork")?;
+    boot.run(&cluster)?;
 
     let found = shell(
         &cluster,
@@ -109,7 +93,7 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
     let size: u32 = size.trim().trim_end_matches('M').parse()?;
     anyhow::ensure!(size > 5_400, "the resized file system has only {size} MiB");
 
-    node.fp(&["fork", "web", "-n", "2"])?.success()?;
+    fork.run(&cluster)?;
     let mut keys = Vec::new();
     for name in ["web-1", "web-2"] {
         ready(&cluster, 1, name)?;

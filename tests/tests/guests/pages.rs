@@ -1,0 +1,172 @@
+//! Runs the commands of the tutorial and of the guides, with fewer forks and with small stand-ins for users' programs.
+
+use std::fs;
+
+use harness::{cluster::Cluster, containers::save, pages::Page, repository};
+use serde_json::json;
+
+const WEB: &str = "fpagent vm create web --image tiny --node node1 --wait";
+
+#[test]
+fn every_guide_has_a_test() -> anyhow::Result<()> {
+    let tests = include_str!("pages.rs");
+    for entry in fs::read_dir(repository().join("docs/guides"))? {
+        let page = format!("guides/{}", entry?.file_name().display());
+        assert!(tests.contains(&page), "no test runs {page}");
+    }
+    Ok(())
+}
+
+#[test]
+fn tutorial() -> anyhow::Result<()> {
+    // The harness starts and ends the cluster.
+    let (_, page) = Page::read("tutorial.md")?.split("fpagent node ls")?;
+    let (page, _) = page.split("deploy/local-cluster.sh down")?;
+    let printed = page
+        .before("fpagent cp", "mkdir docs; touch docs/page")?
+        .replace(&[
+            ("-n 6", "-n 2"),
+            ("-n 20", "-n 3"),
+            (
+                "fpagent exec try -it",
+                r"on_terminal 'exit\n' fpagent exec try -it",
+            ),
+            ("fpagent console", r"on_terminal '\035' fpagent console"),
+        ])?
+        .run(&Cluster::with_image(3)?)?;
+    assert_eq!(printed.lines().filter(|line| *line == "hello").count(), 3);
+    Ok(())
+}
+
+#[test]
+fn forking() -> anyhow::Result<()> {
+    let unnamed = r#"tag $(fpagent snapshot ls -o json | jq -r '[.items[] | select((.name // "") == "")][0].id')"#;
+    Page::read("guides/forking.md")?
+        .before("fpagent fork", WEB)?
+        .before("fpagent node label", "fpagent fork far --name db")?
+        .before(
+            "fpagent snapshot warm",
+            "clear_vms web; fpagent snapshot create web warm",
+        )?
+        .replace(&[
+            ("-n 30", "-n 2"),
+            ("-n 20", "-n 1"),
+            ("-n 10", "-n 1"),
+            ("-n 6", "-n 1"),
+            ("-n 5", "-n 1"),
+            ("-n 3", "-n 2"),
+            (
+                "show 01J9ZK3A",
+                "show $(fpagent op ls -o json | jq -r .items[0].id)",
+            ),
+            ("tag 01J9ZK3A", unnamed),
+        ])?
+        .run(&Cluster::with_image(2)?)
+        .map(drop)
+}
+
+#[test]
+fn groups() -> anyhow::Result<()> {
+    let printed = Page::read("guides/groups.md")?
+        .replace(&[("-n 3", "-n 1")])?
+        .run(&Cluster::with_image(1)?)?;
+    assert!(printed.contains("db-1"), "{printed}");
+    Ok(())
+}
+
+#[test]
+fn high_availability_and_moving() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(3)?;
+    Page::read("guides/high-availability.md")?
+        .before("fpagent", WEB)?
+        .run(&cluster)?;
+    let back = "fpagent vm move web --node node1";
+    let through = format!("export FPAGENT_ADDR={}", cluster.node(2).address());
+    Page::read("guides/moving.md")?
+        .before("fpagent vm move web --node", back)?
+        .before("fpagent node drain", back)?
+        .before("fpagent node rm", &through)?
+        .replace(&[
+            (" && systemctl reboot", ""),
+            ("rm node1 --force", "rm node3 --force"),
+        ])?
+        .run(&cluster)
+        .map(drop)
+}
+
+#[test]
+fn identities_map_and_owners() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    let printed = Page::read("guides/identities.md")?
+        .before("fpagent", &format!("{WEB}; echo sesame >token.txt"))?
+        .replace(&[("-n 3", "-n 1")])?
+        .run(&cluster)?;
+    assert!(
+        printed.contains("worker") && printed.contains("sesame"),
+        "{printed}"
+    );
+
+    let programs = "clear_vms web; echo address >urls.txt
+        program web /bin/run-shard 'echo shard $1 of $2'; program web fetch cat
+        program web test.sh 'echo passed >report.xml'; program web summary.py 'wc -l'
+        fpagent snapshot create web warm";
+    let printed = Page::read("guides/map.md")?
+        .before("fpagent", programs)?
+        .before("fpagent maps show", "grep passed out/0/report.xml")?
+        .replace(&[("-n 1000", "-n 1"), ("-n 100", "-n 1")])?
+        .run(&cluster)?;
+    assert!(printed.contains("shard 0 of 1"), "{printed}");
+
+    let objects = "fpagent snapshot create web golden; fpagent share vm web --with ann";
+    Page::read("guides/owners.md")?
+        .before("fpagent share", objects)?
+        .replace(&[("10.0.0.1:7400", &cluster.node(1).listen)])?
+        .run(&cluster)
+        .map(drop)
+}
+
+#[test]
+fn vms() -> anyhow::Result<()> {
+    let programs =
+        "program web check true; program web server 'exec httpd -f'; mkdir site; touch site/page";
+    Page::read("guides/vms.md")?
+        .before("fpagent exec", programs)?
+        .replace(&[
+            (
+                "fpagent exec web -it",
+                r"on_terminal 'exit\n' fpagent exec web -it",
+            ),
+            ("fpagent console", r"on_terminal '\035' fpagent console"),
+            ("fpagent logs", "endless fpagent logs"),
+        ])?
+        .run(&Cluster::with_image(1)?)
+        .map(drop)
+}
+
+/// `cloud.rs` runs the first section, and deploy/test.sh has built the image.
+#[test]
+fn images() -> anyhow::Result<()> {
+    let (_, page) = Page::read("guides/images.md")?.split("fpagent image import web")?;
+    page.before("fpagent", "cd $FPAGENT_GUEST")?
+        .replace(&[("ubuntu", "web")])?
+        .run(&Cluster::start(3)?)
+        .map(drop)
+}
+
+#[test]
+fn containers() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let server = json!({"Cmd": ["sh", "-c", "httpd -f"]});
+    save(cluster.folder(), "web.tar", "amd64", &server)?;
+    let context =
+        r"mkdir db; cd db; printf 'FROM docker-archive:../web.tar\nREADY true\n' >Dockerfile";
+    Page::read("guides/containers.md")?
+        .before("fpagent image build", context)?
+        .replace(&[
+            ("docker://nginx:stable", "docker-archive:web.tar"),
+            ("-n 10", "-n 2"),
+            ("postgres -- psql", "web -- busybox echo"),
+        ])?
+        .run(&cluster)
+        .map(drop)
+}
