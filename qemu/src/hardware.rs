@@ -22,12 +22,15 @@ impl Accelerator {
         }
     }
 
-    /// The CPU model with all features that the accelerator supports. TCG's default model would also keep the guest's
+    /// The fastest CPU model of the accelerator. TCG's default model would also keep the guest's
     /// timer tick periodic, which makes an idle guest use eight times as much processor time.
+    ///
+    /// Emulated guests get neither five levels of page tables nor "fast" string instructions, which QEMU carries out
+    /// byte by byte. Without them, a guest copies data more than twice as fast.
     pub fn best_cpu(self) -> &'static str {
         match self {
             Self::Kvm => "host",
-            Self::Tcg => "max",
+            Self::Tcg => "max,la57=off,erms=off,fsrm=off",
         }
     }
 }

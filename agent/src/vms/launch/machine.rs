@@ -68,7 +68,7 @@ fn hardware_with(spec: &VmSpec, agent: GuestAgent, fitness: &Fitness) -> Result<
         .clone()
         .unwrap_or_else(|| accelerator.best_cpu().to_owned());
     // Other CPU models may lack features that a kernel needs to run without an interval timer.
-    let knows_its_rates = cpu_model == accelerator.best_cpu()
+    let knows_its_rates = [accelerator.best_cpu(), "max"].contains(&cpu_model.as_str())
         && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
     if machine == MachineType::Microvm && !knows_its_rates {
         devices.push(Device::Pit);
