@@ -13,7 +13,7 @@ Images:
   tiny          busybox and fpguest, which is also the guest's init. Boots in seconds to a root shell on the
                 serial console. The initrd contains the same programs, so a guest also runs without a disk.
                 Disk size: 1 GiB. Its kernel and initrd also start container images
-  debian        Debian 12 with systemd, OpenSSH and Python. debootstrap builds it from the Debian mirror
+  debian        Debian 12 with systemd, OpenSSH and Python. mmdebstrap builds it from the Debian mirror
                 that this machine uses. Must be built as root. Disk size: 4 GiB. For tests only: the serial
                 console is a root shell without a password. SSH accepts only keys; the guest generates its
                 host key when it first boots
@@ -49,7 +49,7 @@ The tiny guest has test programs, which words on its kernel command line start:
                         host; `fpguest --help` lists the kinds
 
 Environment:
-  FP_CACHE   directory that keeps downloaded kernel packages and debootstrap's result (default:
+  FP_CACHE   directory that keeps downloaded kernel packages and mmdebstrap's result (default:
              .local/cache in the repository)
   TMPDIR     directory where the image is assembled (default: /tmp). The disk is a sparse file of 1 GiB,
              for debian 4 GiB

@@ -15,7 +15,7 @@ them to apt's sources if necessary. On other systems, only lists what is missing
 
 Options:
   --test   also install what the tests need: cargo-nextest, linters for shell scripts and Python,
-           debootstrap for the Debian guest image, mmdebstrap for hosts with other QEMU versions, GRUB and
+           mmdebstrap for the Debian guest image and for hosts with other QEMU versions, GRUB and
            OVMF for cloud disks, skopeo and a registry (in .local/docker-registry) for container images,
            ssh-keyscan, ip for network namespaces, strace to record disk writes, and libfaketime to
            change clocks
@@ -39,9 +39,9 @@ done
 needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util-linux lz4:lz4 mke2fs:e2fsprogs
     qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils zstd:zstd)
 if [ "$with_tests" = 1 ]; then
-    needed+=(bsdtar:libarchive-tools debootstrap:debootstrap ip:iproute2 faketime:faketime grub-mkimage:grub-common
+    needed+=(bsdtar:libarchive-tools ip:iproute2 faketime:faketime grub-mkimage:grub-common
         mcopy:mtools mkfs.vfat:dosfstools modprobe:kmod mmdebstrap:mmdebstrap flake8:flake8 mypy:mypy
-        sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
+        jq:jq sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
 fi

@@ -1,4 +1,4 @@
-# The Debian image: debootstrap's smallest system with systemd, OpenSSH, Python, our guest agent and QEMU's. Nothing in
+# The Debian image: mmdebstrap's smallest system with systemd, OpenSSH, Python, our guest agent and QEMU's. Nothing in
 # it wakes an idle guest. busybox provides missing commands, such as nc and ps. Sourced by build-image.sh.
 # shellcheck shell=bash disable=SC2034,SC2154
 
@@ -25,25 +25,23 @@ systemd-ask-password-wall.path systemd-ask-password-console.path acpid.path
 "
 
 check_host() {
-    [ "$(id -u)" = 0 ] || die "run this script as root: debootstrap must create files of all users"
-    command -v debootstrap >/dev/null || die "debootstrap is missing; deploy/deps.sh --test installs it"
+    [ "$(id -u)" = 0 ] || die "run this script as root: mmdebstrap must create files of all users"
+    command -v mmdebstrap >/dev/null || die "mmdebstrap is missing; deploy/deps.sh --test installs it"
 }
 
-# Creates a Debian system with the packages in ROOT. Keeps debootstrap's result in the cache, so that nothing is
+# Creates a Debian system with the packages in ROOT. Keeps mmdebstrap's result in the cache, so that nothing is
 # downloaded again if only our own files have changed.
 make_base() { # ROOT
-    local root=$1 key archive site private=()
+    local root=$1 key archive site
     key=$(declare -f make_base slim | cat - <(printf '%s\n' "$packages") | sha256sum | cut -c 1-16)
     archive=$cache/debian-$key.tar.gz
     if [ ! -s "$archive" ]; then
         site=$(mirror bookworm)
-        # A separate mount namespace removes debootstrap's mounts even if it is killed. If this machine does not allow
-        # one, remove_work unmounts them.
-        ! unshare --mount true 2>/dev/null || private=(unshare --mount --propagation private)
-        say "debootstrap: $packages"
-        "${private[@]}" debootstrap --variant=minbase --include="${packages// /,}" bookworm "$root" "$site" \
-            >"$work/debootstrap.log" 2>&1 </dev/null ||
-            { tail -n 20 "$work/debootstrap.log" >&2; die "debootstrap failed"; }
+        say "installing Debian with $packages"
+        # Without the hook, apt would install Perl to merge /usr.
+        mmdebstrap --quiet --variant=minbase --include="${packages// /,}" --dpkgopt=force-unsafe-io \
+            --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr bookworm "$root" "deb $site bookworm main" </dev/null
+        rm "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
         slim "$root"
         tar -cz --numeric-owner --sort=name -f "$work/base.tar.gz" -C "$root" .
         mv "$work/base.tar.gz" "$archive"
