@@ -37,7 +37,7 @@ done
 
 # Required commands and files, each with the Debian package that contains it.
 needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util-linux lz4:lz4 mke2fs:e2fsprogs
-    qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils zstd:zstd)
+    mkfs.erofs:erofs-utils qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils zstd:zstd)
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools ip:iproute2 faketime:faketime grub-mkimage:grub-common
         mcopy:mtools mkfs.vfat:dosfstools modprobe:kmod mmdebstrap:mmdebstrap flake8:flake8 mypy:mypy

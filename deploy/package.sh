@@ -75,7 +75,7 @@ Maintainer: The Forky Pig developers <fpagent@localhost>
 Section: admin
 Priority: optional
 Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, e2fsprogs
-Recommends: ovmf, ca-certificates
+Recommends: ovmf, ca-certificates, erofs-utils, pci.ids
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Description: forks running virtual machines as fork(2) forks processes
  Turns a running QEMU guest into many independent running guests within

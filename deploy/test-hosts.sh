@@ -5,6 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/test-hosts.sh kvm [--quick]
+       deploy/test-hosts.sh devices
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh package DEB
        deploy/test-hosts.sh run SUITE DIR [SECONDS]
@@ -18,6 +19,8 @@ Commands:
            on real hardware, but measured times mean nothing. Then tests the engine with the kernel of Debian 12,
            which tracks writes in another way. Takes an hour; with --quick, runs only one test, in five
            minutes
+  devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
+           a quarter of an hour
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
@@ -32,7 +35,7 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | qemu | package | run) what=$1; shift ;;
+    kvm | devices | qemu | package | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
@@ -121,13 +124,13 @@ make_disk() { # NAME
 # interrupt twice if another processor interrupts it while it injects the interrupt into a guest
 # (target/i386/tcg/system/svm_helper.c: exception_index stays set after SVM_EVTINJ_TYPE_INTR). With two processors, a
 # guest resets itself or the host's kernel panics about once a minute.
-emulate() { # NAME FOLDER SECONDS
+emulate() { # NAME FOLDER SECONDS [QEMU_OPTION...]
     local home=$hosts/$1 log=$work/log status
     rm -f "$work/in.raw"
     mke2fs -q -t ext4 -m 0 -d "$2" "$work/in.raw" 1G >/dev/null
-    timeout "$3" qemu-system-x86_64 -M q35 -accel tcg -cpu max,svm=on,la57=off -smp 1 -m 4G \
+    timeout "$3" qemu-system-x86_64 -M q35 -accel tcg -cpu max,svm=on,la57=off -smp 1 -m 4G "${@:4}" \
         -nodefaults -nographic -no-reboot -serial stdio -kernel "$home/vmlinuz" -initrd "$home/initrd" \
-        -append 'console=ttyS0 loglevel=2 panic=-1 nokaslr mitigations=off' \
+        -append 'console=ttyS0 loglevel=2 panic=-1 nokaslr mitigations=off intel_iommu=on iommu=pt' \
         -drive file="$home/disk.raw",format=raw,if=virtio,snapshot=on -drive file="$work/in.raw",format=raw,if=virtio \
         </dev/null 2>&1 | sed -u 's:\r::g' | tee "$log" >&2 || true
     status=$(sed -n 's/^test-host: ended with //p' "$log" | tail -n 1)
@@ -227,6 +230,29 @@ fi
 
 # One test at a time, because the emulated host has only one processor.
 threads=1 accelerator=kvm boot_timeout=5m
+if [ "$what" = devices ]; then
+    gather "$work/in" 'fp-tests:cluster:kills::devices:: --ignored --nocapture'
+    cp -r "$repo/docs" "$(target_dir)/debug/fpagent-failpoints" "$work/in"
+    mv "$work/in/run.sh" "$work/in/tests.sh"
+    # The test looks for these files where they were when it was compiled.
+    cat >"$work/in/run.sh" <<RUN
+mkdir -p "$repo/tests" "$(target_dir)/debug"
+ln -s /in/docs "$repo/"
+ln -s /in/fpagent-failpoints "$(target_dir)/debug/"
+modprobe nvme
+FP_TEST_DEVICES='0000:00:10.0 0000:00:11.0' bash /in/tests.sh
+RUN
+    hardware=(-device 'intel-iommu,caching-mode=on')
+    for disk in 10:first 11:second; do
+        truncate -s 64M "$work/${disk#*:}"
+        hardware+=(-drive "file=$work/${disk#*:},format=raw,if=none,id=${disk#*:}"
+            -device "nvme,addr=${disk%:*},serial=${disk#*:},drive=${disk#*:}")
+    done
+    make_root trixie
+    make_disk trixie
+    emulate trixie "$work/in" 3600 "${hardware[@]}"
+    exit
+fi
 if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else

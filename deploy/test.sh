@@ -19,7 +19,7 @@ emulated host with KVM.
 Options:
   --fast   only check the format and lints and run the unit tests, without agents and guests
   --full   test before a release: repeat random tests more often, fuzz all parsers, and also run the tests
-           of guests with the Debian image. Takes hours
+           of guests with the Debian image, and those of PCI devices. Takes hours
   --kvm    only run the tests under KVM, in an emulated host if necessary (deploy/test-hosts.sh kvm)
 
 These environment variables say how much the tests do:
@@ -38,6 +38,7 @@ These environment variables say how much the tests do:
   FP_SELF_FORKS             2       3  children of each guest that forks itself, three levels deep
   FP_CLOUD_DISKS            -    uefi  further disks of deploy/build-cloud-disk.sh that are booted
   FP_EXEC_MIB              32    1024  MiB that are sent through a program in a guest and back
+  FP_LAYER_FILES         1000  100000  small files in an application layer
   FP_EXACT_CASES           12     100  random memory contents that are captured and compared
   FP_EXACT_ROUNDS           6      40  captures of each guest whose forks are compared with it
   FP_FUZZ_SECONDS           0    1800  seconds of fuzzing (deploy/fuzz.sh)
@@ -71,7 +72,7 @@ if [ -n "$full" ]; then
     export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}
     export FP_AGENT_KILLS=${FP_AGENT_KILLS:-1000} FP_CUTS=${FP_CUTS:-2000} FP_FAULT_SECONDS=${FP_FAULT_SECONDS:-1800}
     export FP_KILLS=${FP_KILLS:-300} FP_FORKS=${FP_FORKS:-100} FP_SELF_FORKS=${FP_SELF_FORKS:-3} FP_SPREAD=${FP_SPREAD:-30} FP_MAP=${FP_MAP:-200}
-    export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20}
+    export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_SEED=${FP_SEED:-$RANDOM}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
@@ -177,7 +178,8 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
 }
 if [ -n "$full" ]; then
     FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" --package fp-tests \
-        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|network|selffork)::/)' || failed=1
+        -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' || failed=1
+    FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || failed=1
 fi
 run "running the tests" "$@" || failed=1
 # Prints nothing if it passed: the runner's count is then the last line.

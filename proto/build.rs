@@ -4,12 +4,14 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 14] = [
+const FILES: [&str; 16] = [
     "forkypig/v1/cluster.proto",
+    "forkypig/v1/device.proto",
     "forkypig/v1/errors.proto",
     "forkypig/v1/event.proto",
     "forkypig/v1/guest.proto",
     "forkypig/v1/image.proto",
+    "forkypig/v1/layer.proto",
     "forkypig/v1/lease.proto",
     "forkypig/v1/map.proto",
     "forkypig/v1/node.proto",

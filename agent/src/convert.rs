@@ -13,6 +13,7 @@ use raft::state::{
 use self::spec::guest_agent_message;
 use crate::storage::blobs::hex;
 
+pub mod attach;
 mod map;
 mod node;
 mod snapshot;
@@ -151,7 +152,10 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
     let disk = image
         .disk
         .iter()
-        .map(|disk| file(v1::ImageFileKind::Disk, &disk.blob, disk.virtual_bytes));
+        .map(|disk| match state.is_layer(image.id) {
+            true => file(v1::ImageFileKind::Layer, &disk.blob, 0),
+            false => file(v1::ImageFileKind::Disk, &disk.blob, disk.virtual_bytes),
+        });
     v1::Image {
         id: image.id.to_string(),
         owner: image.ownership.owner.clone(),

@@ -10,6 +10,8 @@ pci_modules="virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci"
 # The initrd loads these modules before it mounts the disk. pvpanic is one of them, to report early panics to the host.
 disk_modules="virtio_ring virtio virtio_mmio $pci_modules pvpanic pvpanic-mmio pvpanic-pci virtio_blk"
 modules="$disk_modules virtio-rng virtio_console failover net_failover virtio_net evdev button"
+# Loaded only for application layers. Which modules erofs needs depends on the kernel, so these may be missing.
+layer_modules="libcrc32c netfs erofs overlay"
 
 # Sets `busybox` to the path of a static busybox whose wget accepts a time limit: Debian 12's crashes for `wget -T`. In
 # that case, downloads the one of Debian 13, if this system has Debian's keys.
@@ -105,6 +107,16 @@ module_file() { # MODULE
     printf '%s' "$file"
 }
 
+# Prints the paths of the modules for application layers.
+layer_module_files() {
+    local module erofs needed
+    erofs=$(find "$work/kernel/lib/modules/" -name erofs.ko)
+    needed=erofs,overlay,$([ -z "$erofs" ] || tr '\0' '\n' <"$erofs" | sed -n 's/^depends=//p')
+    for module in $layer_modules; do
+        [[ ,$needed, != *,$module,* ]] || find "$work/kernel/lib/modules/" -name "$module.ko"
+    done
+}
+
 # Writes the kernel from a compressed BZIMAGE to FILE, as the ELF file that it contains. QEMU starts this file directly,
 # and the guest does not have to unpack it: without KVM, this saves a third of the boot. A kernel without an entry point
 # for this (PVH) stays compressed.
@@ -150,7 +162,7 @@ make_busybox_tree() { # ROOT DISK_MODULES
 
 # Creates the files that the guest agent expects.
 add_agents_files() { # ROOT
-    mkdir -p "$1/etc/forkypig/fork.d"
+    mkdir -p "$1"/etc/forkypig/{fork,attach,detach}.d
     # The guest agent sets the machine id only if this file exists.
     : >"$1/etc/machine-id"
 }

@@ -88,7 +88,7 @@ add_ours() { # ROOT
 
     # The initrd has already loaded these modules, but modprobe must find them, too. systemd loads autofs4.
     version=$(basename "$work"/kernel/lib/modules/*)
-    for module in $modules autofs4; do
+    for module in $modules autofs4 $(layer_module_files | xargs -r basename -s .ko); do
         file=$(module_file "$module")
         [ -z "$file" ] || install -D -m 644 "$file" "$root/lib/modules/$version/${file#*"/lib/modules/$version/"}"
     done

@@ -21,6 +21,7 @@ build_image() {
     cp "$fpguest" "$root/bin/fpguest"
     ln -sf /bin/fpguest "$root/sbin/init"
     cp -a "$sources/initrd/." "$sources/tiny/." "$root/"
+    layer_module_files | xargs -r cp -t "$root/etc/container"
     add_agents_files "$root"
     # shellcheck disable=SC2086 # one word per line
     printf '%s\n' $modules >"$root/etc/modules"

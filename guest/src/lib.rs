@@ -19,8 +19,10 @@
 pub mod channel;
 pub mod container;
 pub mod crc;
+pub mod devices;
 pub mod files;
 pub mod group;
 pub mod history;
+pub mod layers;
 pub mod pages;
 pub mod record;

@@ -36,6 +36,8 @@ impl fmt::Debug for ForkRequest {
             spread,
             keep,
             constraints,
+            layers,
+            devices,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -48,6 +50,8 @@ impl fmt::Debug for ForkRequest {
             .field("settings", settings)
             .field("secrets", &Names(secrets))
             .field("owner", owner)
+            .field("layers", layers)
+            .field("devices", devices)
             .field("node", node)
             .field("spread", spread)
             .field("keep", keep)

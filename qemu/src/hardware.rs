@@ -156,6 +156,8 @@ pub enum Device {
     /// Tells the guest's kernel that it is a copy. Linux 5.18 and newer then seeds its random numbers again, also without
     /// an agent in the guest. Only for guests that boot with firmware, which reserves memory for it.
     Generation,
+    /// The disk for application layers: see [`crate::shelf`].
+    Shelf,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU loads
@@ -177,6 +179,7 @@ impl Device {
             Self::Rtc => "mc146818rtc",
             Self::Uefi => "ovmf",
             Self::Generation => "vmgenid",
+            Self::Shelf => "virtio-blk-shelf",
         }
     }
 }

@@ -185,6 +185,9 @@ pub fn image(sha256: &str) -> String {
     format!("images/{sha256}")
 }
 
+/// Name of the descriptor of the disk for layers, in a VM's folder.
+pub(crate) const SHELF: &str = "shelf.vmdk";
+
 /// Path of a layer, relative to the data directory.
 pub fn layer(name: &LayerName) -> String {
     format!("layers/{}.qcow2", name.0)
@@ -256,6 +259,11 @@ impl VmDir {
     /// The same, relative to the data directory.
     pub fn seed_for_qemu(&self) -> String {
         format!("{}/seed.iso", self.relative)
+    }
+
+    /// Path of the descriptor of the disk for layers, relative to the data directory.
+    pub fn shelf_for_qemu(&self) -> String {
+        format!("{}/{SHELF}", self.relative)
     }
 
     /// Path of a padded copy of the initrd, relative to the data directory.

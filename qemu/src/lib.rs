@@ -28,10 +28,12 @@ pub mod processor;
 pub mod program;
 pub mod qmp;
 pub mod record;
+pub mod shelf;
 pub mod spec;
 pub mod stream;
 pub mod sys;
 pub mod untrusted;
+pub mod vfio;
 pub mod write_back;
 
 /// Shared library that is preloaded into QEMU. It opens the userfaultfd through which the agent tracks writes.

@@ -43,11 +43,11 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 pub use self::{
     commands::{
         BlockResize, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive,
-        BlockdevSnapshot, Capability, Command, Cont, DeviceDel, ExitPreconfig, HumanMonitorCommand,
-        Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming, MigrateSetCapabilities,
-        ObjectAdd, QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats, QueryJobs,
-        QueryMigrate, QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop,
-        SystemPowerdown,
+        BlockdevSnapshot, Capability, Command, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
+        HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
+        MigrateSetCapabilities, ObjectAdd, QmpCapabilities, QomList, QomSet, QueryBlock,
+        QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,
+        SaveDevicesState, Stop, SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };

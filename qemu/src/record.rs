@@ -72,6 +72,9 @@ pub struct VmRecord {
     /// Whether the disk with the settings for the first boot is attached.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_seed: bool,
+    /// Whether devices of the host may be plugged in.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_devices: bool,
     /// Whether the kernel may merge pages of the process.
     #[serde(default)]
     pub merge_memory: bool,
@@ -243,6 +246,7 @@ mod tests {
             has_seed: false,
             merge_memory: false,
             past: Past::default(),
+            has_devices: false,
         }
     }
 

@@ -7,10 +7,18 @@
 
 use serde_json::{Value, json};
 
-use crate::hardware::{Accelerator, Device, Hardware, MachineType, UEFI_FIRMWARE};
+use crate::{
+    hardware::{Accelerator, Device, Hardware, MachineType, UEFI_FIRMWARE},
+    shelf,
+};
 
 /// Number of free PCIe ports of a `q35`, for devices that are added while the VM runs.
-const FREE_PORTS: u32 = 4;
+pub(crate) const FREE_PORTS: u32 = 4;
+
+/// Returns the guest's PCI address of one of these ports.
+pub fn port_address(port: usize) -> String {
+    format!("0000:00:01.{port}")
+}
 
 /// Returns whether a memory block is a boot ROM. QEMU creates these read-only blocks only if it is started with a
 /// kernel. A fork is started without a kernel and does not have them; a reset of its guest ends the process.
@@ -214,6 +222,9 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
         let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
         add("blockdev", node.to_string());
     }
+    if hardware.devices.contains(&Device::Shelf) {
+        add("blockdev", shelf::empty_node().to_string());
+    }
     if hardware.devices.contains(&Device::Network) {
         add("netdev", line.network.backend());
     }
@@ -295,6 +306,15 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
                 devices.push(disk);
             }
             (Device::Disk, None) => {}
+            (Device::Shelf, _) => {
+                let mut disk = virtio("blk", shelf::ID);
+                disk["drive"] = json!(shelf::ID);
+                disk["serial"] = json!(shelf::SERIAL);
+                // Every fork pays for the queues, and most never use them.
+                disk["num-queues"] = json!(1);
+                disk["queue-size"] = json!(64);
+                devices.push(disk);
+            }
             (Device::Rng, _) => devices.push(virtio("rng", "rng")),
             (Device::Port | Device::QemuPort, _) => {
                 let name = match device {

@@ -18,6 +18,7 @@ pub const FIRST: u32 = 1;
 ///   boots for the first time.
 /// - A snapshot can be deleted if only its own VM depends on it.
 /// - A VM's disk can grow, and a VM can continue from a snapshot with a smaller disk.
+/// - VMs can have application layers and devices of their hosts.
 /// - Rejections contain sizes with units.
 pub const SECOND: u32 = 2;
 

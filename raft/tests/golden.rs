@@ -119,7 +119,7 @@ fn states_are_read_as_they_were_written() {
 }
 
 /// Proposals whose encoding differs between versions 1 and 2.
-fn second_proposals() -> [(&'static str, Proposal); 5] {
+fn second_proposals() -> Vec<(&'static str, Proposal)> {
     let all = samples::proposals()
         .into_iter()
         .map(|(_, proposal)| proposal);
@@ -167,6 +167,9 @@ fn second_proposals() -> [(&'static str, Proposal); 5] {
         ("resize", resize),
         ("timeout", timeout),
     ]
+    .into_iter()
+    .chain(samples::attachments::proposals())
+    .collect()
 }
 
 fn some_first_boot() -> FirstBoot {
@@ -188,6 +191,7 @@ fn second_state() -> State {
     state
         .first_boots
         .insert(VmId(5), Arc::new(some_first_boot()));
+    samples::attachments::add_to(&mut state);
     state
 }
 

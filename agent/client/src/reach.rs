@@ -13,8 +13,9 @@ use std::{
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
     ListVmsRequest, Map, Operation, Snapshot, Vm, cluster_service_client::ClusterServiceClient,
-    event_service_client::EventServiceClient, guest_service_client::GuestServiceClient,
-    image_service_client::ImageServiceClient, join_service_client::JoinServiceClient,
+    device_service_client::DeviceServiceClient, event_service_client::EventServiceClient,
+    guest_service_client::GuestServiceClient, image_service_client::ImageServiceClient,
+    join_service_client::JoinServiceClient, layer_service_client::LayerServiceClient,
     lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
     owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
@@ -133,6 +134,10 @@ impl Attempt {
         guests: GuestServiceClient,
         /// Images.
         images: ImageServiceClient,
+        /// Application layers.
+        layers: LayerServiceClient,
+        /// Devices of hosts.
+        devices: DeviceServiceClient,
         /// VMs and forks.
         vms: VmServiceClient,
         /// Snapshots.

@@ -2,7 +2,9 @@
 //!
 //! [`image`] finds an image and its layers. [`root`] turns the layers into a disk. [`dockerfile`] turns a Dockerfile
 //! into the actions of a build, and [`bundle`] packs the files that an action copies, usually from a [`context`].
+//! [`application`] turns a folder into an application layer.
 
+pub mod application;
 mod archive;
 pub mod bundle;
 pub mod context;

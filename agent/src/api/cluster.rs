@@ -96,9 +96,10 @@ impl ClusterService for Api {
         _: Request<CheckHostRequest>,
     ) -> Result<Response<CheckHostResponse>, Status> {
         self.node.host.fitness.test_kvm().await;
-        Ok(Response::new(CheckHostResponse {
-            checks: doctor::check(&self.node),
-        }))
+        let (mut checks, node) = (doctor::check(&self.node), Arc::clone(&self.node));
+        let devices = spawn_blocking(move || doctor::devices::check(&node)).await;
+        checks.push(devices.map_err(|panic| ApiError::Internal(panic.to_string()))?);
+        Ok(Response::new(CheckHostResponse { checks }))
     }
 
     async fn create_token(

@@ -123,6 +123,9 @@ impl Api {
         let placing = placing(&request, &constraints)?;
         let candidates = self.node.candidates();
         audit::about(|| forked(by, &source));
+        let attach = self
+            .attach(&request.layers, request.devices.as_ref(), deadline)
+            .await?;
         let mode = convert::capture_mode(request.mode());
         // Remove the secrets from the request before its key is computed: nothing that is stored or sent may depend on
         // a secret.
@@ -166,6 +169,7 @@ impl Api {
             settings: request.settings,
             by_guest,
             has_secrets: given.is_some(),
+            attach,
             placing,
             constraints,
             candidates,

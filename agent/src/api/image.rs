@@ -56,6 +56,10 @@ impl ImageService for Api {
         if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
             return Err(invalid("kernel", "an initrd or a command line needs a kernel").into());
         }
+        if files.is_layer {
+            self.upgraded(deadline, "a layer cannot be imported")
+                .await?;
+        }
         let key = import_key(&header, &files);
         let guest_agent = convert::spec::guest_agent(header.guest_agent());
         let firmware = files.firmware.filter(|_| files.kernel.is_none());
@@ -81,6 +85,7 @@ impl ImageService for Api {
             },
             guest_agent,
             firmware,
+            is_layer: files.is_layer,
             node: self.node.cluster.here(),
         };
         match self.change(&by, key, command, deadline).await? {
@@ -120,6 +125,7 @@ impl ImageService for Api {
             .images
             .values()
             .filter(|image| image.ownership.is_seen_by(&by))
+            .filter(|image| state.is_layer(image.id) == request.get_ref().layers)
             .map(|image| convert::image(&state, &by, image))
             .collect();
         images.sort_by(|a, b| (&a.name, &a.owner).cmp(&(&b.name, &b.owner)));
@@ -131,10 +137,14 @@ impl ImageService for Api {
         request: Request<GetImageRequest>,
     ) -> Result<Response<Image>, Status> {
         let (by, deadline) = asked(&request)?;
-        let named = request.into_inner().image;
+        let GetImageRequest {
+            image: named,
+            layer,
+        } = request.into_inner();
+        let find = if layer { names::layer } else { names::image };
         audit::about(|| format!("image {named}"));
         let state = self.read(deadline).await?;
-        let image = names::image(&state, &by, &named).map_err(ApiError::from)?;
+        let image = find(&state, &by, &named).map_err(ApiError::from)?;
         Ok(Response::new(convert::image(&state, &by, image)))
     }
 

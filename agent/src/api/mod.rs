@@ -9,6 +9,7 @@ mod cluster;
 mod completion;
 mod console;
 mod console_log;
+mod device;
 mod event;
 mod follow;
 mod fork;
@@ -16,6 +17,7 @@ mod group;
 mod guest;
 mod image;
 mod join;
+mod layer;
 mod lease;
 mod lists;
 mod map;
@@ -44,9 +46,10 @@ use prost::Message;
 use proto::{
     peer::peer_service_server::PeerServiceServer,
     v1::{
-        cluster_service_server::ClusterServiceServer, event_service_server::EventServiceServer,
-        guest_service_server::GuestServiceServer, image_service_server::ImageServiceServer,
-        join_service_server::JoinServiceServer, lease_service_server::LeaseServiceServer,
+        cluster_service_server::ClusterServiceServer, device_service_server::DeviceServiceServer,
+        event_service_server::EventServiceServer, guest_service_server::GuestServiceServer,
+        image_service_server::ImageServiceServer, join_service_server::JoinServiceServer,
+        layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
         snapshot_service_server::SnapshotServiceServer, vm_service_server::VmServiceServer,
@@ -110,6 +113,8 @@ pub fn routes(
         .add_service(LeaseServiceServer::new(api.clone()))
         .add_service(EventServiceServer::new(api.clone()))
         .add_service(MapServiceServer::new(api.clone()))
+        .add_service(LayerServiceServer::new(api.clone()))
+        .add_service(DeviceServiceServer::new(api.clone()))
         .add_service(reflection)
         .add_service(health_service)
         .add_service(JoinServiceServer::new(api.clone()))
@@ -208,7 +213,6 @@ impl Api {
         Ok(self.node.cluster.state())
     }
 
-    /// Returns an error if the disk has less free space than is reserved for the Raft log.
     /// Waits until the cluster uses the second version of its records. Fails if an agent holds it back. `what` says what
     /// is not possible until then.
     async fn upgraded(&self, deadline: Instant, what: &str) -> Result<(), ApiError> {
@@ -226,6 +230,7 @@ impl Api {
         }
     }
 
+    /// Returns an error if the disk has less free space than is reserved for the Raft log.
     fn has_room(&self) -> Result<(), ApiError> {
         let free = self
             .node
@@ -273,6 +278,9 @@ fn subject(by: &Actor, command: &Command) -> String {
         | Command::DeleteNode { node, .. } => {
             format!("node {node}")
         }
+        Command::ReleaseDevice { node, address, .. } | Command::ReclaimDevice { node, address } => {
+            format!("device {address} of node {node}")
+        }
         Command::ImportImage { name, .. } => made(by, format!("image {name}")),
         Command::DeleteImage { image } | Command::SetBootTimeout { image, .. } => {
             format!("image {image}")
@@ -282,6 +290,7 @@ fn subject(by: &Actor, command: &Command) -> String {
         Command::DeleteVm { vm, .. }
         | Command::ResetVm { vm, .. }
         | Command::ResizeVm { vm, .. }
+        | Command::SetLayers { vm, .. }
         | Command::ProtectVm { vm, .. }
         | Command::SuspendVm { vm, .. } => format!("VM {vm}"),
         Command::MoveVm { vm, node, .. } => match node {
@@ -325,6 +334,8 @@ fn subject(by: &Actor, command: &Command) -> String {
         | Command::RaiseVersion { .. }
         | Command::ReportImage { .. }
         | Command::ReportPorts { .. }
+        | Command::ReportLayers { .. }
+        | Command::ReportDevices { .. }
         | Command::ReportVms { .. }
         | Command::ReportSteps { .. }
         | Command::SnapshotReady { .. }

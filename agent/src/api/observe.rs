@@ -202,6 +202,9 @@ fn warnings(node: &Node, vm: &model::Vm, handle: &VmHandle, pid: u32) -> Vec<Str
     let limits = launch::limits(&vm.spec);
     let mut all = node.vms.engine().groups.not_enforced(pid, &limits);
     all.extend(node.ports.problems(vm.id));
+    all.extend(handle.device_warning());
+    let layers = &vm.spec.attachments.layers.problem;
+    all.extend((!layers.is_empty()).then(|| format!("layers: {layers}")));
     let problem = node
         .hypervisor
         .switch

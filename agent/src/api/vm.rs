@@ -60,6 +60,13 @@ impl VmService for Api {
         let life = self.life(request.keep.as_ref())?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
         let node_ports = self.node_ports(&request, deadline).await?;
+        let attach = self
+            .attach(&request.layers, request.devices.as_ref(), deadline)
+            .await?;
+        let with_kernel = match attach.devices.as_deref() {
+            None | Some([]) => model::Machine::Microvm,
+            Some(_) => model::Machine::Q35,
+        };
         let boots_from_disk = self.boots_from_disk(&by, &request.image, deadline).await?;
         let (machine, memory, first_boot) = match boots_from_disk {
             Some(agent) => (
@@ -71,7 +78,7 @@ impl VmService for Api {
                 )),
             ),
             None => (
-                spec::machine(request.machine()).unwrap_or(model::Machine::Microvm),
+                spec::machine(request.machine()).unwrap_or(with_kernel),
                 DEFAULT_MEMORY,
                 request
                     .first_boot
@@ -114,6 +121,7 @@ impl VmService for Api {
             group: Some(request.group).filter(|group| !group.is_empty()),
             node_ports,
             first_boot,
+            attach,
         };
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => id,
@@ -121,6 +129,7 @@ impl VmService for Api {
         };
         if request.wait {
             self.wait_for_power_state(id, deadline).await?;
+            self.wait_for_layers(id, deadline).await?;
         }
         self.vm_message(&by, id)
             .await

@@ -203,6 +203,7 @@ mod tests {
             publish: Vec::new(),
             self_fork: 0,
             unready: Unready::default(),
+            attachments: Default::default(),
         };
         model::Vm {
             phase,

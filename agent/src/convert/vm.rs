@@ -3,7 +3,7 @@
 use proto::v1;
 use raft::state::{Actor, Ha, Machine, Phase, Power, Source, State, Vm};
 
-use super::spec;
+use super::{attach, spec};
 use crate::{
     convert::{
         ending_message, image_name, life, sharing,
@@ -64,11 +64,20 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         name: vm.name.clone(),
         node: state.node_name(vm.node),
         state: is.into(),
-        reason: if online {
-            vm.reason.clone()
-        } else {
-            "its node does not answer".to_owned()
+        reason: match online {
+            true if vm.reason.is_empty() && state.lacks_devices(vm) => {
+                "waits for free devices".to_owned()
+            }
+            true => vm.reason.clone(),
+            false => "its node does not answer".to_owned(),
         },
+        layers: attach::layers(state, by, &vm.spec.attachments.layers),
+        wanted_devices: vm.spec.attachments.devices.wanted.clone(),
+        devices: state
+            .devices_of(vm.id, vm.node)
+            .into_iter()
+            .map(|device| device.address)
+            .collect(),
         image: image_name(state, by, vm.spec.image),
         parent: seen_parent.map_or_else(String::new, |one| one.vm.to_string()),
         parent_name: seen_parent.map_or_else(String::new, |one| one.name.clone()),

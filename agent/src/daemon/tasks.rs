@@ -11,7 +11,7 @@ use crate::{
     cluster::rotation,
     daemon::introduce::introduce,
     helpers::fence,
-    host::density,
+    host::{density, devices},
     leader::{newcomers, upgrade, upkeep},
     node::Node,
     reconcile::{self, draining, schedules},
@@ -59,6 +59,11 @@ pub(super) fn work(
         pids,
         node.cancel.clone(),
     ));
+    let report = devices::report(
+        Arc::clone(&node.cluster),
+        node.vms.engine().layout.root().to_owned(),
+    );
+    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(report));
     tasks.spawn(api::answer_guests(Arc::clone(node), requests));
 }
 

@@ -1,6 +1,7 @@
 //! Checks the host: finds what a node needs or would benefit from, and says what to do.
 
 pub mod authority;
+pub mod devices;
 mod memory;
 
 use client::failure::chain;

@@ -307,6 +307,8 @@ fn list_command(kind: Kind) -> &'static str {
         Kind::Lease => "lease ls",
         Kind::Group => "group ls",
         Kind::Map => "maps ls",
+        Kind::Layer => "layer ls",
+        Kind::Device => "device ls",
     }
 }
 

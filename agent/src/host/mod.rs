@@ -2,6 +2,7 @@
 
 pub mod admission;
 pub mod density;
+pub mod devices;
 pub mod fitness;
 
 use std::{io, sync::Arc};

@@ -344,6 +344,7 @@ mod tests {
                 publish: Vec::new(),
                 self_fork: 0,
                 unready: Unready::default(),
+                attachments: Default::default(),
             };
             let name = format!("vm{id}");
             let vm = Vm::new(VmId(id), name, "ann", NODE, spec, Source::Image, 0);

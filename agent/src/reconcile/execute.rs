@@ -28,7 +28,12 @@ use crate::{
         names,
         snapshots::work::{self, Work},
     },
-    vms::{VmHandle, command::Command, fork::errors::OperationError, launch, network, vm_name},
+    vms::{
+        VmHandle,
+        command::{Command, Equipment},
+        fork::errors::OperationError,
+        launch, network, vm_name,
+    },
 };
 
 /// Time limit for a report.
@@ -221,6 +226,10 @@ fn boot_command(
     Ok(Command::Boot {
         launch: Box::new(launch),
         patience,
+        equipment: Equipment {
+            shelf: launch::shelf(state, &spec.spec.attachments.layers),
+            devices: state.devices_of(vm, spec.node),
+        },
     })
 }
 
@@ -262,6 +271,7 @@ fn restore_command(
     Ok(Command::Restore {
         launch: Box::new(launch),
         stream: names::stream(content),
+        shelf: launch::shelf(state, &spec.spec.attachments.layers),
         paused,
     })
 }

@@ -26,6 +26,7 @@ use crate::{
     metrics,
     node::Node,
     vms::{
+        attach,
         guest::{Contact, identity},
         status::VmPhase,
     },
@@ -138,6 +139,9 @@ pub async fn run(node: Arc<Node>) {
             execute::execute(&node, &state, action);
         }
         introduce(&node, &state, &observed);
+        if observed.caught_up {
+            attach::tend(&node.hypervisor, &state);
+        }
         report_steps(&node, &state, &observed);
         if !node.cancel.is_cancelled() {
             node.ports.compare(&state, &node.vms);

@@ -32,9 +32,12 @@ pub fn observe(node: &Node, latest: impl FnOnce() -> Arc<State>) -> (Arc<State>,
     let state = latest();
     let copies = state.snapshots.values();
     let copies = copies.filter(|snapshot| snapshot.copies.contains(&node.cluster.here()));
-    let vms_here = state.vms.of(node.cluster.here()).map(|vm| vm.spec.image);
+    let vms_here = state
+        .vms
+        .of(node.cluster.here())
+        .flat_map(|vm| vm.spec.images());
     let wanted: BTreeSet<_> = vms_here
-        .chain(copies.map(|snapshot| snapshot.spec.image))
+        .chain(copies.flat_map(|snapshot| snapshot.spec.images()))
         .collect();
     let observed = Observed {
         vms,

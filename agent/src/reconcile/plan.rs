@@ -164,7 +164,10 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
     let taken = taken_by_operations(state, node);
     let is_free = |vm: &&Arc<Vm>| !taken.contains(&vm.id);
     for vm in state.vms.of(node).filter(is_free) {
-        let image_here = observed.images.contains(&vm.spec.image);
+        let missing = vm
+            .spec
+            .images()
+            .find(|image| !observed.images.contains(image));
         let seen = observed.vms.get(&vm.id);
         if !observed.caught_up && seen.is_none_or(|seen| seen.held) {
             // The VM may live on another node by now.
@@ -178,9 +181,12 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
         let step = plan_vm(state, vm, seen, now.host);
         reports.extend(step.report);
         match step.action {
-            Some(Action::Boot { .. } | Action::Restore { .. }) if !image_here => {
-                wanted_images.insert(vm.spec.image);
+            Some(Action::Boot { .. } | Action::Restore { .. }) if missing.is_some() => {
+                wanted_images.extend(missing);
             }
+            Some(Action::Boot { .. }) if state.lacks_devices(vm) => {}
+            // An outdated state may name devices that another VM or the host has by now.
+            Some(Action::Boot { .. }) if vm.spec.has_devices() && !observed.caught_up => {}
             Some(Action::Restore { snapshot, .. }) if is_elsewhere(state, node, snapshot) => {
                 far_snapshots.insert(snapshot);
             }

@@ -126,6 +126,11 @@ impl Incoming {
         Ok(false)
     }
 
+    /// True if the file has the signature of an EROFS file system.
+    pub fn is_erofs(&mut self) -> io::Result<bool> {
+        self.has(1024, &0xe0f5_e1e2_u32.to_le_bytes())
+    }
+
     fn has(&mut self, place: u64, magic: &[u8]) -> io::Result<bool> {
         let mut found = vec![0; magic.len()];
         self.file.seek(SeekFrom::Start(place))?;

@@ -10,10 +10,21 @@ use qemu::{
     },
     names::{LayerName, StreamName, VmName},
     priority::ComesFirst,
+    shelf::Shelf,
 };
+use raft::state::HostDevice;
 use tokio::{sync::oneshot, time::Instant};
 
-use crate::helpers::fence::FenceError;
+use crate::{helpers::fence::FenceError, host::devices::binding::BindError};
+
+/// What a guest gets before it boots.
+#[derive(Debug, Default)]
+pub struct Equipment {
+    /// The files of its layers.
+    pub shelf: Shelf,
+    /// Its devices. The firmware reserves addresses only for devices that it finds.
+    pub devices: Vec<HostDevice>,
+}
 
 /// What the guest of a loaded process does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +65,9 @@ pub enum CommandError {
     /// The VM may not run here now.
     #[error(transparent)]
     Fenced(#[from] FenceError),
+    /// The host cannot give up the device with this address.
+    #[error("device {0}")]
+    Device(String, #[source] BindError),
     /// The VM's folder cannot be deleted.
     #[error("cannot delete the VM's folder")]
     Folder(#[source] io::Error),
@@ -68,6 +82,8 @@ pub enum Command {
         launch: Box<Launch>,
         /// How long the guest may take until it reports that it is ready.
         patience: Duration,
+        /// Layers and devices.
+        equipment: Equipment,
     },
     /// Record that the VM could not be started.
     CannotStart {
@@ -82,6 +98,8 @@ pub enum Command {
         launch: Box<Launch>,
         /// The snapshot's stream.
         stream: StreamRef,
+        /// The files of the VM's layers.
+        shelf: Shelf,
         /// True if the VM stays paused after the start.
         paused: bool,
     },
@@ -129,6 +147,30 @@ pub enum Command {
         /// Answered when QEMU has notified the guest.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
+    /// Change the files of the VM's layers.
+    SetShelf {
+        /// All files.
+        shelf: Shelf,
+        /// Answered when the guest can read them.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Plug devices of the host in.
+    Plug {
+        /// All devices of the VM.
+        devices: Vec<HostDevice>,
+        /// Answered with false if they were plugged in already.
+        done: oneshot::Sender<Result<bool, CommandError>>,
+    },
+    /// Tell whether devices of the host are plugged in.
+    HasDevices {
+        /// Receives the answer.
+        done: oneshot::Sender<Result<bool, CommandError>>,
+    },
+    /// Unplug all devices of the host.
+    Unplug {
+        /// Answered when the guest has ejected them.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
     /// Start a process that waits for a stream.
     Prestart {
         /// How to start the process.
@@ -158,6 +200,8 @@ pub enum Command {
         boot: u64,
         /// What the guest does next.
         then: Then,
+        /// The files of the VM's layers.
+        shelf: Shelf,
         /// Answered with the time at which the guest started.
         done: oneshot::Sender<Result<Instant, CommandError>>,
     },

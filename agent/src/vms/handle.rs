@@ -6,7 +6,7 @@ use qemu::{
     console::{Pen, Wire},
     process::ProcessId,
 };
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
 use super::{
     command::Command,
@@ -25,6 +25,18 @@ pub struct VmHandle {
     pub(super) console: Wire,
     pub(super) guest: Guest,
     pub(super) user: Option<(u32, u32)>,
+    pub(super) attached: Arc<Attached>,
+}
+
+/// What the tasks share that give a VM its layers and devices.
+#[derive(Debug, Default)]
+pub(super) struct Attached {
+    /// Locked by the one task that does this in the background.
+    pub tending: Arc<Mutex<()>>,
+    /// The process whose guest knows that its devices are plugged in. Locked while they are attached or detached.
+    pub told: Mutex<Option<ProcessId>>,
+    /// Why the devices could not be attached.
+    pub warning: watch::Sender<Option<String>>,
 }
 
 /// The VM's task has ended, because the VM is being deleted.
@@ -74,6 +86,11 @@ impl VmHandle {
     /// Group id of the VM's lineage.
     pub fn lineage(&self) -> Option<u32> {
         self.user.map(|(_, gid)| gid)
+    }
+
+    /// Why the VM's devices could not be attached.
+    pub fn device_warning(&self) -> Option<String> {
+        self.attached.warning.borrow().clone()
     }
 
     /// The guest's agent.

@@ -22,9 +22,10 @@ use qemu::{
     past::Past,
     port::Line,
     program::QemuProblem,
+    shelf::Shelf,
     spec::{self, NetworkLine, Start},
 };
-use raft::state::{FileId, Image, ImageId, Network, SnapshotId, State, Vm, VmId, VmSpec};
+use raft::state::{FileId, Image, ImageId, Layers, Network, SnapshotId, State, Vm, VmId, VmSpec};
 use ulid::Ulid;
 
 pub use self::machine::{hardware, hardware_of, snapshot_hardware};
@@ -323,6 +324,13 @@ pub fn shapeless(id: VmId, kind: Kind, place: Place) -> Launch {
         image_disk: kind.image_disk,
         ..skeleton(id, 1, kind.hardware, (kind.limits, kind.egress), place)
     }
+}
+
+/// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.
+pub fn shelf(state: &State, layers: &Layers) -> Shelf {
+    let file =
+        |(slot, layer): (&u32, &ImageId)| Some((*slot, image_disk(state.images.get(layer)?)?));
+    layers.slots.iter().filter_map(file).collect()
 }
 
 fn image_disk(image: &Image) -> Option<String> {

@@ -1,5 +1,6 @@
 //! The VMs of this node: a task for each VM, and what all VMs share (user ids, folders, the engine).
 
+pub mod attach;
 pub mod command;
 mod ending;
 mod first_boot;
@@ -276,6 +277,7 @@ impl Vms {
             process: Arc::clone(&process),
             console: console.clone(),
             guest: guest.clone(),
+            attached: Arc::default(),
             user,
         };
         handles.insert(vm, handle.clone());

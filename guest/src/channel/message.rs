@@ -5,6 +5,7 @@
 //! Both directions of compatibility are needed: a running guest outlives its host's agent, and a
 //! new image may have a newer guest agent.
 
+mod attach;
 mod exec;
 mod files;
 mod session;
@@ -12,7 +13,7 @@ mod vms;
 
 use prost::{Message, Oneof};
 
-pub use self::{exec::*, files::*, session::*, vms::*};
+pub use self::{attach::*, exec::*, files::*, session::*, vms::*};
 
 /// The oldest protocol version that this agent supports.
 pub const OLDEST: u32 = 1;
@@ -23,7 +24,10 @@ pub const NEWEST: u32 = 1;
 #[derive(Clone, PartialEq, Message)]
 pub struct Request {
     /// The operation.
-    #[prost(oneof = "request::What", tags = "1, 2, 3, 4, 5, 6, 7, 16, 17, 18")]
+    #[prost(
+        oneof = "request::What",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 16, 17, 18"
+    )]
     pub what: Option<request::What>,
 }
 
@@ -35,7 +39,10 @@ impl From<request::What> for Request {
 
 /// The operation of a [`Request`].
 pub mod request {
-    use super::{Continue, Exec, Exit, Fork, Forward, Grow, Look, Oneof, Receive, Send, Wait};
+    use super::{
+        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Send,
+        Wait,
+    };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
     /// from 16 on.
@@ -67,6 +74,12 @@ pub mod request {
         /// Grows the root partition and file system. Answered by one [`super::Answer`].
         #[prost(message, tag = "7")]
         Grow(Grow),
+        /// Changes the application layers. Answered by one [`super::Mounted`].
+        #[prost(message, tag = "8")]
+        Mounts(Mounts),
+        /// Runs the hooks for devices. Answered by one [`super::Answer`].
+        #[prost(message, tag = "9")]
+        Devices(Devices),
         /// Forks this VM. Answered by one [`super::Forked`].
         #[prost(message, tag = "16")]
         Fork(Fork),

@@ -2,6 +2,7 @@
 //! that changes it.
 
 pub mod capture;
+mod devices;
 mod end;
 mod events;
 mod firmware;
@@ -12,6 +13,7 @@ mod network;
 mod resize;
 mod rest;
 mod seed;
+mod shelf;
 mod start;
 
 use std::{
@@ -45,8 +47,8 @@ use crate::{
     process::{Exit, Process, ProcessId},
     program::{Qemu, QemuProblem, Supports},
     qmp::{
-        Event, Qmp, QmpError, QueryBlockstats, QueryRamblock, QueryStatus, RunState, ShutdownCause,
-        Stop, SystemPowerdown,
+        Event, Qmp, QmpError, QueryBlock, QueryBlockstats, QueryRamblock, QueryStatus, RunState,
+        ShutdownCause, Stop, SystemPowerdown,
     },
     record::{RecordError, VmRecord},
 };
@@ -85,6 +87,9 @@ pub enum MachineError {
     /// QEMU did not complete an operation in time.
     #[error("QEMU did not complete {0} in time")]
     TimedOut(&'static str),
+    /// The guest has not ejected a device.
+    #[error("its kernel has not ejected them within {} s: unload their drivers in a hook in /etc/forkypig/detach.d", .0.as_secs())]
+    DeviceKept(Duration),
     /// A precondition is not met.
     #[error("{0}")]
     NotReady(&'static str),
@@ -198,6 +203,8 @@ pub struct Machine {
     pub(crate) stood_still: bool,
     /// Whether the guest has released the disk for the first boot.
     seed_is_gone: bool,
+    /// The files on the disk for layers. `None` if they are unknown.
+    shelf: Option<crate::shelf::Shelf>,
 }
 
 impl Machine {
@@ -385,6 +392,13 @@ pub(crate) async fn block_nodes(qmp: &Qmp) -> Result<BTreeSet<String>, QmpError>
         .into_iter()
         .filter_map(|node| node.node_name)
         .collect())
+}
+
+/// Returns the block node that a device uses, among the nodes whose names begin with `prefix`.
+async fn used_node(qmp: &Qmp, prefix: &str) -> Result<Option<String>, QmpError> {
+    let devices = qmp.run(QueryBlock).await?.into_iter();
+    let mut nodes = devices.filter_map(|device| device.inserted?.node_name);
+    Ok(nodes.find(|node| node.starts_with(prefix)))
 }
 
 /// Returns the end of QEMU's log on one line.

@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 
 use super::{
     Engine, Machine, MachineError, block_nodes, initrd, load::activate_disk, log_tail, network,
-    seed, system,
+    seed, system, used_node,
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
@@ -24,7 +24,7 @@ use crate::{
     priority,
     process::Process,
     program::{Program, Supports},
-    qmp::{Event, Qmp, QmpError, QueryBlock},
+    qmp::{Event, Qmp},
     record::{RECORD_VERSION, Stage, VmRecord},
     spec::{self, CommandLine, Descriptors, NetworkLine, Start},
     sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
@@ -112,6 +112,7 @@ impl Machine {
             replaced: Vec::new(),
             held: false,
             has_seed: launch.seed.is_some(),
+            has_devices: false,
             merge_memory: engine.merge_memory,
             past: launch.past.clone(),
         };
@@ -161,6 +162,7 @@ impl Machine {
         failpoint::reached_by("restore.connected", pid);
         match connected {
             Ok(session) => Ok(Self {
+                shelf: Some(Default::default()),
                 supports: program.supports,
                 known_disk_bytes: launch.new_layer.then_some(launch.disk_bytes),
                 kernel_ran: !matches!(launch.start, Start::Boot { .. }),
@@ -247,7 +249,7 @@ impl Machine {
         let mut spare = None;
         if let Some(next) = record.next_layer.clone() {
             let node = disk::layer_node(&next).node;
-            let top = top_node(&qmp).await?;
+            let top = used_node(&qmp, disk::NODE_PREFIX).await?;
             if top.as_deref() == Some(&node) {
                 record.layers = record.layers_with_next();
                 record.next_layer = None;
@@ -277,6 +279,7 @@ impl Machine {
         group: Option<PathBuf>,
     ) -> Self {
         let is_booted = record.base.is_none();
+        let copies_early = is_booted && !record.has_devices;
         Self {
             // A snapshot is only created when the kernel runs.
             kernel_ran: !is_booted,
@@ -290,7 +293,7 @@ impl Machine {
             spare: None,
             known_disk_bytes: None,
             prepared: None,
-            early: Early::new(engine.early_bases.as_ref().filter(|_| is_booted)),
+            early: Early::new(engine.early_bases.as_ref().filter(|_| copies_early)),
             merging: Merging::default(),
             console,
             port,
@@ -302,6 +305,7 @@ impl Machine {
             supports: Supports::default(),
             stood_still: false,
             seed_is_gone: false,
+            shelf: None,
         }
     }
 }
@@ -454,12 +458,4 @@ fn start_process(
     })
     .map_err(system("cannot start QEMU"))?;
     Ok((process, group.map(|group| group.path)))
-}
-
-/// Returns the name of the block node that the disk device uses.
-async fn top_node(qmp: &Qmp) -> Result<Option<String>, QmpError> {
-    let devices = qmp.run(QueryBlock).await?;
-    Ok(devices
-        .into_iter()
-        .find_map(|device| device.inserted?.node_name))
 }

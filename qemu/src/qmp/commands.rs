@@ -36,6 +36,7 @@ commands! {
     BlockdevSetActive = "blockdev-set-active" -> Done;
     BlockdevSnapshot = "blockdev-snapshot" -> Done;
     Cont = "cont" -> Done;
+    DeviceAdd = "device_add" -> Done;
     DeviceDel = "device_del" -> Done;
     ExitPreconfig = "x-exit-preconfig" -> Done;
     HumanMonitorCommand = "human-monitor-command" -> String;
@@ -309,6 +310,11 @@ pub struct QomSet {
     /// Its new value.
     pub value: Value,
 }
+
+/// Adds a device. Takes its options as JSON in the same form as the command line.
+#[derive(Debug, Serialize)]
+#[serde(transparent)]
+pub struct DeviceAdd(pub Value);
 
 /// Asks the guest to release a device.
 #[derive(Debug, Serialize)]

@@ -5,10 +5,7 @@ mod fields;
 
 use std::collections::BTreeMap;
 
-pub use self::fields::{
-    Candidate, Constraints, ForkSource, ObjectName, Placing, PowerAction, Room, ScheduleChange,
-    VmReport,
-};
+pub use self::fields::*;
 use super::{
     authority::{AuthorityCertificate, Fingerprint, NodeTrust},
     ids::{
@@ -17,8 +14,9 @@ use super::{
     },
     model::{
         Accelerator, Blob, Capacity, CaptureMode, Checksums, ChildResult, Content, DiskBlob,
-        FileId, Firmware, FirstBoot, GuestAgent, Labels, Life, Limits, Machine, MapAsker, MapJob,
-        MapResult, Millis, Network, ObjectId, RestartPolicy, Role, Schedule, Unready,
+        FileId, Firmware, FirstBoot, GuestAgent, HostDevice, Labels, Life, Limits, Machine,
+        MapAsker, MapJob, MapResult, Millis, Network, ObjectId, RestartPolicy, Role, Schedule,
+        Unready,
     },
     quotas::Quota,
 };
@@ -145,6 +143,7 @@ pub enum Command {
         guest_agent: GuestAgent,
         /// The firmware that starts the disk, if the image has no kernel.
         firmware: Option<Firmware>,
+        is_layer: bool,
         node: NodeId,
     },
     /// Reports that a node has fetched an image's files.
@@ -190,6 +189,7 @@ pub enum Command {
         node_ports: BTreeMap<u16, u16>,
         /// What the guest gets when it boots for the first time. Requires an image that boots from its disk.
         first_boot: Option<FirstBoot>,
+        attach: Attach,
     },
     /// Changes a VM's desired power state.
     SetPower { vm: String, action: PowerAction },
@@ -197,6 +197,20 @@ pub enum Command {
     DeleteVm { vm: String, force: bool },
     /// Grows a VM's disk.
     ResizeVm { vm: String, disk_bytes: u64 },
+    /// Changes the layers of a running or stopped VM. Answered with `Response::Vm`.
+    SetLayers { vm: String, to: Vec<MountRequest> },
+    /// Reports the result of a change of layers, or that a guest no longer uses a replaced layer.
+    ReportLayers { report: LayersReport },
+    /// Reports all devices of a node.
+    ReportDevices { node: NodeId, all: Vec<HostDevice> },
+    /// Lets VMs use a device, or changes its name.
+    ReleaseDevice {
+        node: String,
+        address: String,
+        name: String,
+    },
+    /// Returns a device that no VM has to its host.
+    ReclaimDevice { node: String, address: String },
     /// Reports the host ports that forward to a VM's published ports, by guest port.
     ReportPorts { vm: VmId, ports: BTreeMap<u16, u16> },
     /// Reports the states of VMs as their node sees them.
@@ -272,6 +286,7 @@ pub enum Command {
         by_guest: bool,
         /// Whether the request contained secrets. The secrets themselves never enter the state.
         has_secrets: bool,
+        attach: Attach,
         placing: Placing,
         /// How long the children are kept.
         life: Life,

@@ -1,5 +1,6 @@
 //! Invariants of the state. Tests check them after every command; they also serve to diagnose a doubtful state.
 
+mod attachments;
 mod maps;
 mod membership;
 mod operations;
@@ -29,6 +30,8 @@ pub fn check(state: &State) -> Result<(), Violation> {
     tombstones(state)?;
     vms::ports(state)?;
     vms::first_boots(state)?;
+    attachments::layers(state)?;
+    attachments::devices(state)?;
     membership::replacement(state)?;
     require(
         state.events.is_sound(),

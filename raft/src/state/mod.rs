@@ -9,6 +9,7 @@ mod apply;
 mod authority;
 mod command;
 pub mod compatible;
+mod devices;
 mod events;
 mod ids;
 mod invariants;
@@ -29,7 +30,9 @@ mod shared_map;
 mod sizes;
 mod vms;
 
-pub use apply::{Wanted, apply, dependents_of_image, dependents_of_snapshot, places_of_fork};
+pub use apply::{
+    Wanted, apply, dependents_of_image, dependents_of_snapshot, find_device, places_of_fork,
+};
 pub use authority::*;
 pub use command::*;
 pub use events::{Audience, BadPosition, Event, EventKind, Events, KEPT_EVENTS, Subject};
@@ -90,6 +93,9 @@ impl Default for State {
             ports: Default::default(),
             firmware: Default::default(),
             first_boots: Default::default(),
+            layers: Default::default(),
+            devices: Default::default(),
+            released: Default::default(),
         }
     }
 }
@@ -98,6 +104,11 @@ impl State {
     /// Creates the state of a cluster that has not been founded yet.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// True if an image is an application layer.
+    pub fn is_layer(&self, image: ImageId) -> bool {
+        self.layers.contains_key(&image)
     }
 
     /// Returns a node's name, or its number if the node is unknown.

@@ -41,6 +41,15 @@ pub fn image<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Ima
     })
 }
 
+/// Finds an application layer that `by` may see.
+pub fn layer<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
+    match image(state, by, text) {
+        Ok(image) if state.is_layer(image.id) => Ok(image),
+        Ok(_) | Err(Rejection::NotFound { .. }) => Err(not_found(Kind::Layer, text)),
+        refused => refused,
+    }
+}
+
 /// Finds a VM that `by` may see. For a VM that was lost with its node, the refusal says so.
 pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, Rejection> {
     // Fast path: many other owners may have VMs of this name.

@@ -41,6 +41,9 @@ impl Command {
             | Self::ForgetNewcomers
             | Self::ReportImage { .. }
             | Self::ReportPorts { .. }
+            | Self::ReportLayers { .. }
+            | Self::ReportDevices { .. }
+            | Self::ReclaimDevice { .. }
             | Self::ReportVms { .. }
             | Self::ReportSteps { .. }
             | Self::SnapshotReady { .. }
@@ -83,6 +86,8 @@ impl Command {
             | Self::SetPower { .. }
             | Self::DeleteVm { .. }
             | Self::ResizeVm { .. }
+            | Self::SetLayers { .. }
+            | Self::ReleaseDevice { .. }
             | Self::CreateSnapshot { .. }
             | Self::ResetVm { .. }
             | Self::SuspendVm { .. }

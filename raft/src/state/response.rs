@@ -67,6 +67,10 @@ pub enum Kind {
     Group,
     /// A map that the cluster runs.
     Map,
+    /// An application layer.
+    Layer,
+    /// A device of a host.
+    Device,
 }
 
 impl fmt::Display for Kind {
@@ -84,6 +88,8 @@ impl fmt::Display for Kind {
             Self::Lease => "lease",
             Self::Group => "group",
             Self::Map => "map",
+            Self::Layer => "layer",
+            Self::Device => "device",
         })
     }
 }

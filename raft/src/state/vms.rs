@@ -44,6 +44,8 @@ pub struct Vms {
     loads: Loads,
     /// Number of VMs by label, owner and node. Derived from `all`.
     labels: SharedMap<Labelled, u32>,
+    /// VMs that need devices. Derived from `all`.
+    with_devices: SharedMap<VmId, ()>,
 }
 
 impl Vms {
@@ -129,6 +131,11 @@ impl Vms {
         ids.filter_map(|id| self.all.get(id))
     }
 
+    /// VMs that need devices while they run, ordered by id.
+    pub fn with_devices(&self) -> impl Iterator<Item = &Arc<Vm>> {
+        self.with_devices.keys().filter_map(|id| self.all.get(id))
+    }
+
     /// Number of VMs of a node.
     pub fn count_of(&self, node: NodeId) -> usize {
         self.nodes.get(&node).map_or(0, SharedMap::len)
@@ -198,7 +205,7 @@ impl Vms {
     }
 
     /// Changes a VM and updates the indexes. Returns `None` if it does not exist. The change must not alter the name,
-    /// owner, node or labels; to do that, insert the VM again.
+    /// owner, node, labels or devices; to do that, insert the VM again.
     pub fn change<R>(&mut self, id: &VmId, change: impl FnOnce(&mut Vm) -> R) -> Option<R> {
         let vm = Arc::make_mut(self.all.get_mut(id)?);
         let (before, source, life) = (Usage::of_vm(vm), vm.source, vm.life);
@@ -258,6 +265,9 @@ impl Vms {
                 None => drop(self.labels.insert(label, 1)),
             }
         }
+        if vm.spec.has_devices() {
+            self.with_devices.insert(id, ());
+        }
         self.all.insert(id, vm);
     }
 
@@ -280,6 +290,7 @@ impl Vms {
             self.sources.remove(&(snapshot, *id));
         }
         self.bounded.remove(&(vm.life, *id));
+        self.with_devices.remove(id);
         let owner = &vm.ownership.owner;
         if let Some(used) = self.used.get_mut(owner) {
             *used = used.minus(Usage::of_vm(&vm));

@@ -4,6 +4,7 @@
 //! [`v1`]. The golden files in `tests/golden` check that the old formats stay readable. Called only by
 //! [`crate::codec`].
 
+mod attachments;
 mod mirror;
 pub mod v1;
 pub mod v2;

@@ -53,7 +53,7 @@ mirrors! {
         events: BTreeMap<u64, Box<Event>>,
         forgotten: Option<Forgotten>,
         replacement: Option<Box<Replacement>>;
-        without ports, firmware, first_boots
+        without ports, firmware, first_boots, layers, devices, released
     }
     struct Forgotten { from: Millis, to: Millis }
     struct Tombstone { name: String, nodes: BTreeSet<NodeId>, created_at: Millis }

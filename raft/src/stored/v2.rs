@@ -2,11 +2,12 @@
 //! cannot hold.
 #![allow(missing_docs)] // The original fields are documented in `crate::state`.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
 use super::{
+    attachments::{Attach, Attachments, HostDevice, Released},
     mirror::{Mirror, mirrors},
     v1,
 };
@@ -30,9 +31,14 @@ enum More {
     CreateVm {
         node_ports: BTreeMap<u16, u16>,
         first_boot: Option<FirstBoot>,
+        attach: Attach,
     },
     ImportImage {
         firmware: Option<Firmware>,
+        is_layer: bool,
+    },
+    Fork {
+        attach: Attach,
     },
 }
 
@@ -42,13 +48,21 @@ impl Mirror<m::Proposal> for Proposal {
             m::Command::CreateVm {
                 node_ports,
                 first_boot,
+                attach,
                 ..
             } => Some(More::CreateVm {
                 node_ports: node_ports.clone(),
                 first_boot: Mirror::store(first_boot),
+                attach: Mirror::store(attach),
             }),
-            m::Command::ImportImage { firmware, .. } => Some(More::ImportImage {
+            m::Command::ImportImage {
+                firmware, is_layer, ..
+            } => Some(More::ImportImage {
                 firmware: Mirror::store(firmware),
+                is_layer: *is_layer,
+            }),
+            m::Command::Fork { attach, .. } => Some(More::Fork {
+                attach: Mirror::store(attach),
             }),
             _ => None,
         };
@@ -65,21 +79,33 @@ impl Mirror<m::Proposal> for Proposal {
                 m::Command::CreateVm {
                     node_ports,
                     first_boot,
+                    attach,
                     ..
                 },
                 Some(More::CreateVm {
                     node_ports: ports,
                     first_boot: first,
+                    attach: stored,
                 }),
             ) => {
                 *node_ports = ports;
                 *first_boot = first.load();
+                *attach = stored.load();
             }
             (
-                m::Command::ImportImage { firmware, .. },
-                Some(More::ImportImage { firmware: own }),
+                m::Command::ImportImage {
+                    firmware, is_layer, ..
+                },
+                Some(More::ImportImage {
+                    firmware: own,
+                    is_layer: stored,
+                }),
             ) => {
                 *firmware = own.load();
+                *is_layer = stored;
+            }
+            (m::Command::Fork { attach, .. }, Some(More::Fork { attach: stored })) => {
+                *attach = stored.load()
             }
             _ => {}
         }
@@ -93,6 +119,24 @@ pub struct State {
     ports: BTreeMap<u128, BTreeMap<u16, NodePort>>,
     firmware: BTreeMap<u128, Firmware>,
     first_boots: BTreeMap<u128, Box<FirstBoot>>,
+    layers: BTreeMap<u128, ()>,
+    #[allow(
+        clippy::box_collection,
+        reason = "a box is the stored form of a shared value"
+    )]
+    devices: BTreeMap<u64, Box<Vec<HostDevice>>>,
+    released: BTreeMap<(u64, String), Box<Released>>,
+    of_vms: BTreeMap<u128, Attachments>,
+    of_snapshots: BTreeMap<u128, Attachments>,
+}
+
+/// The attachments of those specifications that have any, by the id of their object.
+fn attachments<'a>(
+    specs: impl Iterator<Item = (u128, &'a m::VmSpec)>,
+) -> BTreeMap<u128, Attachments> {
+    let with = specs.filter(|(_, spec)| spec.attachments != m::Attachments::default());
+    with.map(|(id, spec)| (id, Mirror::store(&spec.attachments)))
+        .collect()
 }
 
 impl Mirror<m::State> for State {
@@ -102,15 +146,35 @@ impl Mirror<m::State> for State {
             ports: Mirror::store(&model.ports),
             firmware: Mirror::store(&model.firmware),
             first_boots: Mirror::store(&model.first_boots),
+            layers: Mirror::store(&model.layers),
+            devices: Mirror::store(&model.devices),
+            released: Mirror::store(&model.released),
+            of_vms: attachments(model.vms.values().map(|vm| (vm.id.0, &vm.spec))),
+            of_snapshots: attachments(model.snapshots.values().map(|one| (one.id.0, &one.spec))),
         }
     }
 
     fn load(self) -> m::State {
-        m::State {
+        let mut state = m::State {
             ports: self.ports.load(),
             firmware: self.firmware.load(),
             first_boots: self.first_boots.load(),
+            layers: self.layers.load(),
+            devices: self.devices.load(),
+            released: self.released.load(),
             ..self.base.load()
+        };
+        for (id, stored) in self.of_vms {
+            if let Some(mut vm) = state.vms.remove(&m::VmId(id)) {
+                Arc::make_mut(&mut vm).spec.attachments = stored.load();
+                state.vms.insert(m::VmId(id), vm);
+            }
         }
+        for (id, stored) in self.of_snapshots {
+            if let Some(snapshot) = state.snapshots.get_mut(&m::SnapshotId(id)) {
+                Arc::make_mut(snapshot).spec.attachments = stored.load();
+            }
+        }
+        state
     }
 }

@@ -1,5 +1,6 @@
 //! Samples of everything that is stored.
 
+pub mod attachments;
 mod commands;
 mod states;
 
@@ -126,6 +127,7 @@ fn spec() -> VmSpec {
         publish: vec![22, 80, 65_535],
         self_fork: 9,
         unready: Unready::Hold,
+        attachments: Default::default(),
     }
 }
 

@@ -113,6 +113,7 @@ fn anns(world: &World) -> anyhow::Result<Theirs> {
 const NAMELESS: &[&str] = &[
     "ClusterService/",
     "NodeService/",
+    "DeviceService/",
     "JoinService/",
     "ImageService/ImportImage",
     "ImageService/ListImages",
@@ -139,6 +140,7 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "ImageService/DeleteImage"
         | "ImageService/UpdateImage"
         | "ImageService/ReplicateImage" => vec![json!({"image": image})],
+        "LayerService/ReadLayerIndex" => vec![json!({"layer": image})],
         "ImageService/CommitImage" => vec![json!({"name": "mine", "snapshot": of_vm})],
         "VmService/CreateVm" => vec![json!({"name": "mine", "image": image})],
         "VmService/SetVmPower" => (1..=6)

@@ -71,7 +71,9 @@ fn sound(call: &str) -> serde_json::Value {
         "VmService/ResetVm" => json!({"vm": "nobody", "snapshot": "nothing"}),
         "SnapshotService/TagSnapshot" => json!({"snapshot": "nothing", "name": "made"}),
         "SnapshotService/WarmSnapshot" => json!({"snapshot": "nothing", "count": 1}),
-        "VmService/ProtectVm" | "VmService/ResizeVm" => json!({"vm": "nobody"}),
+        "VmService/ProtectVm" | "VmService/ResizeVm" | "LayerService/SetLayers" => {
+            json!({"vm": "nobody"})
+        }
         "SnapshotService/ReplicateSnapshot" => json!({"snapshot": "nothing", "replicas": 1}),
         "ClusterService/CreateCertificate" => json!({"name": "made", "role": 1}),
         "ImageService/CommitImage" => json!({"name": "made", "snapshot": "nothing"}),

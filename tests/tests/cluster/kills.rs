@@ -8,6 +8,7 @@
 
 mod authority;
 mod captures;
+mod devices;
 mod forks;
 mod node;
 mod transfers;
@@ -132,7 +133,8 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
     let all = failpoints::all()?;
     assert!(all.len() > 50, "only {} failpoints were found", all.len());
     for name in all {
-        assert!(trigger(&name).is_some(), "no test reaches {name}");
+        let is_tested = trigger(&name).is_some() || devices::STEPS.contains(&name.as_str());
+        assert!(is_tested, "no test reaches {name}");
     }
     Ok(())
 }

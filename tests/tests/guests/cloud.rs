@@ -61,7 +61,7 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
         &cluster,
         1,
         "web",
-        "hostname; cat /etc/made; echo; df --output=size -BM / | tail -n 1; lsblk -dno NAME",
+        "hostname; cat /etc/made; echo; df --output=size -BM / | tail -n 1; lsblk -dno NAME,SERIAL | grep -v forkypig-layers",
     )?;
     let lines: Vec<&str> = found.lines().map(str::trim).collect();
     anyhow::ensure!(
@@ -93,7 +93,12 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
     let size: u32 = size.trim().trim_end_matches('M').parse()?;
     anyhow::ensure!(size > 5_400, "the resized file system has only {size} MiB");
 
-    fork.run(&cluster)?;
+    // The distribution's own kernel mounts a layer.
+    fork.replace(&[(
+        "fpagent fork web",
+        "mkdir app; fpagent layer build app v1; fpagent fork web --timeout 5m --layer /srv/app=v1",
+    )])?
+    .run(&cluster)?;
     let mut keys = Vec::new();
     for name in ["web-1", "web-2"] {
         ready(&cluster, 1, name)?;

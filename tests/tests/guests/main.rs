@@ -18,6 +18,7 @@ mod halts;
 mod hostile;
 mod identity;
 mod initrd;
+mod layers;
 mod lifecycle;
 mod network;
 mod pages;

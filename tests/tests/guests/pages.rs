@@ -9,7 +9,10 @@ const WEB: &str = "fpagent vm create web --image tiny --node node1 --wait";
 
 #[test]
 fn every_guide_has_a_test() -> anyhow::Result<()> {
-    let tests = include_str!("pages.rs");
+    let tests = concat!(
+        include_str!("pages.rs"),
+        include_str!("../cluster/kills/devices.rs")
+    );
     for entry in fs::read_dir(repository().join("docs/guides"))? {
         let page = format!("guides/{}", entry?.file_name().display());
         assert!(tests.contains(&page), "no test runs {page}");
@@ -126,6 +129,15 @@ fn identities_map_and_owners() -> anyhow::Result<()> {
 }
 
 #[test]
+fn layers() -> anyhow::Result<()> {
+    let printed = Page::read("guides/layers.md")?
+        .before("fpagent", "mkdir app app-next; touch app/old app-next/new")?
+        .run(&Cluster::with_image(1)?)?;
+    assert!(printed.contains("\nnew\n"), "{printed}");
+    Ok(())
+}
+
+#[test]
 fn vms() -> anyhow::Result<()> {
     let programs =
         "program web check true; program web server 'exec httpd -f'; mkdir site; touch site/page";
@@ -161,6 +173,10 @@ fn containers() -> anyhow::Result<()> {
     let context =
         r"mkdir db; cd db; printf 'FROM docker-archive:../web.tar\nREADY true\n' >Dockerfile";
     Page::read("guides/containers.md")?
+        .before(
+            "fpagent image build",
+            "fpagent layer build --from web:/etc etc; fpagent layer mount web-1 /copy=etc",
+        )?
         .before("fpagent image build", context)?
         .replace(&[
             ("docker://nginx:stable", "docker-archive:web.tar"),

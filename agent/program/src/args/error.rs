@@ -33,6 +33,14 @@ pub enum ValueError {
     NotHexadecimal,
     #[error("a SHA-256 has 64 digits, this has {}{}", .0, hash_hint(*.0))]
     HashLength(usize),
+    #[error("must be like /srv/app=v2, or /srv/app=libraries,v2:ro")]
+    Mount,
+    #[error("must be like web:/srv/app")]
+    InGuest,
+    #[error("must be numbers, like 1000:1000")]
+    Ids,
+    #[error("the count must be 1 to {}", raft::state::MAX_DEVICES)]
+    DeviceCount,
 }
 
 /// Names the hash function whose results have this number of digits, if there is a common one.

@@ -5,9 +5,11 @@ use proto::v1;
 
 use super::{
     Change,
+    device::DeviceArgs,
     guest::{SecretArg, secret},
     keep::KeepArgs,
     label,
+    layer::LayerArgs,
     owner::OwnerArg,
 };
 use crate::args::choices::Mode;
@@ -21,6 +23,7 @@ Examples:
   fpagent fork @golden --node node2
   fpagent fork web -n 6 --spread --where disk=ssd --apart-from db
   fpagent fork web -n 3 --label app=web --apart-from app=web     # each on another node
+  fpagent fork web@warm --layer /srv/app=v2
   fpagent fork demo@before-test --paused
   fpagent fork demo -n 3 --set role=worker --secret token=@token.txt
   fpagent fork @golden -n 3 -o json
@@ -86,6 +89,12 @@ pub struct ForkArgs {
     /// The options `--where` and `--apart-from`.
     #[command(flatten)]
     pub constraints: ConstraintArgs,
+    /// The option `--layer`.
+    #[command(flatten)]
+    pub layers: LayerArgs,
+    /// The options `--device` and `--device-wait`.
+    #[command(flatten)]
+    pub devices: DeviceArgs,
     /// Whether the parent is copied while it runs or while it is paused.
     #[arg(long, value_enum, default_value_t)]
     pub mode: Mode,

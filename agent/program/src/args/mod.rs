@@ -4,6 +4,7 @@
 pub mod build;
 pub mod choices;
 pub mod cluster;
+pub mod device;
 mod error;
 pub mod event;
 pub mod fork;
@@ -11,6 +12,7 @@ pub mod group;
 pub mod guest;
 pub mod image;
 pub mod keep;
+pub mod layer;
 pub mod map;
 pub mod owner;
 pub mod recovery;
@@ -275,6 +277,12 @@ means that a check failed.")]
     /// Manage images, from which VMs are created.
     #[command(subcommand, after_help = image::IMAGE_EXAMPLES)]
     Image(ImageCommand),
+    /// Manage application layers: folders that VMs mount without a copy.
+    #[command(subcommand, after_help = layer::LAYER_EXAMPLES)]
+    Layer(layer::LayerCommand),
+    /// Manage GPUs and other PCI devices of the hosts.
+    #[command(subcommand, after_help = device::DEVICE_EXAMPLES)]
+    Device(device::DeviceCommand),
     /// Manage virtual machines.
     #[command(subcommand, after_help = vm::VM_EXAMPLES)]
     Vm(VmCommand),

@@ -48,6 +48,8 @@ pub struct OwnerArg {
 pub enum Shared {
     /// An image.
     Image,
+    /// An application layer.
+    Layer,
     /// A snapshot.
     Snapshot,
     /// A VM.

@@ -8,10 +8,12 @@ use units::{millis, parse_processors};
 
 use super::{
     Change,
+    device::DeviceArgs,
     error::ValueError,
     guest::{GuestArgs, SecretFrom, WAIT_EXAMPLES, WaitArgs, secret_from},
     keep::KeepArgs,
     label,
+    layer::LayerArgs,
     owner::OwnerArg,
     timeout,
 };
@@ -278,6 +280,12 @@ pub struct CreateArgs {
     /// The options `--where` and `--apart-from`.
     #[command(flatten)]
     pub constraints: ConstraintArgs,
+    /// The option `--layer`.
+    #[command(flatten)]
+    pub layers: LayerArgs,
+    /// The options `--device` and `--device-wait`.
+    #[command(flatten)]
+    pub devices: DeviceArgs,
     /// Group to put the VM into; created with its first VM.
     ///
     /// The members of a group live on one node, share a private network, and are forked together.

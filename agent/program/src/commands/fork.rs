@@ -4,7 +4,7 @@ use proto::v1::{CaptureMode, ForkRequest};
 use tokio::signal::ctrl_c;
 
 use crate::{
-    args::fork::ForkArgs,
+    args::{fork::ForkArgs, layer::stacked},
     context::Context,
     progress::Progress,
     secrets,
@@ -32,6 +32,8 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
         keep: args.keep.keep(),
         node: args.node,
         spread: args.spread,
+        layers: stacked(args.layers.layers),
+        devices: args.devices.request(),
         constraints: Some(args.constraints.into()),
         request_id: args.change.id(),
     };

@@ -80,33 +80,8 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
             drop(progress);
             context.one(image)
         }
-        ImageCommand::Ls => {
-            let reach = context.reach()?;
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .images()
-                    .list_images(attempt.request(ListImagesRequest {}))
-                    .await
-            });
-            let images: Vec<_> = listed
-                .await?
-                .images
-                .into_iter()
-                .map(ImageView::from)
-                .collect();
-            context.list(&images)
-        }
-        ImageCommand::Show { image } => {
-            let request = GetImageRequest { image };
-            let reach = context.reach()?;
-            let shown = reach.call(async |attempt| {
-                attempt
-                    .images()
-                    .get_image(attempt.request(request.clone()))
-                    .await
-            });
-            context.show(&ImageView::from(shown.await?))
-        }
+        ImageCommand::Ls => context.list(&list(&context.reach()?, false).await?),
+        ImageCommand::Show { image } => context.show(&get(&context.reach()?, image, false).await?),
         ImageCommand::Set {
             image,
             boot_timeout,
@@ -135,25 +110,56 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
             let reach = context.reach_for(COPIED_WITHIN)?;
             context.one(replicate(&reach, image, nodes, replicas).await?)
         }
-        ImageCommand::Rm { image, change } => {
-            let request = DeleteImageRequest {
-                image,
-                request_id: change.id(),
-            };
-            let reach = context.reach()?;
-            let deleted = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .images()
-                    .delete_image(attempt.request(request.clone()))
-                    .await
-            });
-            deleted.await?;
-            if context.for_people() {
-                return context.say(format_args!("{} deleted", request.image));
-            }
-            context.data(&serde_json::json!({ "name": request.image, "deleted": true }))
-        }
+        ImageCommand::Rm { image, change } => delete(context, image, change.id()).await,
     }
+}
+
+/// Lists the images, or the application layers.
+pub(super) async fn list(reach: &Reach, layers: bool) -> Result<Vec<ImageView>, Failure> {
+    let listed = reach.call(async |attempt| {
+        attempt
+            .images()
+            .list_images(attempt.request(ListImagesRequest { layers }))
+            .await
+    });
+    Ok(listed
+        .await?
+        .images
+        .into_iter()
+        .map(ImageView::from)
+        .collect())
+}
+
+/// Finds an image. With `layer`, it must be an application layer.
+pub(super) async fn get(reach: &Reach, image: String, layer: bool) -> Result<ImageView, Failure> {
+    let request = GetImageRequest { image, layer };
+    let found = reach.call(async |attempt| {
+        attempt
+            .images()
+            .get_image(attempt.request(request.clone()))
+            .await
+    });
+    Ok(found.await?.into())
+}
+
+/// Deletes an image or a layer, and says so.
+pub(super) async fn delete(
+    context: &Context,
+    image: String,
+    request_id: String,
+) -> Result<(), Failure> {
+    let (request, reach) = (DeleteImageRequest { image, request_id }, context.reach()?);
+    let deleted = reach.change(&request.request_id, async |attempt| {
+        attempt
+            .images()
+            .delete_image(attempt.request(request.clone()))
+            .await
+    });
+    deleted.await?;
+    if context.for_people() {
+        return context.say(format_args!("{} deleted", request.image));
+    }
+    context.data(&serde_json::json!({ "name": request.image, "deleted": true }))
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {

@@ -11,6 +11,7 @@ pub mod console;
 mod container;
 pub mod copy;
 mod detached;
+mod device;
 pub mod doctor;
 pub mod events;
 pub mod exec;
@@ -21,7 +22,9 @@ pub mod image;
 pub mod init;
 pub mod join;
 pub mod keep;
+mod layer;
 pub mod logs;
+mod machine;
 pub mod maps;
 pub mod node;
 pub mod operation;
@@ -70,6 +73,8 @@ pub async fn execute(global: Global, command: Command) -> Result<(), Failure> {
         Command::Doctor(args) => doctor::run(&context, args).await,
         Command::Node(command) => node::run(&context, command).await,
         Command::Image(command) => image::run(&context, command).await,
+        Command::Layer(command) => layer::run(&context, command).await,
+        Command::Device(command) => device::run(&context, command).await,
         Command::Vm(command) => vm::run(&context, command).await,
         Command::Exec(args) => exec::run(&context, args).await,
         Command::Map(args) => map::run(&context, *args).await,

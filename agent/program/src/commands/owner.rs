@@ -17,7 +17,7 @@ pub(crate) async fn share(context: &Context, args: ShareArgs) -> Result<(), Fail
     let name = args.name.clone();
     let request = ShareRequest {
         object: Some(match args.kind {
-            Shared::Image => Object::Image(args.name),
+            Shared::Image | Shared::Layer => Object::Image(args.name),
             Shared::Snapshot => Object::Snapshot(args.name),
             Shared::Vm => Object::Vm(args.name),
         }),

@@ -13,6 +13,7 @@ use super::boot_progress;
 use crate::{
     args::{
         Change,
+        layer::stacked,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
     context::Context,
@@ -172,6 +173,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         node: args.node,
         constraints: Some(args.constraints.into()),
         group: args.group,
+        layers: stacked(args.layers.layers),
+        devices: args.devices.request(),
         machine: args
             .machine
             .map_or(Machine::Unspecified, Machine::from)
@@ -243,6 +246,7 @@ async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmV
 async fn boots_from_disk(reach: &Reach, image: &str) -> Result<bool, Failure> {
     let request = GetImageRequest {
         image: image.to_owned(),
+        layer: false,
     };
     let image = reach.call(async |attempt| {
         attempt

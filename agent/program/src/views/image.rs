@@ -126,6 +126,7 @@ pub fn file_kind_word(kind: v1::ImageFileKind) -> &'static str {
         v1::ImageFileKind::Kernel => "kernel",
         v1::ImageFileKind::Initrd => "initrd",
         v1::ImageFileKind::Disk => "disk",
+        v1::ImageFileKind::Layer => "layer",
     }
 }
 

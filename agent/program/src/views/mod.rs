@@ -4,11 +4,13 @@
 pub mod authority;
 pub mod cluster;
 pub mod copy;
+pub mod device;
 pub mod event;
 pub mod fork;
 pub mod group;
 pub mod guest;
 pub mod image;
+pub mod layer;
 pub mod lease;
 pub mod map;
 pub mod memory;

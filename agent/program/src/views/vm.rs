@@ -9,6 +9,7 @@ use super::{
     Moment, age,
     guest::{GuestView, NetworkView, PortView, network_text},
     kept, labels_text,
+    layer::MountView,
     owner::SharingView,
     time,
 };
@@ -69,6 +70,12 @@ pub struct VmView {
     pub group: String,
     pub group_number: u32,
     pub group_address: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub layers: Vec<MountView>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub wanted_devices: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<String>,
     pub ha: &'static str,
     pub restore_point: String,
     pub restore_point_at: Option<Moment>,
@@ -255,6 +262,9 @@ impl From<v1::Vm> for VmView {
             group: vm.group,
             group_number: vm.group_number,
             group_address: vm.group_address,
+            layers: vm.layers.into_iter().map(MountView::from).collect(),
+            wanted_devices: vm.wanted_devices,
+            devices: vm.devices,
         }
     }
 }

@@ -148,6 +148,18 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("DeleteMap", OPERATOR),
         ],
     ),
+    (
+        "forkypig.v1.LayerService",
+        &[("SetLayers", OPERATOR), ("ReadLayerIndex", OPERATOR)],
+    ),
+    (
+        "forkypig.v1.DeviceService",
+        &[
+            ("ListDevices", VIEWER),
+            ("ReleaseDevice", ADMIN),
+            ("ReclaimDevice", ADMIN),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",

@@ -113,6 +113,8 @@ impl Api {
             | What::Receive(_)
             | What::Forward(_)
             | What::Grow(_)
+            | What::Mounts(_)
+            | What::Devices(_)
             | What::Look(_) => {
                 stream.fail("a guest cannot send this request to its host");
                 Ok(())

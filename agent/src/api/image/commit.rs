@@ -51,6 +51,7 @@ impl Api {
         let image =
             image.ok_or_else(|| failed(&StorageError::UnknownImage(snapshot.spec.image)))?;
         let import = |blob| Command::ImportImage {
+            is_layer: false,
             id: ImageId(Ulid::new().0),
             name: name.clone(),
             kernel: image.kernel.clone(),

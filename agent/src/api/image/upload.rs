@@ -10,7 +10,7 @@ use qemu::disk::{
     import::Importer,
     partitions,
 };
-use raft::state::{Blob, DiskBlob, Firmware};
+use raft::state::{Blob, DiskBlob, Firmware, MAX_LAYER_BYTES};
 use tokio::{
     task::spawn_blocking,
     time::{MissedTickBehavior, interval},
@@ -40,6 +40,8 @@ pub(super) struct Files {
     pub(super) firmware: Option<Firmware>,
     /// Hash of the disk's upload.
     pub(super) received_disk: Option<[u8; 32]>,
+    /// True if `disk` is an application layer.
+    pub(super) is_layer: bool,
 }
 
 fn write_failed(error: io::Error) -> ApiError {
@@ -133,7 +135,26 @@ impl Api {
         let Some((kind, mut incoming)) = current else {
             return Ok(());
         };
+        let is_first = files.kernel.is_none() && files.initrd.is_none() && files.disk.is_none();
+        if !is_first && (files.is_layer || kind == ImageFileKind::Layer) {
+            return Err(invalid("beginFile", "a layer must be the only file"));
+        }
         match kind {
+            ImageFileKind::Layer => {
+                let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
+                if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
+                    let most = units::show_size(MAX_LAYER_BYTES);
+                    return Err(ApiError::BadImage(format!(
+                        "a layer must be an EROFS file system of at most {most}"
+                    )));
+                }
+                let blob = self.keep(incoming).await?;
+                (files.is_layer, files.received_disk) = (true, Some(blob.sha256));
+                files.disk = Some(DiskBlob {
+                    blob,
+                    virtual_bytes,
+                });
+            }
             ImageFileKind::Kernel => {
                 if !incoming.is_kernel().map_err(write_failed)? {
                     return Err(ApiError::BadImage(
@@ -156,7 +177,10 @@ impl Api {
                 (files.disk, files.firmware) = (Some(disk), firmware);
             }
             ImageFileKind::Unspecified => {
-                return Err(invalid("beginFile", "must be kernel, initrd or disk"));
+                return Err(invalid(
+                    "beginFile",
+                    "must be kernel, initrd, disk or layer",
+                ));
             }
         }
         Ok(())

@@ -33,9 +33,12 @@ pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -
             && content.is_some_and(|content| matches!(content.safety, Safety::Disk(_)))
     });
     let wanted: Vec<_> = wanted.collect();
-    let copy = |snapshot: &Arc<Snapshot>| match observed.images.contains(&snapshot.spec.image) {
-        true => Missing::Snapshot(snapshot.id),
-        false => Missing::Image(snapshot.spec.image),
+    let copy = |snapshot: &Arc<Snapshot>| {
+        let missing = snapshot
+            .spec
+            .images()
+            .find(|image| !observed.images.contains(image));
+        missing.map_or(Missing::Snapshot(snapshot.id), Missing::Image)
     };
     let newest = wanted.into_iter().rev().take(COPIES_AT_ONCE);
     newest.map(copy).collect()

@@ -54,6 +54,7 @@ fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: So
         publish: vec![],
         self_fork: 0,
         unready: Unready::default(),
+        attachments: Default::default(),
     };
     Vm {
         power,

@@ -24,6 +24,7 @@ fn vm() -> Vm {
         publish: vec![],
         self_fork: 0,
         unready: Unready::default(),
+        attachments: Default::default(),
     };
     Vm::new(VmId(7), "web".to_owned(), "ann", 1, spec, Source::Image, 0)
 }

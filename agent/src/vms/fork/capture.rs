@@ -13,7 +13,7 @@ use super::{engine_mode, errors::OperationError, fresh_file, run::Run};
 use crate::{
     metrics,
     storage::names,
-    vms::{command::Command, report},
+    vms::{attach::devices, command::Command, report},
 };
 
 /// How long to wait for another node's capture before the check is repeated.
@@ -55,6 +55,7 @@ impl Run {
         let id = operation.vm.ok_or("it has no VM to capture")?;
         let vm = state.vms.get(&id).ok_or("the VM was deleted meanwhile")?;
         let handle = self.hypervisor.vms.get(id).ok_or("the VM has no process")?;
+        devices::detach(state, vm, &handle).await?;
         let (_, stream) = self
             .prepared
             .capture

@@ -12,6 +12,7 @@ use crate::{
     metrics,
     vms::{
         VmHandle,
+        attach::layers,
         command::{Command, Then},
         fork::errors::OperationError,
         guest::{
@@ -61,6 +62,7 @@ pub(super) async fn became(handle: &VmHandle, id: VmId, boot: u64, one: One) -> 
 
 /// Starts a loaded child as the given boot of VM `id`. With [`Then::Pause`] the guest stays paused.
 pub(super) async fn go_on(
+    hypervisor: &Hypervisor,
     handle: &VmHandle,
     id: VmId,
     boot: u64,
@@ -73,12 +75,15 @@ pub(super) async fn go_on(
         // An earlier agent had already started the child.
         return Ok(Instant::now());
     }
-    let name = vm_name(id);
+    let (name, state) = (vm_name(id), hypervisor.cluster.state());
+    let wanted = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
+    let shelf = layers::fetch(hypervisor, &wanted.unwrap_or_default()).await?;
     let started = handle
         .ask(|done| Command::Go {
             name,
             boot,
             then,
+            shelf,
             done,
         })
         .await?;

@@ -15,7 +15,12 @@ use crate::{
         errors::{StorageError, Unusable},
         lineages::NoUser,
     },
-    vms::{Gone, command::CommandError, launch::Unfit},
+    vms::{
+        Gone,
+        attach::{devices::DeviceError, layers::LayerError},
+        command::CommandError,
+        launch::Unfit,
+    },
 };
 
 /// The reason why an operation, or one of its VMs, failed.
@@ -45,6 +50,12 @@ pub enum OperationError {
     /// The host cannot run the VM.
     #[error(transparent)]
     Unfit(#[from] Unfit),
+    /// The VM cannot be captured with its devices.
+    #[error("the guest does not release its devices")]
+    Devices(#[from] DeviceError),
+    /// A fork does not have the requested layers.
+    #[error("cannot mount its layers")]
+    Layers(#[from] LayerError),
     /// The capture failed.
     #[error(transparent)]
     Capture(#[from] CaptureError),

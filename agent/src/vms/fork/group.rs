@@ -285,7 +285,7 @@ impl Copy {
         let going_on = self.loaded.iter().map(|(_, (_, id, paused, handle))| {
             let one = hypervisor.vms.becoming().one();
             async move {
-                let went_on = go_on(handle, *id, 1, Then::unless_paused(*paused)).await;
+                let went_on = go_on(hypervisor, handle, *id, 1, Then::unless_paused(*paused)).await;
                 (one, went_on)
             }
         });

@@ -17,7 +17,9 @@ use crate::{
     storage::names,
     vms::{
         VmHandle,
+        attach::{devices, layers},
         command::Then,
+        guest::becoming::One,
         launch::{self, Child},
     },
 };
@@ -98,6 +100,13 @@ impl Run {
         content: &Content,
         numbers: Vec<u32>,
     ) -> Result<Vec<(u32, ChildResult)>, OperationError> {
+        // All children have the same layers.
+        if let Some(child) = numbers
+            .iter()
+            .find_map(|number| state.vms.get(&operation.id.child(*number)))
+        {
+            self.fetch_layers(&child.spec.attachments.layers).await?;
+        }
         let (loaded, mut results) = self
             .load(state, operation, snapshot, content, numbers)
             .await?;
@@ -109,18 +118,8 @@ impl Run {
             // Count all guests before the first one starts.
             let one = run.hypervisor.vms.becoming().one();
             async move {
-                let child = state.vms.get(&id);
-                let result = match go_on(&handle, id, 1, Then::unless_paused(paused)).await {
-                    Ok(at) => {
-                        let became = match child {
-                            Some(child) if content.agent && !paused => {
-                                run.hypervisor.introduce(state, child, 1);
-                                became(&handle, id, 1, one).await
-                            }
-                            _ => Became::default(),
-                        };
-                        run.went_on(at, became)
-                    }
+                let result = match run.start(state, content, id, paused, &handle, one).await {
+                    Ok(result) => result,
                     Err(problem) => {
                         destroy(&handle).await;
                         failed(problem.reason())
@@ -131,6 +130,35 @@ impl Run {
         });
         results.extend(join_all(going_on).await);
         Ok(results)
+    }
+
+    /// Starts a loaded child, and waits until it has its identity, its layers and its devices.
+    async fn start(
+        &self,
+        state: &State,
+        content: &Content,
+        id: VmId,
+        paused: bool,
+        handle: &VmHandle,
+        one: One,
+    ) -> Result<ChildResult, OperationError> {
+        let at = go_on(&self.hypervisor, handle, id, 1, Then::unless_paused(paused)).await?;
+        let Some(child) = state.vms.get(&id).filter(|_| !paused) else {
+            return Ok(self.went_on(at, Became::default()));
+        };
+        self.hypervisor.introduce(state, child, 1);
+        let mut became = match content.agent.then_some(one) {
+            Some(one) => became(handle, id, 1, one).await,
+            None => Became::default(),
+        };
+        let wanted = &child.spec.attachments.layers;
+        if wanted.is_changing {
+            layers::confirm(handle, id, wanted).await?;
+        }
+        became
+            .failed_steps
+            .extend(devices::attach(&self.hypervisor, id, None).await);
+        Ok(self.went_on(at, became))
     }
 
     /// The result of a child that has been running since `at`.

@@ -40,6 +40,7 @@ impl Run {
             self.report(vec![(0, running(Duration::ZERO))]).await;
             return Ok(());
         }
+        self.fetch_layers(&state.layers_in(vm, boot)).await?;
         let handle = match self.load_moment(operation, snapshot, boot).await {
             Ok(handle) => handle,
             Err(problem) => {
@@ -150,7 +151,7 @@ impl Run {
         failpoint::reached("reset.gave-way");
         self.hypervisor.vms.replace(scratch, vm.id);
         let then = Then::unless_paused(operation.paused);
-        match go_on(handle, vm.id, boot, then).await {
+        match go_on(&self.hypervisor, handle, vm.id, boot, then).await {
             Ok(at) => {
                 failpoint::reached("reset.went-on");
                 if operation.paused {
@@ -167,6 +168,7 @@ impl Run {
                     true => became(handle, vm.id, boot, self.hypervisor.vms.becoming().one()).await,
                     false => Became::default(),
                 };
+                self.attach_devices(operation).await;
                 self.went_on(at, became)
             }
             Err(problem) => {

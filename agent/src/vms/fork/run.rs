@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use qemu::{failpoint, machine::capture::Afterwards};
 use raft::state::{
-    CHILD_BYTES, ChildResult, Command as Change, Content, Operation, OperationId, OperationKind,
-    OperationState, Snapshot, State,
+    CHILD_BYTES, ChildResult, Command as Change, Content, Layers, Operation, OperationId,
+    OperationKind, OperationState, Snapshot, State,
 };
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,7 @@ use crate::{
         transfer::{Kept, Until},
     },
     vms::{
+        attach::{devices, layers},
         fork::{
             children::{failed, measure},
             errors::OperationError,
@@ -90,9 +91,9 @@ impl Run {
                 self.captured_elsewhere().await?
             }
             None => {
-                let content = self
-                    .capture(state, operation, Afterwards::GoOn, None)
-                    .await?;
+                let content = self.capture(state, operation, Afterwards::GoOn, None).await;
+                self.attach_devices(operation).await;
+                let content = content?;
                 failpoint::reached("operation.captured");
                 let ready = Change::SnapshotReady {
                     operation: operation.id,
@@ -211,6 +212,22 @@ impl Run {
         tokio::select! {
             obtained = both => obtained,
             () = self.cancel.cancelled() => Err(OperationError::Cancelled),
+        }
+    }
+
+    /// Fetches the files of application layers.
+    pub(super) async fn fetch_layers(&self, wanted: &Layers) -> Result<(), OperationError> {
+        let fetched = self
+            .cancel
+            .run_until_cancelled(layers::fetch(&self.hypervisor, wanted));
+        fetched.await.ok_or(OperationError::Cancelled)??;
+        Ok(())
+    }
+
+    /// Gives the operation's VM its devices, before the operation answers.
+    pub(super) async fn attach_devices(&self, operation: &Operation) {
+        if let Some(vm) = operation.vm {
+            devices::attach(&self.hypervisor, vm, Some(operation.id)).await;
         }
     }
 

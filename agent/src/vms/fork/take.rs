@@ -67,6 +67,7 @@ impl Run {
         self.until_cleared(id).await?;
         let image = self.hypervisor.storage.fetch_image_disk(vm.spec.image);
         self.unless_cancelled(image).await??;
+        self.fetch_layers(&vm.spec.attachments.layers).await?;
         if let (Power::Suspended, Source::Snapshot(moment)) = (vm.power, vm.source) {
             return self.take_suspended(state, moment).await;
         }
@@ -196,7 +197,7 @@ impl Run {
             true => Then::Pause,
             false => Then::Arrive,
         };
-        match go_on(handle, vm.id, vm.boot, then).await {
+        match go_on(&self.hypervisor, handle, vm.id, vm.boot, then).await {
             Ok(at) => {
                 failpoint::reached("move.went-on");
                 self.hypervisor
@@ -205,6 +206,7 @@ impl Run {
                     // The VM was deleted in the meantime, perhaps while there were no files under its id.
                     destroy(handle).await;
                 }
+                self.attach_devices(operation).await;
                 running(stopped.map_or(Duration::ZERO, |stopped| at - stopped))
             }
             Err(problem) => {

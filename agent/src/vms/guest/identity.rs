@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use guest::{
-    channel::message::{FirstBoot, Identity, Network, Origin},
+    channel::message::{FirstBoot, Identity, Mount, Network, Origin},
     group,
 };
 use prost::Message as _;
-use raft::state::{self as model, InGroup, Response, Source, State, Vm, VmId};
+use raft::state::{self as model, InGroup, Layers, Response, Source, State, Vm, VmId};
 use sha2::{Digest as _, Sha256};
 
 use crate::vms::secrets::Given;
@@ -55,7 +55,27 @@ pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&Given>) -> I
         network: (vm.spec.network != model::Network::None).then(|| network(vm.id)),
         asked_for: asked_for(state, vm),
         group: vm.group.as_ref().map(group_network),
+        mounts: mounts(&state.layers_in(vm, boot)),
     }
+}
+
+/// Describes layers to a guest.
+pub fn mounts(layers: &Layers) -> Vec<Mount> {
+    let describe = |(path, mount): (&String, &model::Mount)| {
+        let ids = mount.layers.iter().map(|layer| layer.0.to_be_bytes());
+        let hash = ids.fold(Sha256::new().chain_update(path), Sha256::chain_update);
+        Mount {
+            path: path.clone(),
+            slots: mount
+                .layers
+                .iter()
+                .filter_map(|layer| layers.slot_of(*layer))
+                .collect(),
+            key: crate::storage::blobs::hex(&hash.finalize()[..8]),
+            is_read_only: mount.is_read_only,
+        }
+    };
+    layers.mounts.iter().map(describe).collect()
 }
 
 /// The settings of a VM's first boot, if this is it.

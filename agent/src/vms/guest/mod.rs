@@ -23,7 +23,7 @@ use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
     message::{
-        Answer, Failed, FirstBoot, Forward, Identity, Note, Request, Welcome, note, request,
+        Answer, Failed, FirstBoot, Forward, Identity, Mounts, Note, Request, Welcome, note, request,
     },
     mux::Broken,
 };
@@ -212,6 +212,19 @@ impl Guest {
         if !same {
             self.identity.send_replace(Some(Arc::new(introduction)));
         }
+    }
+
+    /// Changes the layers in later greetings, for a guest that reboots. The current session continues.
+    pub fn remember(&self, mounts: &Mounts) {
+        self.identity.send_if_modified(|known| {
+            if let Some(known) = known
+                .as_mut()
+                .filter(|known| known.identity.incarnation == mounts.incarnation)
+            {
+                Arc::make_mut(known).identity.mounts.clone_from(&mounts.all);
+            }
+            false
+        });
     }
 
     /// True if the identity of this incarnation has been set.

@@ -26,6 +26,13 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         }
         hardware.devices.push(Device::Uefi);
     }
+    // Last, so that network cards keep the addresses, and thus the names, that they had under older agents.
+    if [Device::Disk, Device::Port]
+        .iter()
+        .all(|needed| hardware.devices.contains(needed))
+    {
+        hardware.devices.push(Device::Shelf);
+    }
     Ok(hardware)
 }
 
@@ -33,7 +40,10 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
 pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Unfit> {
     let mut hardware = hardware(state, &vm.spec, fitness)?;
     if vm.group.is_some() {
-        hardware.devices.push(Device::GroupNetwork);
+        let before_shelf = hardware
+            .devices
+            .partition_point(|device| *device != Device::Shelf);
+        hardware.devices.insert(before_shelf, Device::GroupNetwork);
     }
     Ok(hardware)
 }
@@ -127,6 +137,7 @@ pub fn snapshot_hardware(
         Device::Rtc,
         Device::Uefi,
         Device::Generation,
+        Device::Shelf,
     ];
     let devices = content
         .devices
@@ -203,6 +214,7 @@ mod tests {
                 publish: vec![],
                 self_fork: 0,
                 unready: raft::state::Unready::default(),
+                attachments: Default::default(),
             };
             let fitness = Fitness {
                 qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),

@@ -131,6 +131,7 @@ mod tests {
                 publish: vec![],
                 self_fork: 0,
                 unready: Unready::default(),
+                attachments: Default::default(),
             },
             family: None,
             member: None,

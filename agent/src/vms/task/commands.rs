@@ -7,7 +7,7 @@ use qemu::{
 };
 use tokio::time::Instant;
 
-use super::{Next, STOP_GRACE, VmTask, answer, no_process};
+use super::{Next, STOP_GRACE, VmTask, answer, devices, no_process};
 use crate::vms::{
     command::{Command, CommandError},
     status::VmPhase,
@@ -17,9 +17,13 @@ impl VmTask {
     /// Carries out a command, and sends the answer if the caller expects one.
     pub(super) async fn carry_out(&mut self, command: Command) -> Next {
         let result = match command {
-            Command::Boot { launch, patience } => {
+            Command::Boot {
+                launch,
+                patience,
+                equipment,
+            } => {
                 let launch = self.begin(*launch);
-                self.begin_boot(launch, patience, 1).await;
+                self.begin_boot(launch, equipment, patience, 1).await;
                 Ok(())
             }
             Command::CannotStart { boot, problem } => {
@@ -30,10 +34,11 @@ impl VmTask {
             Command::Restore {
                 launch,
                 stream,
+                shelf,
                 paused,
             } => {
                 let launch = self.begin(*launch);
-                self.restore(launch, stream, paused).await;
+                self.restore(launch, stream, &shelf, paused).await;
                 Ok(())
             }
             Command::Pause => self.pause().await,
@@ -73,6 +78,35 @@ impl VmTask {
                 answer(done, self.grow_disk(disk_bytes).await);
                 return Next::Stay;
             }
+            Command::SetShelf { shelf, done } => {
+                let result = self.with_machine(async |machine| machine.set_shelf(&shelf).await);
+                answer(done, result.await);
+                return Next::Stay;
+            }
+            Command::Plug { devices, done } => {
+                let result = match &mut self.machine {
+                    Some(machine) => devices::plug(&self.engine, machine, &devices).await,
+                    None => Err(CommandError::NoProcess),
+                };
+                if let Err(CommandError::Machine(error)) = &result {
+                    self.lost_touch(error);
+                }
+                answer(done, result);
+                return Next::Stay;
+            }
+            Command::HasDevices { done } => {
+                let result = self.with_machine(async |machine| machine.plugged().await);
+                answer(done, result.await.map(|all| !all.is_empty()));
+                return Next::Stay;
+            }
+            Command::Unplug { done } => {
+                answer(
+                    done,
+                    self.with_machine(async |machine| machine.unplug().await)
+                        .await,
+                );
+                return Next::Stay;
+            }
             Command::Prestart { launch, done } => {
                 answer(done, self.prestart(*launch).await);
                 return Next::Stay;
@@ -95,9 +129,10 @@ impl VmTask {
                 name,
                 boot,
                 then,
+                shelf,
                 done,
             } => {
-                answer(done, self.go(name, boot, then).await);
+                answer(done, self.go(name, boot, &shelf, then).await);
                 return Next::Stay;
             }
             Command::GroupEnd { done } => {

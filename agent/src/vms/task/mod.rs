@@ -3,6 +3,7 @@
 
 mod capture;
 mod commands;
+mod devices;
 mod end;
 mod halt;
 mod start;

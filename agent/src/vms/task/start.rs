@@ -10,16 +10,17 @@ use qemu::{
     names::VmName,
     past::{Cause, End},
     record::{Stage, VmRecord},
+    shelf::Shelf,
     spec::Start,
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{ASK_AGAIN, Next, VmTask};
+use super::{ASK_AGAIN, Next, VmTask, devices};
 use crate::{
     cluster::clock,
     helpers::fence::FenceError,
     vms::{
-        command::{CommandError, Then},
+        command::{CommandError, Equipment, Then},
         guest::Contact,
         status::VmPhase,
     },
@@ -34,6 +35,9 @@ enum CannotRun {
     /// A command to QEMU failed.
     #[error(transparent)]
     Machine(#[from] MachineError),
+    /// The guest cannot get its disk, layers or devices.
+    #[error(transparent)]
+    Equipment(#[from] CommandError),
     /// The fencing does not allow the VM to run.
     #[error("it is not allowed to run here now")]
     Fenced(#[source] FenceError),
@@ -43,6 +47,7 @@ enum CannotRun {
 #[derive(Debug)]
 pub(super) struct Boot {
     pub(super) launch: Launch,
+    equipment: Equipment,
     pub(super) patience: Duration,
     pub(super) attempt: u32,
     pub(super) deadline: Instant,
@@ -103,13 +108,24 @@ impl VmTask {
         Ok(())
     }
 
-    pub(super) async fn begin_boot(&mut self, launch: Launch, patience: Duration, attempt: u32) {
+    pub(super) async fn begin_boot(
+        &mut self,
+        launch: Launch,
+        equipment: Equipment,
+        patience: Duration,
+        attempt: u32,
+    ) {
         let boot = launch.boot;
         self.publish(VmPhase::Booting { boot });
         let started = async {
             let mut machine = Machine::launch(&self.engine, launch.clone()).await?;
-            // The VM may have been resized while it was stopped.
-            if let Err(error) = machine.ensure_disk_size(launch.disk_bytes).await {
+            let equipped = async {
+                // The VM may have been resized while it was stopped.
+                machine.ensure_disk_size(launch.disk_bytes).await?;
+                machine.set_shelf(&equipment.shelf).await?;
+                devices::plug(&self.engine, &mut machine, &equipment.devices).await
+            };
+            if let Err(error) = equipped.await {
                 machine.kill().await?;
                 return Err(error.into());
             }
@@ -124,6 +140,7 @@ impl VmTask {
                 let deadline = Instant::now() + patience;
                 self.boot = Some(Boot {
                     launch,
+                    equipment,
                     patience,
                     attempt,
                     deadline,
@@ -166,7 +183,7 @@ impl VmTask {
             launch.new_layer = false;
             launch.has_run = true;
             return self
-                .begin_boot(launch, boot.patience, boot.attempt + 1)
+                .begin_boot(launch, boot.equipment, boot.patience, boot.attempt + 1)
                 .await;
         }
         let (number, times) = (boot.launch.boot, boot.attempt);
@@ -177,7 +194,13 @@ impl VmTask {
         );
     }
 
-    pub(super) async fn restore(&mut self, launch: Launch, stream: StreamRef, paused: bool) {
+    pub(super) async fn restore(
+        &mut self,
+        launch: Launch,
+        stream: StreamRef,
+        shelf: &Shelf,
+        paused: bool,
+    ) {
         let boot = launch.boot;
         let started = async {
             // The stream is verified while the process starts.
@@ -186,7 +209,10 @@ impl VmTask {
             let (checked, launched) = tokio::join!(checked, launched);
             let mut machine = launched?;
             let loaded = match &checked {
-                Ok(stream) => machine.load(stream).await,
+                Ok(stream) => match machine.load(stream).await {
+                    Ok(()) => machine.set_shelf(shelf).await,
+                    failed => failed,
+                },
                 Err(unfit) => Err(MachineError::Load(chain(unfit))),
             };
             if let Err(error) = loaded {
@@ -234,6 +260,7 @@ impl VmTask {
         &mut self,
         name: VmName,
         boot: u64,
+        shelf: &Shelf,
         then: Then,
     ) -> Result<Instant, CommandError> {
         if name != self.name {
@@ -249,6 +276,7 @@ impl VmTask {
         let since = self
             .with_machine(async |machine| {
                 machine.set_boot(boot);
+                machine.set_shelf(shelf).await?;
                 match then {
                     Then::Pause => machine.claim().map(|()| Instant::now()),
                     Then::Run => machine.resume().await,

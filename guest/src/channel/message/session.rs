@@ -89,6 +89,9 @@ pub struct Identity {
     /// the identity, because all copies of the group use the same addresses.
     #[prost(message, optional, tag = "14")]
     pub group: Option<Network>,
+    /// The application layers.
+    #[prost(message, repeated, tag = "15")]
+    pub mounts: Vec<super::attach::Mount>,
 }
 
 impl fmt::Debug for Identity {

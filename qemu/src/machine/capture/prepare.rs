@@ -42,6 +42,9 @@ impl Machine {
         {
             return Ok(());
         }
+        if self.record.has_devices {
+            return Err(MachineError::NotReady("devices of the host are plugged in").into());
+        }
         self.prepared = None;
         self.early.discard();
         let begun = Instant::now();

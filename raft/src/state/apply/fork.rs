@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    capture, check_labels, invalid, life,
+    capture, check_labels, devices, invalid, layers, life,
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, Wanted},
@@ -32,6 +32,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         settings,
         by_guest,
         has_secrets,
+        attach,
         placing,
         constraints,
         candidates,
@@ -50,7 +51,11 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
     settings::check(settings)?;
     life::check(state, by, &by.owner, now, *lifetime)?;
     names::check_owner("owner", &by.owner)?;
-    let origin = origin::find(state, by, *operation, source, candidates)?;
+    layers::check(&attach.mounts)?;
+    devices::check(attach)?;
+    let mut origin = origin::find(state, by, *operation, source, candidates)?;
+    origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
+    devices::request(&mut origin.spec, attach)?;
     if *by_guest {
         check_guest_may_fork(state, &origin, *count)?;
     }

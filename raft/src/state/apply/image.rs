@@ -28,6 +28,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Comma
         boot_timeout_ms,
         guest_agent,
         firmware,
+        is_layer,
         node,
     } = command
     else {
@@ -56,9 +57,9 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Comma
     }
     let node = names::node(state, &node.to_string())?.id;
     let is_taken = |image: &Arc<Image>| image.name == *name && image.ownership.owner == by.owner;
-    if state.images.values().any(is_taken) {
+    if let Some(other) = state.images.values().find(|image| is_taken(image)) {
         return Err(Rejection::NameTaken {
-            kind: Kind::Image,
+            kind: kind_of(state, other.id),
             name: name.clone(),
         });
     }
@@ -84,7 +85,17 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Comma
     if let (None, Some(firmware)) = (kernel, firmware) {
         state.firmware.insert(*id, *firmware);
     }
+    if *is_layer {
+        state.layers.insert(*id, ());
+    }
     Ok(Response::Image(*id))
+}
+
+fn kind_of(state: &State, image: ImageId) -> Kind {
+    match state.is_layer(image) {
+        true => Kind::Layer,
+        false => Kind::Image,
+    }
 }
 
 /// Never refused: the image may have been deleted.
@@ -105,9 +116,10 @@ pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, image: &str) ->
     let image = Arc::clone(names::image(state, by, image)?);
     image.check_ruled_by(by)?;
     let dependents = removal::dependents_of_image(state, by, image.id);
-    removal::refuse_dependents(Kind::Image, &image.name, dependents)?;
+    removal::refuse_dependents(kind_of(state, image.id), &image.name, dependents)?;
     state.images.remove(&image.id);
     state.firmware.remove(&image.id);
+    state.layers.remove(&image.id);
     removal::bury(
         state,
         now,

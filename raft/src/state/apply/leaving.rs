@@ -161,6 +161,7 @@ fn give_up_images(state: &mut State, node: NodeId) -> BTreeMap<ImageId, String> 
 /// Deletes a node that has no VMs, and all references to it.
 fn forget(state: &mut State, node: NodeId) {
     state.nodes.remove(&node);
+    super::devices::forget(state, node);
     replicas::forget_node(state, node);
     map::forget_node(state, node);
     state.tokens.retain(|_, token| token.node != Some(node));

@@ -5,17 +5,20 @@
 
 mod authority;
 mod capture;
+mod devices;
 mod drain;
 mod fork;
 mod group;
 mod ha;
 mod image;
+mod layers;
 mod leaving;
 mod life;
 mod map;
 mod membership;
 mod moving;
 mod new_operation;
+mod new_vm;
 mod operation;
 mod origin;
 mod placement;
@@ -42,6 +45,7 @@ use super::{
 };
 
 pub(super) use authority::revoke;
+pub use devices::find_device;
 pub use fork::places_of_fork;
 pub(super) use membership::add_node;
 pub use placement::Wanted;
@@ -105,6 +109,7 @@ fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Out
     let outcome = carry_out(state, by, now, command);
     // A refusal changes nothing, so it has no events.
     if outcome.is_ok() {
+        devices::assign(state);
         before.tell(state, now);
     }
     outcome
@@ -189,10 +194,19 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
             boot_timeout_ms,
         } => image::set_boot_timeout(state, by, image, *boot_timeout_ms),
 
-        Command::CreateVm { .. } => vm::create(state, by, now, command),
+        Command::CreateVm { .. } => new_vm::create(state, by, now, command),
         Command::SetPower { vm, action } => vm::set_power(state, by, now, vm, *action),
         Command::DeleteVm { vm, force } => vm::delete(state, by, now, vm, *force),
         Command::ResizeVm { vm, disk_bytes } => resize::resize(state, by, vm, *disk_bytes),
+        Command::SetLayers { vm, to } => layers::set(state, by, vm, to),
+        Command::ReportLayers { report } => layers::report(state, report),
+        Command::ReportDevices { node, all } => devices::report(state, *node, all),
+        Command::ReleaseDevice {
+            node,
+            address,
+            name,
+        } => devices::release(state, node, address, name),
+        Command::ReclaimDevice { node, address } => devices::reclaim(state, node, address),
         Command::ReportPorts { vm, ports } => published::report(state, *vm, ports),
         Command::ReportVms { node, reports } => vm::report(state, *node, reports),
         Command::ReportSteps { vm, boot, failed } => vm::report_steps(state, *vm, *boot, failed),

@@ -116,6 +116,9 @@ fn place(
         candidates: &others,
         count: 1,
     };
+    // A VM without a process needs a node that has its devices, but they need not be free.
+    let vm = &mut Arc::clone(vm);
+    Arc::make_mut(vm).spec.attachments.devices.waits |= rests;
     let image = state.images.get(&vm.spec.image);
     let chosen = match image.filter(|_| rests && vm.power != Power::Suspended) {
         Some(image) => placement::of_vm(state, &wanted, asked, &vm.spec, image),

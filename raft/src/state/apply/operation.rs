@@ -6,7 +6,6 @@ use super::{group, moving, removal, reset, schedule, vm};
 use crate::state::{
     KEPT_OPERATIONS,
     ids::{NodeId, OperationId},
-    loads::memory_of_fork,
     model::{
         ChildResult, Content, Millis, Operation, OperationKind, OperationState, Phase, Power,
         Source, State, Unready, Vm,
@@ -79,7 +78,7 @@ fn weigh_children(state: &mut State, id: OperationId, children: u32, stream_byte
         let Some(vm) = state.vms.get(&child).filter(is_of) else {
             continue;
         };
-        if vm.own_bytes != memory_of_fork(vm.spec.memory_bytes, stream_bytes) {
+        if vm.own_bytes != vm.spec.memory_of_fork(stream_bytes) {
             state.vms.change(&child, |vm| vm.goes_on_from(stream_bytes));
         }
     }

@@ -25,7 +25,8 @@ pub(super) struct Origin {
     parent: Captured,
     /// Default prefix for the children's names.
     pub(super) prefix: String,
-    spec: VmSpec,
+    /// The children's specification.
+    pub(super) spec: VmSpec,
     family: Option<VmId>,
     lineage: VmId,
     /// The VM's node, or one of the nodes that hold the snapshot.

@@ -9,8 +9,9 @@ use crate::{
     state::{
         command::{Candidate, Constraints, Placing, Room},
         compatible,
+        devices::enough_for,
         ids::{NodeId, VmId},
-        loads::{memory_of_boot, memory_of_fork},
+        loads::memory_of_boot,
         model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
         names,
         owners::Actor,
@@ -90,13 +91,56 @@ pub(super) fn of_vm(
             (host.moves_bytes, host.disk_bytes) = (image_bytes, image_bytes);
         }
     });
-    let chosen = places(&request, &hosts).map_err(|refusal| refused(wanted, refusal))?;
+    let chosen =
+        with_devices(state, spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))?;
     // `places` returns one node for each VM, so there is a first one.
     chosen.first().copied().ok_or(Rejection::NoCapacity {
         short: wanted.count,
         wanted: wanted.count,
         reasons: Vec::new(),
     })
+}
+
+/// The nodes that a request for one VM allows, regardless of room.
+pub(super) fn allowed(
+    state: &State,
+    wanted: &Wanted<'_>,
+    asked: Option<&str>,
+    spec: &VmSpec,
+) -> Result<BTreeSet<NodeId>, Rejection> {
+    let nodes = Nodes::of(state, wanted, asked)?;
+    let all = nodes.looked_at.iter();
+    let fit = all.filter(|node| {
+        nodes
+            .unfit(node)
+            .or(unable(node, spec.accelerator))
+            .is_none()
+    });
+    Ok(fit.map(|node| node.id).collect())
+}
+
+/// Runs the planner with the free devices of each node as a further limit. If the VMs may wait, allows longer and longer
+/// queues for each device until they fit.
+fn with_devices(
+    state: &State,
+    spec: &VmSpec,
+    request: &Request,
+    mut hosts: Vec<Host<'_>>,
+) -> Result<Vec<NodeId>, Refusal> {
+    let devices = &spec.attachments.devices;
+    let mut queue = 0_u32;
+    loop {
+        for host in hosts.iter_mut().filter(|_| spec.has_devices()) {
+            let free = enough_for(state.free_on(host.node), &devices.wanted);
+            let all = enough_for(state.released_on(host.node).collect(), &devices.wanted);
+            host.unfit = host.unfit.or((all == 0).then_some(Unfit::NoDevices));
+            host.devices_for = Some(free + all * queue);
+        }
+        match places(request, &hosts) {
+            Err(_) if devices.waits && queue < request.count => queue = (2 * queue).max(1),
+            placed => return placed,
+        }
+    }
 }
 
 /// A snapshot, or a VM that will be captured, with the requirements for restoring it.
@@ -132,7 +176,7 @@ impl Moment<'_> {
 
     /// Estimated private memory of a new fork in bytes.
     pub(super) fn own_bytes(&self) -> u64 {
-        memory_of_fork(self.spec.memory_bytes, self.stream_bytes())
+        self.spec.memory_of_fork(self.stream_bytes())
     }
 
     /// Why `node` cannot restore the snapshot.
@@ -206,6 +250,10 @@ pub(super) fn of_forks(
     placing: &Placing,
     wanted: &Wanted<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
+    let placing = match placing {
+        Placing::WithSource if moment.spec.has_devices() => &Placing::Near,
+        placing => placing,
+    };
     let (nodes, order) = match placing {
         Placing::WithSource => (Nodes::with_source(state, wanted, moment.node)?, Order::Near),
         Placing::On(node) => (Nodes::of(state, wanted, Some(node))?, Order::Near),
@@ -231,7 +279,7 @@ pub(super) fn of_forks(
             host.shared_bytes = memory_bytes;
         }
     });
-    places(&request, &hosts).map_err(|refusal| refused(wanted, refusal))
+    with_devices(state, moment.spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))
 }
 
 /// The nodes considered for a request, and its constraints.
@@ -333,6 +381,7 @@ impl<'a> Nodes<'a> {
                 shared_bytes: 0,
                 moves_bytes: 0,
                 disk_bytes: 0,
+                devices_for: None,
             };
             more(node, &mut host);
             host

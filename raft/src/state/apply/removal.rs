@@ -86,11 +86,14 @@ fn maps_of(state: &State, id: SnapshotId) -> impl Iterator<Item = &Arc<Map>> + '
     maps.filter(move |map| map.is_running() && map.snapshot == id)
 }
 
-/// VMs and snapshots made from an image, each with its kind.
+/// VMs and snapshots that need an image or a layer, each with its kind.
 pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<String> {
-    let vms = state.vms.values().filter(|vm| vm.spec.image == id);
+    let vms = state
+        .vms
+        .values()
+        .filter(|vm| vm.spec.images().any(|image| image == id));
     let snapshots = state.snapshots.values();
-    let snapshots = snapshots.filter(|snapshot| snapshot.spec.image == id);
+    let snapshots = snapshots.filter(|snapshot| snapshot.spec.images().any(|image| image == id));
     let all = vms.map(|vm| label(vm, by));
     known(all.chain(snapshots.map(|snapshot| label(snapshot, by))))
 }

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use super::{
-    capture, invalid,
+    capture, devices, invalid, layers,
     new_operation::{self, NewOperation, Target},
     removal,
 };
@@ -13,8 +13,8 @@ use crate::state::{
     command::Command,
     ids::{OperationId, SnapshotId, VmId},
     model::{
-        CaptureMode, DrainHow, Millis, Operation, OperationKind, OperationState, Phase, Power,
-        Snapshot, Source, State, Vm, VmSpec,
+        CaptureMode, DrainHow, Layers, Millis, Operation, OperationKind, OperationState, Phase,
+        Power, Snapshot, Source, State, Vm, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
@@ -57,6 +57,8 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Comman
         return Err(wrong_state(&vm, "is not up yet: wait until it is running"));
     }
     check_not_captured(state, &vm, by)?;
+    devices::check_free(state, &vm)?;
+    spec_after(&vm, &snapshot).ok_or_else(layers::too_many)?;
     let new = NewOperation {
         kind: OperationKind::Reset,
         mode: CaptureMode::Auto,
@@ -78,6 +80,29 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Comman
     let outcome = new_operation::begin(state, now, *operation, target, new);
     state.vms.change(&vm.id, |vm| vm.is_going_back = true);
     outcome
+}
+
+/// The specification of a VM after a reset. The VM keeps its devices. A snapshot of its own brings back the layers of that
+/// time; with another VM's snapshot it keeps its layers. `None` if these are too many.
+fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
+    let (own, mut spec) = (&vm.spec.attachments, snapshot.spec.clone());
+    spec.attachments.devices = own.devices.clone();
+    if snapshot.vm.vm != vm.id {
+        spec.attachments.layers = spec.attachments.layers.with(own.layers.mounts.clone())?;
+    }
+    Some(spec)
+}
+
+impl State {
+    /// The layers of a VM in a boot. During a reset, the guest of the next boot runs before the VM has its new layers.
+    pub fn layers_in(&self, vm: &Vm, boot: u64) -> Layers {
+        let after_reset = || {
+            let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset)?;
+            spec_after(vm, self.snapshots.get(&reset.snapshot)?)
+        };
+        let next = (boot > vm.boot).then(after_reset).flatten();
+        next.as_ref().unwrap_or(&vm.spec).attachments.layers.clone()
+    }
 }
 
 pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
@@ -262,7 +287,10 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let stream_bytes = snapshot.stream_bytes();
     let before = state.vms.change(&vm, |vm| {
         let before = std::mem::replace(&mut vm.source, Source::Snapshot(operation.snapshot));
-        vm.spec = snapshot.spec.clone();
+        // The request was refused unless this is possible.
+        if let Some(spec) = spec_after(vm, &snapshot) {
+            vm.spec = spec;
+        }
         vm.disk = None;
         vm.lineage = snapshot.lineage;
         vm.family = match &snapshot.family {

@@ -1,6 +1,6 @@
 //! Grows the disks of VMs.
 
-use super::{invalid, reset, vm::SECTOR};
+use super::{invalid, new_vm::SECTOR, reset};
 use crate::state::{
     model::{Phase, Power, State, Vm},
     names,
@@ -19,7 +19,13 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
     // An open operation has copied the VM's specification, or will replace it.
     reset::check_free(state, vm)?;
     reset::check_not_captured(state, vm, by)?;
-    check_resizable(vm)?;
+    if vm.spec.disk_bytes == 0 {
+        return Err(reset::wrong_state(
+            vm,
+            "has no disk: create a VM with --disk",
+        ));
+    }
+    check_running_or_stopped(vm)?;
     let Some(more) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
         let current = size(state.version, vm.spec.disk_bytes);
         let problem = format!("cannot shrink: give the new total size, at least {current}");
@@ -45,10 +51,9 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
     Ok(Response::Vm(id))
 }
 
-/// Refuses a VM whose guest can learn of a new size neither now nor at its next boot.
-fn check_resizable(vm: &Vm) -> Result<(), Rejection> {
+/// Refuses a VM whose guest can learn of a change neither now nor at its next boot.
+pub(super) fn check_running_or_stopped(vm: &Vm) -> Result<(), Rejection> {
     let problem = match (vm.power, vm.phase) {
-        _ if vm.spec.disk_bytes == 0 => "has no disk: create a VM with --disk",
         (Power::Suspended, _) => "is suspended: resume it first",
         (Power::Stopped { .. }, _)
         | (_, Phase::Stopped | Phase::Failed)

@@ -1,8 +1,10 @@
 //! Types of the commands' fields that are not part of the state's objects.
 
+use std::collections::BTreeMap;
+
 use crate::state::{
     ids::{NodeId, VmId},
-    model::{Ending, Labels, Millis, Phase, Schedule},
+    model::{Ending, Labels, Millis, Mount, Phase, Schedule},
 };
 
 /// A change of a VM's snapshot schedule.
@@ -122,4 +124,41 @@ pub struct VmReport {
     pub restarts: u32,
     /// When the VM will be restarted. Only set with `Phase::Restarting`.
     pub next_start: Option<Millis>,
+}
+
+/// The layers and devices that a user requests for a new VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Attach {
+    /// Changes of the layers. A fork keeps those at other paths.
+    pub mounts: Vec<MountRequest>,
+    /// One word for each device. With `None`, a fork needs the same as its source.
+    pub devices: Option<Vec<String>>,
+    /// Whether the VM waits if the devices are not free.
+    pub waits_for_devices: bool,
+}
+
+/// The layers that a user requests at one path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountRequest {
+    /// The path in the guest.
+    pub path: String,
+    /// Names or ids of the layers, lowest first. Empty to remove the layers at this path.
+    pub layers: Vec<String>,
+    /// False if the guest adds a writable overlay.
+    pub is_read_only: bool,
+}
+
+/// A node's report of what a guest has mounted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayersReport {
+    /// The VM.
+    pub vm: VmId,
+    /// The VM's boot.
+    pub boot: u64,
+    /// What the guest was asked to mount.
+    pub mounts: BTreeMap<String, Mount>,
+    /// The slots that the guest may still read.
+    pub used: Vec<u32>,
+    /// Why mounting failed; empty on success.
+    pub problem: String,
 }

@@ -3,7 +3,9 @@
 //! All collections are ordered maps of shared (`Arc`) values; collections that can grow large share their parts too. A
 //! clone of the state is therefore cheap: readers keep their copy while the next command is applied.
 
+mod device;
 mod image;
+mod layers;
 mod life;
 mod map;
 mod node;
@@ -11,7 +13,9 @@ mod operation;
 mod snapshot;
 mod vm;
 
+pub use device::*;
 pub use image::*;
+pub use layers::*;
 pub use life::*;
 pub use map::*;
 pub use node::*;
@@ -93,6 +97,12 @@ pub struct State {
     pub firmware: SharedMap<ImageId, Firmware>,
     /// What VMs get when they boot for the first time. Removed when the VM runs.
     pub first_boots: SharedMap<VmId, Arc<FirstBoot>>,
+    /// The images that are application layers. Their disk is a file system for guests to mount.
+    pub layers: SharedMap<ImageId, ()>,
+    /// The PCI devices of each node.
+    pub devices: SharedMap<NodeId, Arc<Vec<HostDevice>>>,
+    /// The devices that VMs may use, by node and address.
+    pub released: SharedMap<(NodeId, String), Arc<Released>>,
 }
 
 /// A host port that forwards to a VM's published port.

@@ -1,6 +1,6 @@
 //! VMs: specification, desired state and reported state.
 
-use super::{FileId, Labels, Life, Millis};
+use super::{DeviceRequest, FileId, Labels, Layers, Life, Millis};
 use crate::state::{
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     loads::{memory_of_boot, memory_of_fork},
@@ -58,6 +58,38 @@ pub struct VmSpec {
     pub self_fork: u32,
     /// What happens to a fork when one of its setup steps fails.
     pub unready: Unready,
+    /// Layers and devices.
+    pub attachments: Attachments,
+}
+
+impl VmSpec {
+    /// The image and all layers: a node needs their files to run the VM.
+    pub fn images(&self) -> impl Iterator<Item = ImageId> {
+        let layers = self.attachments.layers.slots.values().copied();
+        std::iter::once(self.image).chain(layers)
+    }
+
+    /// True if the VM needs devices of its host.
+    pub fn has_devices(&self) -> bool {
+        !self.attachments.devices.wanted.is_empty()
+    }
+
+    /// Estimated private memory of a fork whose stream has `stream_bytes`. A device needs a copy of every page.
+    pub fn memory_of_fork(&self, stream_bytes: u64) -> u64 {
+        match self.has_devices() {
+            true => memory_of_boot(self.memory_bytes),
+            false => memory_of_fork(self.memory_bytes, stream_bytes),
+        }
+    }
+}
+
+/// The part of a specification in which a fork can differ from its parent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Attachments {
+    /// Application layers.
+    pub layers: Layers,
+    /// Devices of the host.
+    pub devices: DeviceRequest,
 }
 
 /// What a guest gets from cloud-init when it boots for the first time.
@@ -381,7 +413,7 @@ impl Vm {
     ) -> Self {
         let own_bytes = match source {
             Source::Image => memory_of_boot(spec.memory_bytes),
-            Source::Snapshot(_) => memory_of_fork(spec.memory_bytes, 0),
+            Source::Snapshot(_) => spec.memory_of_fork(0),
         };
         Self {
             id,
@@ -431,7 +463,7 @@ impl Vm {
     /// Records that the VM continues from a snapshot whose stream has `stream_bytes` bytes. The rest of its memory is
     /// shared with its lineage.
     pub fn goes_on_from(&mut self, stream_bytes: u64) {
-        self.own_bytes = memory_of_fork(self.spec.memory_bytes, stream_bytes);
+        self.own_bytes = self.spec.memory_of_fork(stream_bytes);
     }
 
     /// True if the VM has a process or will get one, as far as the state knows.

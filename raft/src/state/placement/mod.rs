@@ -82,6 +82,8 @@ pub struct Host<'a> {
     pub moves_bytes: u64,
     /// The part of `moves_bytes` that is known exactly. It needs this much disk space.
     pub disk_bytes: u64,
+    /// For how many VMs the node has devices. `None` if the VMs need none.
+    pub devices_for: Option<u32>,
 }
 
 /// What limits the number of VMs on a node.
@@ -92,6 +94,7 @@ enum Limit {
     /// Memory that is free now.
     Memory,
     Disk,
+    Devices,
     /// At most one VM of the request per node.
     One,
 }
@@ -127,6 +130,9 @@ impl Host<'_> {
             let beyond = free.checked_sub(self.disk_bytes);
             let fit = beyond.map_or(0, |beyond| of(beyond, request.disk_bytes));
             most = least(most, (fit, Limit::Disk));
+        }
+        if let Some(vms) = self.devices_for {
+            most = least(most, (vms.into(), Limit::Devices));
         }
         if request.one_each {
             most = least(most, (1, Limit::One));

@@ -28,6 +28,8 @@ pub enum Unfit<'a> {
     Unreported,
     /// The node has no usable QEMU.
     NoQemu,
+    /// The node lacks the requested devices, free or not.
+    NoDevices,
     /// The node lacks this accelerator.
     Lacks(Accelerator),
     /// The node's QEMU version cannot load the snapshot.
@@ -61,6 +63,7 @@ impl fmt::Display for Unfit<'_> {
             Self::Offline => write!(f, "is offline"),
             Self::Cordoned => write!(f, "is cordoned"),
             Self::Unreported => write!(f, "has not reported what it can do yet"),
+            Self::NoDevices => write!(f, "has too few such devices released (`fpagent device ls`)"),
             Self::NoQemu => write!(f, "has no usable QEMU"),
             Self::Lacks(Accelerator::Auto) => write!(f, "has no accelerator, not even emulation"),
             Self::Lacks(Accelerator::Kvm) => write!(f, "has no usable KVM"),
@@ -146,6 +149,9 @@ fn reason(request: &Request, host: &Host<'_>, limit: Limit, lacking: u32) -> Str
             "{name} disk {lacking} short ({} MiB are free beyond what is kept back; {} MiB have to be brought)",
             mib(host.free_disk().unwrap_or(0)),
             mib(host.disk_bytes),
+        ),
+        (None, Limit::Devices) => format!(
+            "{name} has no free devices for {lacking} (new VMs can wait with --device-wait)"
         ),
         (None, Limit::One) => format!("{name} takes one"),
     }

@@ -21,6 +21,7 @@ fn host(node: NodeId) -> Host<'static> {
         shared_bytes: 0,
         moves_bytes: 0,
         disk_bytes: 0,
+        devices_for: None,
     }
 }
 

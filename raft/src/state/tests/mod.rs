@@ -1,11 +1,13 @@
 //! Tests for the replicated state. Most of them send commands to the test cluster in `world`.
 
 mod authority;
+mod devices;
 mod events;
 mod family;
 mod forks;
 mod groups;
 mod ha;
+mod layers;
 mod leaving;
 mod life;
 mod maps;

@@ -91,6 +91,7 @@ impl World {
             guest_agent: GuestAgent::default(),
             firmware: None,
             node: 1,
+            is_layer: false,
         }
     }
 
@@ -123,6 +124,7 @@ impl World {
             group: None,
             node_ports: Default::default(),
             first_boot: None,
+            attach: Default::default(),
         }
     }
 
@@ -191,6 +193,7 @@ impl World {
             constraints: Constraints::default(),
             candidates: online(self.state.nodes.keys().copied()),
             expires_at: self.now + 60_000,
+            attach: Default::default(),
         }
     }
 

@@ -17,7 +17,10 @@ use super::{
 };
 use crate::{
     state as m,
-    stored::mirror::{Mirror, mirrors},
+    stored::{
+        attachments::{HostDevice, LayersReport, MountRequest},
+        mirror::{Mirror, mirrors},
+    },
 };
 
 mirrors! {
@@ -70,7 +73,7 @@ mirrors! {
             boot_timeout_ms: u64,
             guest_agent: GuestAgent,
             node: NodeId;
-            without firmware
+            without firmware, is_layer
         },
         ReportImage { image: Id, node: NodeId },
         DeleteImage { image: String },
@@ -99,7 +102,7 @@ mirrors! {
             schedule: Option<Schedule>,
             ha: bool,
             group: Option<String>;
-            without node_ports, first_boot
+            without node_ports, first_boot, attach
         },
         SetPower { vm: String, action: PowerAction },
         DeleteVm { vm: String, force: bool },
@@ -131,7 +134,8 @@ mirrors! {
             life: Life,
             constraints: Constraints,
             candidates: Vec<Candidate>,
-            expires_at: Millis,
+            expires_at: Millis;
+            without attach
         },
         ForkGroup { operation: Id, group: String, count: u32, name: Option<String>, mode: CaptureMode, life: Life, candidates: Vec<Candidate>, expires_at: Millis },
         GroupCaptured { captured: Vec<(Id, Content)> },
@@ -185,6 +189,11 @@ mirrors! {
         ReportPorts { vm: Id, ports: BTreeMap<u16, u16> },
         SetBootTimeout { image: String, boot_timeout_ms: u64 },
         ResizeVm { vm: String, disk_bytes: u64 },
+        SetLayers { vm: String, to: Vec<MountRequest> },
+        ReportLayers { report: LayersReport },
+        ReportDevices { node: NodeId, all: Vec<HostDevice> },
+        ReleaseDevice { node: String, address: String, name: String },
+        ReclaimDevice { node: String, address: String },
     }
     enum ObjectName { Image(name: String), Vm(name: String), Snapshot(name: String) }
     enum ScheduleChange { Stop, Follow(schedule: Schedule) }

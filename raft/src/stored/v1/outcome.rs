@@ -27,7 +27,8 @@ mirrors! {
         Map(id: Id),
         DeletedMap(id: Id),
     }
-    enum Kind { Node, Token, Image, Vm, Snapshot, Operation, Certificate, Quota, Authority, Lease, Group, Map }
+    // `Layer` and `Device` are written only when the cluster uses version 2 or later.
+    enum Kind { Node, Token, Image, Vm, Snapshot, Operation, Certificate, Quota, Authority, Lease, Group, Map, Layer, Device }
     enum Rejection {
         InvalidField { field: String, problem: String },
         NotFound { kind: Kind, name: String },

@@ -48,7 +48,8 @@ mirrors! {
         network: Network,
         publish: Vec<u16>,
         self_fork: u32,
-        unready: Unready,
+        unready: Unready;
+        without attachments
     }
     enum Network { None, User { egress: bool } }
     enum Unready { Run, Hold }

@@ -35,6 +35,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
         constraints: constraints(),
         candidates: candidates(),
         expires_at: 9_000,
+        attach: Default::default(),
     };
     let snapshot = |vm: Option<&str>| ForkSource::Snapshot {
         snapshot: "gold".into(),

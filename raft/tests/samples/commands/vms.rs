@@ -18,6 +18,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         guest_agent: GuestAgent::Qemu,
         firmware: None,
         node: 1,
+        is_layer: false,
     };
     let vm = |node, cpu_model, accelerator, machine, restart, network| Command::CreateVm {
         id: VmId(0x41),
@@ -52,6 +53,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         group: Some("app".into()),
         node_ports: Default::default(),
         first_boot: None,
+        attach: Default::default(),
     };
     let phases = [
         Phase::Pending,

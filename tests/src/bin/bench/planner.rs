@@ -172,6 +172,7 @@ impl World {
             guest_agent: GuestAgent::default(),
             firmware: None,
             node: 1,
+            is_layer: false,
         })?;
         Ok(())
     }
@@ -207,6 +208,7 @@ impl World {
             group: None,
             node_ports: Default::default(),
             first_boot: None,
+            attach: Default::default(),
         })?;
         self.change(Command::ReportVms {
             node,
@@ -265,6 +267,7 @@ impl World {
             candidates: self.candidates.clone(),
             life: Life::Unbounded,
             expires_at: 60_000,
+            attach: Default::default(),
         }
     }
 

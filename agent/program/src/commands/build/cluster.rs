@@ -6,7 +6,7 @@ use client::{failure::Failure, map::lease::Lease, reach::Reach};
 use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
 
-use super::machine::Machine;
+use crate::commands::machine::Machine;
 
 /// Start of the names of all that a build creates for itself.
 pub(super) const PREFIX: &str = "fpbuild-";
@@ -161,7 +161,7 @@ impl<'a> Cluster<'a> {
 
     /// Lists the images of the build's owner.
     pub async fn images(self) -> Result<Vec<Image>, Failure> {
-        let mut images = ask!(self, images.list_images, v1::ListImagesRequest {})?.images;
+        let mut images = ask!(self, images.list_images, v1::ListImagesRequest::default())?.images;
         images.retain(|image| image.owner == self.lease.owner());
         Ok(images)
     }

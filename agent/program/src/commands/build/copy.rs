@@ -13,9 +13,9 @@ use serde_json::json;
 
 use super::{
     cluster::{Cluster, new_name},
-    machine::{Machine, check, show, tool},
     steps::Steps,
 };
+use crate::commands::machine::{Machine, check, show, tool};
 use crate::{
     commands::container::{Work, about, refused},
     progress::Progress,

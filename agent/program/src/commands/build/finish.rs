@@ -8,9 +8,9 @@ use proto::v1::{ExecStart, Image, Reason, Snapshot, exec_end::How};
 
 use super::{
     cluster::{Cluster, MARK, PREFIX},
-    machine::{Machine, check, program, show, tool},
     stage::Built,
 };
+use crate::commands::machine::{Machine, check, program, show, tool};
 use crate::{
     commands::container::{about, refused},
     progress::Progress,

@@ -3,7 +3,6 @@
 mod cluster;
 mod copy;
 mod finish;
-mod machine;
 mod stage;
 mod steps;
 

@@ -17,9 +17,9 @@ use ulid::Ulid;
 use super::{
     cluster::{Cluster, MARK, cache_name},
     copy,
-    machine::program,
     steps::Steps,
 };
+use crate::commands::machine::program;
 use crate::{
     args::build::BuildArgs,
     commands::container::{Container, about, refused},

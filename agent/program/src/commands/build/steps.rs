@@ -5,10 +5,8 @@ use guest::container::BUSYBOX;
 use proto::v1::{CreateVmRequest, SnapshotState};
 use serde_json::{Value, json};
 
-use super::{
-    cluster::{Cluster, cache_name, new_name},
-    machine::{Machine, tool},
-};
+use super::cluster::{Cluster, cache_name, new_name};
+use crate::commands::machine::{Machine, tool};
 use crate::{args::build::BuildArgs, progress::Progress};
 
 /// The guest agent mounts a file over this one, which a step could then neither replace nor delete.

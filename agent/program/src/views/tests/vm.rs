@@ -109,6 +109,9 @@ fn a_vm_is_printed() {
             owners: vec!["bob".into()],
         }),
         parent_hidden: false,
+        devices: Default::default(),
+        layers: Default::default(),
+        wanted_devices: Default::default(),
     });
     // In two parts, because one would exceed the macro's recursion limit.
     let mut expected = json!({

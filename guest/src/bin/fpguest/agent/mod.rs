@@ -2,6 +2,7 @@
 //! Serves requests of the host ([`exec`], [`files`], [`forward`], [`look`]) and of programs in the
 //! guest ([`local`]).
 
+mod devices;
 mod exec;
 mod files;
 mod first_boot;
@@ -9,6 +10,7 @@ mod forward;
 mod grow;
 mod identity;
 pub mod kernel;
+mod layers;
 pub mod local;
 mod look;
 mod port;
@@ -90,6 +92,7 @@ impl Image {
 struct Me {
     /// Open files for applying an identity.
     tools: Tools,
+    layers: layers::Layers,
     /// The applied incarnation and its failed steps.
     became: Option<(String, Vec<Failed>)>,
     /// Set if the root file system could not grow at boot. Reported with the first identity only.
@@ -148,6 +151,7 @@ pub fn run() -> io::Result<()> {
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
         agent.me().failed_growth = failed_growth;
+        agent.me().layers = layers::Layers::remembered();
         local::listen(&agent)?;
         let port = find_port().await?;
         serve(&agent, Wire::new(port)).await
@@ -295,6 +299,10 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
         let mut me = agent.me();
         if is_news {
             let mut failed = me.tools.apply(hello, &identity);
+            failed.extend(me.layers.apply(&identity.mounts).err().map(|error| Failed {
+                step: "layers".to_owned(),
+                reason: error.to_string(),
+            }));
             failed.extend(me.failed_growth.take().filter(|_| before.is_none()));
             me.became = Some((identity.incarnation.clone(), failed));
             me.settled = false;
@@ -406,6 +414,7 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Ok(request) => request.what,
         Err(error) => return stream.fail(format!("the request cannot be decoded: {error}")),
     };
+    let identity = agent.identity.borrow().clone().unwrap_or_default();
     match what {
         Some(request::What::Exec(exec)) => exec::run(agent, stream, exec).await,
         Some(request::What::Continue(asked)) => agent.calls.go_on(stream, &asked),
@@ -413,20 +422,31 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
-        Some(request::What::Look(_)) => match look::look() {
-            Ok(looks) => {
-                if stream.tell(&looks).await.is_ok() {
-                    stream.close();
-                }
-            }
-            Err(error) => stream.fail(error.to_string()),
-        },
+        Some(request::What::Look(_)) => reply(stream, look::look()).await,
+        Some(request::What::Mounts(mounts)) if mounts.incarnation == identity.incarnation => {
+            let mounted = agent.me().layers.answer(&mounts.all);
+            reply(stream, mounted).await;
+        }
+        Some(request::What::Mounts(_)) => stream.fail("the request is for another VM"),
+        Some(request::What::Devices(asked)) => devices::answer(stream, asked, &identity).await,
         _ => {
             let version = env!("CARGO_PKG_VERSION");
             stream.fail(format!(
                 "the guest's agent ({version}) does not support this request"
             ));
         }
+    }
+}
+
+/// Ends a stream with its only answer.
+async fn reply(stream: Stream, answer: Result<impl prost::Message, impl ToString>) {
+    match answer {
+        Ok(answer) => {
+            if stream.tell(&answer).await.is_ok() {
+                stream.close();
+            }
+        }
+        Err(error) => stream.fail(error.to_string()),
     }
 }
 

@@ -27,7 +27,7 @@ const MOST_ERRORS: usize = 400;
 
 /// Why a step failed.
 #[derive(Debug, thiserror::Error)]
-enum StepError {
+pub enum StepError {
     #[error(transparent)]
     Io(#[from] io::Error),
     #[error("the host sent no SSH host keys")]
@@ -81,7 +81,7 @@ pub async fn settle(
             Ok(hooks) => {
                 for hook in hooks {
                     let name = hook.file_name().unwrap_or_default().to_string_lossy();
-                    note(format!("hook {name}"), run(&hook, identity).await);
+                    note(format!("hook {name}"), run(&hook, &[], identity).await);
                 }
             }
             Err(error) => note("hooks".to_owned(), Err(error.into())),
@@ -114,7 +114,7 @@ fn reload_sshd(root: &Root) -> io::Result<()> {
 
 /// Returns the executable files in a folder, sorted by name. Returns none if the folder does not
 /// exist.
-fn hooks(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn hooks(folder: &Path) -> io::Result<Vec<PathBuf>> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         other => other?,
@@ -142,8 +142,10 @@ fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
     ]
 }
 
-async fn run(hook: &Path, identity: &Identity) -> Result<(), StepError> {
+/// Runs one hook.
+pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Result<(), StepError> {
     let child = Command::new(hook)
+        .args(arguments)
         .envs(environment(identity))
         .current_dir("/")
         .stdin(Stdio::null())
@@ -203,7 +205,7 @@ mod tests {
         assert_eq!(hooks.len(), 3);
         let mut results = Vec::new();
         for hook in &hooks {
-            results.push(run(hook, &identity()).await);
+            results.push(run(hook, &[], &identity()).await);
         }
         assert_eq!(
             fs::read_to_string(&out).unwrap(),

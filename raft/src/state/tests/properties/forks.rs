@@ -41,6 +41,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     candidates,
                     life,
                     expires_at: 9,
+                    attach: Default::default(),
                 }
             },
         )

@@ -25,6 +25,7 @@ pub(super) fn import_image() -> impl Strategy<Value = Command> {
             guest_agent: GuestAgent::default(),
             firmware: None,
             node,
+            is_layer: false,
         }
     })
 }
@@ -88,6 +89,7 @@ pub(super) fn create_vm() -> impl Strategy<Value = Command> {
                     group,
                     node_ports: Default::default(),
                     first_boot: None,
+                    attach: Default::default(),
                 }
             },
         )

@@ -39,6 +39,7 @@ impl FakeHost {
             guest_agent: Default::default(),
             firmware: None,
             node: self.id,
+            is_layer: false,
         })
         .await?;
         let mut left = vms;
@@ -94,6 +95,7 @@ impl FakeHost {
             group: None,
             node_ports: Default::default(),
             first_boot: None,
+            attach: Default::default(),
         })
         .await?;
         let report = VmReport {
@@ -132,6 +134,7 @@ impl FakeHost {
             constraints: Constraints::default(),
             candidates: self.candidates(),
             expires_at: u64::try_from(now)? + 60_000,
+            attach: Default::default(),
         })
         .await?;
         Ok(operation)

@@ -1,4 +1,4 @@
-//! Runs programs in a VM of a build.
+//! Runs programs in a VM, for builds of images and layers.
 
 use std::{
     convert::Infallible,

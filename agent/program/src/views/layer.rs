@@ -1,0 +1,130 @@
+//! Application layers, as they are printed.
+
+use container::application::Difference;
+use proto::v1;
+use serde::Serialize;
+
+use super::{Moment, age, image::ImageView, owner::SharingView};
+use crate::output::Row;
+
+/// A layer.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[allow(missing_docs, reason = "the fields are those of an image and its file")]
+pub struct LayerView {
+    pub id: String,
+    pub name: String,
+    pub owner: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sharing: Option<SharingView>,
+    pub sha256: String,
+    pub size_bytes: u64,
+    pub nodes: Vec<String>,
+    pub created_at: Option<Moment>,
+}
+
+impl From<ImageView> for LayerView {
+    fn from(mut image: ImageView) -> Self {
+        let file = image.files.pop().map(|file| (file.sha256, file.size_bytes));
+        let (sha256, size_bytes) = file.unwrap_or_default();
+        Self {
+            id: image.id,
+            name: image.name,
+            owner: image.owner,
+            sharing: image.sharing,
+            sha256,
+            size_bytes,
+            nodes: image.nodes,
+            created_at: image.created_at,
+        }
+    }
+}
+
+impl Row for LayerView {
+    fn owner(&self) -> Option<&str> {
+        Some(&self.owner)
+    }
+
+    fn header(wide: bool) -> Vec<&'static str> {
+        ["NAME", "SIZE", "NODES", "AGE"]
+            .into_iter()
+            .chain(wide.then_some("ID"))
+            .collect()
+    }
+
+    fn cells(&self, wide: bool) -> Vec<String> {
+        let cells = [
+            self.name.clone(),
+            units::show_size(self.size_bytes),
+            self.nodes.join(","),
+            age(self.created_at),
+        ];
+        cells
+            .into_iter()
+            .chain(wide.then(|| self.id.clone()))
+            .collect()
+    }
+}
+
+/// The layers at one path of a VM.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+#[allow(missing_docs, reason = "the fields are those of the proto message")]
+pub struct MountView {
+    pub path: String,
+    pub layers: Vec<String>,
+    pub read_only: bool,
+}
+
+impl From<v1::LayerMount> for MountView {
+    fn from(mount: v1::LayerMount) -> Self {
+        Self {
+            path: mount.path,
+            layers: mount.layers,
+            read_only: mount.read_only,
+        }
+    }
+}
+
+impl Row for MountView {
+    fn header(_wide: bool) -> Vec<&'static str> {
+        vec!["PATH", "LAYERS", "ACCESS"]
+    }
+
+    fn cells(&self, _wide: bool) -> Vec<String> {
+        let access = if self.read_only {
+            "read-only"
+        } else {
+            "writable"
+        };
+        vec![self.path.clone(), self.layers.join(","), access.to_owned()]
+    }
+}
+
+/// A path in which two layers differ.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct DifferenceView {
+    change: &'static str,
+    path: String,
+}
+
+impl From<(String, Difference)> for DifferenceView {
+    fn from((path, difference): (String, Difference)) -> Self {
+        let change = match difference {
+            Difference::Added => "added",
+            Difference::Removed => "removed",
+            Difference::Changed => "changed",
+        };
+        Self { change, path }
+    }
+}
+
+impl Row for DifferenceView {
+    fn header(_wide: bool) -> Vec<&'static str> {
+        vec!["CHANGE", "PATH"]
+    }
+
+    fn cells(&self, _wide: bool) -> Vec<String> {
+        vec![self.change.to_owned(), self.path.clone()]
+    }
+}

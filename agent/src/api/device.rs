@@ -1,0 +1,136 @@
+//! Devices of hosts: implements `DeviceService`.
+
+use std::collections::BTreeMap;
+
+use proto::v1::{
+    Device, ListDevicesRequest, ListDevicesResponse, ReclaimDeviceRequest, ReleaseDeviceRequest,
+    device_service_server::DeviceService,
+};
+use raft::state::{Actor, Command, HostDevice, NodeId, find_device};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+use super::{Api, asker::asked, carry::Answers, lists::in_parts, request_key};
+use crate::{convert::attach, errors::ApiError};
+
+#[tonic::async_trait]
+impl DeviceService for Api {
+    type ListDevicesStream = Answers<ListDevicesResponse>;
+
+    async fn list_devices(
+        &self,
+        request: Request<ListDevicesRequest>,
+    ) -> Result<Response<Self::ListDevicesStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.read(deadline).await?;
+        let mut all = BTreeMap::new();
+        for (&node, present) in &state.devices {
+            // A released device is listed even while it is missing.
+            for device in present
+                .iter()
+                .chain(state.released_on(node).map(|one| &one.device))
+            {
+                all.insert(
+                    (state.node_name(node), &device.address),
+                    (node, device.clone()),
+                );
+            }
+        }
+        let all = all.into_values().collect();
+        let shown = move |(node, device): &(NodeId, HostDevice)| {
+            Some(attach::device(&state, &by, *node, device))
+        };
+        Ok(Response::new(in_parts(all, shown, |devices| {
+            ListDevicesResponse { devices }
+        })))
+    }
+
+    async fn release_device(
+        &self,
+        request: Request<ReleaseDeviceRequest>,
+    ) -> Result<Response<Device>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let ReleaseDeviceRequest {
+            node,
+            address,
+            name,
+            ..
+        } = request;
+        self.upgraded(deadline, "VMs cannot have devices").await?;
+        let release = Command::ReleaseDevice {
+            node: node.clone(),
+            address: address.clone(),
+            name,
+        };
+        self.change(&by, key, release, deadline).await?;
+        let is_tried = |device: &HostDevice| device.is_ready || !device.problem.is_empty();
+        let device = self
+            .reported(&by, (&node, &address), is_tried, deadline)
+            .await?;
+        if device.problem.is_empty() {
+            return Ok(Response::new(device));
+        }
+        // Otherwise the node would take the device as soon as the host leaves it unused for a moment.
+        self.node
+            .cluster
+            .report(Command::ReclaimDevice { node, address })
+            .await;
+        Err(Status::from(ApiError::HostUnfit {
+            problem: format!(
+                "device {} cannot be used: {}",
+                device.address, device.problem
+            ),
+            hint: "remove the cause on its host, and release it again",
+        }))
+    }
+
+    async fn reclaim_device(
+        &self,
+        request: Request<ReclaimDeviceRequest>,
+    ) -> Result<Response<Device>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let ReclaimDeviceRequest { node, address, .. } = request;
+        self.upgraded(deadline, "VMs cannot have devices").await?;
+        let reclaim = Command::ReclaimDevice {
+            node: node.clone(),
+            address: address.clone(),
+        };
+        self.change(&by, key, reclaim, deadline).await?;
+        let device = self.reported(&by, (&node, &address), |device| !device.is_ready, deadline);
+        Ok(Response::new(device.await?))
+    }
+}
+
+impl Api {
+    /// Waits until a node's report of a device fits, or the cluster no longer knows the device.
+    async fn reported(
+        &self,
+        by: &Actor,
+        (node, address): (&str, &str),
+        fits: impl Fn(&HostDevice) -> bool,
+        deadline: Instant,
+    ) -> Result<Device, ApiError> {
+        let found =
+            self.node
+                .cluster
+                .wait_for(deadline, |state| match find_device(state, node, address) {
+                    Ok((node, device)) => {
+                        fits(device).then(|| attach::device(state, by, node, device))
+                    }
+                    Err(_) => Some(Device {
+                        node: node.to_owned(),
+                        address: address.to_owned(),
+                        problem: "it is missing".to_owned(),
+                        ..Device::default()
+                    }),
+                });
+        found.await.ok_or_else(|| ApiError::Pending {
+            what: format!("device {address} of {node}"),
+            operation: None,
+        })
+    }
+}

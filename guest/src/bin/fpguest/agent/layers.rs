@@ -1,0 +1,91 @@
+//! Keeps the guest's application layers as the host wants them.
+
+mod shelf;
+mod stack;
+
+use std::{fs, io};
+
+use fp_guest::channel::message::{Mount, Mounted, Mounts};
+use prost::Message as _;
+
+use self::shelf::Shelf;
+
+/// Lists the mounts for an agent that is restarted.
+const RECORD: &str = "/run/forkypig/mounts";
+
+/// Why layers are not as they should be.
+#[derive(Debug, thiserror::Error)]
+pub enum LayerError {
+    #[error("the guest was booted without a disk for layers: restart it")]
+    NoShelf,
+    #[error("{0}: {1}")]
+    At(String, io::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// The mounted layers.
+#[derive(Debug, Default)]
+pub struct Layers {
+    mounted: Mounts,
+    /// Opened for the first layer.
+    shelf: Option<Shelf>,
+}
+
+impl Layers {
+    /// Returns the layers that an earlier agent has mounted in this boot.
+    pub fn remembered() -> Self {
+        let record = fs::read(RECORD).unwrap_or_default();
+        Self {
+            mounted: Mounts::decode(&*record).unwrap_or_default(),
+            shelf: None,
+        }
+    }
+
+    /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect others.
+    pub fn apply(&mut self, wanted: &[Mount]) -> Result<(), LayerError> {
+        let before = self.mounted.all.clone();
+        let removed = before
+            .iter()
+            .filter(|old| wanted.iter().all(|new| new.path != old.path));
+        let added = wanted.iter().filter(|new| !before.contains(new));
+        let changes = removed
+            .map(|old| (&old.path, None))
+            .chain(added.map(|new| (&new.path, Some(new))));
+        let results: Vec<_> = changes.map(|(path, to)| self.change(path, to)).collect();
+        results.into_iter().collect()
+    }
+
+    /// Applies the host's request, and finds the slots that are still in use.
+    pub fn answer(&mut self, wanted: &[Mount]) -> Result<Mounted, LayerError> {
+        let error = self.apply(wanted).err();
+        let used = match self.shelf() {
+            Err(LayerError::NoShelf) => Vec::new(),
+            shelf => shelf?.close_unused()?,
+        };
+        Ok(Mounted {
+            error: error.map(|error| error.to_string()).unwrap_or_default(),
+            used,
+        })
+    }
+
+    fn change(&mut self, path: &str, to: Option<&Mount>) -> Result<(), LayerError> {
+        let replaces = self.mounted.all.iter().any(|old| old.path == path);
+        let changed = match to {
+            Some(mount) => stack::mount(self.shelf()?, mount, replaces),
+            None => stack::unmount(path),
+        };
+        changed.map_err(|error| LayerError::At(path.to_owned(), error))?;
+        self.mounted.all.retain(|old| old.path != path);
+        self.mounted.all.extend(to.cloned());
+        Ok(fs::write(RECORD, self.mounted.encode_to_vec())?)
+    }
+
+    fn shelf(&mut self) -> Result<&Shelf, LayerError> {
+        if self.shelf.is_none() {
+            stack::load_modules()?;
+            self.shelf = Shelf::find()?;
+        }
+        self.shelf.as_ref().ok_or(LayerError::NoShelf)
+    }
+}

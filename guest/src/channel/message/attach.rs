@@ -1,0 +1,53 @@
+//! The messages about a guest's application layers and devices.
+
+use prost::Message;
+
+/// The layers at one path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Mount {
+    /// The absolute path.
+    #[prost(string, tag = "1")]
+    pub path: String,
+    /// The slots of the layers on the disk for layers, lowest layer first.
+    #[prost(uint32, repeated, tag = "2")]
+    pub slots: Vec<u32>,
+    /// Name of the folder for the guest's changes. It is the same for the same path and layers.
+    #[prost(string, tag = "3")]
+    pub key: String,
+    /// True if the guest cannot change the files.
+    #[prost(bool, tag = "4")]
+    pub is_read_only: bool,
+}
+
+/// All mounts of a guest.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Mounts {
+    /// The guest that is meant. A fork may inherit a request to its parent.
+    #[prost(string, tag = "1")]
+    pub incarnation: String,
+    /// The mounts.
+    #[prost(message, repeated, tag = "2")]
+    pub all: Vec<Mount>,
+}
+
+/// The result of [`Mounts`].
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Mounted {
+    /// The first error; empty on success.
+    #[prost(string, tag = "1")]
+    pub error: String,
+    /// The slots that the guest may still read.
+    #[prost(uint32, repeated, tag = "2")]
+    pub used: Vec<u32>,
+}
+
+/// Tells the guest that its devices were plugged in, or will be unplugged.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct Devices {
+    /// The guest's PCI addresses of the ports that have the devices.
+    #[prost(string, repeated, tag = "1")]
+    pub ports: Vec<String>,
+    /// True if the guest must stop using the devices.
+    #[prost(bool, tag = "2")]
+    pub detach: bool,
+}

@@ -1,0 +1,129 @@
+//! Finds out whether a system uses a PCI device. Linux removes a device from its driver even under a mounted file system,
+//! so both hosts and guests check this before they give a device up.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::OpenOptionsExt as _,
+    path::{Path, PathBuf},
+};
+
+/// How a device is used.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InUse {
+    /// A disk has a mounted file system, is swap space, or belongs to a volume.
+    #[error("{} is mounted, or part of a volume", .0.display())]
+    Disk(PathBuf),
+    /// A network interface is up.
+    #[error("the network interface {0} is up")]
+    Interface(String),
+    /// A process has a device file open.
+    #[error("process {} has {} open", .0, .1.display())]
+    Open(String, PathBuf),
+}
+
+/// Returns a use of the device with this folder in `/sys`, or of a device below it.
+pub fn find_use(device: &Path) -> io::Result<Option<InUse>> {
+    let (mut folders, mut files) = (vec![device.to_owned()], Vec::new());
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(&folder)? {
+            let entry = entry?;
+            if entry.file_type()?.is_dir() {
+                folders.push(entry.path());
+            }
+        }
+        // Most folders are no devices, and have none of these files.
+        let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
+        let subsystem = fs::read_link(folder.join("subsystem")).unwrap_or_default();
+        let name = folder.file_name().unwrap_or_default().to_string_lossy();
+        if subsystem.ends_with("net") && is_up(&read("flags")) {
+            return Ok(Some(InUse::Interface(name.into_owned())));
+        }
+        if subsystem.ends_with("block") {
+            let disk = Path::new("/dev").join(visible_disk(&name));
+            if is_claimed(&disk) {
+                return Ok(Some(InUse::Disk(disk)));
+            }
+            files.push(disk);
+        } else if let Some(name) = read("uevent")
+            .lines()
+            .find_map(|line| line.strip_prefix("DEVNAME="))
+        {
+            files.push(Path::new("/dev").join(name));
+        }
+    }
+    find_opener(&files)
+}
+
+fn is_up(flags: &str) -> bool {
+    let flags = i32::from_str_radix(flags.trim().trim_start_matches("0x"), 16);
+    flags.is_ok_and(|flags| flags & libc::IFF_UP != 0)
+}
+
+/// With multipathing, an NVMe controller has only a hidden disk such as `nvme0c1n2`. Programs use `nvme0n2`.
+fn visible_disk(name: &str) -> String {
+    let parts = || {
+        let (subsystem, rest) = name.strip_prefix("nvme")?.split_once('c')?;
+        Some(format!("nvme{subsystem}n{}", rest.split_once('n')?.1))
+    };
+    parts().unwrap_or_else(|| name.to_owned())
+}
+
+/// True if the kernel uses the disk or one of its partitions: see `O_EXCL` in open(2).
+fn is_claimed(disk: &Path) -> bool {
+    let opened = File::options()
+        .read(true)
+        .custom_flags(libc::O_EXCL | libc::O_NONBLOCK)
+        .open(disk);
+    opened.is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
+}
+
+fn find_opener(files: &[PathBuf]) -> io::Result<Option<InUse>> {
+    if files.is_empty() {
+        return Ok(None);
+    }
+    for process in fs::read_dir("/proc")? {
+        let process = process?;
+        // Processes end, and close files, meanwhile.
+        let descriptors = fs::read_dir(process.path().join("fd"))
+            .into_iter()
+            .flatten()
+            .flatten();
+        let mut open = descriptors.flat_map(|descriptor| fs::read_link(descriptor.path()));
+        if let Some(file) = open.find(|file| files.contains(file)) {
+            return Ok(Some(InUse::Open(
+                process.file_name().display().to_string(),
+                file,
+            )));
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_interface_is_in_use_while_it_is_up() {
+        let device = tempfile::tempdir().unwrap();
+        let interface = device.path().join("net/eth7");
+        fs::create_dir_all(&interface).unwrap();
+        std::os::unix::fs::symlink("../class/net", interface.join("subsystem")).unwrap();
+        for (flags, found) in [
+            ("0x1002\n", None),
+            ("0x1003\n", Some(InUse::Interface("eth7".into()))),
+        ] {
+            fs::write(interface.join("flags"), flags).unwrap();
+            assert_eq!(find_use(device.path()).unwrap(), found);
+        }
+    }
+
+    #[test]
+    fn a_path_to_an_nvme_disk_stands_for_the_disk() {
+        assert_eq!(
+            ["nvme10c3n2", "nvme0n1", "sdc"].map(visible_disk),
+            ["nvme10n2", "nvme0n1", "sdc"]
+        );
+    }
+}

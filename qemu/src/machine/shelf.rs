@@ -1,0 +1,89 @@
+//! Changes the files behind a machine's [shelf](crate::shelf).
+
+use serde_json::json;
+
+use super::{Machine, MachineError, block_nodes, system};
+use crate::{
+    hardware::Device,
+    layout::{SHELF, share, write_whole},
+    qmp::{BlockdevAdd, BlockdevDel, QomSet},
+    shelf::{self, EMPTY, ID, Shelf},
+};
+
+/// Names of the block node that the device uses, and of the next one, by turns.
+const NODES: [&str; 2] = ["shelf-a", "shelf-b"];
+
+impl Machine {
+    /// Puts files on the shelf. A guest that has mounted layers needs them before it continues.
+    ///
+    /// Does nothing in a machine from an older agent, which has no shelf. Its guest reports that.
+    pub async fn set_shelf(&mut self, wanted: &Shelf) -> Result<(), MachineError> {
+        if self.shelf.as_ref() == Some(wanted)
+            || !self.record.hardware.devices.contains(&Device::Shelf)
+        {
+            return Ok(());
+        }
+        let is_empty = self.shelf.take().is_some_and(|known| known.is_empty());
+        let old = match is_empty {
+            true => None,
+            false => self.remove_unused_nodes().await?,
+        };
+        let new = match wanted.is_empty() {
+            true => ID,
+            false => {
+                self.open_node(NODES[usize::from(old == Some(NODES[0]))], wanted)
+                    .await?
+            }
+        };
+        let switch = QomSet {
+            path: format!("/machine/peripheral/{ID}"),
+            property: "drive".to_owned(),
+            value: new.into(),
+        };
+        if old.unwrap_or(ID) != new {
+            self.qmp.run(switch).await?;
+        }
+        if let Some(node_name) = old.map(str::to_owned) {
+            self.qmp.run(BlockdevDel { node_name }).await?;
+        }
+        self.shelf = Some(wanted.clone());
+        Ok(())
+    }
+
+    /// Removes a node that a killed agent has left. Returns the node that the device uses, unless that is the empty one.
+    async fn remove_unused_nodes(&self) -> Result<Option<&'static str>, MachineError> {
+        let (all, used) = (
+            block_nodes(&self.qmp).await?,
+            super::used_node(&self.qmp, ID).await?,
+        );
+        let used = NODES.into_iter().find(|node| used.as_deref() == Some(node));
+        for node in NODES
+            .into_iter()
+            .filter(|node| all.contains(*node) && used != Some(node))
+        {
+            self.qmp
+                .run(BlockdevDel {
+                    node_name: node.to_owned(),
+                })
+                .await?;
+        }
+        Ok(used)
+    }
+
+    async fn open_node(
+        &self,
+        name: &'static str,
+        wanted: &Shelf,
+    ) -> Result<&'static str, MachineError> {
+        for (file, content) in [(EMPTY, String::new()), (SHELF, shelf::descriptor(wanted))] {
+            let path = self.dir.path().join(file);
+            write_whole(&path, content.as_bytes())
+                .and_then(|()| share(&path, self.record.lineage()))
+                .map_err(system("cannot describe the disk for layers"))?;
+        }
+        let file = json!({"driver": "file", "filename": self.dir.shelf_for_qemu()});
+        let node = json!({"driver": "vmdk", "node-name": name, "read-only": true, "file": file});
+        self.qmp.run(BlockdevAdd(node)).await?;
+        Ok(name)
+    }
+}
