@@ -119,6 +119,7 @@ impl Storage {
                 }
                 Some(problem) => {
                     drop(fetching);
+                    storage.until_let_go(id).await;
                     storage.give_up(&wanted, &problem).await;
                 }
             }
@@ -156,6 +157,17 @@ impl Storage {
             () = self.until_gone(snapshot.id) => return Err(StorageError::SnapshotGone),
         }
         Ok((kept, reserved))
+    }
+
+    /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody would
+    /// fetch them again.
+    async fn until_let_go(&self, id: SnapshotId) {
+        while !self.cluster.state().snapshots.contains_key(&id)
+            && self.transfers.snapshots().contains_key(&id)
+            && !self.cancel.is_cancelled()
+        {
+            sleep(COLLECTION_PAUSE).await;
+        }
     }
 
     /// Waits until no collection of unused files is running: a collection that listed the files earlier could remove

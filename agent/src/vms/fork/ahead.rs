@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use qemu::machine::Shape;
 use raft::state::{CaptureMode, OperationId, State, VmId, VmSpec};
 use tokio::time::timeout;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Parts, Prepared, Source, Starting, engine_mode, fresh_file};
 use crate::{
@@ -105,7 +106,7 @@ pub(super) async fn prepare(
         let starting = Starting {
             parts,
             disk_bytes: spec.disk_bytes,
-            started,
+            started: AbortOnDropHandle::new(started),
         };
         (number, starting)
     };

@@ -86,6 +86,8 @@ impl Run {
                 Err(problem) => results.push((number, failed(problem.reason()))),
             }
         }
+        // After a cancellation, no process may start once the children are deleted: nothing would end it.
+        loading.shutdown().await;
         self.prepared.parent_first = None;
         Ok((loaded, results))
     }

@@ -39,7 +39,7 @@ use tokio::{
     task::JoinHandle,
     time::Instant,
 };
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use ulid::Ulid;
 
 use self::{
@@ -100,7 +100,7 @@ struct Prepared {
 struct Starting {
     parts: Parts,
     disk_bytes: u64,
-    started: JoinHandle<Result<(), OperationError>>,
+    started: AbortOnDropHandle<Result<(), OperationError>>,
 }
 
 /// The files with which a child's process is started.

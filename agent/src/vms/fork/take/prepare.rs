@@ -5,6 +5,7 @@ use std::{io, sync::Arc};
 use qemu::{console::keep_before, failpoint, hardware::Hardware, machine::Shape};
 use raft::state::{CHILD_BYTES, Content, Operation, Vm};
 use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{Arrival, Received};
 use crate::{
@@ -152,7 +153,7 @@ impl Run {
         Starting {
             parts,
             disk_bytes: vm.spec.disk_bytes,
-            started,
+            started: AbortOnDropHandle::new(started),
         }
     }
 }
