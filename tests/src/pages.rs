@@ -14,13 +14,11 @@ use crate::{cluster::Cluster, fpagent, image::Image, repository};
 const PRELUDE: &str = r#"
 set -euxo pipefail
 # on_terminal KEYS COMMAND...: runs a command on a terminal, and presses KEYS until it ends.
-on_terminal() { script -qec "${*:2}" /dev/null < <(for _ in {1..300}; do sleep 0.5; printf "$1" || break; done); }
+on_terminal() { { (for _ in {1..300}; do sleep 0.5; printf "$1"; done) || true; } | script -qec "${*:2}" /dev/null; }
 # endless COMMAND...: succeeds if the command still runs after a second.
 endless() { timeout 1 "$@" && return 1 || [ $? = 124 ]; }
 # program VM PATH TEXT: creates a shell script in a guest.
 program() { printf '#!/bin/sh\n%s\n' "$3" | fpagent exec "$1" -i -- sh -c "cat >$2 && chmod +x $2"; }
-# soon COMMAND...: repeats a command until it succeeds.
-soon() { for _ in {1..300}; do "$@" && return; sleep 0.5; done; return 1; }
 # clear_vms [KEPT]: deletes all VMs but one.
 clear_vms() { fpagent vm ls -o json | jq -r ".items[].name | select(. != \"${1:-}\")" | xargs -r fpagent vm rm --force; }
 "#;

@@ -147,7 +147,9 @@ fn a_follower_gets_each_event_once_when_agents_are_killed() -> anyhow::Result<()
     }
     // Events of a deleted VM can be found by name. A position from one node is valid on another.
     let of_gone = ["--vm", "two-1", "--kind", "vm"];
-    let told = kinds(&cluster, 2, &of_gone)?;
+    let mut told = kinds(&cluster, 2, &of_gone)?;
+    // A slow fork changes once more, when the size of its snapshot becomes known.
+    told.retain(|kind| kind != "vm.changed");
     anyhow::ensure!(
         told == ["vm.created", "vm.running", "vm.deleted"],
         "{told:?}"

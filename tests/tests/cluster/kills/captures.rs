@@ -35,12 +35,14 @@ fn an_early_memory_copy_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let bases = cluster.node(1).data.join("bases");
     for name in failpoints_of(&[Trigger::CopyEarly])? {
         cluster.node(1).arm(&name, KILL)?;
-        let create = ["vm", "create", "parent", "--image", "tiny", "--wait"];
+        let create = ["vm", "create", "parent", "--image", "tiny"];
+        // On a busy host, a guest counts as quiet before it has booted.
         cluster.node(1).fp(&create)?.success()?;
         wait_killed(&mut cluster, 1, &name)?;
         cluster.node_mut(1).start()?;
         cluster.node_mut(1).wait_answers()?;
         cluster.wait_online(1)?;
+        harness::guests::ready(&cluster, 1, "parent")?;
         let node = cluster.node(1);
         node.fp(&["exec", "parent", "--", "sh", "-c", "echo kept >/run/note"])?
             .success()?;
