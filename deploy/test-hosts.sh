@@ -20,7 +20,7 @@ Commands:
            which tracks writes in another way. Takes an hour; with --quick, runs only one test, in five
            minutes
   devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
-           a quarter of an hour
+           about five minutes
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
