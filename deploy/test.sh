@@ -66,7 +66,7 @@ case "${1:-}" in
     --fast) fast=yes; shift ;;
 esac
 
-profile=default threads=$((4 * $(nproc)))
+profile=default threads=$((3 * $(nproc)))
 if [ -n "$full" ]; then
     profile=full threads=$((2 * $(nproc)))
     export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}
