@@ -149,6 +149,10 @@ impl Run {
             return Ok(self.went_on(at, Became::default()));
         };
         self.hypervisor.introduce(state, child, 1);
+        // `introduce` would find this in the snapshot, but `state` may be older than the capture.
+        if !content.agent && state.firmware.contains_key(&child.spec.image) {
+            handle.guest().expect_agent(false);
+        }
         let mut became = match content.agent.then_some(one) {
             Some(one) => became(handle, id, 1, one).await,
             None => Became::default(),
