@@ -66,9 +66,9 @@ case "${1:-}" in
     --fast) fast=yes; shift ;;
 esac
 
-profile=default threads=$((3 * $(nproc)))
+profile=default
 if [ -n "$full" ]; then
-    profile=full threads=$((2 * $(nproc)))
+    profile=full
     export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}
     export FP_AGENT_KILLS=${FP_AGENT_KILLS:-1000} FP_CUTS=${FP_CUTS:-2000} FP_FAULT_SECONDS=${FP_FAULT_SECONDS:-1800}
     export FP_KILLS=${FP_KILLS:-300} FP_FORKS=${FP_FORKS:-100} FP_SELF_FORKS=${FP_SELF_FORKS:-3} FP_SPREAD=${FP_SPREAD:-30} FP_MAP=${FP_MAP:-200}
@@ -155,11 +155,8 @@ if ! has_kvm; then
     FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick >"$work/kvm.log" 2>&1 &
     kvm=$!
 fi
-# rustdoc reads every crate again, even if it has no example.
-if [ -n "$full" ] || git grep -qE '^\s*//[/!] ```(rust|no_run|should_panic)' -- '*.rs'; then
-    say "testing the examples in doc comments"
-    cargo test --quiet --workspace --doc || failed=1
-fi
+say "testing the examples in the documentation"
+cargo test --quiet --workspace --doc || failed=1
 # Checks that data and commands of released versions still work. Development checkouts have these checks next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
 if [ -d "$released" ]; then
@@ -174,7 +171,7 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
         FPAGENT=$fpagent FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
-        cargo nextest run --workspace --profile "$profile" --test-threads "$threads" "${@:2}"
+        cargo nextest run --workspace --profile "$profile" --test-threads $((2 * $(nproc))) "${@:2}"
 }
 if [ -n "$full" ]; then
     FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" --package fp-tests \
