@@ -210,8 +210,11 @@ fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
     let node = cluster.node(1);
     node.fp(&["vm", "create", "v", "--image", "tiny", "--wait"])?
         .success()?;
+    // While the parent's process is stopped, the fork cannot be complete before it is cancelled.
+    let parent = u32::try_from(cluster.vm(1, "v")?["pid"].as_u64().context("no pid")?)?;
+    harness::cluster::signal(parent, rustix::process::Signal::STOP)?;
     let answer = std::thread::scope(|scope| -> anyhow::Result<_> {
-        let fork = scope.spawn(|| node.fp(&["fork", "v", "-n", "24", "--paused"]));
+        let fork = scope.spawn(|| node.fp(&["fork", "v", "-n", "6", "--paused"]));
         let open = wait_for("the operation to be open", PATIENCE, || {
             let list = node.json(&["op", "ls"])?;
             let items = list["items"].as_array().context("no items")?;
@@ -219,6 +222,7 @@ fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
             Ok(open.and_then(|op| Some(op["id"].as_str()?.to_owned())))
         })?;
         node.fp(&["op", "cancel", &open])?.success()?;
+        harness::cluster::signal(parent, rustix::process::Signal::CONT)?;
         fork.join()
             .map_err(|_| anyhow::anyhow!("the client panicked"))?
     })?;

@@ -21,6 +21,7 @@ use super::{
 fn a_capture_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let mut node = Node::start(&failpoints_of(&[Trigger::FirstCapture])?)?;
     for name in failpoints_of(&[Trigger::Capture])? {
+        node.prepare_capture(&name)?;
         node.survive_kill_at(&name, &["snapshot", "create", "parent", "made"])?;
     }
     Ok(())
@@ -63,6 +64,7 @@ fn a_repeated_capture_survives_a_second_kill() -> anyhow::Result<()> {
     let mut node = Node::start(&[])?;
     let names = failpoints_of(&[Trigger::Capture])?.into_iter();
     for name in names.filter(|name| name.starts_with("capture.")) {
+        node.prepare_capture(&name)?;
         let acknowledged = Acknowledged::now(&node.cluster)?;
         node.cluster.node(1).arm(&name, KILL)?;
         let create = ["snapshot", "create", "parent", "made"];

@@ -101,6 +101,17 @@ impl Node {
             .with_context(|| format!("killed at {name}"))
     }
 
+    /// Ensures that the next capture reaches the failpoint `name`. A capture that finds the disk unchanged keeps its
+    /// overlay for the next one, which then skips the steps that create it.
+    pub(super) fn prepare_capture(&self, name: &str) -> anyhow::Result<()> {
+        if name.starts_with("capture.overlay-") {
+            self.cluster.wait_pulses("parent", 2)?;
+            self.fp(&["snapshot", "create", "parent", "written"])?;
+            self.ground.undo(&self.cluster)?;
+        }
+        Ok(())
+    }
+
     /// Runs a command of `fpagent` that must succeed.
     pub(super) fn fp(&self, args: &[&str]) -> anyhow::Result<()> {
         self.cluster.node(1).fp(args)?.success()
