@@ -1,6 +1,6 @@
 //! Drains a node: its own agent moves its VMs to other nodes, or suspends them and resumes them later, a few at a time.
-//! The next steps follow from the replicated state alone, so a restarted agent continues where the last one stopped:
-//! [`next`] is pure.
+//! The next steps follow from the replicated state and the VMs, so a restarted agent continues where the last one
+//! stopped: [`next`] is pure.
 
 use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
@@ -12,7 +12,7 @@ use raft::state::{
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
-use crate::node::Node;
+use crate::{node::Node, vms::status::VmPhase};
 
 /// Maximum number of VMs that are moved, suspended or resumed at once. Copying a VM's memory takes disk and network
 /// bandwidth from the running VMs.
@@ -69,7 +69,8 @@ pub async fn run(node: Arc<Node>) {
             asked = since;
         }
         if is_busy {
-            for step in next(&state, node.cluster.here(), &refused, Instant::now()) {
+            let (here, is_held) = (node.cluster.here(), |vm: &Vm| is_held(&node, vm));
+            for step in next(&state, here, is_held, &refused, Instant::now()) {
                 carry_out(&node, &state, step, &mut refused).await;
             }
         }
@@ -87,6 +88,16 @@ pub async fn run(node: Arc<Node>) {
 
 fn member(state: &State, node: NodeId) -> Option<&Arc<Member>> {
     state.nodes.get(&node)
+}
+
+/// True if a failed move has left the guest stopped, and the reconciler is about to resume it. Another move would take
+/// the VM from the reconciler, and fail too.
+fn is_held(node: &Node, vm: &Vm) -> bool {
+    let seen = node.vms.get(vm.id).map(|handle| handle.seen());
+    vm.power == Power::Running
+        && seen.is_some_and(|seen| {
+            seen.held && !seen.disk_full && matches!(seen.phase, VmPhase::Paused { .. })
+        })
 }
 
 /// True if the host has rebooted since its VMs began to be suspended for maintenance. Writes or removes the file with
@@ -155,8 +166,14 @@ fn course(
     (under_way, failures)
 }
 
-/// Returns the next steps of the drain.
-fn next(state: &State, node: NodeId, refused: &BTreeMap<VmId, Refused>, now: Instant) -> Vec<Step> {
+/// Returns the next steps of the drain. A VM for which `is_held` is true waits.
+fn next(
+    state: &State,
+    node: NodeId,
+    is_held: impl Fn(&Vm) -> bool,
+    refused: &BTreeMap<VmId, Refused>,
+    now: Instant,
+) -> Vec<Step> {
     let Some(drain) = member(state, node).and_then(|own| own.drain.as_ref()) else {
         return resumes(state, node);
     };
@@ -183,7 +200,7 @@ fn next(state: &State, node: NodeId, refused: &BTreeMap<VmId, Refused>, now: Ins
             steps.push(Step::Stay(vm, reason_of(last)));
         } else if let Some(reason) = refused.get(&vm).and_then(|one| gives_up(one, now)) {
             steps.push(Step::Stay(vm, reason));
-        } else if room > 0 {
+        } else if room > 0 && !is_held(one) {
             room -= 1;
             steps.push(match drain.how {
                 DrainHow::Move => Step::Move(vm),
@@ -298,197 +315,4 @@ async fn carry_out(
 }
 
 #[cfg(test)]
-mod tests {
-    use raft::state::{
-        Accelerator, CaptureMode, Drain, ImageId, Kind, Labels, Limits, Machine, Network,
-        RestartPolicy, Source, Unready, Vm, VmSpec,
-    };
-
-    use super::*;
-
-    const NODE: NodeId = 1;
-
-    /// Returns a state with a node that is being drained since time 10, with `vms` VMs.
-    fn state(vms: u128) -> State {
-        let mut state = State::new();
-        let own = Member {
-            id: NODE,
-            name: "n1".into(),
-            address: "h:1".into(),
-            schedulable: false,
-            labels: Labels::new(),
-            created_at: 0,
-            capacity: None,
-            start_by: None,
-            trust: None,
-            drain: Some(Drain {
-                how: DrainHow::Move,
-                since: 10,
-                stays: BTreeMap::new(),
-            }),
-        };
-        state.nodes.insert(NODE, Arc::new(own));
-        for id in 1..=vms {
-            let spec = VmSpec {
-                image: ImageId(1),
-                cpus: 1,
-                memory_bytes: 1 << 28,
-                disk_bytes: 0,
-                machine: Machine::Microvm,
-                accelerator: Accelerator::Auto,
-                cpu_model: None,
-                cmdline: String::new(),
-                limits: Limits::default(),
-                restart: RestartPolicy::default(),
-                network: Network::default(),
-                publish: Vec::new(),
-                self_fork: 0,
-                unready: Unready::default(),
-                attachments: Default::default(),
-            };
-            let name = format!("vm{id}");
-            let vm = Vm::new(VmId(id), name, "ann", NODE, spec, Source::Image, 0);
-            state.vms.insert(vm.id, Arc::new(vm));
-        }
-        state
-    }
-
-    fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, failed: bool) {
-        let id = OperationId(number << 16);
-        let how = match failed {
-            true => OperationState::Failed {
-                reason: format!("no room {number}"),
-                cancelled: false,
-            },
-            false => OperationState::Open,
-        };
-        let operation = Operation {
-            id,
-            owner: "ann".into(),
-            kind: OperationKind::Move,
-            state: how,
-            vm: Some(VmId(vm)),
-            snapshot: id.snapshot(),
-            mode: CaptureMode::Auto,
-            count: 1,
-            paused: false,
-            results: BTreeMap::new(),
-            node: NODE,
-            to: Some(2),
-            created_at,
-            expires_at: 99,
-            ended_at: failed.then_some(created_at),
-            cancel_requested: false,
-            group: None,
-        };
-        state.operations.insert(id, Arc::new(operation));
-    }
-
-    fn moves(vms: &[u128]) -> Vec<Step> {
-        vms.iter().map(|vm| Step::Move(VmId(*vm))).collect()
-    }
-
-    #[test]
-    fn members_of_a_group_stay_at_once_and_hold_up_nobody() {
-        let mut state = state(4);
-        for id in [1, 2] {
-            state.vms.change(&VmId(id), |vm| {
-                vm.group = Some(raft::state::InGroup {
-                    id: VmId(1),
-                    name: "app".into(),
-                    number: id as u32,
-                });
-            });
-        }
-        let steps = next(&state, NODE, &BTreeMap::new(), Instant::now());
-        assert_eq!(steps[2..], moves(&[3, 4]));
-        let [Step::Stay(VmId(1), reason), Step::Stay(VmId(2), _)] = &steps[..2] else {
-            panic!("{steps:?}")
-        };
-        assert!(reason.contains("group \"app\""), "{reason}");
-    }
-
-    #[test]
-    fn a_few_are_moved_at_once_and_those_that_failed_twice_stay() {
-        let steps = |state: &State| next(state, NODE, &BTreeMap::new(), Instant::now());
-        let mut state = state(4);
-        assert_eq!(steps(&state), moves(&[1, 2]));
-        add_move(&mut state, 1, 1, 11, false);
-        assert_eq!(steps(&state), moves(&[2]));
-        add_move(&mut state, 2, 2, 12, false);
-        assert_eq!(steps(&state), []);
-        // Operations that failed before the drain began do not count.
-        for (number, at) in [(3, 5), (4, 6), (2, 12)] {
-            add_move(&mut state, number, 2, at, true);
-        }
-        assert_eq!(steps(&state), moves(&[2]), "again");
-        add_move(&mut state, 5, 2, 13, true);
-        let stays = Step::Stay(VmId(2), "no room 5".into());
-        assert_eq!(steps(&state), [&[stays][..], &moves(&[3])].concat());
-        let own = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
-        own.drain = None;
-        assert_eq!(steps(&state), [], "the drain was cancelled");
-    }
-
-    #[test]
-    fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
-        let steps = |state: &State| next(state, NODE, &BTreeMap::new(), Instant::now());
-        let mut state = state(4);
-        let own = |state: &mut State, how: Option<DrainHow>| {
-            let node = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
-            node.drain = how.map(|how| Drain {
-                how,
-                since: 10,
-                stays: BTreeMap::new(),
-            });
-        };
-        own(&mut state, Some(DrainHow::Rest { schedulable: true }));
-        let suspends =
-            |vms: &[u128]| -> Vec<Step> { vms.iter().map(|vm| Step::Suspend(VmId(*vm))).collect() };
-        assert_eq!(steps(&state), suspends(&[1, 2]));
-        let is_suspended = |vm: &mut Vm| {
-            vm.phase = raft::state::Phase::Suspended;
-            vm.rests_from = Some(vm.power);
-            vm.power = Power::Suspended;
-        };
-        state.vms.change(&VmId(1), is_suspended);
-        state
-            .vms
-            .change(&VmId(2), |vm| vm.phase = raft::state::Phase::Stopped);
-        assert_eq!(steps(&state), suspends(&[3, 4]));
-        state.vms.change(&VmId(4), |vm| {
-            vm.power = Power::Paused;
-            is_suspended(vm);
-        });
-        own(&mut state, None);
-        let resume = |vm, power| Step::Resume(VmId(vm), power);
-        let all = [resume(1, Power::Running), resume(4, Power::Paused)];
-        assert_eq!(steps(&state), all);
-    }
-
-    #[test]
-    fn what_is_refused_is_waited_for_a_while() {
-        let now = Instant::now();
-        let state = state(1);
-        let steps = |reason: Rejection, waited: Duration| {
-            let refused = Refused { since: now, reason };
-            next(&state, NODE, &[(VmId(1), refused)].into(), now + waited)
-        };
-        let busy = Rejection::WrongState {
-            kind: Kind::Vm,
-            name: "vm1".into(),
-            problem: "is being captured".into(),
-        };
-        let full = Rejection::NoCapacity {
-            short: 1,
-            wanted: 1,
-            reasons: vec!["n2 is cordoned".into()],
-        };
-        assert_eq!(steps(busy.clone(), PLACE_PATIENCE), moves(&[1]));
-        assert_eq!(steps(full.clone(), PLACE_PATIENCE / 2), moves(&[1]));
-        for (reason, patience) in [(busy, BUSY_PATIENCE), (full, PLACE_PATIENCE)] {
-            let stays = Step::Stay(VmId(1), reason.to_string());
-            assert_eq!(steps(reason, patience), [stays]);
-        }
-    }
-}
+mod tests;
