@@ -7,6 +7,7 @@ usage() {
 usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh raft|state|store|planner|hosts|kvm [--quick] [--out DIR]
        deploy/bench.sh failover
+       deploy/bench.sh http [--quick]
 
 Measures what forks and the replicated state cost on this machine. First installs missing packages
 (deploy/deps.sh) and builds the optimized agent. Nothing else should run on the machine meanwhile.
@@ -37,8 +38,10 @@ Commands:
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
+  http               measures the HTTP gateway: E2B's client beside fpagent, transfers of 1 GiB, requests to
+                     a guest, waking, and tests with PostgreSQL; about ten minutes. Only prints the results
 
-All commands except failover add their results to DIR/bench.json and keep what it already contains.
+The other commands add their results to DIR/bench.json and keep what it already contains.
 
 Options:
   --quick            measure fewer rounds; without a command, this takes about five minutes
@@ -56,7 +59,7 @@ USAGE
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | failover) what=$1; shift ;;
+    raft | state | store | planner | hosts | kvm | failover | http) what=$1; shift ;;
 esac
 out='' prototypes='' arguments=()
 while [ $# -gt 0 ]; do
@@ -135,6 +138,29 @@ if [ "$what" = kvm ]; then
     exit
 fi
 
+if [ "$what" = http ]; then
+    "$repo/deploy/deps.sh" --test --bench
+    hash -r
+    cd "$repo"
+    .local/python/bin/pip install --quiet --disable-pip-version-check 'psycopg[binary]' pytest-xdist
+    [ -n "${FPAGENT:-}" ] || cargo build --profile "${FP_PROFILE:-dist}"
+    FPAGENT=${FPAGENT:-$(target_dir)/${FP_PROFILE:-dist}/fpagent} find_fpagent
+    work=$(mktemp -d)
+    export FPAGENT=$fpagent FPAGENT_ADDR=unix://$work/node1/agent.sock
+    trap '"$repo/deploy/local-cluster.sh" down --vms --dir "$work" && rm -rf "$work"' EXIT
+    deploy/local-cluster.sh up --dir "$work" --nodes 2 --base-port 7861 --http
+    for image in tiny debian; do
+        FP_PACKAGES="nginx postgresql" deploy/build-image.sh $image "$work/$image"
+        # shellcheck source=/dev/null
+        . "$work/$image/image.env"
+        "$fpagent" image import $image --kernel "$work/$image/vmlinuz" --initrd "$work/$image/initrd" \
+            --disk "$work/$image/disk.qcow2" --cmdline "$CMDLINE" --ready-line "$READY_LINE" --boot-timeout 5m
+    done
+    cd tests/clients
+    FP_GATEWAYS="127.0.0.1:7961 127.0.0.1:7962" FP_DATA_DIR=$work/node1 \
+        "$repo/.local/python/bin/python" -B -m bench.run "${arguments[@]}"
+    exit
+fi
 if [ "$what" = failover ]; then
     "$repo/deploy/deps.sh" --test
     hash -r

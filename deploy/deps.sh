@@ -18,18 +18,19 @@ Options:
            mmdebstrap for the Debian guest image and for hosts with other QEMU versions, GRUB and
            OVMF for cloud disks, skopeo and a registry (in .local/docker-registry) for container images,
            ssh-keyscan, ip for network namespaces, strace to record disk writes, and libfaketime to
-           change clocks
+           change clocks. Installs the clients that test the HTTP gateway with pip (in .local/python) and
+           with npm (in tests/clients/node_modules). E2B's TypeScript client needs Node.js 20.18 or newer
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
-           .local/etcd instead of installing it, because the package would start a service
+           .local/etcd instead of installing it, because the package would start a service. Also installs wrk
 USAGE
 }
 
-with_tests=0 with_etcd=0
+with_tests=0 with_bench=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
         --test) with_tests=1 ;;
-        --bench) with_etcd=1 ;;
+        --bench) with_bench=1 ;;
         *) usage >&2; exit 2 ;;
     esac
     shift
@@ -41,10 +42,12 @@ needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools ip:iproute2 faketime:faketime grub-mkimage:grub-common
         mcopy:mtools mkfs.vfat:dosfstools modprobe:kmod mmdebstrap:mmdebstrap flake8:flake8 mypy:mypy
-        jq:jq sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
+        jq:jq npm:npm sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
+    python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
+if [ "$with_bench" = 1 ]; then needed+=(wrk:wrk); fi
 
 missing_packages() {
     local one
@@ -66,6 +69,20 @@ rust_is_new_enough() {
         [ -n "$version" ] && [ "$(printf '%s\n%s\n' "$wanted" "$version" | sort -V | head -n 1)" = "$wanted" ]
 }
 
+# Installs the clients of the HTTP gateway, and our own Python package, if their files have changed.
+install_clients() (
+    cd "$repo"
+    sum=$(cat tests/clients/{requirements.txt,package.json} clients/python/{pyproject.toml,hatch_build.py} \
+        proto/proto/forkypig/v1/* | sha256sum)
+    if [ "$(cat .local/python/installed 2>/dev/null)" = "$sum" ] && [ -d tests/clients/node_modules ] &&
+        [ -d clients/python/forkypig/v1 ]; then return; fi
+    say "installing the clients of the HTTP gateway"
+    python3 -m venv .local/python
+    .local/python/bin/pip install --quiet --disable-pip-version-check -r tests/clients/requirements.txt -e clients/python
+    npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
+    printf '%s\n' "$sum" >.local/python/installed
+)
+
 case $(codename) in
     bookworm | trixie | noble) ;;
     *)
@@ -73,6 +90,7 @@ case $(codename) in
         qemu_is_new_enough || missing+=("QEMU 8.2 or newer")
         rust_is_new_enough || missing+=("Rust $wanted or newer (https://rustup.rs)")
         [ ${#missing[@]} = 0 ] || die "cannot install packages on this system. Install these (Debian's names): $(printf '%s, ' "${missing[@]}" | sed 's/, $//')"
+        if [ "$with_tests" = 1 ]; then install_clients; fi
         say "all required packages are installed"
         exit 0
         ;;
@@ -150,6 +168,6 @@ unpack_server() ( # PROGRAM PACKAGE
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
-if [ "$with_tests" = 1 ]; then unpack_server docker-registry docker-registry; fi
-if [ "$with_etcd" = 1 ]; then unpack_server etcd etcd-server; fi
+if [ "$with_tests" = 1 ]; then unpack_server docker-registry docker-registry; install_clients; fi
+if [ "$with_bench" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"

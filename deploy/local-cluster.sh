@@ -4,7 +4,7 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--vms]
+usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--http] [--vms]
 
 Runs a cluster of agents on this machine, for development and tests.
 
@@ -23,6 +23,8 @@ Options:
                      nodes to an existing cluster; a smaller one has no effect
   --base-port PORT   node1 listens on 127.0.0.1:PORT, node2 on PORT + 1, and so on (default: 7841). Cannot
                      be changed for an existing cluster
+  --http             with `up`: agents that start from now on run HTTP gateways, 100 ports above their
+                     own: node1 at http://127.0.0.1:7941
   --vms              with `down`: first delete all VMs
 
 Environment:
@@ -45,13 +47,14 @@ case "$command" in
     *) wrong "unknown command: $command" ;;
 esac
 
-dir=$repo/.local/cluster nodes="" base_port="" with_vms=0
+dir=$repo/.local/cluster nodes="" base_port="" with_vms=0 http=""
 while [ $# -gt 0 ]; do
     case "$1" in
         -h | --help) usage; exit 0 ;;
         --dir) [ -n "${2:-}" ] || wrong "--dir needs a directory"; dir=$2; shift 2 ;;
         --nodes) nodes=$(number "$1" "${2:-}"); shift 2 ;;
         --base-port) base_port=$(number "$1" "${2:-}"); shift 2 ;;
+        --http) [ "$command" = up ] || wrong "--http can only be used with up"; http=1; shift ;;
         --vms) [ "$command" = down ] || wrong "--vms can only be used with down"; with_vms=1; shift ;;
         *) wrong "unknown option: $1" ;;
     esac
@@ -68,6 +71,7 @@ settings=$dir/cluster.env
 # Prints a setting that `up` has stored, so that later commands do not need the options again.
 known() { sed -n "s/^$1=\([0-9]*\)$/\1/p" "$settings" 2>/dev/null || true; }
 known_port=$(known BASE_PORT) known_nodes=$(known NODES)
+http=${http:-$(known HTTP)}
 base_port=${base_port:-${known_port:-7841}}
 [ "$base_port" = "${known_port:-$base_port}" ] || die "the cluster in $dir has base port $known_port, not $base_port"
 nodes=${nodes:-${known_nodes:-3}}
@@ -75,6 +79,7 @@ nodes=${nodes:-${known_nodes:-3}}
 
 node() { printf '%s/node%s\n' "$dir" "$1"; }
 listen() { printf '127.0.0.1:%s\n' $((base_port + $1 - 1)); }
+gateway() { printf '127.0.0.1:%s\n' $((base_port + $1 + 99)); }
 address() { printf 'unix://%s/agent.sock\n' "$(node "$1")"; }
 client() { local n=$1; shift; FPAGENT_ADDR=$(address "$n") "$fpagent" "$@"; }
 
@@ -121,7 +126,7 @@ start() { # NODE
     home=$(node "$1")
     say "starting node$1 on $(listen "$1")"
     # With setsid, the agent keeps running when the terminal is closed. `9>&-` keeps the agent from holding the lock.
-    setsid "$fpagent" run --data-dir "$home" --socket "$home/agent.sock" \
+    setsid "$fpagent" run --data-dir "$home" --socket "$home/agent.sock" ${http:+--http "$(gateway "$1")"} \
         </dev/null >>"$home/agent.log" 2>&1 9>&- &
     printf '%s\n' $! >"$home/agent.pid"
 }
@@ -160,7 +165,7 @@ up() {
     local n longest
     longest=$(node "$nodes")/agent.sock
     [ ${#longest} -lt 108 ] || die "the path $longest is too long for a socket; choose a shorter --dir"
-    printf 'BASE_PORT=%s\nNODES=%s\n' "$base_port" "$nodes" >"$settings"
+    printf 'BASE_PORT=%s\nNODES=%s\nHTTP=%s\n' "$base_port" "$nodes" "$http" >"$settings"
     # Start all existing members before waiting for any of them: a node may answer only once a majority runs.
     for n in $(seq "$nodes"); do
         [ ! -e "$(node "$n")/identity.json" ] || start "$n"
@@ -240,6 +245,7 @@ env_lines() {
     printf 'export FPAGENT_ADDR=%q\n' "$(address 1)"
     printf 'export FPAGENT_NODES="%s"\n' "${addresses% }"
     printf 'export FPAGENT_CERTS=%q\n' "$(node 1)/certs/admin"
+    [ -z "$http" ] || printf 'export FORKYPIG_URL=http://%s\n' "$(gateway 1)"
     [ ! -d "$repo/.local/image/tiny" ] || printf 'export FPAGENT_GUEST=%q\n' "$repo/.local/image/tiny"
 }
 

@@ -33,6 +33,7 @@ These environment variables say how much the tests do:
   FP_FORKS                  8     100  forks whose identities are compared
   FP_SPREAD                 3      30  forks that one request creates on three hosts
   FP_MAP                    8     200  items that `fpagent map` processes while a host is killed
+  FP_SANDBOXES             12     100  sandboxes that E2B's client uses while the leader is killed
   FP_DRAIN                  4      50  VMs on a node that is drained
   FP_HA_ROUNDS              3      20  hosts that fail, one after the other
   FP_SELF_FORKS             2       3  children of each guest that forks itself, three levels deep
@@ -74,7 +75,7 @@ if [ -n "$full" ]; then
     export FP_KILLS=${FP_KILLS:-300} FP_FORKS=${FP_FORKS:-100} FP_SELF_FORKS=${FP_SELF_FORKS:-3} FP_SPREAD=${FP_SPREAD:-30} FP_MAP=${FP_MAP:-200}
     export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
-    export FP_SEED=${FP_SEED:-$RANDOM}
+    export FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi
@@ -88,7 +89,8 @@ cargo fmt --all --check
 say "running the linters"
 git grep -lzE '^#!/.*sh$' -- .ci deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
 git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
-git ls-files -z '*.py' | xargs -0 mypy --strict --no-error-summary --cache-dir /dev/null
+git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir /dev/null
+(cd clients/python && "$repo/.local/python/bin/mypy" --no-error-summary --cache-dir /dev/null)
 # Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
 # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
 say "building, with clippy's lints and debug assertions"

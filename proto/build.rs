@@ -4,11 +4,12 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 16] = [
+const FILES: [&str; 17] = [
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
     "forkypig/v1/errors.proto",
     "forkypig/v1/event.proto",
+    "forkypig/v1/gateway.proto",
     "forkypig/v1/guest.proto",
     "forkypig/v1/image.proto",
     "forkypig/v1/layer.proto",

@@ -20,7 +20,7 @@ use crate::{
     cluster::Cluster,
     host::Host,
     storage::Storage,
-    vms::{Vms, guest::ports::Ports, hypervisor::Hypervisor},
+    vms::{Vms, activity::Activity, guest::ports::Ports, hypervisor::Hypervisor},
 };
 
 /// The parts of a running agent.
@@ -38,6 +38,8 @@ pub struct Node {
     pub hypervisor: Arc<Hypervisor>,
     /// The published ports of this node's VMs.
     pub ports: Ports,
+    /// The VMs that calls are using.
+    pub activity: Activity,
     /// The audit log.
     pub audit: Arc<Audit>,
     /// The collected metrics.

@@ -1,12 +1,13 @@
-# The Debian image: mmdebstrap's smallest system with systemd, OpenSSH, Python, our guest agent and QEMU's. Nothing in
-# it wakes an idle guest. busybox provides missing commands, such as nc and ps. Sourced by build-image.sh.
+# The Debian image: mmdebstrap's smallest system with systemd, OpenSSH, Python, git, our guest agent and QEMU's. Nothing
+# in it wakes an idle guest. busybox provides missing commands, such as nc and ps. Sourced by build-image.sh.
 # shellcheck shell=bash disable=SC2034,SC2154
 
 # The network device keeps the kernel's name, eth0. The other words shorten the boot: they skip the search for
 # partitions and the file system check.
 cmdline_more=" net.ifnames=0 systemd.gpt_auto=0 fsck.mode=skip"
 
-packages="acpid busybox-static iproute2 kmod openssh-server python3 qemu-guest-agent systemd-sysv udev"
+packages="acpid busybox-static git iproute2 kmod openssh-server python3 qemu-guest-agent systemd-sysv udev"
+packages+=${FP_PACKAGES:+ $FP_PACKAGES}
 
 # Disabled units. They would wait for the network, which only the guest agent configures, write to the disks of idle
 # forks, or look for hardware that a VM does not have.
@@ -54,8 +55,10 @@ make_base() { # ROOT
 # Deletes documentation and translations, apt's downloads and lists, logs, and files with this host's settings or keys.
 slim() { # ROOT
     local root=$1
-    rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/var/log/* "$root"/var/cache/debconf/*-old \
+    rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/var/cache/debconf/*-old \
         "$root"/usr/share/{info,lintian,locale,man} "$root"/etc/ssh/ssh_host_* "$root"/etc/resolv.conf
+    # Servers need their folders. With its folder, the journal would be written to disk.
+    find "$root/var/log" \( ! -type d -o -name journal \) -delete
     find "$root/usr/share/doc" ! -type d ! -name copyright -delete
     find "$root/usr/share/doc" -mindepth 1 -type d -empty -delete
     mkdir -p "$root"/var/cache/apt/archives/partial "$root"/var/lib/apt/lists/partial "$root"/usr/share/{locale,man}

@@ -26,3 +26,4 @@ pub mod history;
 pub mod layers;
 pub mod pages;
 pub mod record;
+pub mod sandbox;

@@ -38,6 +38,8 @@ impl fmt::Debug for ForkRequest {
             constraints,
             layers,
             devices,
+            sleep_after_ms,
+            sandbox,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -52,6 +54,8 @@ impl fmt::Debug for ForkRequest {
             .field("owner", owner)
             .field("layers", layers)
             .field("devices", devices)
+            .field("sleep_after_ms", sleep_after_ms)
+            .field("sandbox", sandbox)
             .field("node", node)
             .field("spread", spread)
             .field("keep", keep)

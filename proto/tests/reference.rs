@@ -13,15 +13,35 @@ use prost_types::{
     field_descriptor_proto::{Label, Type},
 };
 
-const INTRODUCTION: &str = "\
-# The gRPC API `forkypig.v1`
+const INTRODUCTION: &str = r#"# The gRPC API `forkypig.v1`
 
 Every agent serves this API at its `--listen` address (mutual TLS) and on its Unix socket. Agents support gRPC
 reflection. The `.proto` files are in `proto/proto/forkypig/v1/`.
 
 This page is generated from their comments: correct them there, then run
 `FP_WRITE_DOCS=1 cargo test -p fp-proto --test reference`.
-";
+
+## JSON
+
+The [HTTP gateway](guides/http.md) serves each call as `POST /forkypig.v1.SERVICE/CALL`, by the
+[Connect protocol](https://connectrpc.com/docs/protocol) and by gRPC, with an API key. [openapi.json](openapi.json)
+describes the calls, and the gateway serves it at `/openapi.json`.
+
+```
+call() { curl -sS --oauth2-bearer $FORKYPIG_KEY $FORKYPIG_URL/forkypig.v1.$1 --json "$2"; }
+call VmService/Fork '{"source": "web", "count": 2, "keep": {"ttlMs": 600000}}' | jq -r '.children[].name'
+call VmService/ListVms '{}' | jq -r '.vms[].name'
+call GuestService/Exec '{"start": {"vm": "web-1", "argv": ["dW5hbWU="]}}' | jq -j '.output // "" | @base64d'
+call VmService/GetVm '{"vm": "missing"}' | jq -r .code
+```
+
+Messages use protobuf's JSON form: names in lowerCamelCase, `bytes` in base64 (`dW5hbWU=` is `uname`), and 64-bit numbers
+as strings. Answers leave out empty fields. Unknown fields in requests are refused. An error has `code`, `message` and
+`details`, whose `debug` holds the [reason](#reason) and a hint.
+
+Streams use Connect's envelopes with `application/connect+json`. With `application/json`, they have one message in each
+line instead. If such a stream fails after it has begun, its last line is `{"error": …}`.
+"#;
 
 /// Numbers of fields in the descriptors' own descriptor, of which paths to comments consist.
 mod number {

@@ -12,6 +12,7 @@ pub mod containers;
 pub mod copies;
 pub mod failpoints;
 pub mod fpagent;
+pub mod gateway;
 pub mod guests;
 pub mod image;
 pub mod lineage;

@@ -7,10 +7,11 @@ use std::{
 };
 
 /// The crates, relative to the repository.
-const CRATES: [&str; 9] = [
+const CRATES: [&str; 10] = [
     "agent",
     "agent/client",
     "agent/container",
+    "agent/gateway",
     "agent/program",
     "agent/trust",
     "guest",

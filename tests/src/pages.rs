@@ -36,7 +36,7 @@ impl Page {
         // The parts between the marks of code blocks are text and code by turns.
         let blocks = text.split("```").skip(1).step_by(2);
         let script: String = blocks.filter(|block| block.starts_with('\n')).collect();
-        ensure!(script.contains("fpagent "), "{name} has no commands");
+        ensure!(!script.trim().is_empty(), "{name} has no commands");
         Ok(Self { script })
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use proto::v1::{CreateCertificateRequest, CreateCertificateResponse};
+use proto::v1::{Certificate, CreateCertificateRequest, CreateCertificateResponse};
 use raft::state::{self, Actor, CertificateId, Command, RequestKey, Response as Outcome};
 use tokio::time::Instant;
 use trust::{TrustError, authority::UserCertificate};
@@ -15,6 +15,18 @@ use crate::{convert, errors::ApiError};
 const DEFAULT_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum lifetime of a user's certificate.
 const LONGEST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// Returns the lifetime of a certificate or an API key in milliseconds.
+pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
+    match Duration::from_secs(seconds) {
+        Duration::ZERO => Ok(units::millis(DEFAULT_TTL)),
+        ttl if ttl <= LONGEST_TTL => Ok(units::millis(ttl)),
+        _ => Err(ApiError::InvalidField {
+            field: "ttlSeconds",
+            problem: "a certificate or key is valid for 366 days at most".to_owned(),
+        }),
+    }
+}
 
 impl Api {
     /// Checks this node's clock before it signs a certificate. With a wrong clock, other nodes would see a certificate
@@ -43,18 +55,9 @@ impl Api {
         };
         let role = convert::role(request.role())
             .ok_or_else(|| invalid("role", "must be viewer, operator or admin"))?;
-        let ttl = match Duration::from_secs(request.ttl_seconds) {
-            Duration::ZERO => DEFAULT_TTL,
-            ttl if ttl > LONGEST_TTL => {
-                return Err(invalid(
-                    "ttlSeconds",
-                    "a certificate is valid for 366 days at most",
-                ));
-            }
-            ttl => ttl,
-        };
+        let ttl = lifetime(request.ttl_seconds)?;
         self.can_sign()?;
-        let expires_at = self.node.cluster.now() + ttl.as_millis() as u64;
+        let expires_at = self.node.cluster.now() + ttl;
         let owner = match request.owner.is_empty() {
             true => request.name.clone(),
             false => request.owner.clone(),
@@ -105,6 +108,21 @@ impl Api {
             der: der.to_vec().into(),
             authority_certificate: authority.certificate().to_vec().into(),
         })
+    }
+
+    /// Lists the API keys, or else the certificates, that have not expired.
+    pub(super) async fn unexpired(
+        &self,
+        keys: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Certificate>, ApiError> {
+        let (state, now) = (self.read(deadline).await?, self.node.cluster.now());
+        let all = state.certificates.iter();
+        let wanted =
+            all.filter(|(id, one)| one.expires_at > now && state.keys.contains_key(id) == keys);
+        Ok(wanted
+            .map(|(id, one)| convert::certificate(*id, one))
+            .collect())
     }
 
     /// Changes a certificate, and returns it as it is after the change.

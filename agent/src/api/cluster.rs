@@ -202,15 +202,8 @@ impl ClusterService for Api {
         &self,
         request: Request<ListCertificatesRequest>,
     ) -> Result<Response<ListCertificatesResponse>, Status> {
-        let state = self.read(deadline(&request)).await?;
-        let now = self.node.cluster.now();
-        let certificates = state.certificates.iter();
-        let valid = certificates.filter(|(_, certificate)| certificate.expires_at > now);
-        Ok(Response::new(ListCertificatesResponse {
-            certificates: valid
-                .map(|(id, certificate)| convert::certificate(*id, certificate))
-                .collect(),
-        }))
+        let certificates = self.unexpired(false, deadline(&request)).await?;
+        Ok(Response::new(ListCertificatesResponse { certificates }))
     }
 
     async fn revoke_certificate(

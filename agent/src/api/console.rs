@@ -34,7 +34,9 @@ pub(super) fn open(
     // Carries an error of the input. The channel closes when the input ends.
     let (report, failed) = mpsc::channel(1);
     let ended = node.cancel.clone();
+    let usage = node.activity.of(vm);
     node.tasks.spawn(async move {
+        let _awake = usage;
         let written = tokio::select! {
             () = ended.cancelled() => return,
             // The caller has dropped the output stream.

@@ -123,9 +123,20 @@ impl Api {
         let placing = placing(&request, &constraints)?;
         let candidates = self.node.candidates();
         audit::about(|| forked(by, &source));
-        let attach = self
+        let mut attach = self
             .attach(&request.layers, request.devices.as_ref(), deadline)
             .await?;
+        attach.serving = self
+            .serving(
+                request.sleep_after_ms,
+                request.sandbox.as_ref(),
+                request.keep.as_ref(),
+                deadline,
+            )
+            .await?;
+        if let ForkSource::Vm(vm) = &source {
+            self.wake_named(by, vm, deadline).await?;
+        }
         let mode = convert::capture_mode(request.mode());
         // Remove the secrets from the request before its key is computed: nothing that is stored or sent may depend on
         // a secret.

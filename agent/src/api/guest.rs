@@ -227,8 +227,13 @@ impl Api {
     }
 }
 
-/// Returns the agent of a guest on this node. Waits until it answers.
+/// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
 async fn guest(node: &Arc<Node>, found: &Found, deadline: Instant) -> Result<Guest, ApiError> {
+    let _awake = node.activity.of(found.vm);
+    let api = Api {
+        node: Arc::clone(node),
+    };
+    Box::pin(api.wake(found.vm, deadline)).await?;
     let handle = node.vms.get(found.vm);
     if let Some(rest) = at_rest(node, found.vm, handle.as_ref()) {
         return Err(found.unheard(rest.into()));
@@ -297,7 +302,9 @@ where
     let (answers, receiver) = mpsc::channel(ANSWERS);
     let (ended, found) = (node.cancel.clone(), found.clone());
     let attending = attend(answers.clone());
+    let usage = node.activity.of(found.vm);
     node.tasks.spawn(async move {
+        let _awake = usage;
         let attended = tokio::select! {
             () = ended.cancelled() => return,
             () = answers.closed() => return,

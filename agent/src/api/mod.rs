@@ -13,6 +13,7 @@ mod device;
 mod event;
 mod follow;
 mod fork;
+mod gateway;
 mod group;
 mod guest;
 mod image;
@@ -36,6 +37,7 @@ mod secrets;
 mod snapshot;
 mod vm;
 mod wait;
+mod wake;
 
 pub use guest::answer_guests;
 pub use node_lease::renew_leases;
@@ -47,16 +49,20 @@ use proto::{
     peer::peer_service_server::PeerServiceServer,
     v1::{
         cluster_service_server::ClusterServiceServer, device_service_server::DeviceServiceServer,
-        event_service_server::EventServiceServer, guest_service_server::GuestServiceServer,
-        image_service_server::ImageServiceServer, join_service_server::JoinServiceServer,
-        layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
-        map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
-        operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
-        snapshot_service_server::SnapshotServiceServer, vm_service_server::VmServiceServer,
+        event_service_server::EventServiceServer, gateway_service_server::GatewayServiceServer,
+        guest_service_server::GuestServiceServer, image_service_server::ImageServiceServer,
+        join_service_server::JoinServiceServer, layer_service_server::LayerServiceServer,
+        lease_service_server::LeaseServiceServer, map_service_server::MapServiceServer,
+        node_service_server::NodeServiceServer, operation_service_server::OperationServiceServer,
+        owner_service_server::OwnerServiceServer, snapshot_service_server::SnapshotServiceServer,
+        vm_service_server::VmServiceServer,
     },
 };
 use raft::{
-    state::{Actor, Command, ForkSource, LOCAL_OWNER, ObjectName, RequestKey, Response, State},
+    state::{
+        Actor, Command, ForkSource, GatewayCommand, LOCAL_OWNER, ObjectName, RequestKey, Response,
+        State,
+    },
     version::SECOND,
 };
 use sha2::{Digest as _, Sha256};
@@ -115,6 +121,7 @@ pub fn routes(
         .add_service(MapServiceServer::new(api.clone()))
         .add_service(LayerServiceServer::new(api.clone()))
         .add_service(DeviceServiceServer::new(api.clone()))
+        .add_service(GatewayServiceServer::new(api.clone()))
         .add_service(reflection)
         .add_service(health_service)
         .add_service(JoinServiceServer::new(api.clone()))
@@ -266,6 +273,11 @@ fn subject(by: &Actor, command: &Command) -> String {
                 false => format!("certificate {id} of {name}, {role}, owner {owner}"),
             }
         }
+        Command::Gateway(GatewayCommand::CreateKey { id, record, .. }) => {
+            let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
+            format!("key {id} of {name}, {role}, owner {owner}")
+        }
+        Command::Gateway(GatewayCommand::SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
         Command::RevokeCertificate { certificate } => format!("certificate {certificate}"),
         Command::ReplaceAuthority { is_compromised, .. } => match is_compromised {
             true => "authority, compromised".to_owned(),

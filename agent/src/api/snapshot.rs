@@ -21,7 +21,7 @@ use super::{
     asker::{asked, for_owner},
     carry::Answers,
     lists::in_parts,
-    request_key, unexpected,
+    made, request_key, unexpected,
 };
 use crate::{convert, errors::ApiError, vms::fork::Source};
 
@@ -35,6 +35,8 @@ impl SnapshotService for Api {
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         self.has_room()?;
+        audit::about(|| made(&by, format!("VM {}", request.vm)));
+        self.wake_named(&by, &request.vm, deadline).await?;
         let life = self.life(request.keep.as_ref())?;
         let key = request_key(&request, |request| &mut request.request_id);
         let operation = OperationId::from_ulid(Ulid::new().0);

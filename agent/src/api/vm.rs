@@ -60,8 +60,16 @@ impl VmService for Api {
         let life = self.life(request.keep.as_ref())?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
         let node_ports = self.node_ports(&request, deadline).await?;
-        let attach = self
+        let mut attach = self
             .attach(&request.layers, request.devices.as_ref(), deadline)
+            .await?;
+        attach.serving = self
+            .serving(
+                request.sleep_after_ms,
+                request.sandbox.as_ref(),
+                request.keep.as_ref(),
+                deadline,
+            )
             .await?;
         let with_kernel = match attach.devices.as_deref() {
             None | Some([]) => model::Machine::Microvm,

@@ -56,6 +56,7 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         Ha::Off => None,
         Ha::Arming | Ha::Restore => state.restore_point(vm),
     };
+    let serving = state.serving.get(&vm.id);
     v1::Vm {
         id: vm.id.to_string(),
         owner: vm.ownership.owner.clone(),
@@ -160,6 +161,12 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
             }
         }),
         by_guest: vm.by_guest,
+        sleep_after_ms: serving.and_then(|serving| serving.sleep_after).unwrap_or(0),
+        exposed: serving
+            .iter()
+            .flat_map(|serving| &serving.exposed)
+            .map(|port| u32::from(*port))
+            .collect(),
     }
 }
 

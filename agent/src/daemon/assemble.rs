@@ -198,6 +198,7 @@ pub(super) async fn assemble(
         guest_program: options.guest_program.clone(),
         qemu_img: options.qemu_img.clone(),
         helper_user: Some(helper),
+        activity: Default::default(),
         reporting: Default::default(),
         wake,
         cancel,

@@ -3,6 +3,7 @@
 mod addresses;
 mod assemble;
 mod host;
+mod http;
 mod introduce;
 mod logging;
 pub mod options;
@@ -45,6 +46,7 @@ const STOP_PATIENCE: Duration = Duration::from_secs(15);
 /// Runs a node until SIGTERM or SIGINT. Its VMs keep running. API calls and the consensus run on `calls`.
 pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
     start_logging(options.log_format);
+    options.gateway.check()?;
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
         "fpagent run needs root: it reads guests' memory and runs each VM under its own user"
@@ -129,7 +131,7 @@ impl Agent {
         } = assemble(options, data, local, calls).await?;
         // Do this before any other part acts on VMs.
         take_over(&node).await?;
-        let (servers, own_calls) = Servers::start(&node, tls, &options.socket, calls).await?;
+        let (servers, own_calls) = Servers::start(&node, tls, options, calls).await?;
         node.tasks
             .spawn(map_driver::run(Arc::clone(&node), own_calls));
         save_addresses(&node, data).await?;

@@ -90,6 +90,9 @@ pub struct RunOptions {
     /// The Unix socket for clients on this host. Its mode is 0600.
     #[arg(long, value_name = "PATH", default_value = "/run/fpagent/agent.sock")]
     pub socket: PathBuf,
+    /// The options of the HTTP gateway.
+    #[command(flatten)]
+    pub gateway: gateway::Options,
     /// A file with further options, one a line: NAME = VALUE, as on the command line. Values may be quoted, and # begins
     /// a comment. Options on the command line take precedence.
     #[arg(long, value_name = "FILE")]

@@ -1,6 +1,6 @@
 //! The agent's API servers.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use tokio::{net::TcpListener, runtime::Handle, sync::watch, time::timeout};
@@ -12,6 +12,7 @@ use trust::tls::{
     within::{Within, within},
 };
 
+use super::{http::Backend, options::RunOptions};
 use crate::{
     api::{self, access::Access},
     node::Node,
@@ -24,6 +25,8 @@ pub(super) struct Servers {
     tasks: TaskTracker,
     /// The reason why a server ended by itself.
     failure: watch::Receiver<Option<String>>,
+    /// The threads of the HTTP gateway, if it is on.
+    _gateway: Option<gateway::Running>,
 }
 
 impl Servers {
@@ -31,7 +34,7 @@ impl Servers {
     pub(super) async fn start(
         node: &Arc<Node>,
         tls: ServerTls,
-        socket: &Path,
+        options: &RunOptions,
         calls: &Handle,
     ) -> anyhow::Result<(Self, Within)> {
         let (listeners, tasks) = (CancellationToken::new(), TaskTracker::new());
@@ -45,6 +48,11 @@ impl Servers {
                     node.cluster.identity.listen
                 )
             })?;
+        let gateway = gateway::start(
+            &options.gateway,
+            Backend::new(node, routes.clone()),
+            listeners.clone(),
+        )?;
         let audit = Arc::clone(&node.audit);
         let server = new_server()
             .layer(Access::new(node))
@@ -56,6 +64,7 @@ impl Servers {
                 listeners.clone().cancelled_owned(),
             );
         spawn_server(&tasks, calls, &failed, "network", server);
+        let socket = &options.socket;
         let unix =
             bind_unix(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
         let server = new_server()
@@ -74,6 +83,7 @@ impl Servers {
             listeners,
             tasks,
             failure,
+            _gateway: gateway,
         };
         Ok((servers, own_calls))
     }
@@ -89,7 +99,7 @@ impl Servers {
     }
 
     /// Stops accepting connections, and gives clients up to two seconds to read the answers of their calls.
-    pub(super) async fn stop(self) {
+    pub(super) async fn stop(&self) {
         self.listeners.cancel();
         self.tasks.close();
         let stopped = timeout(Duration::from_secs(2), self.tasks.wait()).await;

@@ -14,7 +14,7 @@ use crate::{
     host::{density, devices},
     leader::{newcomers, upgrade, upkeep},
     node::Node,
-    reconcile::{self, draining, schedules},
+    reconcile::{self, draining, schedules, sleep},
     vms::{fork, guest, pool, secrets},
 };
 
@@ -52,6 +52,8 @@ pub(super) fn work(
     tasks.spawn(secrets::forget_in_time(hypervisor()));
     tasks.spawn(draining::run(Arc::clone(node)));
     tasks.spawn(schedules::run(Arc::clone(node)));
+    let sleep = sleep::run(Arc::clone(node));
+    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(sleep));
     let vms = Arc::clone(&node.vms);
     let pids = move || vms.pids();
     tasks.spawn(density::run(

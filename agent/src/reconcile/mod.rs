@@ -9,6 +9,7 @@ pub mod plan;
 pub mod removal;
 mod restart;
 pub mod schedules;
+pub mod sleep;
 
 use std::{
     sync::Arc,

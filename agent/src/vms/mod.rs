@@ -1,5 +1,6 @@
 //! The VMs of this node: a task for each VM, and what all VMs share (user ids, folders, the engine).
 
+pub mod activity;
 pub mod attach;
 pub mod command;
 mod ending;

@@ -26,7 +26,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 16, 17, 18"
     )]
     pub what: Option<request::What>,
 }
@@ -40,8 +40,8 @@ impl From<request::What> for Request {
 /// The operation of a [`Request`].
 pub mod request {
     use super::{
-        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Send,
-        Wait,
+        Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Sandbox,
+        Send, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -80,6 +80,9 @@ pub mod request {
         /// Runs the hooks for devices. Answered by one [`super::Answer`].
         #[prost(message, tag = "9")]
         Devices(Devices),
+        /// Calls the sandbox service. Lane 0 carries the frames of [`crate::sandbox`].
+        #[prost(message, tag = "10")]
+        Sandbox(Sandbox),
         /// Forks this VM. Answered by one [`super::Forked`].
         #[prost(message, tag = "16")]
         Fork(Fork),
@@ -111,6 +114,10 @@ pub struct Forward {
     #[prost(uint32, tag = "2")]
     pub port: u32,
 }
+
+/// Calls the sandbox service.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Sandbox {}
 
 /// Grows the root partition and file system to the end of their disk.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]

@@ -2,10 +2,11 @@
 //! needs: the proposer puts time, ids and random values into it.
 
 mod fields;
+mod gateway;
 
 use std::collections::BTreeMap;
 
-pub use self::fields::*;
+pub use self::{fields::*, gateway::*};
 use super::{
     authority::{AuthorityCertificate, Fingerprint, NodeTrust},
     ids::{
@@ -487,6 +488,8 @@ pub enum Command {
     SetQuota { owner: String, quota: Quota },
     /// Removes an owner's quota: the owner has no limits.
     DeleteQuota { owner: String },
+    /// Creates an API key, or changes how a VM is served.
+    Gateway(GatewayCommand),
 
     // -- Removal -----------------------------------------------------------------------------------------------------
     /// Reports that a node has deleted its files of these objects.

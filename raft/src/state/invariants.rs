@@ -1,6 +1,7 @@
 //! Invariants of the state. Tests check them after every command; they also serve to diagnose a doubtful state.
 
 mod attachments;
+mod gateway;
 mod maps;
 mod membership;
 mod operations;
@@ -32,6 +33,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     vms::first_boots(state)?;
     attachments::layers(state)?;
     attachments::devices(state)?;
+    gateway::check(state)?;
     membership::replacement(state)?;
     require(
         state.events.is_sound(),

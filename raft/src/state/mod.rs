@@ -96,6 +96,8 @@ impl Default for State {
             layers: Default::default(),
             devices: Default::default(),
             released: Default::default(),
+            keys: Default::default(),
+            serving: Default::default(),
         }
     }
 }

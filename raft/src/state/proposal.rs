@@ -109,6 +109,7 @@ impl Command {
             | Self::DeleteMap { .. }
             | Self::SetLife { .. }
             | Self::Share { .. }
+            | Self::Gateway(_)
             | Self::SetQuota { .. }
             | Self::DeleteQuota { .. } => false,
         }

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::mirror::{Mirror, mirrors};
+use super::{
+    gateway::Serving,
+    mirror::{Mirror, mirrors},
+};
 use crate::state as m;
 
 mirrors! {
@@ -26,7 +29,7 @@ mirrors! {
         is_ready: bool,
     }
     struct Released { device: HostDevice, name: String, vm: Option<u128> }
-    struct Attach { mounts: Vec<MountRequest>, devices: Option<Vec<String>>, waits_for_devices: bool }
+    struct Attach { mounts: Vec<MountRequest>, devices: Option<Vec<String>>, waits_for_devices: bool, serving: Box<Serving> }
     struct MountRequest { path: String, layers: Vec<String>, is_read_only: bool }
     struct LayersReport { vm: u128, boot: u64, mounts: BTreeMap<String, Mount>, used: Vec<u32>, problem: String }
 }

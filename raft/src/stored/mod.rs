@@ -5,6 +5,7 @@
 //! [`crate::codec`].
 
 mod attachments;
+mod gateway;
 mod mirror;
 pub mod v1;
 pub mod v2;

@@ -8,7 +8,7 @@ mod command;
 mod event;
 mod ids;
 mod map;
-mod membership;
+pub(super) mod membership;
 mod outcome;
 mod owners;
 mod snapshot;
@@ -53,7 +53,7 @@ mirrors! {
         events: BTreeMap<u64, Box<Event>>,
         forgotten: Option<Forgotten>,
         replacement: Option<Box<Replacement>>;
-        without ports, firmware, first_boots, layers, devices, released
+        without ports, firmware, first_boots, layers, devices, released, keys, serving
     }
     struct Forgotten { from: Millis, to: Millis }
     struct Tombstone { name: String, nodes: BTreeSet<NodeId>, created_at: Millis }

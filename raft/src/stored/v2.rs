@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     attachments::{Attach, Attachments, HostDevice, Released},
+    gateway::Serving,
     mirror::{Mirror, mirrors},
     v1,
 };
@@ -128,6 +129,8 @@ pub struct State {
     released: BTreeMap<(u64, String), Box<Released>>,
     of_vms: BTreeMap<u128, Attachments>,
     of_snapshots: BTreeMap<u128, Attachments>,
+    keys: BTreeMap<u128, [u8; 32]>,
+    serving: BTreeMap<u128, Box<Serving>>,
 }
 
 /// The attachments of those specifications that have any, by the id of their object.
@@ -149,6 +152,8 @@ impl Mirror<m::State> for State {
             layers: Mirror::store(&model.layers),
             devices: Mirror::store(&model.devices),
             released: Mirror::store(&model.released),
+            keys: Mirror::store(&model.keys),
+            serving: Mirror::store(&model.serving),
             of_vms: attachments(model.vms.values().map(|vm| (vm.id.0, &vm.spec))),
             of_snapshots: attachments(model.snapshots.values().map(|one| (one.id.0, &one.spec))),
         }
@@ -162,6 +167,8 @@ impl Mirror<m::State> for State {
             layers: self.layers.load(),
             devices: self.devices.load(),
             released: self.released.load(),
+            keys: self.keys.load(),
+            serving: self.serving.load(),
             ..self.base.load()
         };
         for (id, stored) in self.of_vms {

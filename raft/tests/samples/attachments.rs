@@ -47,6 +47,7 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
             mounts: to.clone(),
             devices: Some(vec!["gpu".into()]),
             waits_for_devices: true,
+            serving: super::gateway::serving(),
         };
     }
     let report = LayersReport {
@@ -89,15 +90,18 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
             },
         ),
     ];
-    commands.into_iter().map(move |(name, command)| {
-        (
-            name,
-            Proposal {
-                command,
-                ..fork.clone()
-            },
-        )
-    })
+    commands
+        .into_iter()
+        .chain(super::gateway::commands())
+        .map(move |(name, command)| {
+            (
+                name,
+                Proposal {
+                    command,
+                    ..fork.clone()
+                },
+            )
+        })
 }
 
 pub fn add_to(state: &mut State) {
@@ -116,6 +120,8 @@ pub fn add_to(state: &mut State) {
         name: "large".into(),
         vm: Some(vm.id),
     };
+    state.serving.insert(vm.id, super::gateway::serving());
+    state.keys.insert(CertificateId(4), [5; 32]);
     state.vms.insert(vm.id, Arc::new(vm));
     state.layers.insert(ImageId(8), ());
     state.devices.insert(1, Arc::new(vec![device()]));

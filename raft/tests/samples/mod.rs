@@ -2,6 +2,7 @@
 
 pub mod attachments;
 mod commands;
+mod gateway;
 mod states;
 
 use raft::state::*;

@@ -126,6 +126,9 @@ const NAMELESS: &[&str] = &[
     "LeaseService/ListLeases",
     "MapService/ListMaps",
     // Only for administrators.
+    "GatewayService/CreateKey",
+    "GatewayService/ListKeys",
+    "GatewayService/RevokeKey",
     "OwnerService/SetQuota",
     "OwnerService/DeleteQuota",
 ];
@@ -170,7 +173,10 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "SnapshotService/ReplicateSnapshot"
         | "SnapshotService/DeleteSnapshot" => vec![json!({"snapshot": of_vm})],
         "GuestService/Exec" => vec![json!({"start": {"vm": vm, "argv": ["dHJ1ZQ=="]}})],
-        "GuestService/Forward" => vec![json!({"start": {"vm": vm, "port": 80}})],
+        "GuestService/Forward" => vec![
+            json!({"start": {"vm": vm, "port": 80}}),
+            json!({"start": {"vm": vm, "sandbox": true}}),
+        ],
         "GuestService/CopyIn" | "GuestService/CopyOut" => {
             vec![json!({"start": {"vm": vm, "path": "L3RtcA=="}})]
         }
@@ -195,6 +201,7 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "MapService/ReadMap"
         | "MapService/CancelMap"
         | "MapService/DeleteMap" => vec![json!({"map": vm})],
+        "GatewayService/SetServing" => vec![json!({"vm": vm, "expose": 80})],
         "OwnerService/GetQuota" => vec![json!({"owner": "ann"})],
         _ => vec![json!({"vm": vm})],
     }

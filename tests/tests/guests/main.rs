@@ -14,6 +14,7 @@ mod files;
 mod first_boot;
 mod first_process;
 mod forks;
+mod gateway;
 mod halts;
 mod hostile;
 mod identity;

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use harness::{cluster::Cluster, containers::save, pages::Page, repository};
+use harness::{cluster::Cluster, containers::save, gateway::Gateways, pages::Page, repository};
 use serde_json::json;
 
 const WEB: &str = "fpagent vm create web --image tiny --node node1 --wait";
@@ -185,4 +185,26 @@ fn containers() -> anyhow::Result<()> {
         ])?
         .run(&cluster)
         .map(drop)
+}
+
+#[test]
+fn http() -> anyhow::Result<()> {
+    let Gateways { cluster, addresses } = Gateways::start(1, &[])?;
+    cluster.import("tiny", "")?;
+    let printed = Page::read("guides/http.md")?
+        .replace(&[(":7480", addresses[0].trim_start_matches("127.0.0.1"))])?
+        .before(
+            "fpagent key ls",
+            "declare -p FORKYPIG_URL FORKYPIG_KEY >variables",
+        )?
+        .run(&cluster)?;
+    assert_eq!(printed.lines().filter(|line| *line == "hello").count(), 3);
+    let printed = Page::read("api.md")?
+        .before("call VmService/Fork", ". ./variables")?
+        .run(&cluster)?;
+    assert_eq!(
+        printed,
+        "web-1\nweb-2\nweb\nweb-1\nweb-2\nLinux\nnot_found\n"
+    );
+    Ok(())
 }

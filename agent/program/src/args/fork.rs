@@ -6,6 +6,7 @@ use proto::v1;
 use super::{
     Change,
     device::DeviceArgs,
+    gateway::SleepAfter,
     guest::{SecretArg, secret},
     keep::KeepArgs,
     label,
@@ -114,6 +115,9 @@ pub struct ForkArgs {
     /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
+    /// The option `--sleep-after`.
+    #[command(flatten)]
+    pub sleep: SleepAfter,
     /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,

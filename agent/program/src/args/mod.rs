@@ -8,6 +8,7 @@ pub mod device;
 mod error;
 pub mod event;
 pub mod fork;
+pub mod gateway;
 pub mod group;
 pub mod guest;
 pub mod image;
@@ -184,6 +185,7 @@ pub enum Command {
 Examples:
   fpagent run --data-dir /var/lib/fpagent
   fpagent run --data-dir /var/lib/fpagent --log-format json
+  fpagent run --data-dir /var/lib/fpagent --http 127.0.0.1:7480
   fpagent run --data-dir /var/lib/fpagent --listen 10.0.0.9:7400
 
 SIGTERM shuts the agent down. Its VMs keep running, and the next start takes them over.
@@ -252,6 +254,9 @@ Expects a listening socket as file descriptor 3."
     /// Manage the certificates of users and programs.
     #[command(subcommand, after_help = cluster::CERT_EXAMPLES)]
     Cert(CertCommand),
+    /// Manage the API keys of the HTTP gateway.
+    #[command(subcommand, after_help = gateway::KEY_EXAMPLES)]
+    Key(gateway::KeyCommand),
     /// Show and replace the certificate authority of the cluster.
     #[command(subcommand, after_help = cluster::AUTHORITY_EXAMPLES)]
     Authority(AuthorityCommand),
@@ -288,7 +293,7 @@ means that a check failed.")]
     Vm(VmCommand),
     /// Make running copies of a running VM or of a snapshot.
     #[command(after_help = fork::FORK_EXAMPLES)]
-    Fork(ForkArgs),
+    Fork(Box<ForkArgs>),
     /// Manage groups: VMs that share a private network and are forked together.
     #[command(subcommand, after_help = group::GROUP_EXAMPLES)]
     Group(GroupCommand),
@@ -337,6 +342,9 @@ means that a check failed.")]
     /// Open the serial console of a VM. Ctrl-] leaves it.
     #[command(after_help = watch::CONSOLE_EXAMPLES)]
     Console(ConsoleArgs),
+    /// Offer VMs to an AI assistant: a Model Context Protocol server on standard input and output.
+    #[command(after_help = gateway::MCP_EXAMPLES)]
+    Mcp(gateway::McpArgs),
     /// Write the manual pages of all commands.
     #[command(
         hide = true,

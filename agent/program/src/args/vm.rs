@@ -10,6 +10,7 @@ use super::{
     Change,
     device::DeviceArgs,
     error::ValueError,
+    gateway::{ExposeArgs, SleepAfter, SleepArgs},
     guest::{GuestArgs, SecretFrom, WAIT_EXAMPLES, WaitArgs, secret_from},
     keep::KeepArgs,
     label,
@@ -99,6 +100,20 @@ otherwise at the next boot. If the command fails or is interrupted, repeat it.")
         #[command(flatten)]
         change: Change,
     },
+    /// Let everybody reach a port of a VM through its web address, without a key.
+    #[command(after_help = "\
+Examples:
+  fpagent vm expose web 8000
+  fpagent vm expose web 8000 --stop
+
+The address is https://8000-web.DOMAIN/ or http://8000-web.localhost:PORT/, at each node
+that runs with --http. Forks do not inherit public ports.")]
+    Expose(ExposeArgs),
+    /// Change the idle time after which a VM sleeps.
+    #[command(
+        after_help = "Examples:\n  fpagent vm sleep web --after 10m\n  fpagent vm sleep web --never"
+    )]
+    Sleep(SleepArgs),
     /// Reset a VM to a snapshot: memory, devices and disk. The VM's later changes are lost.
     #[command(after_help = "\
 Examples:
@@ -356,6 +371,9 @@ pub struct CreateArgs {
     /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
+    /// The option `--sleep-after`.
+    #[command(flatten)]
+    pub sleep: SleepAfter,
     /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,

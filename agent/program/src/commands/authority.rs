@@ -1,9 +1,10 @@
 //! `fpagent authority`: shows and replaces the certificate authority.
 
 use proto::v1::{
-    FinishAuthorityRequest, GetAuthorityRequest, ListCertificatesRequest, ListTokensRequest,
-    ReplaceAuthorityRequest,
+    FinishAuthorityRequest, GetAuthorityRequest, ListCertificatesRequest, ListKeysRequest,
+    ListTokensRequest, ReplaceAuthorityRequest,
 };
+use tonic::{Code, Response};
 
 use crate::{
     args::cluster::AuthorityCommand,
@@ -92,7 +93,21 @@ async fn tell(context: &Context, reach: &Reach, force: bool) -> Result<(), Failu
         attempt.cluster().list_certificates(request).await
     });
     let certificates = listed.await?.certificates.into_iter();
+    let listed = reach.call(async |attempt| {
+        match attempt
+            .gateway()
+            .list_keys(attempt.request(ListKeysRequest {}))
+            .await
+        {
+            // While an older agent runs, the cluster has no keys.
+            Err(status) if status.code() == Code::Unimplemented => {
+                Ok(Response::new(Default::default()))
+            }
+            listed => listed,
+        }
+    });
     let ending: Vec<CertificateView> = certificates
+        .chain(listed.await?.keys)
         .map(CertificateView::from)
         .filter(|one| one.authority == old.fingerprint && one.revoked_at.is_none())
         .collect();

@@ -30,6 +30,8 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
         secrets,
         owner: args.owner.owner,
         keep: args.keep.keep(),
+        sleep_after_ms: args.sleep.millis(),
+        sandbox: None,
         node: args.node,
         spread: args.spread,
         layers: stacked(args.layers.layers),

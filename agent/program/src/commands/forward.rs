@@ -80,6 +80,7 @@ async fn open(reach: &Reach, vm: &str, port: u16) -> Result<Opened, Failure> {
     let opened = reach.call(async |attempt| {
         let (sender, inputs) = mpsc::channel(AHEAD);
         let start = ForwardStart {
+            sandbox: false,
             vm: vm.to_owned(),
             host: String::new(),
             port: u32::from(port),

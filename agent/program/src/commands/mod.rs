@@ -17,6 +17,7 @@ pub mod events;
 pub mod exec;
 pub mod fork;
 pub mod forward;
+mod gateway;
 pub mod group;
 pub mod image;
 pub mod init;
@@ -68,6 +69,8 @@ pub async fn execute(global: Global, command: Command) -> Result<(), Failure> {
         Command::Restore(args) => restore::run(&context, args),
         Command::Authority(command) => authority::run(&context, command).await,
         Command::Cert(command) => cert::run(&context, command).await,
+        Command::Key(command) => gateway::key(&context, command).await,
+        Command::Mcp(args) => gateway::mcp(args).await,
         Command::Token(command) => token::run(&context, command).await,
         Command::Status => status::status(&context).await,
         Command::Doctor(args) => doctor::run(&context, args).await,
@@ -81,7 +84,7 @@ pub async fn execute(global: Global, command: Command) -> Result<(), Failure> {
         Command::Maps(command) => maps::run(&context, command).await,
         Command::Cp(args) => copy::run(&context, args).await,
         Command::Forward(args) => forward::run(&context, args).await,
-        Command::Fork(args) => fork::run(&context, args).await,
+        Command::Fork(args) => fork::run(&context, *args).await,
         Command::Group(command) => group::run(&context, command).await,
         Command::Snapshot(command) => snapshot::run(&context, command).await,
         Command::Tree(args) => tree::run(&context, args).await,

@@ -53,6 +53,8 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
                 .call(async |attempt| attempt.vms().get_vm(attempt.request(request.clone())).await);
             context.show(&VmView::from(shown.await?))
         }
+        VmCommand::Expose(args) => super::gateway::expose(context, args).await,
+        VmCommand::Sleep(args) => super::gateway::sleep(context, args).await,
         VmCommand::Wait(args) => super::wait::run(context, args).await,
         VmCommand::Start(args) => power(context, args, PowerAction::Start, "starting").await,
         VmCommand::Stop {
@@ -207,6 +209,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         wait: args.wait,
         owner: args.owner.owner,
         keep: args.keep.keep(),
+        sleep_after_ms: args.sleep.millis(),
+        sandbox: None,
         snapshots: args.kept.schedule(args.snapshot_every),
         on_host_loss: OnHostLoss::from(args.ha).into(),
         request_id: args.change.id(),

@@ -76,6 +76,10 @@ pub struct VmView {
     pub wanted_devices: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub devices: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sleep_after_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub exposed: Vec<u32>,
     pub ha: &'static str,
     pub restore_point: String,
     pub restore_point_at: Option<Moment>,
@@ -265,6 +269,8 @@ impl From<v1::Vm> for VmView {
             layers: vm.layers.into_iter().map(MountView::from).collect(),
             wanted_devices: vm.wanted_devices,
             devices: vm.devices,
+            sleep_after_ms: Some(vm.sleep_after_ms).filter(|time| *time != 0),
+            exposed: vm.exposed,
         }
     }
 }

@@ -160,6 +160,15 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("ReclaimDevice", ADMIN),
         ],
     ),
+    (
+        "forkypig.v1.GatewayService",
+        &[
+            ("CreateKey", ADMIN),
+            ("ListKeys", ADMIN),
+            ("RevokeKey", ADMIN),
+            ("SetServing", OPERATOR),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",

@@ -113,6 +113,7 @@ impl Api {
             | What::Receive(_)
             | What::Forward(_)
             | What::Grow(_)
+            | What::Sandbox(_)
             | What::Mounts(_)
             | What::Devices(_)
             | What::Look(_) => {

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use guest::channel::{link::Stream, mux::Broken};
+use guest::channel::{
+    link::Stream,
+    message::{Sandbox, request::What},
+    mux::Broken,
+};
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
     forward_response::Part as Out,
@@ -28,7 +32,7 @@ pub(super) fn start(first: ForwardRequest) -> Result<ForwardStart, ApiError> {
             "the first message must name the VM and the port",
         ));
     };
-    if !(1..=u32::from(u16::MAX)).contains(&start.port) {
+    if !start.sandbox && !(1..=u32::from(u16::MAX)).contains(&start.port) {
         return Err(invalid("port", "must be 1 to 65535"));
     }
     if !start.host.is_empty() && start.host.parse::<std::net::IpAddr>().is_err() {
@@ -49,9 +53,11 @@ pub(super) async fn open(
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
     let guest = super::guest(node, found, deadline).await?;
-    let stream = connect(&guest, &start.host, start.port)
-        .await
-        .map_err(|problem| found.unheard(problem))?;
+    let opened = match start.sandbox {
+        true => guest.open(What::Sandbox(Sandbox {})),
+        false => connect(&guest, &start.host, start.port).await,
+    };
+    let stream = opened.map_err(|problem| found.unheard(problem))?;
     Ok(super::attended(node, found, |answers| async move {
         Ok(attend(&stream, inputs, &answers).await?)
     }))

@@ -7,7 +7,7 @@ use super::{
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
     placement::{self, Wanted},
-    settings,
+    serving, settings,
 };
 use crate::state::{
     MAX_CHILDREN,
@@ -89,6 +89,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         own_bytes: moment.own_bytes(),
         ..origin.first_child(*operation, &owner, now)
     };
+    serving::check(&attach.serving, &template)?;
     state.check_quota(&owner, origin.usage(*count))?;
     let children = names.into_iter().zip(places);
     let children = children.map(|(name, node)| Vm {
@@ -106,7 +107,11 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         expires_at: *expires_at,
         group: None,
     };
-    create_children(state, now, *operation, &origin, children.collect(), new)
+    let begun = create_children(state, now, *operation, &origin, children.collect(), new)?;
+    for index in 0..*count {
+        serving::begin(state, now, operation.child(index), &attach.serving);
+    }
+    Ok(begun)
 }
 
 /// Refuses a fork requested by a guest unless it forks its own VM, is allowed to, and stays within the family's limit.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{authority, check_address, check_labels, invalid, leaving};
+use super::{authority, check_address, check_labels, invalid, keys, leaving};
 use crate::state::{
     authority::Fingerprint,
     command::Command,
@@ -126,6 +126,7 @@ pub(super) fn issue_certificate(state: &mut State, now: Millis, command: &Comman
     }
     // Expired certificates are rejected everywhere. Delete them here, so that they do not accumulate.
     state.certificates.retain(|_, one| one.expires_at > now);
+    keys::forget_expired(state);
     state.certificates.insert(
         id,
         Certificate {

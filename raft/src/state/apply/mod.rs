@@ -11,6 +11,7 @@ mod fork;
 mod group;
 mod ha;
 mod image;
+mod keys;
 mod layers;
 mod leaving;
 mod life;
@@ -29,13 +30,14 @@ mod replicas;
 mod reset;
 mod resize;
 mod schedule;
+mod serving;
 mod settings;
 mod share;
 mod snapshot;
 mod vm;
 
 use super::{
-    command::Command,
+    command::{Command, GatewayCommand},
     events::Before,
     model::{Labels, Millis, State},
     owners::Actor,
@@ -207,6 +209,12 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
             name,
         } => devices::release(state, node, address, name),
         Command::ReclaimDevice { node, address } => devices::reclaim(state, node, address),
+        Command::Gateway(GatewayCommand::CreateKey { id, record, hash }) => {
+            keys::create(state, now, *id, record, *hash)
+        }
+        Command::Gateway(GatewayCommand::SetServing { vm, change }) => {
+            serving::change(state, by, now, vm, *change)
+        }
         Command::ReportPorts { vm, ports } => published::report(state, *vm, ports),
         Command::ReportVms { node, reports } => vm::report(state, *node, reports),
         Command::ReportSteps { vm, boot, failed } => vm::report_steps(state, *vm, *boot, failed),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{
     check_labels, check_line, devices, group, ha as on_loss, invalid, layers, life, placement,
-    published, removal, schedule as schedules,
+    published, removal, schedule as schedules, serving,
 };
 use crate::state::{
     command::{Attach, Command},
@@ -184,7 +184,9 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Comma
         on_loss::check_alone(&vm)?;
     }
     state.check_quota(&by.owner, Usage::of_vm(&vm))?;
+    serving::check(&attach.serving, &vm)?;
     state.vms.insert(*id, Arc::new(vm));
+    serving::begin(state, now, *id, &attach.serving);
     if !node_ports.is_empty() {
         state.ports.insert(*id, node_ports);
     }

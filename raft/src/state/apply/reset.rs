@@ -7,7 +7,7 @@ use std::sync::Arc;
 use super::{
     capture, devices, invalid, layers,
     new_operation::{self, NewOperation, Target},
-    removal,
+    removal, serving,
 };
 use crate::state::{
     command::Command,
@@ -94,6 +94,19 @@ fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
 }
 
 impl State {
+    /// True while any operation works on a VM.
+    pub fn has_operation(&self, vm: VmId) -> bool {
+        open_of(self, vm, |_| true).is_some()
+    }
+
+    /// True while a VM is being reset, suspended or resumed.
+    pub fn is_switching(&self, vm: VmId) -> bool {
+        open_of(self, vm, |kind| {
+            matches!(kind, OperationKind::Reset | OperationKind::Suspend)
+        })
+        .is_some()
+    }
+
     /// The layers of a VM in a boot. During a reset, the guest of the next boot runs before the VM has its new layers.
     pub fn layers_in(&self, vm: &Vm, boot: u64) -> Layers {
         let after_reset = || {
@@ -321,6 +334,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     if let Some(before) = before {
         collect_source(state, now, before);
     }
+    serving::follow_power(state, now, vm);
 }
 
 /// Records the result of a suspension. On success the VM has no process and its state is on disk. On failure it
@@ -345,9 +359,26 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
             vm.reason.clear();
             vm.next_start = None;
         });
+        serving::follow_power(state, now, vm);
+        if state.version >= SECOND {
+            replace_earlier_moment(state, now, operation.snapshot);
+        }
     }
     // Deletes the snapshot if the suspension failed or the VM was deleted in the meantime.
     removal::collect(state, now, Some(operation.snapshot));
+}
+
+/// Lets a suspension take the place of the VM's previous one in the tree of snapshots. Otherwise a VM that sleeps often
+/// would keep all of its suspensions. Each snapshot names all files that it needs.
+fn replace_earlier_moment(state: &mut State, now: Millis, id: SnapshotId) {
+    let earlier = state.snapshots.get(&id).and_then(|moment| {
+        let parent = state.snapshots.get(&moment.parent?)?;
+        (parent.vm.vm == moment.vm.vm && parent.name.is_none()).then(|| Arc::clone(parent))
+    });
+    if let (Some(earlier), Some(moment)) = (earlier, state.snapshots.get_mut(&id)) {
+        Arc::make_mut(moment).parent = earlier.parent;
+        removal::collect(state, now, Some(earlier.id));
+    }
 }
 
 /// Discards the saved state of a suspended VM that is stopped. Its next start boots from its disk.

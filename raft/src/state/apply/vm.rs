@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{devices, moving, operation, removal, reset, schedule as schedules};
+use super::{devices, moving, operation, removal, reset, schedule as schedules, serving};
 use crate::state::{
     command::{PowerAction, VmReport},
     ids::{NodeId, VmId},
@@ -53,6 +53,7 @@ pub(super) fn set_power(
     if vm.power == Power::Suspended {
         reset::forget_moment(state, now, id);
     }
+    serving::follow_power(state, now, id);
     Ok(Response::Vm(id))
 }
 
@@ -138,6 +139,7 @@ pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
         return;
     };
     state.ports.remove(&id);
+    state.serving.remove(&id);
     state.first_boots.remove(&id);
     moving::forget_stay(state, vm.node, id);
     removal::bury(

@@ -1,10 +1,10 @@
 //! Types of the commands' fields that are not part of the state's objects.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use crate::state::{
     ids::{NodeId, VmId},
-    model::{Ending, Labels, Millis, Mount, Phase, Schedule},
+    model::{Ending, Labels, Millis, Mount, Phase, Schedule, Serving},
 };
 
 /// A change of a VM's snapshot schedule.
@@ -126,7 +126,7 @@ pub struct VmReport {
     pub next_start: Option<Millis>,
 }
 
-/// The layers and devices that a user requests for a new VM.
+/// What a user can request both for a new VM and for forks: layers, devices, and how they are served.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attach {
     /// Changes of the layers. A fork keeps those at other paths.
@@ -135,6 +135,8 @@ pub struct Attach {
     pub devices: Option<Vec<String>>,
     /// Whether the VM waits if the devices are not free.
     pub waits_for_devices: bool,
+    /// When the VM sleeps, and whether it is a sandbox.
+    pub serving: Arc<Serving>,
 }
 
 /// The layers that a user requests at one path.

@@ -10,6 +10,7 @@ mod life;
 mod map;
 mod node;
 mod operation;
+mod serving;
 mod snapshot;
 mod vm;
 
@@ -20,6 +21,7 @@ pub use life::*;
 pub use map::*;
 pub use node::*;
 pub use operation::*;
+pub use serving::*;
 pub use snapshot::*;
 pub use vm::*;
 
@@ -103,6 +105,10 @@ pub struct State {
     pub devices: SharedMap<NodeId, Arc<Vec<HostDevice>>>,
     /// The devices that VMs may use, by node and address.
     pub released: SharedMap<(NodeId, String), Arc<Released>>,
+    /// The SHA-256 of each API key. Its other properties are in `certificates`.
+    pub keys: SharedMap<CertificateId, [u8; 32]>,
+    /// The VMs that have public ports, sleep, or are sandboxes.
+    pub serving: SharedMap<VmId, Arc<Serving>>,
 }
 
 /// A host port that forwards to a VM's published port.

@@ -26,6 +26,7 @@ mod resize;
 mod resting;
 mod samples;
 mod schedule;
+mod serving;
 mod told;
 mod vms;
 mod world;

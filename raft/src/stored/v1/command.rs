@@ -19,6 +19,7 @@ use crate::{
     state as m,
     stored::{
         attachments::{HostDevice, LayersReport, MountRequest},
+        gateway::GatewayCommand,
         mirror::{Mirror, mirrors},
     },
 };
@@ -194,6 +195,7 @@ mirrors! {
         ReportDevices { node: NodeId, all: Vec<HostDevice> },
         ReleaseDevice { node: String, address: String, name: String },
         ReclaimDevice { node: String, address: String },
+        Gateway(command: GatewayCommand),
     }
     enum ObjectName { Image(name: String), Vm(name: String), Snapshot(name: String) }
     enum ScheduleChange { Stop, Follow(schedule: Schedule) }

@@ -26,7 +26,7 @@ pub fn look() -> io::Result<Looks> {
 }
 
 /// Returns a field of `/proc/meminfo` in bytes, or 0 if the field is missing.
-fn field(text: &str, name: &str) -> u64 {
+pub fn field(text: &str, name: &str) -> u64 {
     let line = text.lines().find_map(|line| line.strip_prefix(name));
     let kib = line.and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
     kib.unwrap_or_default() << 10

@@ -14,6 +14,7 @@ mod layers;
 pub mod local;
 mod look;
 mod port;
+mod sandbox;
 mod settle;
 mod terminal;
 pub mod users;
@@ -63,6 +64,7 @@ struct Agent {
     identity: watch::Sender<Option<Arc<Identity>>>,
     /// The programs whose stream the host can continue.
     calls: exec::Calls,
+    sandbox: sandbox::Service,
 }
 
 /// Properties that are the same in all forks. They are read once, so that answering a greeting
@@ -117,6 +119,7 @@ impl Agent {
             link: watch::Sender::new(None),
             identity: watch::Sender::new(None),
             calls: exec::Calls::default(),
+            sandbox: sandbox::Service::default(),
         }
     }
 
@@ -421,6 +424,7 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Send(send)) => files::send(stream, send).await,
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
+        Some(request::What::Sandbox(_)) => agent.sandbox.answer(stream).await,
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
         Some(request::What::Look(_)) => reply(stream, look::look()).await,
         Some(request::What::Mounts(mounts)) if mounts.incarnation == identity.incarnation => {

@@ -8,7 +8,7 @@
 mod calls;
 mod input;
 mod output;
-mod start;
+pub mod start;
 
 use std::{
     io,

@@ -1,0 +1,87 @@
+//! What the gateway needs from its agent.
+
+use std::{net::SocketAddr, sync::Arc};
+
+use hyper::{Request, Response};
+use raft::{
+    node::Published,
+    state::{Millis, State, VmId},
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout},
+};
+use tonic::{Code, Status, body::Body};
+
+use crate::limits::{RETRY_PATIENCE, RETRY_PAUSE};
+
+/// The agent in which a gateway runs.
+#[async_trait::async_trait]
+pub trait Agent: Send + Sync + 'static {
+    /// This node's copy of the replicated state.
+    fn published(&self) -> watch::Receiver<Published>;
+    /// The cluster's time.
+    fn now(&self) -> Millis;
+    /// False while the copy of the state may be as old as the agent's last run.
+    fn has_caught_up(&self) -> bool;
+    /// Waits until the copy of the state has all committed changes.
+    async fn catch_up(&self, deadline: Instant) -> Result<(), Status>;
+    /// Answers a gRPC request for the [`trust::tls::accept::Peer`] in its extensions.
+    async fn call(&self, request: Request<Body>) -> Response<Body>;
+    /// Records a refused request in the audit log.
+    fn refused(&self, from: SocketAddr, why: &str);
+}
+
+impl dyn Agent {
+    /// This node's copy of the state, which may lag behind.
+    pub(crate) fn state(&self) -> Arc<State> {
+        Arc::clone(&self.published().borrow().view)
+    }
+
+    /// The state with all committed changes.
+    pub(crate) async fn latest(&self) -> Result<Arc<State>, Status> {
+        retry(|| self.catch_up(Instant::now() + RETRY_PATIENCE)).await?;
+        Ok(self.state())
+    }
+
+    /// Searches this node's copy of the state, and the latest state only if that finds nothing.
+    pub(crate) async fn find<T>(
+        &self,
+        search: impl Fn(&State) -> Option<T>,
+    ) -> Result<Option<T>, Status> {
+        match search(&self.state()).filter(|_| self.has_caught_up()) {
+            None => Ok(search(&*self.latest().await?)),
+            found => Ok(found),
+        }
+    }
+
+    /// The latest state, after the operations on a VM have ended, if they do so soon.
+    pub(crate) async fn settled(&self, vm: VmId) -> Result<Arc<State>, Status> {
+        self.latest().await?;
+        let mut published = self.published();
+        drop(
+            timeout(
+                RETRY_PATIENCE,
+                published.wait_for(|now| !now.view.has_operation(vm)),
+            )
+            .await,
+        );
+        Ok(self.state())
+    }
+}
+
+/// Repeats an attempt while there is no leader, or another agent restarts. HTTP clients give up within a second.
+pub(crate) async fn retry<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Status>
+where
+    F: Future<Output = Result<T, Status>>,
+{
+    let begun = Instant::now();
+    loop {
+        match attempt().await {
+            Err(status)
+                if status.code() == Code::Unavailable && begun.elapsed() < RETRY_PATIENCE => {}
+            outcome => return outcome,
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}

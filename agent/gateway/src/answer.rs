@@ -1,0 +1,110 @@
+//! Builds answers.
+
+use bytes::Bytes;
+use futures::{Stream, TryStreamExt as _};
+use http_body_util::{Full, StreamBody};
+use hyper::{
+    Response, StatusCode,
+    body::Frame,
+    header::{self, HeaderValue},
+};
+use serde_json::{Value, json};
+use tonic::{Code, Status, body::Body};
+use tonic_types::StatusExt as _;
+
+pub type Answer = Response<Body>;
+
+pub const JSON: &str = "application/json";
+
+fn new(status: StatusCode, kind: &'static str, body: Body) -> Answer {
+    let mut answer = Response::new(body);
+    *answer.status_mut() = status;
+    set(&mut answer, header::CONTENT_TYPE, kind);
+    // Many answers hold data of guests, which a browser must not take for a page.
+    set(&mut answer, header::X_CONTENT_TYPE_OPTIONS, "nosniff");
+    if matches!(
+        status,
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
+    ) {
+        set(&mut answer, header::RETRY_AFTER, "1");
+    }
+    answer
+}
+
+pub fn set(answer: &mut Answer, name: header::HeaderName, value: &'static str) {
+    answer
+        .headers_mut()
+        .insert(name, HeaderValue::from_static(value));
+}
+
+pub fn whole(status: StatusCode, kind: &'static str, content: impl Into<Bytes>) -> Answer {
+    new(status, kind, Body::new(Full::new(content.into())))
+}
+
+pub fn json(status: StatusCode, value: &Value) -> Answer {
+    whole(status, JSON, format!("{value}\n"))
+}
+
+pub fn nothing() -> Answer {
+    whole(StatusCode::NO_CONTENT, JSON, "")
+}
+
+/// An answer that is sent while it is produced. An error breaks it off, so that it does not look complete.
+pub fn streamed(
+    kind: &'static str,
+    parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+) -> Answer {
+    new(
+        StatusCode::OK,
+        kind,
+        Body::new(StreamBody::new(parts.map_ok(Frame::data))),
+    )
+}
+
+/// An error outside the Connect protocol. This is also E2B's format.
+pub fn problem(status: StatusCode, message: &str) -> Answer {
+    json(
+        status,
+        &json!({"code": status.as_u16(), "message": message}),
+    )
+}
+
+/// Like [`problem`], for an error of the API with its hint.
+pub fn failure(status: &Status) -> Answer {
+    let hint = status
+        .get_details_error_info()
+        .and_then(|mut info| info.metadata.remove("hint"));
+    match hint.filter(|hint| !hint.is_empty()) {
+        Some(hint) => problem(
+            meaning(status.code()).1,
+            &format!("{}; {hint}", status.message()),
+        ),
+        None => problem(meaning(status.code()).1, status.message()),
+    }
+}
+
+/// The name and the HTTP status of a code in the Connect protocol.
+pub fn meaning(code: Code) -> (&'static str, StatusCode) {
+    let (name, number) = match code {
+        Code::Cancelled => ("canceled", 499),
+        Code::Ok | Code::Unknown => ("unknown", 500),
+        Code::InvalidArgument => ("invalid_argument", 400),
+        Code::DeadlineExceeded => ("deadline_exceeded", 504),
+        Code::NotFound => ("not_found", 404),
+        Code::AlreadyExists => ("already_exists", 409),
+        Code::PermissionDenied => ("permission_denied", 403),
+        Code::ResourceExhausted => ("resource_exhausted", 429),
+        Code::FailedPrecondition => ("failed_precondition", 400),
+        Code::Aborted => ("aborted", 409),
+        Code::OutOfRange => ("out_of_range", 400),
+        Code::Unimplemented => ("unimplemented", 501),
+        Code::Internal => ("internal", 500),
+        Code::Unavailable => ("unavailable", 503),
+        Code::DataLoss => ("data_loss", 500),
+        Code::Unauthenticated => ("unauthenticated", 401),
+    };
+    (
+        name,
+        StatusCode::from_u16(number).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+    )
+}

@@ -1,0 +1,152 @@
+//! The framing and the errors of the Connect protocol.
+
+use std::future::ready;
+
+use async_compression::tokio::bufread::GzipDecoder;
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use bytes::{Bytes, BytesMut};
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use hyper::{HeaderMap, StatusCode};
+use prost::Message as _;
+use serde_json::{Value, json};
+use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LinesCodec};
+use tonic::Status;
+use tonic_types::{StatusExt as _, pb};
+
+use crate::{
+    answer::{self, Answer, meaning},
+    body::{self, Request, header, invalid},
+    limits,
+};
+
+pub const JSON_STREAM: &str = "application/connect+json";
+pub const LINES: &str = "application/x-ndjson";
+
+/// Bytes before a message in an envelope: flags and length.
+const HEADER: usize = 5;
+const COMPRESSED: u8 = 1;
+const LAST: u8 = 2;
+
+pub type Messages = BoxStream<'static, Result<Bytes, Status>>;
+
+/// How the messages in a body are separated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Framing {
+    /// There is only one.
+    Whole,
+    /// By Connect's envelopes.
+    Envelopes,
+    /// By line breaks. Not part of Connect: this is for `curl` and `jq`.
+    Lines,
+}
+
+impl Framing {
+    pub fn read(self, request: Request) -> Result<Messages, Status> {
+        let reader = body::reader(request)?;
+        Ok(match self {
+            Self::Whole => stream::once(body::message(reader)).boxed(),
+            Self::Lines => {
+                let lines =
+                    FramedRead::new(reader, LinesCodec::new_with_max_length(limits::MESSAGE));
+                lines
+                    .try_filter(|line| ready(!line.trim().is_empty()))
+                    .map_ok(Bytes::from)
+                    .map_err(invalid)
+                    .boxed()
+            }
+            Self::Envelopes => {
+                let mut codec = LengthDelimitedCodec::builder();
+                codec
+                    .length_field_offset(1)
+                    .length_adjustment(HEADER as isize)
+                    .num_skip(0)
+                    .max_frame_length(limits::MESSAGE);
+                codec
+                    .new_read(reader)
+                    .map_err(invalid)
+                    .and_then(unwrap)
+                    .boxed()
+            }
+        })
+    }
+
+    /// Builds the answer of a call. `kind` is its content type.
+    pub async fn answer(self, kind: &'static str, outcome: Result<Messages, Status>) -> Answer {
+        let messages = match (self, outcome) {
+            (Self::Whole, Ok(messages)) => {
+                return match messages.try_collect::<Vec<_>>().await {
+                    Ok(only) => answer::whole(StatusCode::OK, kind, only.concat()),
+                    Err(status) => failure(&status),
+                };
+            }
+            (_, Ok(messages)) => messages,
+            (Self::Envelopes, Err(status)) => stream::iter([Err(status)]).boxed(),
+            (_, Err(status)) => return failure(&status),
+        };
+        let parts = stream::unfold(Some(messages), move |messages| async move {
+            let mut messages = messages?;
+            let end = match messages.next().await {
+                Some(Ok(message)) => return Some((self.wrap(0, message), Some(messages))),
+                Some(Err(status)) => json!({"error": error(&status)}),
+                None if self == Self::Lines => return None,
+                None => json!({}),
+            };
+            Some((self.wrap(LAST, format!("{end}\n").into()), None))
+        });
+        answer::streamed(kind, parts.map(Ok))
+    }
+
+    fn wrap(self, flags: u8, message: Bytes) -> Bytes {
+        match self {
+            Self::Envelopes => [
+                &[flags][..],
+                &(message.len() as u32).to_be_bytes(),
+                &message,
+            ]
+            .concat()
+            .into(),
+            Self::Whole | Self::Lines => message,
+        }
+    }
+}
+
+async fn unwrap(mut envelope: BytesMut) -> Result<Bytes, Status> {
+    let message = envelope.split_off(HEADER).freeze();
+    match envelope[0] {
+        0 => Ok(message),
+        COMPRESSED => body::message(GzipDecoder::new(&message[..])).await,
+        flags => Err(invalid(format_args!("a message has the flags {flags}"))),
+    }
+}
+
+/// The caller's time limit in milliseconds.
+pub fn timeout(headers: &HeaderMap) -> Result<Option<u64>, Status> {
+    match header(headers, "connect-timeout-ms") {
+        "" | "0" => Ok(None),
+        text if text.len() <= 10 => text
+            .parse()
+            .map(Some)
+            .map_err(|error| invalid(format_args!("Connect-Timeout-Ms: {error}"))),
+        _ => Err(invalid("Connect-Timeout-Ms has more than ten digits")),
+    }
+}
+
+/// The answer of a call that failed before its first message.
+pub fn failure(status: &Status) -> Answer {
+    answer::json(meaning(status.code()).1, &error(status))
+}
+
+fn error(status: &Status) -> Value {
+    let details = pb::Status::decode(status.details()).unwrap_or_default().details.into_iter().map(|detail| {
+        let kind = detail.type_url.rsplit('/').next().unwrap_or_default();
+        let mut shown = json!({"type": kind, "value": BASE64_STANDARD_NO_PAD.encode(&detail.value)});
+        if let Some(info) = status.get_details_error_info().filter(|_| kind == "google.rpc.ErrorInfo") {
+            shown["debug"] = json!({"reason": info.reason, "domain": info.domain, "metadata": info.metadata});
+        }
+        shown
+    });
+    json!({"code": meaning(status.code()).0, "message": status.message(), "details": details.collect::<Value>()})
+}

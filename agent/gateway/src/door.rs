@@ -1,0 +1,134 @@
+//! Checks credentials, and limits the rate of requests.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    num::NonZeroU32,
+    sync::Arc,
+};
+
+use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
+use hyper::HeaderMap;
+use raft::state::{CertificateId, State, VmId};
+use tonic::Status;
+
+use crate::{
+    agent::Agent,
+    body::{authorization, header},
+    caller::{Caller, holder},
+    limits,
+    secret::{self, PREFIX, Purpose},
+};
+
+/// The counters of requests.
+pub struct Door {
+    pub agent: Arc<dyn Agent>,
+    by_key: DefaultKeyedRateLimiter<CertificateId>,
+    unknown: DefaultKeyedRateLimiter<IpAddr>,
+}
+
+impl Door {
+    pub fn new(agent: Arc<dyn Agent>, rate: NonZeroU32) -> Self {
+        Self {
+            agent,
+            by_key: RateLimiter::keyed(Quota::per_second(rate)),
+            unknown: RateLimiter::keyed(Quota::per_second(limits::UNKNOWN_RATE)),
+        }
+    }
+
+    pub fn tidy(&self) {
+        self.by_key.retain_recent();
+        self.unknown.retain_recent();
+    }
+}
+
+/// The API key in a request. Browsers never add these headers by themselves, unlike cookies and Basic authentication.
+pub fn key_in(headers: &HeaderMap) -> Option<&str> {
+    let places = [
+        header(headers, "x-api-key"),
+        authorization(headers, "bearer").unwrap_or_default(),
+    ];
+    places.into_iter().find(|key| key.starts_with(PREFIX))
+}
+
+/// A request whose credentials are not checked yet.
+#[derive(Clone, Copy)]
+pub struct Visit<'a> {
+    pub door: &'a Door,
+    pub from: SocketAddr,
+}
+
+impl Visit<'_> {
+    /// Admits a request to an API by its key.
+    pub async fn to_api(self, headers: &HeaderMap) -> Result<Caller, Status> {
+        let missing = "send an API key from `fpagent key create` as `Authorization: Bearer KEY` or `X-API-Key: KEY`";
+        let key = key_in(headers).ok_or_else(|| self.refuse(missing))?;
+        self.count(self.with_key(key).await?)
+    }
+
+    pub async fn with_key(self, key: &str) -> Result<Caller, Status> {
+        let hash = secret::sha256(key.as_bytes());
+        self.admit(|state| state.key(&hash)).await
+    }
+
+    pub async fn with_token(
+        self,
+        token: &str,
+        vm: VmId,
+        purpose: Purpose,
+    ) -> Result<Caller, Status> {
+        self.admit(|state| secret::key_of_token(state, token, vm, purpose))
+            .await
+    }
+
+    /// Admits the holder of the key that `identify` finds.
+    pub async fn admit(
+        self,
+        identify: impl Fn(&State) -> Option<CertificateId>,
+    ) -> Result<Caller, Status> {
+        let agent = &self.door.agent;
+        let key = self
+            .find(identify)
+            .await?
+            .ok_or_else(|| self.refuse("unknown API key or access token"))?;
+        let user = holder(&agent.state(), key, agent.now());
+        let user = user
+            .ok_or_else(|| self.refuse(&format!("the API key {key} has expired or was revoked")))?;
+        Ok(Caller {
+            agent: Arc::clone(agent),
+            user,
+            from: self.from,
+        })
+    }
+
+    /// Searches the state for a stranger. A miss costs a round trip to the leader, so misses are limited.
+    pub async fn find<T>(self, search: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Status> {
+        if search(&self.door.agent.state()).is_none() {
+            self.count_unknown()?;
+        }
+        self.door.agent.find(search).await
+    }
+
+    /// Counts a request against the rate of its key.
+    pub fn count(self, caller: Caller) -> Result<Caller, Status> {
+        match self.door.by_key.check_key(&caller.user.certificate) {
+            Ok(()) => Ok(caller),
+            Err(_) => Err(Status::resource_exhausted(
+                "too many requests with this key: slow down, or raise --http-rate",
+            )),
+        }
+    }
+
+    /// Counts a request against the rate of its address.
+    pub fn count_unknown(self) -> Result<(), Status> {
+        let counted = self.door.unknown.check_key(&self.from.ip());
+        counted.map_err(|_| {
+            Status::resource_exhausted("too many requests without a known key from this address")
+        })
+    }
+
+    /// Refuses the credentials, and records this.
+    pub fn refuse(self, why: &str) -> Status {
+        self.door.agent.refused(self.from, &format!("HTTP: {why}"));
+        Status::unauthenticated(why)
+    }
+}

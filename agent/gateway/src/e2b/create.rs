@@ -1,0 +1,283 @@
+//! Creates sandboxes: forks a snapshot or a sandbox, or boots an image.
+
+use std::sync::Arc;
+
+use guest::sandbox::{Pairs, What};
+use hyper::StatusCode;
+use proto::v1::{
+    self, CreateVmRequest, ForkRequest, ForkedVm, set_serving_request::Change,
+    vm_service_client::VmServiceClient,
+};
+use raft::state::{Actor, ImageId, Millis, Network, Snapshot, State, names};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tonic::Status;
+use ulid::Ulid;
+
+use super::{
+    guest::Call,
+    life,
+    team::{Team, timeout, unsupported, untagged},
+};
+use crate::{
+    answer::{self, Answer},
+    body::{self, Request, header},
+    caller::change,
+    sandbox::{Sandbox, vm_of},
+    secret::{hex, sha256},
+};
+
+/// Time for a boot in milliseconds. A sandbox's own time-out begins after it.
+const BOOT: Millis = 60_000;
+/// Default memory of a sandbox that boots, in MiB, as with E2B.
+const MEMORY: u32 = 512;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct New {
+    #[serde(rename = "templateID")]
+    template: String,
+    timeout: Option<u32>,
+    cpu_count: Option<u32>,
+    #[serde(rename = "memoryMB")]
+    memory: Option<u32>,
+    auto_pause: bool,
+    auto_pause_memory: Option<bool>,
+    auto_resume: Value,
+    paused_retention_seconds: Option<u32>,
+    #[serde(rename = "allow_internet_access")]
+    egress: Option<bool>,
+    network: Map<String, Value>,
+    metadata: Pairs,
+    env_vars: Pairs,
+    iam: Option<Value>,
+    volume_mounts: Vec<Value>,
+}
+
+impl New {
+    /// Refuses options that would have no effect, and reads the network's options.
+    fn settings(&mut self) -> Result<v1::Sandbox, Status> {
+        if self.iam.is_some() || !self.volume_mounts.is_empty() {
+            return Err(unsupported("volumes and workload identities"));
+        }
+        if self.auto_pause_memory == Some(false) {
+            return Err(unsupported("a pause without memory at the time-out"));
+        }
+        let mut public = true;
+        for (name, value) in &self.network {
+            match (name.as_str(), value) {
+                ("allowPublicTraffic", Value::Bool(allowed)) => public = *allowed,
+                ("denyOut", all) if *all == json!(["0.0.0.0/0"]) => self.egress = Some(false),
+                ("exposeLocalhostPorts", Value::Bool(true)) | (_, Value::Null) => {}
+                (_, Value::Array(list)) if list.is_empty() => {}
+                _ => {
+                    return Err(unsupported(&format!(
+                        "the network option {name}: outgoing connections are all allowed or all denied"
+                    )));
+                }
+            }
+        }
+        Ok(v1::Sandbox {
+            template: untagged(&self.template).to_owned(),
+            metadata: self.metadata.clone(),
+            timeout_ms: timeout(self.timeout),
+            pauses: self.auto_pause,
+            resumes: self.auto_resume["enabled"] == true,
+            retention_ms: Millis::from(self.paused_retention_seconds.unwrap_or(0)) * 1000,
+            public,
+        })
+    }
+}
+
+enum Template {
+    Snapshot(Arc<Snapshot>),
+    Image(ImageId),
+}
+
+/// Finds a snapshot or else an image. The owner's own image comes before a snapshot that another owner shares.
+fn template(state: &State, by: &Actor, name: &str) -> Result<Template, Status> {
+    let name = untagged(name);
+    match (
+        names::snapshot(state, by, name),
+        names::image(state, by, name),
+    ) {
+        (Ok(snapshot), Ok(image))
+            if snapshot.ownership.owner != by.owner && image.ownership.owner == by.owner =>
+        {
+            Ok(Template::Image(image.id))
+        }
+        (Ok(snapshot), _) => Ok(Template::Snapshot(Arc::clone(snapshot))),
+        (_, Ok(image)) => Ok(Template::Image(image.id)),
+        _ => Err(Status::not_found(format!(
+            "template {name:?} was not found: the owner {} needs one snapshot or image of this name; see `fpagent snapshot \
+             create` and `fpagent share`",
+            by.owner
+        ))),
+    }
+}
+
+pub async fn show_template(team: &Team, name: &str) -> Result<Answer, Status> {
+    template(
+        &*team.caller.agent.latest().await?,
+        &team.caller.actor(),
+        name,
+    )?;
+    Ok(answer::json(
+        StatusCode::OK,
+        &json!({"templateID": untagged(name), "public": false}),
+    ))
+}
+
+pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
+    let request_id = request_id(header(request.headers(), "idempotency-key"));
+    let mut new: New = body::json(request).await?;
+    let settings = new.settings()?;
+    let sandbox = match template(
+        &*team.caller.agent.latest().await?,
+        &team.caller.actor(),
+        &new.template,
+    )? {
+        Template::Snapshot(snapshot) => {
+            restore(team, &snapshot, &new, settings, request_id).await?
+        }
+        Template::Image(image) => boot(team, image, &new, settings, request_id).await?,
+    };
+    if !new.env_vars.is_empty()
+        && let Err(status) = Call::once(
+            &team.caller,
+            sandbox.vm.id,
+            What::SetEnvironment(new.env_vars),
+        )
+        .await
+    {
+        life::kill(team, sandbox.vm.id).await?;
+        return Err(status);
+    }
+    Ok(answer::json(StatusCode::CREATED, &team.hand_over(&sandbox)))
+}
+
+async fn restore(
+    team: &Team,
+    snapshot: &Snapshot,
+    new: &New,
+    settings: v1::Sandbox,
+    request_id: String,
+) -> Result<Sandbox, Status> {
+    life::check_size(&snapshot.spec, new.cpu_count, new.memory)?;
+    if new.egress == Some(false) && snapshot.spec.network == (Network::User { egress: true }) {
+        return Err(unsupported(
+            "closing a snapshot's network: use an image, or a snapshot of a VM with --no-egress",
+        ));
+    }
+    let request = ForkRequest {
+        source: format!("@{}", snapshot.id),
+        count: 1,
+        name: name(&request_id),
+        spread: snapshot.replicas > 1,
+        sandbox: Some(settings),
+        request_id,
+        ..ForkRequest::default()
+    };
+    let mut forked = change!(team.caller, VmServiceClient::fork, request).await?;
+    child(team, forked.children.pop().unwrap_or_default()).await
+}
+
+async fn boot(
+    team: &Team,
+    image: ImageId,
+    new: &New,
+    settings: v1::Sandbox,
+    request_id: String,
+) -> Result<Sandbox, Status> {
+    let timeout = settings.timeout_ms;
+    let request = CreateVmRequest {
+        name: name(&request_id),
+        image: image.to_string(),
+        cpus: new.cpu_count.unwrap_or(0),
+        memory_bytes: u64::from(new.memory.unwrap_or(MEMORY)) << 20,
+        network: Some(v1::Network {
+            no_egress: new.egress == Some(false),
+            ..v1::Network::default()
+        }),
+        sandbox: Some(v1::Sandbox {
+            timeout_ms: timeout + BOOT,
+            ..settings
+        }),
+        wait: true,
+        request_id,
+        ..CreateVmRequest::default()
+    };
+    let sandbox = created(
+        team,
+        &change!(team.caller, VmServiceClient::create_vm, request)
+            .await?
+            .id,
+    )?;
+    life::set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
+    Ok(sandbox)
+}
+
+#[derive(Deserialize)]
+pub struct Fork {
+    timeout: Option<u32>,
+    count: Option<u32>,
+}
+
+pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> {
+    let Sandbox { vm, settings, .. } = team.find(id).await?;
+    let request = ForkRequest {
+        source: vm.id.to_string(),
+        count: asked.count.unwrap_or(1),
+        name: name(&request_id("")),
+        sandbox: Some(v1::Sandbox {
+            template: settings.template,
+            metadata: settings.metadata,
+            timeout_ms: timeout(asked.timeout),
+            pauses: settings.pauses,
+            resumes: settings.resumes,
+            retention_ms: settings.retention.unwrap_or(0),
+            public: settings.is_public,
+        }),
+        ..ForkRequest::default()
+    };
+    let mut results = Vec::new();
+    for forked in change!(team.caller, VmServiceClient::fork, request)
+        .await?
+        .children
+    {
+        results.push(match child(team, forked).await {
+            Ok(sandbox) => json!({"sandbox": team.hand_over(&sandbox)}),
+            Err(status) => json!({"error": {"code": answer::meaning(status.code()).1.as_u16(), "message": status.message()}}),
+        });
+    }
+    Ok(answer::json(StatusCode::CREATED, &results.into()))
+}
+
+/// Returns the sandbox of a fork. A failed one is deleted, because its client never learns its id.
+async fn child(team: &Team, forked: ForkedVm) -> Result<Sandbox, Status> {
+    let sandbox = created(team, &forked.id);
+    if forked.error.is_empty() {
+        return sandbox;
+    }
+    if let Ok(failed) = sandbox {
+        life::kill(team, failed.vm.id).await?;
+    }
+    Err(Status::unavailable(forked.error))
+}
+
+fn created(team: &Team, vm: &str) -> Result<Sandbox, Status> {
+    let found = vm_of(vm).and_then(|vm| Sandbox::of(&team.caller.agent.state(), vm));
+    found.ok_or_else(|| Status::aborted("the sandbox has ended already"))
+}
+
+/// The request id for a client's idempotency key, or a new one.
+fn request_id(key: &str) -> String {
+    hex(&match key {
+        "" => sha256(&Ulid::new().to_bytes()),
+        key => sha256(key.as_bytes()),
+    })
+}
+
+fn name(request_id: &str) -> String {
+    format!("sandbox-{request_id:.12}")
+}

@@ -1,0 +1,154 @@
+//! Uploads and downloads. Both are streams of any length.
+
+use std::{io, pin::pin};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
+use guest::sandbox::{Pairs, What};
+use hyper::{StatusCode, header};
+use multer::Multipart;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use raft::state::VmId;
+use serde_json::Value;
+use tokio_util::io::ReaderStream;
+use tonic::Status;
+
+use super::guest::{Call, parse};
+use crate::{
+    answer::{self, Answer},
+    body::{self, Query, Request, invalid},
+    caller::Caller,
+};
+
+/// The size of a read in bytes.
+const READ: usize = 64 << 10;
+/// Maximum number of files in one request.
+const MOST_FILES: usize = 10_000;
+
+pub async fn download(caller: &Caller, vm: VmId, query: &Query) -> Result<Answer, Status> {
+    let path = query.get("path").ok_or_else(no_path)?;
+    let what = What::Read {
+        path: path.to_owned(),
+    };
+    let mut call = Call::open(caller, vm, query.get("username").unwrap_or_default(), what).await?;
+    // The first frame decides the HTTP status.
+    let first = call.next().await?;
+    let rest = stream::try_unfold(call, |mut call| async {
+        Ok(call.next().await?.map(|frame| (frame.1, call)))
+    });
+    let mut answer = match first {
+        Some(first) => answer::streamed(
+            "application/octet-stream",
+            stream::iter([Ok(first.1)]).chain(rest),
+        ),
+        None => answer::whole(StatusCode::OK, "application/octet-stream", ""),
+    };
+    let name = utf8_percent_encode(
+        path.rsplit('/').next().unwrap_or_default(),
+        NON_ALPHANUMERIC,
+    );
+    let disposition = format!("attachment; filename*=UTF-8''{name}")
+        .parse()
+        .map_err(invalid)?;
+    answer
+        .headers_mut()
+        .insert(header::CONTENT_DISPOSITION, disposition);
+    Ok(answer)
+}
+
+pub async fn upload(
+    caller: &Caller,
+    vm: VmId,
+    query: &Query,
+    request: Request,
+) -> Result<Answer, Status> {
+    let metadata: Pairs = request
+        .headers()
+        .iter()
+        .filter_map(|(name, value)| {
+            Some((
+                name.as_str().strip_prefix("x-metadata-")?.to_owned(),
+                value.to_str().ok()?.to_owned(),
+            ))
+        })
+        .collect();
+    let user = query.get("username").unwrap_or_default();
+    let open = |path: &str| {
+        Call::open(
+            caller,
+            vm,
+            user,
+            What::Write {
+                path: path.to_owned(),
+                metadata: metadata.clone(),
+            },
+        )
+    };
+    // The path in the URL comes before those in the body: only it is signed.
+    let path = query.get("path").filter(|path| !path.is_empty());
+    let boundary = multer::parse_boundary(body::header(request.headers(), "content-type"));
+    let content = ReaderStream::with_capacity(body::reader(request)?, READ);
+    let mut written: Vec<Value> = Vec::new();
+    if let Ok(boundary) = boundary {
+        let (parser, input) = mpsc::unbounded();
+        let (mut parts, mut feeder) = (Multipart::new(input, boundary), Feeder { content, parser });
+        while let Some(part) = feeder.complete(parts.next_field()).await? {
+            if written.len() == MOST_FILES {
+                return Err(invalid(format_args!(
+                    "only the first {MOST_FILES} files were written"
+                )));
+            }
+            if part.name() == Some("file") {
+                let call = open(path.or(part.file_name()).ok_or_else(no_path)?).await?;
+                let data = stream::try_unfold((part, &mut feeder), |(mut part, feeder)| async {
+                    Ok(feeder
+                        .complete(part.chunk())
+                        .await?
+                        .map(|bytes| (bytes, (part, feeder))))
+                });
+                written.push(parse(&call.upload(data.boxed()).await?)?);
+            }
+        }
+    } else {
+        let call = open(path.ok_or_else(no_path)?).await?;
+        written.push(parse(&call.upload(content.map_err(invalid)).await?)?);
+    }
+    Ok(answer::json(StatusCode::OK, &written.into()))
+}
+
+/// Gives the multipart parser input only when it needs more. By itself, it would buffer all input that is ready, and
+/// look for the end of a header without a limit.
+struct Feeder<S> {
+    content: S,
+    parser: mpsc::UnboundedSender<io::Result<Bytes>>,
+}
+
+impl<S: Stream<Item = io::Result<Bytes>> + Unpin> Feeder<S> {
+    async fn complete<T>(
+        &mut self,
+        step: impl Future<Output = multer::Result<T>>,
+    ) -> Result<T, Status> {
+        let (mut step, mut fed) = (pin!(step), 0);
+        loop {
+            if let Some(done) = step.as_mut().now_or_never() {
+                return done.map_err(invalid);
+            }
+            if fed > 2 * READ || self.parser.is_closed() {
+                return Err(invalid(
+                    "a part of the form is incomplete, or is large and not named \"file\"",
+                ));
+            }
+            match self.content.try_next().await.map_err(invalid)? {
+                Some(bytes) => {
+                    fed += bytes.len();
+                    self.parser.unbounded_send(Ok(bytes)).map_err(invalid)?;
+                }
+                None => self.parser.close_channel(),
+            }
+        }
+    }
+}
+
+fn no_path() -> Status {
+    invalid("the path is missing")
+}

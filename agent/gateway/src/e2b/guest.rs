@@ -1,0 +1,147 @@
+//! Calls the sandbox service of a guest: see [`guest::sandbox`]. Its answers may be hostile.
+
+use std::{io, pin::pin};
+
+use bytes::{Bytes, BytesMut};
+use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
+use guest::sandbox::{self, Failure, Frame, Kind, What};
+use raft::state::VmId;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+use tokio_util::codec::{Decoder, Encoder, Framed};
+use tonic::{Code, Status};
+
+use crate::{
+    caller::Caller,
+    limits::READ_PATIENCE,
+    tunnel::{End, Tunnel},
+};
+
+/// Largest piece of an upload, and largest answer that is parsed here, in bytes.
+const PIECE: usize = 64 << 10;
+
+/// An open call.
+pub struct Call(Framed<Tunnel, Frames>);
+
+impl Call {
+    pub async fn open(caller: &Caller, vm: VmId, user: &str, what: What) -> Result<Self, Status> {
+        let tunnel = Tunnel::open(caller, vm, End::Sandbox)
+            .await
+            .map_err(|status| match status.code() {
+                Code::PermissionDenied | Code::ResourceExhausted => status,
+                // Other codes would be taken for errors of the file or the command.
+                _ => Status::unavailable(status.message()),
+            })?;
+        let mut frames = Framed::new(tunnel, Frames);
+        let first = Frame::json(
+            Kind::Message,
+            &sandbox::Call {
+                user: user.to_owned(),
+                what,
+            },
+        )?;
+        // If this fails, the answer says why.
+        let _sent = frames.send(first).await;
+        Ok(Self(frames))
+    }
+
+    /// Makes a short call as root, and returns its answer.
+    pub async fn once(caller: &Caller, vm: VmId, what: What) -> Result<Bytes, Status> {
+        let answer = timeout(
+            READ_PATIENCE,
+            Self::open(caller, vm, "root", what).await?.answer(),
+        )
+        .await;
+        answer.map_err(|_| Status::unavailable("the guest's agent does not answer"))?
+    }
+
+    /// The next message or data. `None` at the end. Safe to cancel.
+    pub async fn next(&mut self) -> Result<Option<Frame>, Status> {
+        checked(self.0.next().await)
+    }
+
+    /// The only answer.
+    pub async fn answer(mut self) -> Result<Bytes, Status> {
+        only(self.0.next().await)
+    }
+
+    /// Sends data, and returns the answer. A refusal ends the upload early.
+    pub async fn upload(
+        self,
+        data: impl Stream<Item = Result<Bytes, Status>>,
+    ) -> Result<Bytes, Status> {
+        let (mut to, mut from) = self.0.split();
+        let sending = async {
+            let mut data = pin!(data);
+            while let Some(bytes) = data.try_next().await? {
+                for piece in bytes.chunks(PIECE) {
+                    if to
+                        .send(Frame(Kind::Data, bytes.slice_ref(piece)))
+                        .await
+                        .is_err()
+                    {
+                        return Ok(());
+                    }
+                }
+            }
+            // If sending fails, the answer says why.
+            let _sent = to.send(Frame::DONE).await;
+            Ok(())
+        };
+        tokio::select! {
+            Err(status) = sending => Err(status),
+            answer = from.next() => only(answer),
+        }
+    }
+}
+
+fn only(next: Option<io::Result<Frame>>) -> Result<Bytes, Status> {
+    checked(next)?
+        .map(|frame| frame.1)
+        .ok_or_else(|| Status::internal("the guest gave no answer"))
+}
+
+fn checked(next: Option<io::Result<Frame>>) -> Result<Option<Frame>, Status> {
+    let next = next.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
+    match next.map_err(|error| {
+        Status::unavailable(format!("the connection to the sandbox broke: {error}"))
+    })? {
+        Frame(Kind::Done, _) => Ok(None),
+        Frame(Kind::Failed, failure) => Err(match parse(&failure)? {
+            Failure::NotFound(text) => Status::not_found(text),
+            Failure::Exists(text) => Status::already_exists(text),
+            Failure::Invalid(text) => Status::invalid_argument(text),
+            Failure::User(text) => Status::unauthenticated(text),
+            Failure::Full(text) => Status::out_of_range(text),
+            Failure::TimedOut(text) => Status::deadline_exceeded(text),
+            Failure::Other(text) => Status::internal(text),
+        }),
+        frame => Ok(Some(frame)),
+    }
+}
+
+/// Reads a short answer.
+pub fn parse<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Status> {
+    serde_json::from_slice(&answer[..answer.len().min(PIECE)])
+        .map_err(|error| Status::internal(format!("the guest's answer is invalid: {error}")))
+}
+
+struct Frames;
+
+impl Decoder for Frames {
+    type Item = Frame;
+    type Error = io::Error;
+
+    fn decode(&mut self, buffer: &mut BytesMut) -> io::Result<Option<Frame>> {
+        Frame::take(buffer)
+    }
+}
+
+impl Encoder<Frame> for Frames {
+    type Error = io::Error;
+
+    fn encode(&mut self, frame: Frame, buffer: &mut BytesMut) -> io::Result<()> {
+        frame.put(buffer);
+        Ok(())
+    }
+}

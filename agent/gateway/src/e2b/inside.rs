@@ -1,0 +1,83 @@
+//! Admits and routes the requests to `E2B_SANDBOX_URL`.
+
+use hyper::{Method, StatusCode, header};
+use tonic::{Code, Status};
+
+use super::{files, rpc, signed};
+use crate::{
+    answer::{self, Answer},
+    body::{self, Query, Request},
+    door::Visit,
+    sandbox::{Sandbox, vm_of},
+    secret::Purpose,
+};
+
+/// Answers a request for commands or files. `id` is missing in signed URLs.
+pub async fn in_guest(visit: Visit<'_>, id: Option<&str>, request: Request) -> Answer {
+    let query = Query::of(&request);
+    let is_signed = request.uri().path() == "/files" && query.get("signature").is_some();
+    let answered = match is_signed && request.method() == Method::OPTIONS {
+        true => Ok(answer::nothing()),
+        false => route(visit, id, is_signed, &query, request).await,
+    };
+    let mut answer = answered.unwrap_or_else(|status| match status.code() {
+        Code::Unavailable => answer::problem(StatusCode::BAD_GATEWAY, status.message()),
+        Code::OutOfRange => answer::problem(StatusCode::INSUFFICIENT_STORAGE, status.message()),
+        _ => answer::failure(&status),
+    });
+    if is_signed {
+        // Signed URLs are made for browsers, and need no other credentials.
+        answer::set(&mut answer, header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+        answer::set(
+            &mut answer,
+            header::ACCESS_CONTROL_ALLOW_HEADERS,
+            "content-type, content-encoding",
+        );
+    }
+    answer
+}
+
+async fn route(
+    visit: Visit<'_>,
+    id: Option<&str>,
+    is_signed: bool,
+    query: &Query,
+    request: Request,
+) -> Result<Answer, Status> {
+    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let (caller, vm) = match (is_signed, id.and_then(vm_of)) {
+        (true, vm) => signed::admit(visit, vm, &method, query).await?,
+        (false, Some(vm)) => (
+            visit
+                .with_token(
+                    body::header(request.headers(), "x-access-token"),
+                    vm,
+                    Purpose::Guest,
+                )
+                .await?,
+            vm,
+        ),
+        (false, None) => {
+            return Err(visit.refuse("the request has neither a sandbox's id nor a signature"));
+        }
+    };
+    let caller = visit.count(caller)?;
+    if path == "/health" {
+        // Clients ask this after a broken stream, to learn whether the sandbox was killed or paused.
+        caller.agent.settled(vm).await?;
+    }
+    let sandbox = caller
+        .agent
+        .find(|state| Sandbox::of(state, vm).filter(Sandbox::answers))
+        .await?;
+    // The clients look for the words "was not found".
+    let sandbox = sandbox.ok_or_else(|| {
+        Status::unavailable("the sandbox was not found: it has ended or is paused")
+    })?;
+    match (method, path.as_str()) {
+        (Method::GET, "/health") => Ok(answer::nothing()),
+        (Method::GET, "/files") => files::download(&caller, vm, query).await,
+        (Method::POST, "/files") => files::upload(&caller, vm, query, request).await,
+        _ => rpc::answer(&caller, &sandbox, request).await,
+    }
+}

@@ -1,0 +1,154 @@
+//! Pauses, resumes and ends sandboxes.
+
+use guest::sandbox::What;
+use hyper::StatusCode;
+use proto::v1::{
+    DeleteVmRequest, PowerAction, SetServingRequest, SetVmPowerRequest, SuspendVmRequest,
+    gateway_service_client::GatewayServiceClient, set_serving_request::Change,
+    vm_service_client::VmServiceClient,
+};
+use raft::state::{Power, VmId, VmSpec};
+use serde::Deserialize;
+use tonic::Status;
+
+use super::{
+    guest::Call,
+    team::{Team, timeout, unsupported},
+};
+use crate::{
+    answer::{self, Answer},
+    caller::change,
+    sandbox::Sandbox,
+};
+
+/// The options of the calls in this file.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Asked {
+    timeout: Option<u32>,
+    /// False keeps only the disk.
+    memory: Option<bool>,
+    require_healthy_guest: Option<bool>,
+    cpu_count: Option<u32>,
+    #[serde(rename = "memoryMB")]
+    memory_size: Option<u32>,
+    paused_retention_seconds: Option<u32>,
+}
+
+pub async fn kill(team: &Team, vm: VmId) -> Result<Answer, Status> {
+    let request = DeleteVmRequest {
+        vm: vm.to_string(),
+        force: true,
+        ..Default::default()
+    };
+    change!(team.caller, VmServiceClient::delete_vm, request).await?;
+    Ok(answer::nothing())
+}
+
+pub async fn pause(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+    let sandbox = team.find_settled(id).await?;
+    if sandbox.is_paused() {
+        return Err(Status::already_exists("the sandbox is paused already"));
+    }
+    let keeps_memory = asked.memory != Some(false);
+    if !keeps_memory || asked.require_healthy_guest == Some(true) {
+        Call::once(&team.caller, sandbox.vm.id, What::Sync).await?;
+    }
+    let request = SuspendVmRequest {
+        vm: sandbox.vm.id.to_string(),
+        ..Default::default()
+    };
+    let paused = match keeps_memory {
+        true => change!(team.caller, VmServiceClient::suspend_vm, request)
+            .await
+            .map(drop),
+        false => power(team, &sandbox, PowerAction::ForceStop).await,
+    };
+    match paused {
+        // To the clients, the HTTP status of this code means that the sandbox was paused already.
+        Err(status) if status.code() == tonic::Code::Aborted => {
+            Err(Status::internal(status.message()))
+        }
+        paused => paused.map(|()| answer::nothing()),
+    }
+}
+
+/// Resumes a paused sandbox. The time-out of a running one is only ever extended.
+pub async fn connect(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+    let sandbox = team.find_settled(id).await?;
+    check_size(&sandbox.vm.spec, asked.cpu_count, asked.memory_size)?;
+    let timeout = timeout(asked.timeout);
+    if sandbox.is_paused() || team.caller.agent.now() + timeout > sandbox.settings.ends_at {
+        set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
+    }
+    if !sandbox.is_paused() {
+        return Ok(answer::json(StatusCode::OK, &team.hand_over(&sandbox)));
+    }
+    let has_memory = matches!(sandbox.vm.power, Power::Suspended | Power::Paused);
+    if has_memory && asked.memory != Some(false) {
+        // Another client may have been first.
+        if let Err(status) = power(team, &sandbox, PowerAction::Resume).await
+            && team.find_settled(id).await?.is_paused()
+        {
+            return Err(status);
+        }
+    } else {
+        if has_memory {
+            power(team, &sandbox, PowerAction::ForceStop).await?;
+        }
+        power(team, &sandbox, PowerAction::Start).await?;
+    }
+    Ok(answer::json(
+        StatusCode::CREATED,
+        &team.hand_over(&team.find(id).await?),
+    ))
+}
+
+pub async fn set_timeout(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+    set(
+        team,
+        &team.find(id).await?,
+        Change::TimeoutMs(timeout(asked.timeout)),
+    )
+    .await
+}
+
+pub async fn set_retention(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+    let time = u64::from(asked.paused_retention_seconds.unwrap_or(0)) * 1000;
+    set(team, &team.find(id).await?, Change::RetentionMs(time)).await
+}
+
+pub async fn set(team: &Team, sandbox: &Sandbox, change: Change) -> Result<Answer, Status> {
+    let request = SetServingRequest {
+        vm: sandbox.vm.id.to_string(),
+        change: Some(change),
+        ..Default::default()
+    };
+    change!(team.caller, GatewayServiceClient::set_serving, request).await?;
+    Ok(answer::nothing())
+}
+
+async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<(), Status> {
+    let request = SetVmPowerRequest {
+        vm: sandbox.vm.id.to_string(),
+        action: action.into(),
+        ..Default::default()
+    };
+    change!(team.caller, VmServiceClient::set_vm_power, request)
+        .await
+        .map(drop)
+}
+
+/// Refuses another size than a machine has. `memory` is in MiB.
+pub fn check_size(spec: &VmSpec, cpus: Option<u32>, memory: Option<u32>) -> Result<(), Status> {
+    let mib = spec.memory_bytes >> 20;
+    match cpus.is_none_or(|cpus| cpus == spec.cpus)
+        && memory.is_none_or(|memory| u64::from(memory) == mib)
+    {
+        true => Ok(()),
+        false => Err(unsupported(&format!(
+            "resizing a machine of {} processors and {mib} MiB: use an image as the template",
+            spec.cpus
+        ))),
+    }
+}

@@ -1,0 +1,102 @@
+//! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
+
+mod create;
+mod files;
+mod guest;
+mod inside;
+mod life;
+mod lists;
+mod observe;
+mod rpc;
+mod signed;
+mod snapshots;
+mod team;
+
+use hyper::StatusCode;
+use percent_encoding::percent_decode_str;
+use tonic::Status;
+
+pub use self::inside::in_guest;
+use self::team::Team;
+use crate::{
+    answer::{self, Answer},
+    body::{self, Query, Request},
+    door::Visit,
+};
+
+/// The port at which the clients expect commands and files.
+pub const GUEST_PORT: u16 = 49983;
+
+/// Answers a request to `E2B_API_URL`.
+pub async fn manage(visit: Visit<'_>, domain: &str, request: Request) -> Answer {
+    let answered = async {
+        let caller = visit.to_api(request.headers()).await?;
+        let port = body::authority(&request).and_then(|authority| authority.port_u16());
+        let domain = port.map_or_else(|| domain.to_owned(), |port| format!("{domain}:{port}"));
+        route(&Team { caller, domain }, request).await
+    };
+    answered
+        .await
+        .unwrap_or_else(|status| answer::failure(&status))
+}
+
+async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
+    let (method, query) = (request.method().clone(), Query::of(&request));
+    let path = percent_decode_str(request.uri().path())
+        .decode_utf8_lossy()
+        .into_owned();
+    let parts: Vec<&str> = path
+        .split('/')
+        .skip_while(|part| ["", "v2", "v3"].contains(part))
+        .collect();
+    let unsupported = |why: &str| {
+        Err(Status::unimplemented(format!(
+            "Forky Pig does not support {method} {path}: {why}"
+        )))
+    };
+    match (method.as_str(), &parts[..]) {
+        ("POST", ["sandboxes"]) => create::create(team, request).await,
+        ("GET", ["sandboxes"]) => lists::sandboxes(team, &query).await,
+        ("GET", ["sandboxes", id]) => Ok(answer::json(
+            StatusCode::OK,
+            &team.describe(&team.find(id).await?),
+        )),
+        ("DELETE", ["sandboxes", id]) => life::kill(team, team.find(id).await?.vm.id).await,
+        ("POST", ["sandboxes", id, "fork"]) => {
+            create::fork(team, id, body::json(request).await?).await
+        }
+        ("POST", ["sandboxes", id, "connect" | "resume"]) => {
+            life::connect(team, id, body::json(request).await?).await
+        }
+        ("POST", ["sandboxes", id, "pause"]) => {
+            life::pause(team, id, body::json(request).await?).await
+        }
+        ("POST", ["sandboxes", id, "timeout"]) => {
+            life::set_timeout(team, id, body::json(request).await?).await
+        }
+        ("PUT", ["sandboxes", id, "paused-retention"]) => {
+            life::set_retention(team, id, body::json(request).await?).await
+        }
+        ("GET", ["sandboxes", id, "metrics"]) => observe::metrics(team, id, &query).await,
+        ("GET", ["sandboxes", id, "logs"]) => observe::logs(team, id, &query).await,
+        ("POST", ["sandboxes", id, "snapshots"]) => {
+            snapshots::create(team, id, body::json(request).await?).await
+        }
+        ("GET", ["snapshots"]) => lists::snapshots(team, &query).await,
+        ("DELETE", ["templates", name]) if *name != "tags" => snapshots::delete(team, name).await,
+        ("GET", ["templates", "aliases", name]) => create::show_template(team, name).await,
+        (_, ["sandboxes", _, "network"]) => unsupported("a VM's network is chosen when it boots"),
+        (_, ["templates", ..]) => {
+            unsupported("make templates with `fpagent image build` and `fpagent snapshot create`")
+        }
+        (_, ["volumes", ..]) => {
+            unsupported("there are no volumes; `fpagent layer` gives folders to many VMs")
+        }
+        (_, ["secrets", ..]) => unsupported(
+            "secrets are not stored; pass them as variables, or with `fpagent fork --secret`",
+        ),
+        _ => unsupported(
+            "docs/e2b.md lists E2B's calls that work, and /openapi.json Forky Pig's own",
+        ),
+    }
+}

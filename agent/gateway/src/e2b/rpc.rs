@@ -1,0 +1,145 @@
+//! E2B's services for commands and files, which use the Connect protocol with JSON.
+
+use std::{future::ready, time::Duration};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use guest::sandbox::{Frame, Kind, What};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tonic::Status;
+
+use super::guest::Call;
+use crate::{
+    answer::{self, Answer},
+    body::{self, Request, invalid},
+    caller::Caller,
+    connect::wire::{self, Framing, Messages},
+    sandbox::Sandbox,
+};
+
+/// Interval of the messages that keep a quiet stream open in proxies.
+const KEEPALIVE: Duration = Duration::from_secs(25);
+
+/// What a method sends and receives.
+#[derive(Clone, Copy)]
+enum Shape {
+    Unary,
+    /// A stream of answers, with this message to keep it open.
+    Events(&'static str),
+    Input,
+    InputStream,
+}
+
+fn shape(service: &str, method: &str) -> Option<Shape> {
+    Some(match (service, method) {
+        ("/process.Process", "Start" | "Connect") => Shape::Events(r#"{"event":{"keepalive":{}}}"#),
+        ("/process.Process", "SendInput") => Shape::Input,
+        ("/process.Process", "StreamInput") => Shape::InputStream,
+        ("/filesystem.Filesystem", "WatchDir") => Shape::Events(r#"{"keepalive":{}}"#),
+        ("/process.Process", "List" | "Update" | "SendSignal" | "CloseStdin")
+        | (
+            "/filesystem.Filesystem",
+            "Stat" | "MakeDir" | "Move" | "ListDir" | "Remove" | "CreateWatcher"
+            | "GetWatcherEvents" | "RemoveWatcher",
+        ) => Shape::Unary,
+        _ => return None,
+    })
+}
+
+pub async fn answer(
+    caller: &Caller,
+    sandbox: &Sandbox,
+    request: Request,
+) -> Result<Answer, Status> {
+    let path = request.uri().path().to_owned();
+    let (service, method) = path.rsplit_once('/').unwrap_or_default();
+    let shape = shape(service, method)
+        .ok_or_else(|| Status::unimplemented(format!("Forky Pig does not support {path}")))?;
+    let (framing, kind) = match shape {
+        Shape::Unary | Shape::Input => (Framing::Whole, answer::JSON),
+        Shape::Events(_) | Shape::InputStream => (Framing::Envelopes, wire::JSON_STREAM),
+    };
+    let (user, _) = body::basic(request.headers()).unwrap_or_default();
+    let limit = wire::timeout(request.headers())?;
+    let open = async |what: Value| {
+        let mut what = serde_json::from_value(what).map_err(invalid)?;
+        if let What::Start(start) = &mut what {
+            let about = [
+                ("E2B_SANDBOX", "true"),
+                ("E2B_SANDBOX_ID", &sandbox.id),
+                ("E2B_TEMPLATE_ID", &sandbox.settings.template),
+            ];
+            start.about = about
+                .map(|(name, value)| (name.to_owned(), value.to_owned()))
+                .into();
+            start.timeout = limit;
+        }
+        Call::open(caller, sandbox.vm.id, &user, what).await
+    };
+    let called = async {
+        let mut requests = framing
+            .read(request)?
+            .and_then(|message| ready(body::parse::<Value>(&message)));
+        let first = requests
+            .try_next()
+            .await?
+            .ok_or_else(|| invalid("there is no message"))?;
+        let only = match shape {
+            Shape::Events(keepalive) => {
+                return Ok(events(open(json!({method: first})).await?, keepalive));
+            }
+            Shape::Unary => open(json!({method: first})).await?.answer().await,
+            Shape::Input => {
+                open(json!({"Input": first}))
+                    .await?
+                    .upload(stream::iter([input(&first)]))
+                    .await
+            }
+            Shape::InputStream => {
+                let data = requests.and_then(|message| ready(input(&message["data"])));
+                open(json!({"Input": first["start"]}))
+                    .await?
+                    .upload(data)
+                    .await
+            }
+        };
+        Ok(stream::iter([only]).boxed())
+    };
+    Ok(framing.answer(kind, called.await).await)
+}
+
+/// The data in a message of input. Empty for a message that only keeps the stream open.
+fn input(message: &Value) -> Result<Bytes, Status> {
+    let text = ["stdin", "pty"]
+        .into_iter()
+        .find_map(|field| message["input"][field].as_str());
+    BASE64_STANDARD
+        .decode(text.unwrap_or_default())
+        .map(Bytes::from)
+        .map_err(invalid)
+}
+
+fn events(call: Call, keepalive: &'static str) -> Messages {
+    let events = stream::try_unfold(call, move |mut call| async move {
+        let event = match timeout(KEEPALIVE, call.next()).await {
+            Ok(next) => next?.map(event),
+            Err(_) => Some(keepalive.into()),
+        };
+        Ok(event.map(|event| (event, call)))
+    });
+    events.boxed()
+}
+
+fn event(Frame(kind, bytes): Frame) -> Bytes {
+    let field = match kind {
+        Kind::Data => "stdout",
+        Kind::Errors => "stderr",
+        Kind::Terminal => "pty",
+        Kind::Message | Kind::Done | Kind::Failed => return bytes,
+    };
+    json!({"event": {"data": {field: BASE64_STANDARD.encode(bytes)}}})
+        .to_string()
+        .into()
+}

@@ -1,0 +1,93 @@
+//! Signed URLs of files. Clients compute the signature from a sandbox's token.
+
+use std::collections::BTreeMap;
+
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use hyper::Method;
+use raft::state::{CertificateId, State, VmId};
+use tokio::{sync::Semaphore, task::spawn_blocking};
+use tonic::Status;
+
+use crate::{
+    body::Query,
+    caller::Caller,
+    door::Visit,
+    secret::{Purpose, same, sha256, token},
+};
+
+/// Longest path and user name together, bytes.
+const LONGEST: usize = 4096;
+
+/// Strangers can cause searches, so all of them together get one thread.
+static SEARCHES: Semaphore = Semaphore::const_new(1);
+
+/// Finds the key and the sandbox for which a URL was signed.
+pub async fn admit(
+    visit: Visit<'_>,
+    vm: Option<VmId>,
+    method: &Method,
+    query: &Query,
+) -> Result<(Caller, VmId), Status> {
+    visit.count_unknown()?;
+    let expires = query.parse::<i64>("signature_expiration")?;
+    if expires.is_some_and(|at| i128::from(at) * 1000 < visit.door.agent.now().into()) {
+        return Err(visit.refuse("the signature has expired"));
+    }
+    let [path, user, signature] = ["path", "username", "signature"]
+        .map(|name| query.get(name).unwrap_or_default().to_owned());
+    // With a colon in the user, parts of a signed path could be read as another operation.
+    if user.contains(':') || path.len() + user.len() > LONGEST {
+        return Err(visit.refuse("invalid user or path"));
+    }
+    let operation = if method == Method::GET {
+        "read"
+    } else {
+        "write"
+    };
+    let end = expires.map(|at| format!(":{at}")).unwrap_or_default();
+    let fits = move |token: String| {
+        let hash = sha256(format!("{path}:{operation}:{user}:{token}{end}").as_bytes());
+        same(
+            &signature,
+            &format!("v1_{}", BASE64_STANDARD_NO_PAD.encode(hash)),
+        )
+    };
+    let state = visit.door.agent.latest().await?;
+    let turn = SEARCHES.acquire().await;
+    let found = spawn_blocking(move || {
+        let _turn = turn;
+        search(&state, vm, fits)
+    });
+    let found = found
+        .await
+        .map_err(|error| Status::internal(error.to_string()))?;
+    let (key, vm) =
+        found.ok_or_else(|| visit.refuse("the signature is wrong, or its sandbox has ended"))?;
+    Ok((visit.admit(|_| Some(key)).await?, vm))
+}
+
+/// With `E2B_SANDBOX_URL`, a signed URL does not name its sandbox. So each sandbox is tried with each key of its owner.
+fn search(
+    state: &State,
+    only: Option<VmId>,
+    fits: impl Fn(String) -> bool,
+) -> Option<(CertificateId, VmId)> {
+    let mut keys = BTreeMap::<_, Vec<_>>::new();
+    for (id, record) in state
+        .certificates
+        .iter()
+        .filter(|(_, record)| record.revoked_at.is_none())
+    {
+        keys.entry(&record.owner).or_default().push(*id);
+    }
+    let mut sandboxes = state
+        .serving
+        .keys()
+        .filter(|vm| only.is_none_or(|only| only == **vm));
+    sandboxes.find_map(|vm| {
+        let mut of_owner = keys.get(&state.vms.get(vm)?.ownership.owner)?.iter();
+        let key =
+            of_owner.find(|key| token(state, **key, *vm, Purpose::Guest).is_some_and(&fits))?;
+        Some((*key, *vm))
+    })
+}

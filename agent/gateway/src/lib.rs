@@ -1,0 +1,30 @@
+//! The HTTP gateway of `fpagent run --http`: the API as JSON, E2B's API, and web addresses for the ports of guests.
+//!
+//! The gateway is a client of its own agent. It changes nothing and reaches no guest except through calls of the API
+//! with the rights of a key, so the agent's access table and audit log apply. It reads the replicated state directly,
+//! and stores nothing: every node can answer every request. See docs/internals/gateway.md.
+
+mod agent;
+mod answer;
+mod body;
+mod caller;
+mod connect;
+mod door;
+mod draining;
+mod e2b;
+mod limits;
+pub mod openapi;
+mod options;
+mod ports;
+mod route;
+mod sandbox;
+pub mod secret;
+mod server;
+mod tls;
+mod tunnel;
+
+pub use self::{
+    agent::Agent,
+    options::{Options, StartError},
+    server::{Running, start},
+};

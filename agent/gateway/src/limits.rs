@@ -1,0 +1,28 @@
+//! The limits of the gateway. docs/guides/http.md lists them for users.
+
+use std::{num::NonZeroU32, time::Duration};
+
+/// Size of a request's line and headers together, bytes.
+pub const HEADERS: u32 = 32 << 10;
+/// Size of a message or of a JSON body, bytes.
+pub const MESSAGE: usize = 4 << 20;
+/// Size of the rest of a body that is read only to keep its connection open, bytes.
+pub const UNREAD: usize = 1 << 20;
+/// Time for a TLS handshake, and for a body that is one message.
+pub const READ_PATIENCE: Duration = Duration::from_secs(30);
+/// Time after which a connection without a complete request is closed. Clients reuse connections for up to 90 s.
+pub const IDLE: Duration = Duration::from_secs(120);
+/// Time after which a connection is closed whose client accepts no data.
+pub const STALL: Duration = Duration::from_secs(300);
+/// Number of connections, if the limit of open files permits it.
+pub const CONNECTIONS: u64 = 20_000;
+/// Number of requests at once on an HTTP/2 connection.
+pub const STREAMS: u32 = 1_000;
+/// Number of requests at once to the ports of one VM: half of the streams that its guest accepts.
+pub const PORT_REQUESTS: usize = 128;
+/// Requests with unknown credentials from one address in a second.
+pub const UNKNOWN_RATE: NonZeroU32 = NonZeroU32::new(50).unwrap();
+/// How long a request waits for a leader, for a node, or for a VM's operation.
+pub const RETRY_PATIENCE: Duration = Duration::from_secs(30);
+/// Pause between two attempts of such a request.
+pub const RETRY_PAUSE: Duration = Duration::from_millis(250);

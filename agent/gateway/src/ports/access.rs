@@ -1,0 +1,99 @@
+//! Decides who may reach a port. Refusals are the same for VMs that do not exist and for those of other owners.
+
+use std::sync::Arc;
+
+use raft::state::{Actor, State, Vm, names};
+use tonic::Status;
+
+use super::Address;
+use crate::{
+    body::{Request, authority, basic, header},
+    caller::Caller,
+    door::{Visit, key_in},
+    sandbox::{Sandbox, vm_of},
+    secret::{PREFIX, Purpose},
+};
+
+/// Returns the VM of an address, and on whose behalf it is reached.
+pub async fn admit(
+    visit: Visit<'_>,
+    address: &Address,
+    request: &Request,
+) -> Result<(Caller, Arc<Vm>), Status> {
+    let agent = &visit.door.agent;
+    let visitor = |vm: Arc<Vm>| {
+        (
+            Caller::visitor(Arc::clone(agent), &vm.ownership.owner, visit.from),
+            vm,
+        )
+    };
+    let token = header(request.headers(), "e2b-traffic-access-token");
+    if let Some(id) = vm_of(&address.vm).filter(|_| !token.is_empty()) {
+        let caller = visit.with_token(token, id, Purpose::Ports).await?;
+        let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;
+        return Ok((
+            caller,
+            vm.ok_or_else(|| Status::aborted("the sandbox was not found"))?,
+        ));
+    }
+    let Some(key) = key_of(request) else {
+        let found = visit.find(|state| public(state, address)).await?;
+        return found.map(visitor).ok_or_else(|| visit.refuse("this port does not exist or needs an API key: `fpagent vm expose` makes a port public"));
+    };
+    let caller = visit.with_key(&key).await?;
+    let by = caller.actor();
+    match agent.find(|state| visible(state, &by, &address.vm)).await? {
+        Some(vm) => Ok((caller, vm)),
+        None => public(&agent.state(), address).map(visitor).ok_or_else(|| {
+            agent.refused(
+                visit.from,
+                &format!(
+                    "HTTP: {} may see no VM {}",
+                    caller.user.name,
+                    names::shown(&address.vm)
+                ),
+            );
+            Status::not_found("this key gives access to no VM of this name")
+        }),
+    }
+}
+
+/// The request's key. A browser remembers a password and adds it also to requests that other guests' pages cause, so it
+/// counts only for the port's own pages, and when the user opens the address.
+fn key_of(request: &Request) -> Option<String> {
+    let headers = request.headers();
+    let is_own = |origin: &str| {
+        origin
+            .split_once("://")
+            .zip(authority(request))
+            .is_some_and(|((_, from), to)| to == from)
+    };
+    let origin = header(headers, "origin");
+    let is_foreign = !(origin.is_empty() || is_own(origin))
+        || !matches!(
+            header(headers, "sec-fetch-site"),
+            "" | "none" | "same-origin"
+        );
+    let password = basic(headers).map(|(_, password)| password);
+    key_in(headers)
+        .map(str::to_owned)
+        .or(password.filter(|key| key.starts_with(PREFIX) && !is_foreign))
+}
+
+fn visible(state: &State, by: &Actor, name: &str) -> Option<Arc<Vm>> {
+    match Sandbox::find(state, name) {
+        Some(sandbox) => Some(sandbox.vm).filter(|vm| vm.ownership.is_seen_by(by)),
+        None => names::vm(state, by, name).ok().cloned(),
+    }
+}
+
+/// Ids come before names, so that nobody can take over an address by naming a VM after it.
+fn public(state: &State, Address { port, vm: name }: &Address) -> Option<Arc<Vm>> {
+    if let Some(Sandbox { vm, settings, .. }) = Sandbox::find(state, name) {
+        return (settings.is_public || state.is_exposed(vm.id, *port)).then_some(vm);
+    }
+    match name.parse().ok().and_then(|id| state.vms.get(&id)) {
+        Some(vm) => state.is_exposed(vm.id, *port).then(|| Arc::clone(vm)),
+        None => state.exposing(name, *port).cloned(),
+    }
+}

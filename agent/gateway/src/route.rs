@@ -1,0 +1,88 @@
+//! Decides which part of the gateway answers a request.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use hyper::{StatusCode, header::ORIGIN};
+use prost_reflect::{DescriptorError, DescriptorPool};
+use tokio::time::sleep;
+
+use crate::{
+    agent::Agent,
+    answer::{self, Answer},
+    body::Request,
+    connect,
+    door::{Door, Visit},
+    e2b, limits, openapi,
+    options::Options,
+    ports::{Address, Ports},
+};
+
+/// Interval at which unused connections and counters are dropped.
+const TIDY: Duration = Duration::from_secs(1);
+
+/// What all requests share.
+pub struct Gateway {
+    door: Door,
+    ports: Ports,
+    api: DescriptorPool,
+    openapi: Bytes,
+    domain: String,
+}
+
+impl Gateway {
+    pub fn new(options: &Options, agent: Arc<dyn Agent>) -> Result<Self, DescriptorError> {
+        let api = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)?;
+        Ok(Self {
+            door: Door::new(agent, options.http_rate),
+            ports: Ports::new(options.http_cert.is_some()),
+            openapi: openapi::describe(&api).into(),
+            api,
+            domain: options.http_domain.clone(),
+        })
+    }
+
+    pub async fn tidy(self: Arc<Self>) {
+        loop {
+            sleep(TIDY).await;
+            self.door.tidy();
+            self.ports.tidy();
+        }
+    }
+
+    pub async fn answer(&self, from: SocketAddr, request: Request) -> Answer {
+        let path = request.uri().path();
+        let sizes = request
+            .headers()
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        if path.len() + sizes.sum::<usize>() > limits::HEADERS as usize {
+            return answer::problem(
+                StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+                "the headers are larger than 32 KiB",
+            );
+        }
+        let visit = Visit {
+            door: &self.door,
+            from,
+        };
+        // The host name comes first: on a guest's address, every path belongs to the guest.
+        match Address::of(&request, &self.domain) {
+            Some(address) if address.port == e2b::GUEST_PORT => {
+                e2b::in_guest(visit, Some(&address.vm), request).await
+            }
+            Some(address) => self.ports.answer(visit, &address, request).await,
+            None if path == "/files" => e2b::in_guest(visit, None, request).await,
+            None if path == "/openapi.json" => {
+                answer::whole(StatusCode::OK, answer::JSON, self.openapi.clone())
+            }
+            None if request.headers().contains_key(ORIGIN) => {
+                answer::problem(StatusCode::FORBIDDEN, "web pages cannot call this API")
+            }
+            None if path.starts_with("/forkypig.") => {
+                connect::answer(visit, &self.api, request).await
+            }
+            None => e2b::manage(visit, &self.domain, request).await,
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Sandboxes: the VMs that E2B's clients have created.
+
+use std::sync::Arc;
+
+use raft::state::{self, Phase, Power, State, Vm, VmId};
+
+use crate::secret::{hex, same, sha256};
+
+/// A VM with its settings as a sandbox.
+#[derive(Clone)]
+pub struct Sandbox {
+    /// The VM's id in lower case, and 16 digits that cannot be guessed: this id alone may give access to ports.
+    pub id: String,
+    pub vm: Arc<Vm>,
+    pub settings: state::Sandbox,
+}
+
+/// The VM that the id of a sandbox names. Does not check the rest of the id.
+pub fn vm_of(id: &str) -> Option<VmId> {
+    id.get(..ulid::ULID_LEN)?.parse().ok()
+}
+
+impl Sandbox {
+    pub fn of(state: &State, vm: VmId) -> Option<Self> {
+        let settings = state.sandbox(vm)?.clone();
+        let digits = hex(&sha256(&[settings.salt.to_be_bytes(), vm.0.to_be_bytes()].concat())[..8]);
+        Some(Self {
+            id: format!("{vm}{digits}").to_ascii_lowercase(),
+            vm: Arc::clone(state.vms.get(&vm)?),
+            settings,
+        })
+    }
+
+    /// Finds a sandbox of any owner.
+    pub fn find(state: &State, id: &str) -> Option<Self> {
+        Self::of(state, vm_of(id)?).filter(|found| same(&found.id, id))
+    }
+
+    /// E2B knows only running and paused sandboxes. A VM that has ended counts as paused, because its disk is kept.
+    pub fn is_paused(&self) -> bool {
+        self.vm.power != Power::Running || matches!(self.vm.phase, Phase::Stopped | Phase::Failed)
+    }
+
+    /// True if the sandbox runs, or a request resumes it.
+    pub fn answers(&self) -> bool {
+        !self.is_paused() || (self.settings.resumes && self.vm.power == Power::Suspended)
+    }
+}

@@ -1,0 +1,95 @@
+//! API keys, and the tokens that are derived from them.
+
+use std::io;
+
+use raft::state::{CertificateId, State, VmId};
+use ring::{digest, hmac, rand};
+
+/// The beginning of every key, by which it is kept from guests.
+pub(crate) const PREFIX: &str = "fp_";
+
+/// Creates an API key.
+///
+/// # Errors
+/// The system has no random numbers.
+pub fn new_key() -> io::Result<String> {
+    let random = rand::generate::<[u8; 32]>(&rand::SystemRandom::new());
+    let random = random.map_err(|_| io::Error::other("cannot get random numbers"))?;
+    Ok(format!("{PREFIX}{}", hex(&random.expose())))
+}
+
+/// The hash by which the cluster knows a key. A fast hash is enough for 256 random bits.
+pub fn sha256(bytes: &[u8]) -> [u8; 32] {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest::digest(&digest::SHA256, bytes).as_ref());
+    hash
+}
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    bytes
+        .iter()
+        .flat_map(|byte| [byte >> 4, byte & 15])
+        .filter_map(|digit| char::from_digit(digit.into(), 16))
+        .collect()
+}
+
+/// Compares two secrets. The time that this takes reveals nothing about them.
+pub(crate) fn same(one: &str, other: &str) -> bool {
+    sha256(one.as_bytes()) == sha256(other.as_bytes())
+}
+
+/// What a token permits in its sandbox.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Purpose {
+    /// Commands and files.
+    Guest = 1,
+    /// Requests to ports.
+    Ports = 2,
+}
+
+/// The token of a key for one sandbox. Every node can derive it, and it ends with its key.
+pub(crate) fn token(
+    state: &State,
+    key: CertificateId,
+    vm: VmId,
+    purpose: Purpose,
+) -> Option<String> {
+    let signer = hmac::Key::new(hmac::HMAC_SHA256, state.keys.get(&key)?);
+    let tag = hmac::sign(
+        &signer,
+        &[&vm.0.to_be_bytes()[..], &[purpose as u8]].concat(),
+    );
+    Some(format!("{PREFIX}{key}_{}", hex(tag.as_ref())))
+}
+
+/// The key from which a token for this sandbox was derived.
+pub(crate) fn key_of_token(
+    state: &State,
+    text: &str,
+    vm: VmId,
+    purpose: Purpose,
+) -> Option<CertificateId> {
+    let key = text.strip_prefix(PREFIX)?.split_once('_')?.0.parse().ok()?;
+    same(text, &token(state, key, vm, purpose)?).then_some(key)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_fits_one_key_one_sandbox_and_one_purpose() {
+        let (mut state, key, other) = (State::new(), CertificateId(1), CertificateId(2));
+        state.keys.insert(key, [1; 32]);
+        state.keys.insert(other, [2; 32]);
+        let text = token(&state, key, VmId(7), Purpose::Ports).unwrap();
+        assert_eq!(
+            key_of_token(&state, &text, VmId(7), Purpose::Ports),
+            Some(key)
+        );
+        assert_eq!(key_of_token(&state, &text, VmId(8), Purpose::Ports), None);
+        assert_eq!(key_of_token(&state, &text, VmId(7), Purpose::Guest), None);
+        let forged = text.replace(&key.to_string(), &other.to_string());
+        assert_eq!(key_of_token(&state, &forged, VmId(7), Purpose::Ports), None);
+    }
+}

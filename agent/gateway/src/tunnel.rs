@@ -1,0 +1,194 @@
+//! A byte stream into a guest on any node, over `GuestService.Forward`.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use proto::v1::{
+    ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
+    forward_response::Part as Out, guest_service_client::GuestServiceClient,
+};
+use raft::state::{State, VmId};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    sync::mpsc,
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::PollSender;
+use tonic::{Code, Status, Streaming};
+
+use crate::{
+    agent::retry,
+    caller::{Caller, holder},
+};
+
+/// Largest message of `Forward`, bytes.
+const PIECE: usize = 64 << 10;
+/// Number of messages that are buffered for a slow guest.
+const AHEAD: usize = 2;
+
+/// Where a tunnel ends in its guest.
+#[derive(Debug, Clone, Copy)]
+pub enum End {
+    Port(u16),
+    Sandbox,
+}
+
+/// An open stream. It fails in both directions as soon as its caller has lost access.
+pub struct Tunnel {
+    inward: PollSender<ForwardRequest>,
+    /// `None` after the guest has closed its direction.
+    outward: Option<Streaming<ForwardResponse>>,
+    /// The closed direction, which is kept because dropping it would end the call.
+    closed: Option<Streaming<ForwardResponse>>,
+    unread: Bytes,
+    /// `None` after the tunnel was cut.
+    cut: Option<BoxFuture<'static, ()>>,
+}
+
+impl Tunnel {
+    /// Connects. Wakes the VM if it sleeps, and follows it if it is being moved, reset or restored.
+    pub async fn open(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
+        let place = |state: &State| state.vms.get(&vm).map(|vm| (vm.node, vm.boot));
+        retry(|| async {
+            let before = place(&caller.agent.state());
+            let status = match Self::connect(caller, vm, end).await {
+                Err(status)
+                    if matches!(status.code(), Code::Aborted | Code::FailedPrecondition) =>
+                {
+                    status
+                }
+                outcome => return outcome,
+            };
+            match place(&*caller.agent.settled(vm).await?) == before {
+                true => Err(status),
+                false => Err(Status::unavailable(status.message())),
+            }
+        })
+        .await
+    }
+
+    async fn connect(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
+        let mut start = ForwardStart {
+            vm: vm.to_string(),
+            ..ForwardStart::default()
+        };
+        match end {
+            End::Port(port) => start.port = port.into(),
+            End::Sandbox => start.sandbox = true,
+        }
+        let (inward, requests) = mpsc::channel(AHEAD);
+        let requests = tokio_stream::once(ForwardRequest {
+            part: Some(In::Start(start)),
+        })
+        .chain(ReceiverStream::new(requests));
+        let (mut client, mut cut) = (
+            GuestServiceClient::new(caller.clone()),
+            cut(caller.clone(), vm, end).boxed(),
+        );
+        let outward = tokio::select! {
+            biased;
+            called = client.forward(requests) => called?.into_inner(),
+            () = &mut cut => return Err(Status::aborted(CUT)),
+        };
+        Ok(Self {
+            inward: PollSender::new(inward),
+            outward: Some(outward),
+            closed: None,
+            unread: Bytes::new(),
+            cut: Some(cut),
+        })
+    }
+
+    fn check(&mut self, context: &mut Context<'_>) -> io::Result<()> {
+        self.cut.take_if(|cut| cut.poll_unpin(context).is_ready());
+        self.cut
+            .as_ref()
+            .map(drop)
+            .ok_or_else(|| io::Error::other(CUT))
+    }
+
+    fn poll_send(
+        &mut self,
+        context: &mut Context<'_>,
+        part: impl FnOnce() -> In,
+    ) -> Poll<io::Result<()>> {
+        self.check(context)?;
+        let sent = ready!(self.inward.poll_reserve(context))
+            .and_then(|()| self.inward.send_item(ForwardRequest { part: Some(part()) }));
+        Poll::Ready(sent.map_err(|_| io::ErrorKind::BrokenPipe.into()))
+    }
+}
+
+const CUT: &str = "the VM was moved or deleted, or the access to it has ended";
+
+/// Returns when the caller loses access, or the VM leaves its node. A lost node would not end its streams.
+async fn cut(caller: Caller, id: VmId, end: End) {
+    let node = caller.agent.state().vms.get(&id).map(|vm| vm.node);
+    let is_permitted = |state: &State| match end {
+        End::Port(port) if caller.is_visitor() => {
+            state.is_exposed(id, port) || state.sandbox(id).is_some_and(|one| one.is_public)
+        }
+        _ => holder(state, caller.user.certificate, caller.agent.now()).is_some(),
+    };
+    let valid_for =
+        Duration::from_millis(caller.user.expires_at.saturating_sub(caller.agent.now()));
+    let mut published = caller.agent.published();
+    let ended = published.wait_for(|now| {
+        now.view.vms.get(&id).map(|vm| vm.node) != node || !is_permitted(&now.view)
+    });
+    drop(timeout(valid_for, ended).await);
+}
+
+impl AsyncRead for Tunnel {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        self.check(context)?;
+        while self.unread.is_empty()
+            && let Some(outward) = &mut self.outward
+        {
+            let next =
+                ready!(outward.poll_next_unpin(context)).ok_or(io::ErrorKind::ConnectionAborted)?;
+            match next
+                .map_err(|status| io::Error::other(status.message()))?
+                .part
+            {
+                Some(Out::Data(bytes)) => self.unread = bytes,
+                Some(Out::End(_)) => self.closed = self.outward.take(),
+                Some(Out::Connected(_)) | None => {}
+            }
+        }
+        let count = self.unread.len().min(buffer.remaining());
+        buffer.put_slice(&self.unread.split_to(count));
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Tunnel {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let piece = &bytes[..bytes.len().min(PIECE)];
+        self.poll_send(context, || In::Data(Bytes::copy_from_slice(piece)))
+            .map_ok(|()| piece.len())
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.poll_send(context, || In::End(true))
+    }
+}

@@ -1,0 +1,105 @@
+//! Calls the gateway's JSON API.
+
+use std::time::Duration;
+
+use rmcp::model::{ContentBlock, IntoContents};
+use serde_json::Value;
+
+/// Time limit for connecting to the gateway.
+const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Why a call or the session failed.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The gateway cannot be reached.
+    #[error("cannot reach the gateway")]
+    Unreachable(#[from] reqwest::Error),
+    /// The answer is not JSON.
+    #[error("the answer is not from a gateway of Forky Pig")]
+    Garbled(#[from] serde_json::Error),
+    /// The gateway or the guest refused, with this explanation.
+    #[error("{0}")]
+    Refused(String),
+    /// The session with the assistant failed.
+    #[error("the MCP session failed")]
+    Session(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl IntoContents for Error {
+    fn into_contents(self) -> Vec<ContentBlock> {
+        self.to_string().into_contents()
+    }
+}
+
+/// A gateway and a key for it.
+#[derive(Clone)]
+pub(crate) struct Api {
+    http: reqwest::Client,
+    url: String,
+    key: String,
+}
+
+impl Api {
+    pub fn new(url: &str, key: &str) -> Result<Self, Error> {
+        let _selected_earlier = rustls::crypto::ring::default_provider().install_default();
+        Ok(Self {
+            http: reqwest::Client::builder()
+                .connect_timeout(CONNECT_PATIENCE)
+                .build()?,
+            url: url.trim().trim_end_matches('/').to_owned(),
+            key: key.trim().to_owned(),
+        })
+    }
+
+    /// Makes a call with one answer. `method` is `SERVICE/METHOD`.
+    pub async fn call(&self, method: &str, request: Value) -> Result<Value, Error> {
+        let mut last = Value::Null;
+        self.stream(method, &[request], |answer| last = answer)
+            .await?;
+        Ok(last)
+    }
+
+    /// Sends all requests, and passes each answer to `take`.
+    pub async fn stream(
+        &self,
+        method: &str,
+        requests: &[Value],
+        mut take: impl FnMut(Value),
+    ) -> Result<(), Error> {
+        let lines: Vec<String> = requests.iter().map(Value::to_string).collect();
+        let request = self
+            .http
+            .post(format!("{}/forkypig.v1.{method}", self.url))
+            .bearer_auth(&self.key);
+        let mut response = request
+            .header("content-type", "application/json")
+            .body(lines.join("\n"))
+            .send()
+            .await?;
+        if !response.status().is_success() {
+            return Err(refusal(&serde_json::from_slice(&response.bytes().await?)?));
+        }
+        let mut line = Vec::new();
+        while let Some(chunk) = response.chunk().await? {
+            for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+                line.extend_from_slice(part);
+                if line.ends_with(b"\n") {
+                    let answer: Value = serde_json::from_slice(&std::mem::take(&mut line))?;
+                    if answer["error"].is_object() {
+                        return Err(refusal(&answer["error"]));
+                    }
+                    take(answer);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn refusal(error: &Value) -> Error {
+    Error::Refused(
+        error["message"]
+            .as_str()
+            .map_or_else(|| error.to_string(), str::to_owned),
+    )
+}

@@ -1,0 +1,80 @@
+//! Runs a program in a VM, and keeps as much of its output as an assistant can use.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use serde_json::{Value, json};
+
+use crate::api::{Api, Error};
+
+/// Number of bytes that are kept of each output. Also the largest input message of the API.
+pub(crate) const MOST: usize = 64 << 10;
+
+/// A program that has ended.
+#[derive(Default)]
+pub(crate) struct Ran {
+    pub output: Vec<u8>,
+    errors: Vec<u8>,
+    dropped: usize,
+    end: Value,
+}
+
+pub(crate) async fn run(
+    api: &Api,
+    vm: &str,
+    argv: &[&str],
+    input: &[u8],
+    seconds: u32,
+) -> Result<Ran, Error> {
+    let argv: Vec<_> = argv
+        .iter()
+        .map(|word| BASE64_STANDARD.encode(word))
+        .collect();
+    let mut requests = vec![
+        json!({"start": {"vm": vm, "argv": argv, "input": true, "timeoutMs": u64::from(seconds) * 1000}}),
+    ];
+    requests.extend(
+        input
+            .chunks(MOST)
+            .map(|part| json!({"input": BASE64_STANDARD.encode(part)})),
+    );
+    let mut ran = Ran::default();
+    api.stream("GuestService/Exec", &requests, |answer| ran.take(&answer))
+        .await?;
+    Ok(ran)
+}
+
+impl Ran {
+    /// Keeps the end of each output, where programs report their errors.
+    fn take(&mut self, answer: &Value) {
+        for (field, kept) in [("output", &mut self.output), ("errors", &mut self.errors)] {
+            kept.extend(
+                answer[field]
+                    .as_str()
+                    .into_iter()
+                    .flat_map(|text| BASE64_STANDARD.decode(text))
+                    .flatten(),
+            );
+            self.dropped += kept.drain(..kept.len().saturating_sub(MOST)).len();
+        }
+        if let Some(end) = answer.get("end") {
+            self.end = end.clone();
+        }
+    }
+
+    /// Describes the result for an assistant.
+    pub fn report(&self) -> String {
+        let (output, errors) = (
+            String::from_utf8_lossy(&self.output),
+            String::from_utf8_lossy(&self.errors),
+        );
+        json!({"end": self.end, "stdout": output, "stderr": errors, "droppedBytes": self.dropped})
+            .to_string()
+    }
+
+    /// Fails unless the program exited with 0.
+    pub fn successful(self) -> Result<Self, Error> {
+        match self.end["code"] == 0 {
+            true => Ok(self),
+            false => Err(Error::Refused(self.report())),
+        }
+    }
+}

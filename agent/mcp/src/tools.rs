@@ -1,0 +1,253 @@
+//! The tools. Assistants read the comments of the tools and of their arguments.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use rmcp::{
+    ServerHandler,
+    handler::server::wrapper::Parameters,
+    model::{Implementation, ServerCapabilities, ServerConfig},
+    schemars::{self, JsonSchema},
+    tool, tool_handler, tool_router,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use crate::{
+    api::{Api, Error},
+    command::{MOST, run},
+};
+
+/// Default time limit of a program, in seconds.
+const PATIENCE: u32 = 60;
+/// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
+const MINUTES: u32 = 60;
+
+#[derive(Deserialize, JsonSchema)]
+struct Create {
+    /// Name of the new VM: lower-case letters, digits and hyphens.
+    name: String,
+    /// Name of an image, from `list`.
+    image: String,
+    /// Memory in MiB.
+    memory_mib: Option<u32>,
+    /// Minutes after which the VM is deleted. Default: 60.
+    minutes: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Run {
+    /// Name of the VM.
+    vm: String,
+    /// Command line for `sh -c`.
+    command: String,
+    /// Seconds after which the command is ended. Default: 60.
+    seconds: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Read {
+    /// Name of the VM.
+    vm: String,
+    /// Path of the file.
+    path: String,
+    /// Which 64 KiB of the file to read, from 0.
+    part: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Write {
+    /// Name of the VM.
+    vm: String,
+    /// Path of the file.
+    path: String,
+    /// The new content.
+    text: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Snapshot {
+    /// Name of the VM.
+    vm: String,
+    /// Name of the snapshot.
+    snapshot: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Fork {
+    /// Name of a VM, or `@` and the name of a snapshot.
+    source: String,
+    /// Number of copies. Default: 1.
+    count: Option<u32>,
+    /// Minutes after which the copies are deleted. Default: 60.
+    minutes: Option<u32>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Delete {
+    /// Name of a VM, or `@` and the name of a snapshot.
+    name: String,
+}
+
+#[derive(Clone)]
+pub(crate) struct Tools(pub Api);
+
+#[tool_router]
+impl Tools {
+    /// Lists the images, VMs and snapshots that you can use.
+    #[tool(annotations(read_only_hint = true))]
+    async fn list(&self) -> Result<String, Error> {
+        let mut lists = json!({});
+        for (method, field) in [
+            ("ImageService/ListImages", "images"),
+            ("VmService/ListVms", "vms"),
+            ("SnapshotService/ListSnapshots", "snapshots"),
+        ] {
+            let mut all = Vec::new();
+            self.0
+                .stream(method, &[json!({})], |part| {
+                    all.extend(briefs(&part[field]))
+                })
+                .await?;
+            lists[field] = all.into();
+        }
+        Ok(lists.to_string())
+    }
+
+    /// Boots a Linux VM from an image. `fork` is much faster if a fitting VM or snapshot exists.
+    #[tool(annotations(destructive_hint = false))]
+    async fn create(&self, Parameters(new): Parameters<Create>) -> Result<String, Error> {
+        let memory = u64::from(new.memory_mib.unwrap_or(0)) << 20;
+        let request = json!({"name": new.name, "image": new.image, "memoryBytes": memory, "keep": keep(new.minutes), "wait": true});
+        Ok(brief(&self.0.call("VmService/CreateVm", request).await?).to_string())
+    }
+
+    /// Runs a shell command as root in a VM. Returns how it ended, and the last 64 KiB of each output.
+    #[tool]
+    async fn run(&self, Parameters(asked): Parameters<Run>) -> Result<String, Error> {
+        let seconds = asked.seconds.unwrap_or(PATIENCE);
+        Ok(run(
+            &self.0,
+            &asked.vm,
+            &["sh", "-c", &asked.command],
+            b"",
+            seconds,
+        )
+        .await?
+        .report())
+    }
+
+    /// Reads 64 KiB of a file in a VM, as `text` or else as `base64`. If `more` is true, read the next part.
+    #[tool(annotations(read_only_hint = true))]
+    async fn read_file(&self, Parameters(asked): Parameters<Read>) -> Result<String, Error> {
+        let script = format!(
+            r#"dd if="$0" bs={MOST} skip={} count=1 iflag=fullblock"#,
+            asked.part.unwrap_or(0)
+        );
+        let content = run(
+            &self.0,
+            &asked.vm,
+            &["sh", "-c", &script, &asked.path],
+            b"",
+            PATIENCE,
+        )
+        .await?
+        .successful()?
+        .output;
+        let more = content.len() == MOST;
+        Ok(match str::from_utf8(&content) {
+            Ok(text) => json!({"text": text, "more": more}),
+            Err(_) => json!({"base64": BASE64_STANDARD.encode(&content), "more": more}),
+        }
+        .to_string())
+    }
+
+    /// Creates or replaces a text file in a VM. Creates missing folders.
+    #[tool]
+    async fn write_file(&self, Parameters(asked): Parameters<Write>) -> Result<String, Error> {
+        let argv = [
+            "sh",
+            "-c",
+            r#"mkdir -p -- "$(dirname -- "$0")" && cat >"$0""#,
+            &asked.path,
+        ];
+        run(&self.0, &asked.vm, &argv, asked.text.as_bytes(), PATIENCE)
+            .await?
+            .successful()?;
+        Ok(json!({"bytes": asked.text.len()}).to_string())
+    }
+
+    /// Saves a VM's memory, processes and disk under a name, for `reset` and `fork`. The VM continues to run.
+    #[tool(annotations(destructive_hint = false))]
+    async fn snapshot(&self, Parameters(asked): Parameters<Snapshot>) -> Result<String, Error> {
+        let request = json!({"vm": asked.vm, "name": asked.snapshot});
+        Ok(brief(
+            &self
+                .0
+                .call("SnapshotService/CreateSnapshot", request)
+                .await?,
+        )
+        .to_string())
+    }
+
+    /// Makes independent running copies of a VM or snapshot, to try several things from the same state.
+    #[tool(annotations(destructive_hint = false))]
+    async fn fork(&self, Parameters(asked): Parameters<Fork>) -> Result<String, Error> {
+        let request = json!({"source": asked.source, "count": asked.count.unwrap_or(1), "keep": keep(asked.minutes)});
+        let forked = self.0.call("VmService/Fork", request).await?;
+        Ok(briefs(&forked["children"]).collect::<Value>().to_string())
+    }
+
+    /// Puts a VM back to a snapshot. Everything that happened in the VM since then is lost.
+    #[tool]
+    async fn reset(&self, Parameters(asked): Parameters<Snapshot>) -> Result<String, Error> {
+        let request = json!({"vm": asked.vm, "snapshot": asked.snapshot});
+        Ok(brief(&self.0.call("VmService/ResetVm", request).await?["vm"]).to_string())
+    }
+
+    /// Deletes a VM with its disk, or a snapshot.
+    #[tool]
+    async fn delete(
+        &self,
+        Parameters(Delete { name }): Parameters<Delete>,
+    ) -> Result<String, Error> {
+        let (method, request) = match name.strip_prefix('@') {
+            Some(snapshot) => (
+                "SnapshotService/DeleteSnapshot",
+                json!({"snapshot": snapshot}),
+            ),
+            None => ("VmService/DeleteVm", json!({"vm": name, "force": true})),
+        };
+        Ok(self.0.call(method, request).await?.to_string())
+    }
+}
+
+#[tool_handler]
+impl ServerHandler for Tools {
+    fn get_info(&self) -> ServerConfig {
+        ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
+            .with_server_info(Implementation::new("forkypig", env!("CARGO_PKG_VERSION")))
+            .with_instructions(
+                "Linux VMs that can be copied while they run. Take a snapshot before a risky step.",
+            )
+    }
+}
+
+fn keep(minutes: Option<u32>) -> Value {
+    json!({"ttlMs": u64::from(minutes.unwrap_or(MINUTES)) * 60_000})
+}
+
+/// The few fields of an object that matter to an assistant.
+fn brief(object: &Value) -> Value {
+    let fields = ["name", "state", "image", "expiresAt", "reason", "error"].into_iter();
+    fields
+        .filter_map(|field| Some((field, object.get(field)?.clone())))
+        .collect()
+}
+
+/// Describes the objects of a list that have a name.
+fn briefs(list: &Value) -> impl Iterator<Item = Value> {
+    list.as_array()
+        .into_iter()
+        .flatten()
+        .filter(|one| one["name"].is_string())
+        .map(brief)
+}

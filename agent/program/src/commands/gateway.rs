@@ -1,0 +1,147 @@
+//! Commands for the HTTP gateway: `key`, `mcp`, `vm expose` and `vm sleep`.
+
+use client::failure::{Failure, FailureKind, chain};
+use proto::v1::{
+    self, CreateKeyRequest, ListKeysRequest, RevokeKeyRequest, SetServingRequest,
+    set_serving_request::Change as Serving,
+};
+use serde::Serialize;
+use ulid::Ulid;
+
+use crate::{
+    args::{
+        Change,
+        gateway::{ExposeArgs, KeyCommand, McpArgs, SleepArgs},
+    },
+    context::Context,
+    views::{cluster::CertificateView, time_text, vm::VmView},
+};
+
+/// A new key with its secret text.
+#[derive(Serialize)]
+struct NewKey {
+    key: String,
+    #[serde(flatten)]
+    record: CertificateView,
+}
+
+pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    match command {
+        KeyCommand::Create {
+            name,
+            role,
+            owner,
+            ttl,
+        } => {
+            let key = gateway::secret::new_key()?;
+            let request = CreateKeyRequest {
+                name,
+                role: v1::Role::from(role).into(),
+                ttl_seconds: ttl.as_secs().max(1),
+                sha256: gateway::secret::sha256(key.as_bytes()).to_vec().into(),
+                owner: owner.unwrap_or_default(),
+                request_id: Ulid::new().to_string(),
+            };
+            let created = reach.call(async |attempt| {
+                attempt
+                    .gateway()
+                    .create_key(attempt.request(request.clone()))
+                    .await
+            });
+            let record = CertificateView::from(created.await?);
+            if !context.for_people() {
+                return context.data(&NewKey { key, record });
+            }
+            let (role, owner, end) = (record.role, &record.owner, time_text(record.expires_at));
+            eprintln!(
+                "This key is {role} for the owner {owner} until {end}. It cannot be shown again."
+            );
+            context.say(key)
+        }
+        KeyCommand::Ls => {
+            let listed = reach.call(async |attempt| {
+                attempt
+                    .gateway()
+                    .list_keys(attempt.request(ListKeysRequest {}))
+                    .await
+            });
+            let keys = listed.await?.keys.into_iter().map(CertificateView::from);
+            context.list(&keys.collect::<Vec<_>>())
+        }
+        KeyCommand::Revoke { key, change } => {
+            let request = RevokeKeyRequest {
+                key,
+                request_id: change.id(),
+            };
+            let revoked = reach.change(&request.request_id, async |attempt| {
+                attempt
+                    .gateway()
+                    .revoke_key(attempt.request(request.clone()))
+                    .await
+            });
+            context.one(CertificateView::from(revoked.await?))
+        }
+    }
+}
+
+pub(super) async fn expose(context: &Context, args: ExposeArgs) -> Result<(), Failure> {
+    let (serving, access) = match args.stop {
+        true => (Serving::Hide(args.port.into()), "needs a key"),
+        false => (Serving::Expose(args.port.into()), "is public"),
+    };
+    let vm = set(context, args.vm, serving, &args.change).await?;
+    match context.for_people() {
+        true => context.say(format_args!(
+            "{}-{} below the gateway's domain {access}",
+            args.port, vm.name
+        )),
+        false => context.data(&vm),
+    }
+}
+
+pub(super) async fn sleep(context: &Context, args: SleepArgs) -> Result<(), Failure> {
+    let serving = Serving::SleepAfterMs(args.after.map_or(0, units::millis));
+    context.one(set(context, args.vm, serving, &args.change).await?)
+}
+
+async fn set(
+    context: &Context,
+    vm: String,
+    serving: Serving,
+    change: &Change,
+) -> Result<VmView, Failure> {
+    let request = SetServingRequest {
+        vm,
+        change: Some(serving),
+        request_id: change.id(),
+    };
+    let reach = context.reach()?;
+    let changed = reach.change(&request.request_id, async |attempt| {
+        attempt
+            .gateway()
+            .set_serving(attempt.request(request.clone()))
+            .await
+    });
+    Ok(changed.await?.into())
+}
+
+pub(super) async fn mcp(args: McpArgs) -> Result<(), Failure> {
+    // There is no option for the key: other users can read command lines.
+    let key = std::env::var("FORKYPIG_KEY").map_err(|_| {
+        Failure::usage(
+            "FORKYPIG_KEY is not set",
+            "`fpagent key create` prints a key",
+        )
+    })?;
+    mcp::serve(&args.url, &key)
+        .await
+        .map_err(|error| match error {
+            mcp::Error::Unreachable(_) => Failure::new(
+                FailureKind::Unreachable,
+                chain(&error),
+                "`fpagent run --http` starts a gateway",
+            ),
+            _ => Failure::refused(chain(&error), ""),
+        })
+}

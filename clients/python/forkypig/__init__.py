@@ -1,0 +1,6 @@
+"""Fork, reset and map running virtual machines. `forkypig.aio` has the same classes for asyncio."""
+
+from ._results import CommandError, Error, Output, Result
+from ._sync import Cluster, Group, Snapshot, Vm
+
+__all__ = ["Cluster", "CommandError", "Error", "Group", "Output", "Result", "Snapshot", "Vm"]

@@ -1,0 +1,41 @@
+"""Results and errors."""
+
+from dataclasses import dataclass
+
+
+class Output(bytes):
+    """What a program has written."""
+
+    @property
+    def text(self) -> str:
+        """The bytes as UTF-8. Invalid sequences are replaced."""
+        return self.decode(errors="replace")
+
+
+@dataclass(frozen=True)
+class Result:
+    """A program that has ended."""
+
+    exit_code: int | None
+    """As a shell reports it. None if the program did not run to its end: `error` says why."""
+    stdout: Output
+    stderr: Output
+    error: str = ""
+    truncated: bool = False
+    """True if a map has dropped a part of the output."""
+
+
+class Error(Exception):
+    """A call failed. `reason` is a name from the API's `Reason`, such as NOT_FOUND, or else of gRPC's status code."""
+
+    def __init__(self, message: str, reason: str = "WORK_FAILED") -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class CommandError(Error):
+    """A program did not exit with 0."""
+
+    def __init__(self, result: Result) -> None:
+        super().__init__(f"{result.error or f'exit code {result.exit_code}'}: {result.stderr.text[-2000:]}")
+        self.result = result

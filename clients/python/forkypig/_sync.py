@@ -1,0 +1,140 @@
+"""The blocking client. It runs the client for asyncio on a thread of its own, so all threads can share it."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import os
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+
+from . import aio
+
+P = ParamSpec("P")
+T = TypeVar("T")
+R = TypeVar("R")
+Inner = TypeVar("Inner", bound=aio.Object)
+
+_loops: dict[int, asyncio.AbstractEventLoop] = {}
+"""By process id: a child of os.fork() has no threads."""
+_starting = threading.Lock()
+
+
+def _wait(work: Coroutine[Any, Any, T]) -> T:
+    with _starting:
+        if not (loop := _loops.get(os.getpid())):
+            loop = _loops[os.getpid()] = asyncio.new_event_loop()
+            threading.Thread(target=loop.run_forever, name="forkypig", daemon=True).start()
+    future = asyncio.run_coroutine_threadsafe(work, loop)
+    try:
+        return future.result()
+    finally:
+        future.cancel()  # After Ctrl-C, this ends the call.
+
+
+def _wrapped(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]], wrap: Callable[[T], R],
+) -> Callable[Concatenate[Any, P], R]:
+    """Makes a blocking method with the same arguments and documentation, whose result passes through `wrap`."""
+
+    @functools.wraps(method)
+    def blocking(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return wrap(_wait(method(self._inner, *args, **kwargs)))
+
+    return blocking
+
+
+def _plain(method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Callable[Concatenate[Any, P], T]:
+    return _wrapped(method, lambda result: result)
+
+
+def _vms(vms: list[aio.Vm]) -> list[Vm]:
+    return [Vm(vm) for vm in vms]
+
+
+def _groups(groups: list[aio.Group]) -> list[Group]:
+    return [Group(group) for group in groups]
+
+
+class _Object(Generic[Inner]):
+    def __init__(self, inner: Inner) -> None:
+        self._inner, self.id, self.name = inner, inner.id, inner.name
+
+    def __repr__(self) -> str:
+        return repr(self._inner)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        _wait(self._inner.__aexit__())
+
+
+class Snapshot(_Object[aio.Snapshot]):
+    """A VM's memory, processes and disk at one moment. Leaving its `with` block deletes it."""
+
+    fork = _wrapped(aio.Snapshot.fork, _vms)
+    map = _plain(aio.Snapshot.map)
+    warm = _plain(aio.Snapshot.warm)
+    delete = _plain(aio.Snapshot.delete)
+
+
+class Vm(_Object[aio.Vm]):
+    """A virtual machine. Leaving its `with` block deletes it."""
+
+    fork = _wrapped(aio.Vm.fork, _vms)
+    map = _plain(aio.Vm.map)
+    info = _plain(aio.Vm.info)
+    run = _plain(aio.Vm.run)
+    read = _plain(aio.Vm.read)
+    write = _plain(aio.Vm.write)
+    wait_for_port = _plain(aio.Vm.wait_for_port)
+    expose = _plain(aio.Vm.expose)
+    snapshot = _wrapped(aio.Vm.snapshot, Snapshot)
+    suspend = _plain(aio.Vm.suspend)
+    resume = _plain(aio.Vm.resume)
+    delete = _plain(aio.Vm.delete)
+
+    def reset(self, snapshot: Snapshot | str) -> None:
+        """Puts memory, processes and disk back to a snapshot."""
+        _wait(self._inner.reset(snapshot if isinstance(snapshot, str) else snapshot.id))
+
+    @contextmanager
+    def forward(self, port: int) -> Iterator[int]:
+        """Yields a port on 127.0.0.1 that leads to a TCP port of the guest."""
+        forwarding = self._inner.forward(port)
+        local = _wait(forwarding.__aenter__())
+        try:
+            yield local
+        finally:
+            _wait(forwarding.__aexit__(None, None, None))
+
+
+class Group(_Object[aio.Group]):
+    """VMs that share a private network and are forked together. Leaving its `with` block deletes them."""
+
+    members = _wrapped(aio.Group.members, _vms)
+    fork = _wrapped(aio.Group.fork, _groups)
+    delete = _plain(aio.Group.delete)
+
+
+class Cluster:
+    """A connection to the HTTP gateway of any node. The defaults are FORKYPIG_URL and FORKYPIG_KEY."""
+
+    def __init__(self, url: str | None = None, key: str | None = None) -> None:
+        self._inner = aio.Cluster(url, key)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    close = _plain(aio.Cluster.close)
+    create = _wrapped(aio.Cluster.create, Vm)
+    vm = _wrapped(aio.Cluster.vm, Vm)
+    vms = _wrapped(aio.Cluster.vms, _vms)
+    snapshot = _wrapped(aio.Cluster.snapshot, Snapshot)
+    group = _wrapped(aio.Cluster.group, Group)

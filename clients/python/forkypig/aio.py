@@ -1,0 +1,297 @@
+"""The client for asyncio. Times are in seconds."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Self
+
+from . import _streams
+from ._api import Api, call
+from ._results import CommandError, Error, Output, Result
+from .v1 import gateway_pb2, guest_pb2, lease_pb2, map_pb2, snapshot_pb2, vm_pb2
+
+Command = str | Sequence[str]
+"""A command line for `sh -c`, or a program with its arguments."""
+
+
+class Cluster:
+    """A connection to the HTTP gateway of any node. The defaults are FORKYPIG_URL and FORKYPIG_KEY."""
+
+    def __init__(self, url: str | None = None, key: str | None = None) -> None:
+        self._url = (url or os.environ.get("FORKYPIG_URL", "")).strip()
+        self._key = (key or os.environ.get("FORKYPIG_KEY", "")).strip()
+
+    @cached_property
+    def api(self) -> Api:
+        """The generated clients, for calls that have no method here. Belongs to the event loop that uses it first."""
+        return Api(self._url, self._key)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the connection. The VMs continue to run."""
+        if "api" in vars(self):
+            self.api.channel.close()
+
+    async def create(
+        self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
+        ttl: float | None = None, sleep_after: float | None = None,
+    ) -> Vm:
+        """Boots a VM, and waits until it runs. It is deleted after `ttl`."""
+        request = vm_pb2.CreateVmRequest(
+            name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
+            sleep_after_ms=_ms(sleep_after),
+        )
+        vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
+        await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
+        return vm
+
+    async def vm(self, name: str) -> Vm:
+        """Finds a VM by its name or id."""
+        found = await call(self.api.vms.GetVm, vm_pb2.GetVmRequest(vm=name))
+        return Vm(self.api, found.id, found.name)
+
+    async def vms(self) -> list[Vm]:
+        """Lists the VMs that the key may see."""
+        parts = await call(self.api.vms.ListVms, vm_pb2.ListVmsRequest())
+        return [Vm(self.api, vm.id, vm.name) for part in parts for vm in part.vms]
+
+    async def snapshot(self, name: str) -> Snapshot:
+        """Finds a snapshot by its name or id."""
+        found = await call(self.api.snapshots.GetSnapshot, snapshot_pb2.GetSnapshotRequest(snapshot=name))
+        return Snapshot(self.api, found.id, found.name)
+
+    async def group(self, name: str) -> Group:
+        """Finds a group. `create(..., group=name)` makes one."""
+        found = await call(self.api.vms.GetGroup, vm_pb2.GetGroupRequest(group=name))
+        return Group(self.api, found.id, found.name)
+
+
+@dataclass(frozen=True)
+class Object(ABC):
+    """Something in the cluster. Leaving its `async with` block deletes it."""
+
+    _api: Api = field(repr=False, compare=False)
+    id: str
+    name: str
+
+    @abstractmethod
+    async def delete(self) -> None:
+        """Deletes the object, even while it runs."""
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self.delete()
+        except Error as error:
+            if error.reason != "NOT_FOUND":
+                raise
+
+
+class Source(Object):
+    """A VM or a snapshot."""
+
+    _PREFIX = ""
+
+    async def fork(
+        self, count: int = 1, *, name: str = "", node: str = "", spread: bool = False, ttl: float | None = None,
+        sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
+        secrets: Mapping[str, str | bytes] | None = None,
+    ) -> list[Vm]:
+        """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret."""
+        request = vm_pb2.ForkRequest(
+            source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
+            sleep_after_ms=_ms(sleep_after), settings=settings,
+            secrets={key: _bytes(value) for key, value in (secrets or {}).items()},
+        )
+        children = (await call(self._api.vms.Fork, request)).children
+        vms = [Vm(self._api, child.id, child.name) for child in children]
+        await _all_or_none(vms, (child.error for child in children))
+        return vms
+
+    async def map(
+        self, command: Command, inputs: Iterable[str | bytes], *, parallel: int = 8, spread: bool = False,
+        retries: int = 2, timeout: float | None = None,
+    ) -> list[Result]:
+        """Runs a command once for each standard input, each time in a new fork. Results are in the inputs' order."""
+        items = [_bytes(item) for item in inputs]
+        if not items:
+            return []
+        request = map_pb2.StartMapRequest(
+            source=self._PREFIX + self.id, count=len(items), inputs=items, argv=_argv(command), parallel=parallel,
+            spread=spread, retries=retries, limit_ms=_ms(timeout), lease_ttl_ms=60_000,
+        )
+        started = await call(self._api.maps.StartMap, request)
+        try:
+            parts = await call(self._api.maps.ReadMap, map_pb2.ReadMapRequest(map=started.id))
+        finally:
+            await call(self._api.maps.DeleteMap, map_pb2.DeleteMapRequest(map=started.id, force=True))
+        if parts[-1].ended.state != map_pb2.MAP_STATE_FINISHED:
+            raise Error(parts[-1].ended.reason or "the map was cancelled")
+        return [
+            Result(one.exit_code if one.HasField("exit_code") else None, Output(one.stdout), Output(one.stderr),
+                   one.error, one.truncated)
+            for one in sorted((one for part in parts for one in part.results), key=lambda one: one.index)
+        ]
+
+
+class Snapshot(Source):
+    """A VM's memory, processes and disk at one moment."""
+
+    _PREFIX = "@"
+
+    async def warm(self, count: int) -> None:
+        """Keeps this many forks prepared, which makes `fork` and `reset` faster."""
+        await call(self._api.snapshots.WarmSnapshot, snapshot_pb2.WarmSnapshotRequest(snapshot=self.id, count=count))
+
+    async def delete(self) -> None:
+        """Deletes the snapshot. Fails while it has forks."""
+        await call(self._api.snapshots.DeleteSnapshot, snapshot_pb2.DeleteSnapshotRequest(snapshot=self.id))
+
+
+class Vm(Source):
+    """A virtual machine."""
+
+    async def info(self) -> vm_pb2.Vm:
+        """Returns the VM's current state and settings."""
+        return await call(self._api.vms.GetVm, vm_pb2.GetVmRequest(vm=self.id))
+
+    async def run(
+        self, command: Command, *, stdin: str | bytes = b"", env: Mapping[str, str] | None = None, cwd: str = "",
+        user: str = "", timeout: float | None = None, check: bool = True,
+    ) -> Result:
+        """Runs a command, as root by default. With `check`, raises CommandError unless it exits with 0."""
+        start = guest_pb2.ExecStart(
+            vm=self.id, argv=_argv(command), env=[f"{name}={value}".encode() for name, value in (env or {}).items()],
+            cwd=cwd.encode(), user=user, timeout_ms=_ms(timeout), input=bool(stdin),
+        )
+        result = await _streams.run(self._api, start, _bytes(stdin))
+        if check and result.exit_code != 0:
+            raise CommandError(result)
+        return result
+
+    async def read(self, path: str) -> Output:
+        """Returns the content of a file."""
+        return (await self.run(["cat", "--", path])).stdout
+
+    async def write(self, path: str, content: str | bytes) -> None:
+        """Creates or replaces a file."""
+        await self.run(["sh", "-c", 'cat >"$0"', path], stdin=content)
+
+    async def wait_for_port(self, port: int, timeout: float = 60) -> None:
+        """Waits until a program in the guest accepts connections."""
+        await self._wait(vm_pb2.WAIT_FOR_PORT, port, timeout)
+
+    async def _wait(self, until: vm_pb2.WaitFor, port: int, timeout: float) -> None:
+        request = vm_pb2.WaitVmRequest(vm=self.id, until=until, port=port)
+        await call(lambda request: self._api.vms.WaitVm(request, timeout=timeout), request)
+
+    @asynccontextmanager
+    async def forward(self, port: int) -> AsyncIterator[int]:
+        """Yields a port on 127.0.0.1 that leads to a TCP port of the guest."""
+        tasks: set[asyncio.Task[None]] = set()
+
+        def ended(task: asyncio.Task[None]) -> None:
+            tasks.remove(task)
+            if not task.cancelled() and (error := task.exception()):
+                logging.getLogger("forkypig").warning("a connection to %s:%d broke: %s", self.name, port, error)
+
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            start = guest_pb2.ForwardStart(vm=self.id, port=port)
+            tasks.add(task := asyncio.create_task(_streams.forward(self._api, start, reader, writer)))
+            task.add_done_callback(ended)
+
+        server = await asyncio.start_server(accept, "127.0.0.1", 0)
+        try:
+            yield server.sockets[0].getsockname()[1]
+        finally:
+            server.close()
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def expose(self, port: int, public: bool = True) -> None:
+        """Lets everybody reach a port through its web address, or requires a key again."""
+        request = gateway_pb2.SetServingRequest(vm=self.id, hide=port)
+        if public:
+            request.expose = port
+        await call(self._api.gateway.SetServing, request)
+
+    async def snapshot(self, name: str, *, ttl: float | None = None) -> Snapshot:
+        """Captures the VM, which continues to run."""
+        request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl))
+        return Snapshot(self._api, (await call(self._api.snapshots.CreateSnapshot, request)).id, name)
+
+    async def reset(self, snapshot: Snapshot | str) -> None:
+        """Puts memory, processes and disk back to a snapshot."""
+        to = snapshot if isinstance(snapshot, str) else snapshot.id
+        await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to))
+
+    async def suspend(self) -> None:
+        """Saves the VM to disk, and frees its memory."""
+        await call(self._api.vms.SuspendVm, vm_pb2.SuspendVmRequest(vm=self.id))
+
+    async def resume(self) -> None:
+        """Continues a suspended VM."""
+        await call(self._api.vms.SetVmPower, vm_pb2.SetVmPowerRequest(vm=self.id, action=vm_pb2.POWER_ACTION_RESUME))
+
+    async def delete(self) -> None:
+        """Deletes the VM with its disk. Its forks continue to run."""
+        await call(self._api.vms.DeleteVm, vm_pb2.DeleteVmRequest(vm=self.id, force=True))
+
+
+class Group(Object):
+    """VMs that share a private network and are forked together."""
+
+    async def members(self) -> list[Vm]:
+        """Returns the members in the order in which they joined. A copy has the same order."""
+        found = await call(self._api.vms.GetGroup, vm_pb2.GetGroupRequest(group=self.id))
+        return [Vm(self._api, member.id, member.name) for member in found.members]
+
+    async def fork(self, count: int = 1, *, name: str = "", ttl: float | None = None) -> list[Group]:
+        """Copies all members at the same instant, with their connections to each other."""
+        request = vm_pb2.ForkGroupRequest(group=self.id, count=count, name=name, keep=_keep(ttl))
+        copies = (await call(self._api.vms.ForkGroup, request)).copies
+        groups = [Group(self._api, copy.id, copy.name) for copy in copies]
+        await _all_or_none(groups, (copy.error for copy in copies))
+        return groups
+
+    async def delete(self) -> None:
+        """Deletes all members."""
+        await call(self._api.vms.DeleteGroup, vm_pb2.DeleteGroupRequest(group=self.id, force=True))
+
+
+async def _all_or_none(copies: Sequence[Object], errors: Iterable[str]) -> None:
+    if error := next(filter(None, errors), None):
+        await asyncio.gather(*(copy.__aexit__() for copy in copies))
+        raise Error(f"a fork failed, so all were deleted: {error}")
+
+
+def _ms(seconds: float | None) -> int:
+    return math.ceil((seconds or 0) * 1000)
+
+
+def _keep(ttl: float | None) -> lease_pb2.Keep | None:
+    return None if ttl is None else lease_pb2.Keep(ttl_ms=_ms(ttl))
+
+
+def _bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
+
+
+def _argv(command: Command) -> list[bytes]:
+    return [word.encode() for word in (["sh", "-c", command] if isinstance(command, str) else command)]

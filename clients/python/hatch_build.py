@@ -1,0 +1,21 @@
+"""Generates forkypig/v1 from the API's .proto files whenever the package is built, so it cannot be out of date."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+from hatchling.builders.hooks.plugin.interface import BuildHookInterface
+
+
+class Generate(BuildHookInterface[Any]):
+    def initialize(self, version: str, build_data: dict[str, Any]) -> None:
+        sources, generated = Path(self.root, "../../proto/proto").resolve(), Path(self.root, "forkypig/v1")
+        if not sources.exists() and generated.exists():
+            return  # A source distribution contains the generated code.
+        shutil.rmtree(generated, ignore_errors=True)
+        outputs = [f"--{kind}_out={self.root}" for kind in ("python", "pyi", "grpclib_python")]
+        files = sources.glob("forkypig/v1/*.proto")
+        subprocess.run([sys.executable, "-m", "grpc_tools.protoc", f"-I{sources}", *outputs, *files], check=True)
+        (generated / "__init__.py").touch()

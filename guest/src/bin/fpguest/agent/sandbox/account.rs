@@ -1,0 +1,65 @@
+//! The user of a call. As with E2B, files are accessed as root: the user decides only who owns new files, and where
+//! relative paths begin.
+
+use std::{
+    fs::{self, File},
+    io,
+    path::{Path, PathBuf},
+};
+
+use fp_guest::{container::Config, sandbox::Failure};
+
+use super::{at, invalid};
+use crate::agent::users::User;
+
+/// The default user of E2B's templates.
+const DEFAULT: &str = "user";
+
+/// A user with the folder in which commands start.
+pub struct Account {
+    pub user: User,
+    folder: PathBuf,
+}
+
+impl Account {
+    pub fn find(name: &str) -> Result<Self, Failure> {
+        let found = match name {
+            "" => User::find(DEFAULT).or_else(|_| User::find("root")),
+            name => User::find(name),
+        };
+        let user = found.map_err(|error| Failure::User(error.to_string()))?;
+        let of_image = Config::load()?
+            .map(|image| image.working_dir)
+            .filter(|folder| !folder.is_empty());
+        let folder = of_image.unwrap_or_else(|| user.home.clone()).into();
+        Ok(Self { user, folder })
+    }
+
+    /// Makes a path absolute.
+    pub fn path(&self, text: &str) -> PathBuf {
+        let path = match Path::new(text).strip_prefix("~") {
+            Ok(rest) => Path::new(&self.user.home).join(rest),
+            Err(_) => self.folder.join(text),
+        };
+        path.components().collect()
+    }
+
+    /// Creates a folder and its missing parents, for this user.
+    pub fn make_folders(&self, folder: &Path) -> io::Result<()> {
+        if folder.is_dir() {
+            return Ok(());
+        }
+        if folder.exists() {
+            return Err(at(folder)(invalid("is not a folder")));
+        }
+        self.make_parents(folder)?;
+        fs::create_dir_all(folder).map_err(at(folder))?;
+        self.user.own(&File::open(folder)?)
+    }
+
+    /// Creates the missing folders above a path.
+    pub fn make_parents(&self, path: &Path) -> io::Result<()> {
+        path.parent()
+            .map_or(Ok(()), |parent| self.make_folders(parent))
+    }
+}

@@ -1,0 +1,113 @@
+//! Reads, writes, moves and deletes files.
+
+use std::{fs, io, path::Path};
+
+use bytes::BytesMut;
+use fp_guest::sandbox::{Frame, Kind, Pairs};
+use rustix::fs::{XattrFlags, removexattr, setxattr};
+use serde_json::{Value, json};
+use tokio::{
+    fs::File,
+    io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter},
+};
+
+use super::{
+    account::Account,
+    at,
+    entries::{self, METADATA},
+    invalid,
+    talk::Talk,
+};
+
+/// The size of reads and writes in bytes. Each is handed to another thread.
+const PIECE: usize = 256 << 10;
+
+pub async fn read(path: &Path, talk: &Talk) -> io::Result<()> {
+    check_regular(path)?;
+    let mut file = File::open(path).await.map_err(at(path))?;
+    let mut buffer = BytesMut::with_capacity(PIECE);
+    while file.read_buf(&mut buffer).await.map_err(at(path))? > 0 {
+        talk.send(&Frame(Kind::Data, buffer.split().freeze()))
+            .await?;
+        buffer.reserve(PIECE);
+    }
+    Ok(())
+}
+
+/// Writes a file in place, so that it keeps its links and its mode, and watchers see writes to it.
+pub async fn write(
+    account: &Account,
+    path: &Path,
+    metadata: &Pairs,
+    talk: &mut Talk,
+) -> io::Result<Value> {
+    check_regular(path)?;
+    account.make_parents(path)?;
+    let is_new = !path.exists();
+    let file = fs::File::create(path).map_err(at(path))?;
+    if is_new {
+        account.user.own(&file)?;
+    }
+    let mut file = BufWriter::with_capacity(PIECE, File::from_std(file));
+    while let Some(bytes) = talk.data().await? {
+        file.write_all(&bytes).await.map_err(at(path))?;
+    }
+    file.flush().await.map_err(at(path))?;
+    replace_metadata(path, metadata)
+        .map_err(|error| invalid(format!("cannot store the file's metadata: {error}")))?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    Ok(json!({"name": name, "type": "file", "path": path.to_string_lossy(), "metadata": metadata}))
+}
+
+fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {
+    for key in entries::metadata(path).keys() {
+        removexattr(path, format!("{METADATA}{key}"))?;
+    }
+    for (key, value) in metadata {
+        setxattr(
+            path,
+            format!("{METADATA}{key}"),
+            value.as_bytes(),
+            XattrFlags::empty(),
+        )?;
+    }
+    Ok(())
+}
+
+/// Refuses folders, and pipes and devices, which could block forever.
+fn check_regular(path: &Path) -> io::Result<()> {
+    match fs::metadata(path) {
+        Ok(found) if !found.is_file() => Err(at(path)(invalid("is not a regular file"))),
+        _ => Ok(()),
+    }
+}
+
+pub fn make_folder(account: &Account, path: &Path) -> io::Result<Value> {
+    if path.is_dir() {
+        return Err(at(path)(io::ErrorKind::AlreadyExists.into()));
+    }
+    account.make_folders(path)?;
+    entries::stat(path)
+}
+
+pub fn rename(account: &Account, from: &str, to: &str) -> io::Result<Value> {
+    let (from, to) = (account.path(from), account.path(to));
+    fs::symlink_metadata(&from).map_err(at(&from))?;
+    account.make_parents(&to)?;
+    fs::rename(&from, &to).map_err(at(&to))?;
+    entries::stat(&to)
+}
+
+/// Deletes a file or a tree. It need not exist.
+pub fn remove(account: &Account, path: &str) -> io::Result<()> {
+    if path.is_empty() {
+        return Err(invalid("the path is empty"));
+    }
+    let path = account.path(path);
+    let removed = match fs::symlink_metadata(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(found) if found.is_dir() => fs::remove_dir_all(&path),
+        _ => fs::remove_file(&path),
+    };
+    removed.map_err(at(&path))
+}

@@ -1,0 +1,108 @@
+//! The sandbox service: commands and files for E2B's clients, see [`fp_guest::sandbox`].
+//!
+//! Its state is in the guest, so commands and watchers continue in forks, after a suspension, and through any node.
+
+mod account;
+mod commands;
+mod entries;
+mod environment;
+mod files;
+mod metrics;
+mod output;
+mod talk;
+mod watch;
+
+use std::io;
+
+use fp_guest::{
+    channel::link::Stream,
+    sandbox::{Call, Failure, What},
+};
+use serde_json::{Value, json};
+
+use self::{account::Account, commands::Commands, talk::Talk, watch::Watchers};
+
+/// What outlives a call.
+#[derive(Debug, Default)]
+pub struct Service {
+    commands: Commands,
+    watchers: Watchers,
+}
+
+impl Service {
+    /// Answers one call.
+    pub async fn answer(&self, stream: Stream) {
+        let mut talk = Talk::new(stream);
+        let outcome = self.carry_out(&mut talk).await;
+        talk.finish(outcome).await;
+    }
+
+    async fn carry_out(&self, talk: &mut Talk) -> Result<(), Failure> {
+        let Call { user, what } =
+            serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
+        let account = Account::find(&user)?;
+        let answer = match what {
+            What::Start(start) => return self.commands.start(&account, start)?.follow(talk).await,
+            What::Connect { process } => return self.commands.find(&process)?.follow(talk).await,
+            What::List {} => self.commands.list(),
+            What::Update { process, pty } => empty(self.commands.find(&process)?.resize(pty))?,
+            What::SendSignal { process, signal } => {
+                empty(self.commands.find(&process)?.signal(&signal))?
+            }
+            What::CloseStdin { process } => {
+                empty(self.commands.find(&process)?.close_input().await)?
+            }
+            What::Input { process } => empty(self.commands.find(&process)?.feed(talk).await)?,
+            What::Stat(place) => entries::stat(&account.path(&place.path))?,
+            What::ListDir(place) => {
+                blocking(move || entries::list(&account.path(&place.path), place.depth)).await?
+            }
+            What::MakeDir(place) => files::make_folder(&account, &account.path(&place.path))?,
+            What::Remove(place) => {
+                empty(blocking(move || files::remove(&account, &place.path)).await)?
+            }
+            What::Move {
+                source,
+                destination,
+            } => files::rename(&account, &source, &destination)?,
+            What::Read { path } => return Ok(files::read(&account.path(&path), talk).await?),
+            What::Write { path, metadata } => {
+                files::write(&account, &account.path(&path), &metadata, talk).await?
+            }
+            What::WatchDir(place) => return Ok(watch::follow(&account, place, talk).await?),
+            What::CreateWatcher(place) => self.watchers.create(&account, place)?,
+            What::GetWatcherEvents { watcher_id } => self.watchers.events(&watcher_id)?,
+            What::RemoveWatcher { watcher_id } => empty(self.watchers.remove(&watcher_id))?,
+            What::SetEnvironment(variables) => empty(environment::add(variables))?,
+            What::Metrics => metrics::measure().await?,
+            What::Sync => empty(
+                blocking(|| {
+                    rustix::fs::sync();
+                    Ok(())
+                })
+                .await,
+            )?,
+        };
+        Ok(talk.tell(&answer).await?)
+    }
+}
+
+fn empty(outcome: io::Result<()>) -> io::Result<Value> {
+    outcome.map(|()| json!({}))
+}
+
+/// Runs slow work on another thread: the agent has only one for all of its streams.
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+fn invalid(problem: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidInput, problem.into())
+}
+
+/// Adds a path to an error.
+fn at(path: &std::path::Path) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}

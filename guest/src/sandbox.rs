@@ -1,0 +1,284 @@
+//! The protocol between the HTTP gateway and the sandbox service of a guest's agent, which runs commands and handles
+//! files for E2B's clients.
+//!
+//! A call is one byte stream of [`Frame`]s. The gateway sends a [`Call`], and for uploads data and [`Kind::Done`]. The
+//! guest answers with messages and data, and then [`Kind::Done`] or [`Kind::Failed`]. Requests and messages are JSON
+//! with E2B's field names, so the gateway passes most of them on unchanged. Data is not encoded: that is slow in a guest.
+
+use std::{collections::BTreeMap, io};
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use serde::{Deserialize, Serialize};
+
+/// Largest payload of a frame in bytes.
+pub const MAX_FRAME: usize = 16 << 20;
+/// Bytes before the payload: the kind, and the payload's length in big-endian order.
+const HEADER: usize = 5;
+
+/// What a frame carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
+#[repr(i32)]
+pub enum Kind {
+    /// JSON.
+    Message = 0,
+    /// A part of a file, of a command's input, or of its standard output.
+    Data = 1,
+    /// A part of a command's standard error.
+    Errors = 2,
+    /// A part of a terminal's output.
+    Terminal = 3,
+    /// Nothing follows.
+    Done = 4,
+    /// A [`Failure`] as JSON. Nothing follows.
+    Failed = 5,
+}
+
+/// A part of a call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Frame(pub Kind, pub Bytes);
+
+impl Frame {
+    /// The last frame of a successful direction.
+    pub const DONE: Self = Self(Kind::Done, Bytes::new());
+
+    /// Creates a frame of JSON.
+    ///
+    /// # Errors
+    /// The value is too large for a frame.
+    pub fn json(kind: Kind, value: &impl Serialize) -> io::Result<Self> {
+        match serde_json::to_vec(value)? {
+            text if text.len() <= MAX_FRAME => Ok(Self(kind, text.into())),
+            _ => Err(io::Error::other("the message is larger than 16 MiB")),
+        }
+    }
+
+    /// Appends the frame to a buffer.
+    pub fn put(&self, buffer: &mut BytesMut) {
+        buffer.put_u8(self.0 as u8);
+        buffer.put_u32(self.1.len() as u32);
+        buffer.put_slice(&self.1);
+    }
+
+    /// Removes the first frame from a buffer. `None` if it is not complete yet.
+    ///
+    /// # Errors
+    /// The frame is too large, or of an unknown kind.
+    pub fn take(buffer: &mut BytesMut) -> io::Result<Option<Self>> {
+        let Some(&[kind, ref length @ ..]) = buffer.first_chunk::<HEADER>() else {
+            return Ok(None);
+        };
+        let length = u32::from_be_bytes(*length) as usize;
+        let kind = Kind::try_from(i32::from(kind))
+            .ok()
+            .filter(|_| length <= MAX_FRAME);
+        let kind = kind.ok_or(io::ErrorKind::InvalidData)?;
+        Ok((buffer.len() >= HEADER + length).then(|| {
+            buffer.advance(HEADER);
+            Self(kind, buffer.split_to(length).freeze())
+        }))
+    }
+}
+
+/// Why a call failed, with a description.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum Failure {
+    /// The file, process or watcher does not exist.
+    NotFound(String),
+    /// The folder exists already.
+    Exists(String),
+    /// The request cannot be carried out as it is.
+    Invalid(String),
+    /// The user does not exist.
+    User(String),
+    /// The disk is full.
+    Full(String),
+    /// The command was killed at its time limit.
+    TimedOut(String),
+    /// Anything else.
+    Other(String),
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Self {
+        use io::ErrorKind as Is;
+        let failure = match error.kind() {
+            Is::NotFound => Self::NotFound,
+            Is::AlreadyExists => Self::Exists,
+            Is::InvalidInput | Is::IsADirectory | Is::NotADirectory => Self::Invalid,
+            Is::StorageFull | Is::QuotaExceeded => Self::Full,
+            _ => Self::Other,
+        };
+        failure(error.to_string())
+    }
+}
+
+/// Names and their values.
+pub type Pairs = BTreeMap<String, String>;
+
+/// The first message of a call.
+#[derive(Serialize, Deserialize)]
+pub struct Call {
+    /// The guest's user. Empty selects `user` if it exists, and otherwise root.
+    pub user: String,
+    /// The operation.
+    pub what: What,
+}
+
+/// An operation. Those without a comment are E2B's methods of the same name.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all_fields = "camelCase")]
+#[allow(missing_docs, reason = "the fields are E2B's")]
+pub enum What {
+    Start(Start),
+    Connect {
+        process: Selector,
+    },
+    List {},
+    Update {
+        process: Selector,
+        pty: Pty,
+    },
+    SendSignal {
+        process: Selector,
+        signal: String,
+    },
+    CloseStdin {
+        process: Selector,
+    },
+    Stat(Place),
+    MakeDir(Place),
+    Remove(Place),
+    ListDir(Place),
+    Move {
+        source: String,
+        destination: String,
+    },
+    WatchDir(Place),
+    CreateWatcher(Place),
+    GetWatcherEvents {
+        watcher_id: String,
+    },
+    RemoveWatcher {
+        watcher_id: String,
+    },
+    /// Passes the following data to a command.
+    Input {
+        process: Selector,
+    },
+    /// Sends a file's content.
+    Read {
+        path: String,
+    },
+    /// Writes the following data to a file.
+    Write {
+        path: String,
+        metadata: Pairs,
+    },
+    /// Adds variables to the environment of all later commands.
+    SetEnvironment(Pairs),
+    /// Measures the use of processors, memory and disk.
+    Metrics,
+    /// Writes all cached data to the disk.
+    Sync,
+}
+
+/// A path, with the options of the methods that take one.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Place {
+    /// Absolute, or relative to the user's folder.
+    pub path: String,
+    /// Number of levels that are listed.
+    pub depth: u32,
+    /// Whether subfolders are watched too.
+    pub recursive: bool,
+    /// Whether events describe their file.
+    pub include_entry: bool,
+}
+
+/// A command to start.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Start {
+    /// The program.
+    pub process: Process,
+    /// Its terminal.
+    pub pty: Option<Pty>,
+    /// A name by which it can be selected.
+    pub tag: Option<String>,
+    /// Whether it gets input. True by default.
+    pub stdin: Option<bool>,
+    /// Milliseconds after which it is killed. Set by the gateway.
+    pub timeout: Option<u64>,
+    /// Variables that describe the sandbox. Set by the gateway.
+    pub about: Pairs,
+}
+
+/// A program with its arguments, environment and working directory.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+#[allow(missing_docs, reason = "the fields are E2B's")]
+pub struct Process {
+    pub cmd: String,
+    pub args: Vec<String>,
+    pub envs: Pairs,
+    pub cwd: Option<String>,
+}
+
+/// Names a running command.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Selector {
+    /// By its process id.
+    Pid(u32),
+    /// By its [`Start::tag`].
+    Tag(String),
+}
+
+/// A terminal.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Pty {
+    /// Its size.
+    pub size: Cells,
+}
+
+/// The size of a terminal.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Cells {
+    /// Characters in a line.
+    pub cols: u32,
+    /// Lines.
+    pub rows: u32,
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
+
+    use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn frames_arrive_in_pieces_of_any_size(payloads in vec(vec(any::<u8>(), 0..40), 0..8), piece in 1..20_usize) {
+            let sent: Vec<_> = payloads.into_iter().map(|bytes| Frame(Kind::Data, bytes.into())).collect();
+            let (mut wire, mut buffer, mut taken) = (BytesMut::new(), BytesMut::new(), Vec::new());
+            sent.iter().for_each(|frame| frame.put(&mut wire));
+            for piece in wire.chunks(piece) {
+                buffer.extend_from_slice(piece);
+                taken.extend(std::iter::from_fn(|| Frame::take(&mut buffer).unwrap()));
+            }
+            prop_assert_eq!(taken, sent);
+        }
+    }
+
+    #[test]
+    fn a_wrong_header_is_refused_before_its_payload() {
+        for header in [[9, 0, 0, 0, 1], [1, 1, 0, 0, 1]] {
+            assert!(Frame::take(&mut header[..].into()).is_err());
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! How the HTTP gateway serves a VM: public ports, sleep, and sandboxes.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::Millis;
+
+/// How a VM is served. Forks do not inherit this, and resets do not change it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Serving {
+    /// Idle time after which the VM is suspended.
+    pub sleep_after: Option<Millis>,
+    /// Ports whose web addresses need no key.
+    pub exposed: BTreeSet<u16>,
+    /// Set if the VM is a sandbox of E2B's clients.
+    pub sandbox: Option<Sandbox>,
+}
+
+impl Serving {
+    /// True if a request resumes the VM while it is suspended.
+    pub fn wakes(&self) -> bool {
+        self.sleep_after.is_some() || self.sandbox.as_ref().is_some_and(|one| one.resumes)
+    }
+}
+
+/// What E2B's clients know about a VM.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Sandbox {
+    /// The image or snapshot, as the client named it.
+    pub template: String,
+    /// The client's own data.
+    pub metadata: BTreeMap<String, String>,
+    /// How long the sandbox runs after it was created or resumed.
+    pub timeout: Millis,
+    /// Whether the sandbox is suspended when it times out. Otherwise it is deleted.
+    pub pauses: bool,
+    /// Whether a request resumes the sandbox.
+    pub resumes: bool,
+    /// Time after which a paused sandbox is deleted.
+    pub retention: Option<Millis>,
+    /// Whether the sandbox's id is enough to reach its ports.
+    pub is_public: bool,
+    /// Random number that makes the sandbox's id hard to guess: the ids of sibling VMs are consecutive.
+    pub salt: u128,
+    /// When the sandbox times out.
+    pub ends_at: Millis,
+    /// Since when the VM has been paused, suspended or stopped.
+    pub paused_at: Option<Millis>,
+}

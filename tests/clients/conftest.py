@@ -1,0 +1,23 @@
+import pytest
+
+from support import REPOSITORY, data, fp, shell, use_new_key
+
+pytest_plugins = ["table"]
+
+
+@pytest.fixture(scope="session", autouse=True)
+def key():
+    return use_new_key()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def template():
+    """The snapshot `base`: Debian with E2B's default user, and web_server.py at port 8000."""
+    if any(one["name"] == "base" for one in data("snapshot", "ls")["items"]):
+        return
+    fp("vm", "create", "base", "--image", "debian", "--memory", "512M", "--node", "node1", "--wait", "--timeout", "5m")
+    fp("cp", REPOSITORY / "tests/clients/web_server.py", "base:/")
+    shell("base", "useradd -m -s /bin/bash user; git --version; setsid python3 /web_server.py >/dev/null 2>&1 &")
+    fp("vm", "wait", "base", "--for", "port:8000")
+    fp("snapshot", "create", "base", "base")
+    fp("vm", "rm", "--force", "base")

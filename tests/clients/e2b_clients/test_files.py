@@ -1,0 +1,88 @@
+import io
+import random
+import time
+
+import e2b
+import httpx
+import pytest
+
+from support import until
+
+
+def test_read_write(box):
+    """`files.write`, `write_files`, `read`: text, bytes, streams, gzip, metadata"""
+    files, large = box.files, random.Random(1).randbytes(1_500_000)
+    assert files.write("new/a ü.txt", "grüß", metadata={"kind": "note"}).path == "/home/user/new/a ü.txt"
+    assert files.read("~/new/a ü.txt", gzip=True) == "grüß"
+    assert files.get_info("new/a ü.txt").metadata == {"kind": "note"}
+    for content, gzip in [(large, False), (io.BytesIO(large), False), (large, True)]:
+        files.write("large", content, gzip=gzip)
+        assert files.read("large", format="bytes") == large
+    assert b"".join(files.read("large", format="stream")) == large
+    written = files.write_files([{"path": f"/tmp/many/ä{n}", "data": "x" * n} for n in range(30)])
+    assert [files.read(one.path) for one in written] == ["x" * n for n in range(30)]
+    assert written[3].path == "/tmp/many/ä3"
+
+
+def test_entries(box):
+    """`files.make_dir`, `list`, `exists`, `get_info`, `rename`, `remove`"""
+    files = box.files
+    assert files.make_dir("tree/sub") and not files.make_dir("tree/sub")
+    files.write("tree/sub/file", "12345", user="root")
+    box.commands.run("ln -s sub tree/link")
+    assert [(one.name, one.type.value, one.owner) for one in files.list("tree", depth=2)] == [
+        ("link", "symlink", "user"), ("sub", "dir", "user")]
+    assert files.get_info("tree/link").symlink_target == "/home/user/tree/sub"
+    info = files.rename("/root/tree/sub/file", "tree/sub/moved")
+    assert (info.size, info.mode, info.permissions, info.owner) == (5, 0o644, "-rw-r--r--", "root")
+    assert abs(info.modified_time.timestamp() - time.time()) < 600
+    assert [len(files.list("tree", depth=depth)) for depth in (1, 2)] == [2, 3]
+    assert files.exists("tree")
+    files.remove("tree")
+    assert not files.exists("tree")
+
+
+def test_file_errors(box):
+    """`files`: missing file, folder instead of a file, full disk"""
+    for call in box.files.read, box.files.list, box.files.get_info, lambda path: box.files.rename(path, "x"):
+        with pytest.raises(e2b.FileNotFoundException, match="/missing"):
+            call("/missing")
+    with pytest.raises(e2b.InvalidArgumentException):
+        box.files.read("/tmp")
+    box.commands.run("mount -t tmpfs -o size=4k none /mnt", user="root")
+    with pytest.raises(e2b.NotEnoughSpaceException):
+        box.files.write("/mnt/large", bytes(20_000_000))
+
+
+def test_watch(box, flavour):
+    """`files.watch_dir`, also recursive"""
+    events = []
+    options = {"on_event": events.append} if flavour == "async" else {}
+
+    def seen(name, kind):
+        if flavour == "sync":
+            events.extend(handle.get_new_events())
+        return [event for event in events if (event.name, event.type.value) == (name, kind)]
+
+    box.files.make_dir("watched")
+    handle = box.files.watch_dir("watched", recursive=True, include_entry=True, **options)
+    box.files.write("watched/sub/a", "")
+    assert until(lambda: seen("sub/a", "create"))[0].entry.path == "/home/user/watched/sub/a"
+    box.commands.run("cd watched/sub; echo >a; chmod +x a; mv a b; rm b")
+    until(lambda: seen("sub/b", "remove"))
+    assert seen("sub/a", "write") and seen("sub/a", "chmod") and seen("sub/a", "rename")
+    handle.stop()
+    with pytest.raises(e2b.FileNotFoundException):
+        box.files.watch_dir("/missing", **options)
+
+
+def test_signed_urls(box):
+    """`upload_url`, `download_url`, with expiry"""
+    httpx.post(box.upload_url("page.html"), files={"file": ("/etc/other", b"<script>")}).raise_for_status()
+    url = box.download_url("page.html", user="user", use_signature_expiration=600)
+    answer = httpx.get(url)
+    assert (answer.text, answer.headers["content-type"]) == ("<script>", "application/octet-stream")
+    for wrong in [url.replace("page.html", "other"), url.replace("=user", "=root"), url + "9",
+                  box.download_url("page.html", use_signature_expiration=-10), url.split("&")[0]]:
+        assert httpx.get(wrong).status_code == 401
+    assert httpx.post(url, content="changed").status_code == 401

@@ -1,0 +1,175 @@
+import datetime
+import time
+
+import e2b
+import httpx
+import pytest
+
+from support import URL, fp, new_key, shell, unique, until
+
+
+def ids(paginator):
+    found = []
+    while paginator.has_next:
+        found += [one.sandbox_id for one in paginator.next_items()]
+    return found
+
+
+def visit(sandbox, **headers):
+    return httpx.get(URL, headers={"host": sandbox.get_host(8000), **headers}, timeout=60)
+
+
+def test_create(Sandbox):
+    """`create` from a snapshot, `connect`, `get_info`, `is_running`, `kill`"""
+    once = unique()
+    sandbox = Sandbox.create("base", metadata={"job": "1"}, idempotency_key=once)
+    assert Sandbox.create("base", metadata={"job": "1"}, idempotency_key=once).sandbox_id == sandbox.sandbox_id
+    info = sandbox.get_info()
+    assert (info.template_id, info.metadata, info.state, info.memory_mb) == ("base", {"job": "1"}, "running", 512)
+    running = Sandbox.connect(sandbox.sandbox_id).commands.run("sleep 600", background=True)
+    assert sandbox.is_running() and sandbox.kill()
+    assert not sandbox.is_running() and not Sandbox.kill(sandbox.sandbox_id)
+    for call in running.wait, sandbox.commands.list, lambda: sandbox.files.read("x"):
+        with pytest.raises(e2b.SandboxNotRunningException):
+            call()
+    for call in sandbox.get_info, sandbox.connect, sandbox.pause, sandbox.fork, sandbox.get_metrics:
+        with pytest.raises(e2b.SandboxNotFoundException):
+            call()
+    with pytest.raises(e2b.SandboxException, match="template \"missing\" was not found"):
+        Sandbox.create("missing")
+
+
+def test_image(Sandbox, key):
+    """`create` from an image, with size and without internet; pause without memory; logs"""
+    with Sandbox.create("tiny", memory_mb=192, allow_internet_access=False, envs={"KEPT": "yes"}) as sandbox:
+        info = sandbox.get_info()
+        assert (info.memory_mb, info.allow_internet_access) == (192, False)
+        logs = httpx.get(f"{URL}/v2/sandboxes/{sandbox.sandbox_id}/logs?search=ready", headers={"x-api-key": key})
+        assert "forkypig-guest ready" in logs.json()["logs"][-1]["message"]
+        sandbox.files.write_files([{"path": path, "data": path} for path in ("/root/disk", "/run/memory")])
+        assert sandbox.pause(mode="filesystem")
+        result = sandbox.connect().commands.run("echo $KEPT $(cat /root/disk /run/memory)", shell=["sh", "-c"])
+        assert result.stdout == "yes /root/disk\n"
+
+
+def test_keys(Sandbox, box):
+    """wrong, revoked and read-only keys; sandboxes of other owners"""
+    with pytest.raises(e2b.AuthenticationException):
+        Sandbox.create(api_key="e2b_0000")
+    other = new_key(owner="mallory")
+    assert ids(Sandbox.list(api_key=other)) == [] and not Sandbox.kill(box.sandbox_id, api_key=other)
+    with pytest.raises(e2b.SandboxException, match="role operator"):
+        Sandbox.connect(box.sandbox_id, timeout=1, api_key=new_key(role="viewer")).commands.run("true")
+    name = unique()
+    connected = Sandbox.connect(box.sandbox_id, api_key=new_key(name=name))
+    running = connected.commands.run("sleep 600", background=True)
+    fp("key", "revoke", name)
+    with pytest.raises(e2b.SandboxException, match="revoked|access"):
+        running.wait()
+    with pytest.raises(e2b.AuthenticationException):
+        connected.commands.list()
+
+
+def test_fork(Sandbox):
+    """`fork`; `list` with filters, order and pages"""
+    metadata = {"a &=%ü": unique() + " +&"}
+    with Sandbox.create(metadata=metadata, envs={"KEPT": "yes"}) as parent:
+        waiting = parent.commands.run("cat", background=True, stdin=True)
+        one, two = parent.fork(count=2)
+        with one, two:
+            assert one.commands.run("echo $KEPT $E2B_SANDBOX_ID | tee own").stdout == f"yes {one.sandbox_id}\n"
+            assert not two.files.exists("own") and two.commands.kill(waiting.pid) and waiting.kill()
+            family, query = [box.sandbox_id for box in (parent, one, two)], e2b.SandboxQuery(metadata=metadata)
+            assert ids(Sandbox.list(query, limit=2, order="asc")) == ids(Sandbox.list(query, limit=1))[::-1] == family
+            tomorrow = datetime.datetime.now() + datetime.timedelta(days=1)
+            for none in {"state": [e2b.SandboxState.PAUSED]}, {"template": "x"}, {"started_after": tomorrow}:
+                assert ids(Sandbox.list(e2b.SandboxQuery(metadata=metadata, **none))) == []
+
+
+def test_timeout(Sandbox):
+    """`set_timeout`; the end at the time-out"""
+    sandbox = Sandbox.create(timeout=3600)
+    assert sandbox.connect(timeout=60).get_info().end_at.timestamp() > time.time() + 3000
+    sandbox.set_timeout(3)
+    until(lambda: not sandbox.is_running())
+    assert not sandbox.kill()
+
+
+def test_pause(Sandbox):
+    """`pause`, `beta_pause`, resuming with `connect`; in Python also `set_paused_retention`"""
+    with Sandbox.create() as sandbox:
+        waiting = sandbox.commands.run("cat", background=True, stdin=True, timeout=0)
+        assert sandbox.pause() and not sandbox.beta_pause() and not sandbox.is_running()
+        assert visit(sandbox).status_code == 502
+        assert sandbox.get_info().paused_expires_at is None
+        sandbox.set_paused_retention(7200)
+        assert sandbox.get_info().paused_expires_at.timestamp() > time.time() + 6000
+        assert sandbox.connect().commands.kill(waiting.pid)
+
+
+def test_lifecycle(Sandbox):
+    """`lifecycle`: pause at the time-out, resume at the next request"""
+    with Sandbox.create(lifecycle={"on_timeout": "pause", "auto_resume": True}) as sandbox:
+        before = visit(sandbox).json()["count"]
+        sandbox.set_timeout(1)
+        until(lambda: sandbox.get_info().state == "paused")
+        sandbox.set_timeout(300)
+        assert visit(sandbox).json()["count"] == before + 1
+        assert sandbox.get_info().state == "running"
+
+
+def test_snapshots(Sandbox, Template, box):
+    """`create_snapshot`, `list_snapshots`, `delete_snapshot`, `Template.exists`"""
+    name = unique()
+    for version in "12":
+        box.files.write("version", version)
+        snapshot = box.create_snapshot(name).snapshot_id
+    unnamed = box.create_snapshot().snapshot_id
+    assert [one.snapshot_id for one in box.list_snapshots().next_items()] == [unnamed, snapshot]
+    with Sandbox.create(snapshot) as copy:
+        assert Template.exists(name)
+        assert Sandbox.delete_snapshot(snapshot) and Sandbox.delete_snapshot(unnamed)
+        assert not Sandbox.delete_snapshot(snapshot) and not Template.exists(name)
+        assert box.list_snapshots().next_items() == []
+        assert copy.files.read("version") == "2"
+
+
+def test_metrics(box):
+    """`get_metrics`: the current sample, without a history"""
+    [sample] = box.get_metrics()
+    assert 0 < sample.mem_used < sample.mem_total < 512 << 20 and 0 < sample.disk_used < sample.disk_total
+    assert sample.cpu_count == 1 and 0 <= sample.cpu_used_pct <= 100
+
+
+def test_hosts(Sandbox, box):
+    """`get_host`, `allow_public_traffic`, `traffic_access_token`"""
+    vm = box.sandbox_id[:26]
+    assert visit(box).json()["vm"] == shell(vm, "hostname").strip()
+    for guessed in vm, vm + "0" * 16:
+        assert visit(box, host=f"8000-{guessed}.localhost").status_code == 401
+    assert box.get_mcp_url() == f"https://{box.get_host(50005)}/mcp"
+    with Sandbox.create(network={"allow_public_traffic": False}) as private:
+        def with_token(sandbox):
+            return visit(private, **{"e2b-traffic-access-token": sandbox.traffic_access_token})
+
+        assert [visit(private).status_code, with_token(box).status_code] == [401, 401]
+        assert "fp_" not in with_token(private).raise_for_status().text
+
+
+def test_unsupported_network(Sandbox, box):
+    """`update_network`, network rules, closing the network of a snapshot"""
+    for call in [lambda: box.update_network({"allow_internet_access": False}),
+                 lambda: Sandbox.create(network={"deny_out": ["192.0.2.0/24"]}),
+                 lambda: Sandbox.create(allow_internet_access=False)]:
+        with pytest.raises(e2b.SandboxException, match="does not support"):
+            call()
+
+
+def test_unsupported_storage(Sandbox, Template, box):
+    """`Template.build`, volumes, snapshots without memory, resizing a snapshot"""
+    for call in [lambda: Template.build(e2b.Template().from_base_image(), "new"),
+                 lambda: Sandbox.create(volume_mounts={"/data": "volume"}),
+                 lambda: box.create_snapshot(mode="filesystem"),
+                 lambda: Sandbox.create(cpu_count=7)]:
+        with pytest.raises((e2b.SandboxException, e2b.BuildException), match="does not support"):
+            call()

@@ -1,0 +1,54 @@
+"""`fpagent mcp`, with the protocol's official client."""
+
+import asyncio
+import json
+import os
+import subprocess
+from contextlib import asynccontextmanager
+
+from mcp import ClientSession, StdioServerParameters, stdio_client
+
+from support import URL, new_key, unique
+
+
+@asynccontextmanager
+async def assistant(key):
+    """Yields a function that calls a tool, and returns its result or the text of its error."""
+    server = StdioServerParameters(command=os.environ["FPAGENT"], args=["mcp", "--url", URL], env={"FORKYPIG_KEY": key})
+    async with stdio_client(server) as streams, ClientSession(*streams) as session:
+        await session.initialize()
+        assert all(tool.description for tool in (await session.list_tools()).tools)
+
+        async def call(tool, **arguments):
+            result = await session.call_tool(tool, arguments)
+            return result.content[0].text if result.is_error else json.loads(result.content[0].text)
+
+        yield call
+
+
+def test_an_assistant_tries_a_step_and_goes_back(key):
+    async def main():
+        vm, path = unique(), "/root/a 'b/note"
+        async with assistant(key) as call, assistant(new_key(role="viewer")) as viewer:
+            assert "tiny" in [image["name"] for image in (await viewer("list"))["images"]]
+            assert "expiresAt" in await call("create", name=vm, image="tiny")
+            await call("write_file", vm=vm, path=path, text="x" * 65536 + "grüß")
+            await call("snapshot", vm=vm, snapshot=vm)
+            [copy] = await call("fork", source=vm)
+            ran = await call("run", vm=vm, command="rm -r /root/a*; seq 20000; exit 3")
+            assert ran["end"]["code"] == 3 and ran["stdout"].endswith("\n20000\n") and ran["droppedBytes"] > 0
+            assert "No such file" in await call("read_file", vm=vm, path=path)
+            await call("reset", vm=vm, snapshot=vm)
+            assert "needs the role operator" in await viewer("run", vm=vm, command="true")
+            for name in copy["name"], vm:
+                assert await call("read_file", vm=name, path=path, part=1) == {"text": "grüß", "more": False}
+            for name in copy["name"], vm, f"@{vm}":
+                assert await call("delete", name=name) == {"completed": True}
+
+    asyncio.run(main())
+
+
+def test_a_wrong_key_is_reported_at_the_start():
+    done = subprocess.run([os.environ["FPAGENT"], "mcp"], env={**os.environ, "FORKYPIG_KEY": "fp_wrong"},
+                          capture_output=True, text=True, input="")
+    assert (done.returncode, done.stdout) == (1, "") and "unknown API key" in done.stderr

@@ -1,0 +1,60 @@
+//! Clusters with HTTP gateways, and the tests in `tests/clients`, which use them from Python and TypeScript.
+
+use std::process::Command;
+
+use anyhow::Context as _;
+
+use crate::{
+    cluster::{Cluster, free_port},
+    fpagent, repository,
+};
+
+/// A cluster whose nodes all run a gateway.
+#[derive(Debug)]
+pub struct Gateways {
+    /// The cluster.
+    pub cluster: Cluster,
+    /// The address of each node's gateway, as HOST:PORT.
+    pub addresses: Vec<String>,
+}
+
+impl Gateways {
+    /// Starts a cluster. `options` are further options of its agents.
+    pub fn start(nodes: usize, options: &[&str]) -> anyhow::Result<Self> {
+        let (mut cluster, mut addresses) = (Cluster::start(nodes)?, Vec::new());
+        for agent in &mut cluster.agents {
+            let address = format!("127.0.0.1:{}", free_port()?);
+            agent.terminate()?;
+            agent.set_options(&[&["--http", &address], options].concat());
+            agent.start()?;
+            agent.wait_answers()?;
+            addresses.push(address);
+        }
+        cluster.wait_online(nodes)?;
+        Ok(Self { cluster, addresses })
+    }
+
+    /// Prepares a run of Python with the packages of `deploy/deps.sh --test`. See `tests/clients/support.py`.
+    pub fn python(&self, arguments: &[&str]) -> Command {
+        let mut command = Command::new(repository().join(".local/python/bin/python"));
+        command
+            .arg("-B")
+            .args(arguments)
+            .current_dir(repository().join("tests/clients"))
+            .env("FPAGENT", fpagent::binary())
+            .env("FPAGENT_ADDR", self.cluster.node(1).address())
+            .env("FP_GATEWAYS", self.addresses.join(" "))
+            .env("FP_DATA_DIR", &self.cluster.node(1).data);
+        command
+    }
+
+    /// Runs files of tests with pytest.
+    pub fn pytest(&self, files: &[&str]) -> anyhow::Result<()> {
+        let status = self.python(&["-m", "pytest"]).args(files).status();
+        anyhow::ensure!(
+            status.context("run deploy/deps.sh --test")?.success(),
+            "pytest failed"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,148 @@
+//! The HTTP gateway. Most of its tests are in `tests/clients`, because real clients make the requests.
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader},
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use anyhow::Context as _;
+use harness::{cluster::PATIENCE, gateway::Gateways, guests::amount, image::Image, wait_for};
+
+fn with_debian() -> anyhow::Result<Gateways> {
+    let gateways = Gateways::start(2, &[])?;
+    gateways.cluster.import("tiny", "")?;
+    gateways.cluster.import_image("debian", Image::Debian, "")?;
+    Ok(gateways)
+}
+
+#[test]
+fn the_clients_of_e2b_work_unchanged() -> anyhow::Result<()> {
+    with_debian()?.pytest(&["e2b_clients", "--table"])
+}
+
+#[test]
+fn json_ports_sleep_the_python_package_and_mcp_work() -> anyhow::Result<()> {
+    with_debian()?.pytest(&["gateway"])
+}
+
+#[test]
+fn no_call_for_sandboxes_fails_when_the_leader_is_killed() -> anyhow::Result<()> {
+    let mut gateways = Gateways::start(3, &[])?;
+    gateways.cluster.import("tiny", "")?;
+    let count = amount("FP_SANDBOXES", 12).to_string();
+    let mut crowd = gateways
+        .python(&["crowd.py", &count])
+        .stdout(Stdio::piped())
+        .spawn()?;
+    let mut lines = BufReader::new(crowd.stdout.take().context("no output")?).lines();
+    let leader = lines
+        .next()
+        .context("the clients have ended early")??
+        .parse()?;
+    let agent = gateways.cluster.node_mut(leader);
+    agent.kill()?;
+    agent.start()?;
+    assert!(crowd.wait()?.success());
+    Ok(())
+}
+
+/// Writes a new certificate and its key. Windows programs save text like this.
+fn write_certificate(folder: &Path) -> anyhow::Result<()> {
+    let made = rcgen::generate_simple_self_signed(["localhost".to_owned()])?;
+    fs::write(folder.join("trusted.pem"), made.cert.pem())?;
+    fs::write(
+        folder.join("cert.pem"),
+        format!("\u{feff}{}", made.cert.pem().replace('\n', "\r\n")),
+    )?;
+    Ok(fs::write(
+        folder.join("key.pem"),
+        made.signing_key.serialize_pem(),
+    )?)
+}
+
+#[test]
+fn tls_is_required_outside_loopback_and_its_certificate_is_reloaded() -> anyhow::Result<()> {
+    let folder = tempfile::tempdir()?;
+    let [certificate, key, trusted] =
+        ["cert", "key", "trusted"].map(|name| format!("{}/{name}.pem", folder.path().display()));
+    write_certificate(folder.path())?;
+    let Gateways {
+        mut cluster,
+        addresses,
+    } = Gateways::start(1, &["--http-cert", &certificate, "--http-key", &key])?;
+    let url = format!(
+        "https://{}/openapi.json",
+        addresses[0].replace("127.0.0.1", "localhost")
+    );
+    let get = |version: &str| -> anyhow::Result<String> {
+        let options = [
+            "-s",
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_version} %{http_code}",
+            "--cacert",
+            &trusted,
+        ];
+        Ok(String::from_utf8(
+            Command::new("curl")
+                .args(options)
+                .args([version, &url])
+                .output()?
+                .stdout,
+        )?)
+    };
+    assert_eq!([get("--http1.1")?, get("--http2")?], ["1.1 200", "2 200"]);
+
+    fs::write(&key, "half written")?;
+    wait_for("a warning", PATIENCE, || {
+        Ok(cluster
+            .node(1)
+            .log_text()
+            .find("keeps its previous certificate"))
+    })?;
+    assert_eq!(get("--http2")?, "2 200");
+    write_certificate(folder.path())?;
+    wait_for("the new certificate", PATIENCE, || {
+        Ok((get("--http2")? == "2 200").then_some(()))
+    })?;
+
+    let agent = cluster.node_mut(1);
+    agent.terminate()?;
+    agent.set_options(&["--http", "0.0.0.0:1"]);
+    agent.start()?;
+    assert!(
+        agent
+            .wait_end()?
+            .contains("plain HTTP is allowed on loopback only")
+    );
+    Ok(())
+}
+
+#[test]
+fn requests_above_a_keys_rate_are_refused() -> anyhow::Result<()> {
+    let Gateways { cluster, addresses } = Gateways::start(1, &["--http-rate", "2"])?;
+    for name in ["ann", "bob"] {
+        let key = cluster
+            .node(1)
+            .fp(&["key", "create", name, "--role", "viewer"])?
+            .out;
+        let options = [
+            "-s",
+            "-w",
+            "%{stderr}%{http_code} ",
+            "--oauth2-bearer",
+            key.trim(),
+        ];
+        let url = format!("http://{}/v2/sandboxes?round=[1-50]", addresses[0]);
+        let codes =
+            String::from_utf8(Command::new("curl").args(options).arg(url).output()?.stderr)?;
+        assert!(
+            codes.starts_with("200 200 ") && codes.contains("429"),
+            "{codes}"
+        );
+    }
+    Ok(())
+}
