@@ -88,7 +88,8 @@ pub async fn answer(
             .ok_or_else(|| invalid("there is no message"))?;
         let only = match shape {
             Shape::Events(keepalive) => {
-                return Ok(events(open(json!({method: first})).await?, keepalive));
+                let call = open(json!({method: first})).await?;
+                return Ok(kept_alive(events(call), keepalive));
             }
             Shape::Unary => open(json!({method: first})).await?.answer().await,
             Shape::Input => {
@@ -121,15 +122,22 @@ fn input(message: &Value) -> Result<Bytes, Status> {
         .map_err(invalid)
 }
 
-fn events(call: Call, keepalive: &'static str) -> Messages {
-    let events = stream::try_unfold(call, move |mut call| async move {
-        let event = match timeout(KEEPALIVE, call.next()).await {
-            Ok(next) => next?.map(event),
-            Err(_) => Some(keepalive.into()),
-        };
-        Ok(event.map(|event| (event, call)))
+fn events(call: Call) -> Messages {
+    let events = stream::try_unfold(call, |mut call| async move {
+        Ok(call.next().await?.map(|frame| (event(frame), call)))
     });
     events.boxed()
+}
+
+/// Adds `keepalive` to the pauses between events. Never before the first one: the clients require that it is `start`.
+fn kept_alive(events: Messages, keepalive: &'static str) -> Messages {
+    let first = (events, Duration::MAX);
+    let all = stream::unfold(first, move |(mut events, pause)| async move {
+        let next = timeout(pause, events.next()).await;
+        let event = next.unwrap_or(Some(Ok(keepalive.into())))?;
+        Some((event, (events, KEEPALIVE)))
+    });
+    all.boxed()
 }
 
 fn event(Frame(kind, bytes): Frame) -> Bytes {
@@ -142,4 +150,24 @@ fn event(Frame(kind, bytes): Frame) -> Bytes {
     json!({"event": {"data": {field: BASE64_STANDARD.encode(bytes)}}})
         .to_string()
         .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_guests_stream_still_begins_with_its_start() {
+        let slow = stream::iter(["start", "end"]).then(|event| async move {
+            sleep(KEEPALIVE * 3 / 2).await;
+            Ok(event.into())
+        });
+        let sent: Vec<Bytes> = kept_alive(slow.boxed(), "quiet")
+            .try_collect()
+            .await
+            .unwrap();
+        assert_eq!(sent, ["start", "quiet", "end"]);
+    }
 }
