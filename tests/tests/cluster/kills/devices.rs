@@ -13,7 +13,7 @@ use harness::{
     requests::Request,
     wait_for,
 };
-use qemu::failpoint::KILL;
+use qemu::{failpoint::KILL, sys::spawn::set_nice};
 
 use super::node::{restart_with_failpoints, wait_killed};
 
@@ -227,6 +227,11 @@ fn rest_and_move(cluster: &mut Cluster) -> anyhow::Result<()> {
 
     cluster.add_node(1, "node2")?;
     cluster.wait_online(2)?;
+    // Two agents without optimization nearly fill the emulated processor. With their usual priority, the guest would get
+    // too little of it to eject its disk in time.
+    for agent in &cluster.agents {
+        set_nice(agent.pid().context("an agent does not run")?, 0)?;
+    }
     fp(cluster, &format!("device reclaim node1 {second}"))?.success()?;
     let release = format!("device release node2 {second}");
     wait_for("the devices of node2", PATIENCE, || {
