@@ -190,6 +190,7 @@ fn a_fork_waits_for_its_only_source_and_can_be_deleted() -> anyhow::Result<()> {
         PATIENCE,
         || Ok((!process.exists()).then_some(())),
     )?;
+    cluster.node_mut(1).set_options(&[]);
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
     cluster.wait_pulses("far-2", 3)?;
@@ -197,6 +198,7 @@ fn a_fork_waits_for_its_only_source_and_can_be_deleted() -> anyhow::Result<()> {
     agree(&cluster)?;
 
     // Again, but the source does not come back: the incomplete files are deleted with the last VM that needs them.
+    slow_down(&mut cluster, 1, "2M")?;
     let snapshot = ["snapshot", "create", "parent", "lone"];
     fill(&cluster)?;
     cluster.node(1).fp(&snapshot)?.success()?;
