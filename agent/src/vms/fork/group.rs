@@ -17,7 +17,6 @@ use raft::state::{
     ChildResult, Command as Change, Content, Operation, OperationState, Snapshot, State, VmId,
 };
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use super::{
     Source, prepare,
@@ -69,7 +68,6 @@ impl Part {
 pub(super) async fn carry_out(
     hypervisor: &Arc<Hypervisor>,
     runs: &mut [Run],
-    cancel: &CancellationToken,
 ) -> Result<(), OperationError> {
     let state = hypervisor.cluster.state();
     let parts = runs.iter().map(|run| Part::of(&state, run));
@@ -128,9 +126,7 @@ pub(super) async fn carry_out(
         // The operation has already ended.
         return Err(rejection.into());
     }
-    if cancel.is_cancelled() {
-        return Err(OperationError::Cancelled);
-    }
+    runs.iter().try_for_each(Run::check_cancelled)?;
     let run = &*runs;
     let going_on = copies.into_iter().map(|(number, copy)| {
         let agents: Vec<bool> = contents.iter().map(|content| content.agent).collect();

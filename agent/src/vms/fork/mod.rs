@@ -382,7 +382,7 @@ impl Forks {
                 cancel: cancel.clone(),
             };
             let mut runs: Vec<Run> = parts.iter().map(part).collect();
-            let outcome = group::carry_out(&context, &mut runs, &cancel).await;
+            let outcome = group::carry_out(&context, &mut runs).await;
             drop(way);
             let failed = outcome.is_err();
             let mut captures = Vec::new();

@@ -138,11 +138,12 @@ impl Run {
     ) -> ChildResult {
         let scratch = operation.id.child(0);
         let gave_way = async {
-            self.check_cancelled()?;
-            match self.hypervisor.vms.get(vm.id) {
-                Some(old) => Ok(old.ask(|done| Command::MakeWay { done }).await??),
-                None => Ok::<_, OperationError>(()),
+            // Without the old process, the reset can no longer be cancelled.
+            if let Some(old) = self.hypervisor.vms.get(vm.id) {
+                self.check_cancelled()?;
+                old.ask(|done| Command::MakeWay { done }).await??;
             }
+            Ok::<_, OperationError>(())
         };
         if let Err(problem) = gave_way.await {
             destroy(handle).await;

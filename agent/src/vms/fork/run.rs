@@ -293,8 +293,14 @@ impl Run {
         tracing::debug!(operation = %self.operation, ms, "{what}");
     }
 
-    /// Returns an error if the operation was cancelled.
+    /// Returns an error if the operation was cancelled. Also reads the state, because a fork can end before the
+    /// reconciler's next round passes a cancellation on.
     pub(super) fn check_cancelled(&self) -> Result<(), OperationError> {
+        let state = self.hypervisor.cluster.state();
+        let operation = state.operations.get(&self.operation);
+        if operation.is_some_and(|operation| operation.cancel_requested) {
+            self.cancel.cancel();
+        }
         if self.cancel.is_cancelled() {
             Err(OperationError::Cancelled)
         } else {
