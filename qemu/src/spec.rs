@@ -186,7 +186,7 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
         "accel",
         match hardware.accelerator {
             Accelerator::Kvm => "kvm".to_owned(),
-            Accelerator::Tcg => emulation(&line.start, hardware.cpus),
+            Accelerator::Tcg => emulation(hardware),
         },
     );
     add("cpu", hardware.cpu_model.clone());
@@ -426,19 +426,18 @@ pub fn memory_object(hardware: &Hardware, memory: &Memory) -> Option<Value> {
 }
 
 /// Returns the options of QEMU's emulation.
-fn emulation(start: &Start, cpus: u32) -> String {
-    // Every process has its own buffer for translated code, in MiB. A small buffer saves memory and is enough for forks.
-    // With it, the boot of a kernel would take a tenth longer, because code would be translated again.
-    let buffer = match start {
-        Start::Boot { .. } => "tcg,tb-size=64",
-        // Distributions run more code than small images.
-        Start::Firmware => "tcg,tb-size=128",
-        Start::Incoming | Start::Shapeless => "tcg,tb-size=32",
-    };
+fn emulation(hardware: &Hardware) -> String {
+    // The buffer for translated code, in MiB. It takes memory only as far as it is filled. QEMU empties a full buffer and
+    // translates everything again: with 32 MiB, Python starts three times as slowly in Debian. Debian's boot fills 120 MiB.
+    let buffer = (hardware.memory_bytes >> 21).clamp(64, 512);
     // With a thread for each of the guest's processors, QEMU sometimes crashes or hangs while the guest boots
     // (`iotlb_to_section: Assertion`, https://gitlab.com/qemu-project/qemu/-/issues/1921).
-    let threads = if cpus > 1 { ",thread=single" } else { "" };
-    format!("{buffer}{threads}")
+    let threads = if hardware.cpus > 1 {
+        ",thread=single"
+    } else {
+        ""
+    };
+    format!("tcg,tb-size={buffer}{threads}")
 }
 
 /// Escapes the commas of a value in an option string by doubling them.

@@ -65,7 +65,7 @@ fn a_fork_maps_its_base_and_waits_for_its_stream() {
     assert_eq!(value_after(&args, "-incoming"), ["defer"]);
     assert_eq!(
         value_after(&args, "-accel"),
-        ["tcg,tb-size=32,thread=single"]
+        ["tcg,tb-size=128,thread=single"]
     );
     assert!(value_after(&args, "-kernel").is_empty());
     assert!(args.contains(&"-S".to_owned()));
