@@ -33,24 +33,19 @@ fn watch(pids: &[u32]) -> anyhow::Result<Vec<Duration>> {
         .collect()
 }
 
-/// Returns how long after the last start of the agent each guest answered, by the times in the agent's log.
-fn until_answered(log: &str) -> anyhow::Result<Vec<Duration>> {
+/// Returns how long after the last start of the agent a guest first answered, by the times in the agent's log. A guest
+/// answers again if its kernel reports the end of the old connection late.
+fn until_answered(log: &str, vm_id: &str) -> anyhow::Result<Duration> {
     let begun = log
         .rfind(" starting ")
         .context("the log has no start of the agent")?;
-    let times = |what: &str| -> anyhow::Result<Vec<Duration>> {
-        let lines = log[begun..].lines().filter(|line| line.contains(what));
-        lines.map(time_of_day).collect()
+    let first = |what: &str| {
+        let line = log[begun..].lines().find(|line| line.contains(what));
+        time_of_day(line.with_context(|| format!("the log lacks {what:?}"))?)
     };
-    let serving = *times(" serving ")?
-        .first()
-        .context("the log does not say that the agent is serving")?;
-    let answers = times("a guest's agent answers")?;
+    let answer = first(&format!("a guest's agent answers vm={vm_id:?}"))?;
     // A guest that answered before the agent was serving counts as zero.
-    Ok(answers
-        .iter()
-        .map(|time| time.saturating_sub(serving))
-        .collect())
+    Ok(answer.saturating_sub(first(" serving ")?))
 }
 
 /// Returns the time of day of a log line.
@@ -148,9 +143,12 @@ fn guests_wait_idle_for_their_agent_and_answer_at_once() -> anyhow::Result<()> {
         "both guests could be used {:?} after the agent's start",
         up.elapsed()
     );
-    let took = until_answered(&cluster.node(2).log_text())?;
-    assert_eq!(took.len(), 2, "{took:?}");
-    println!("time from serving to answers: {took:?}");
+    for vm in ["v", "idle"] {
+        let shown = cluster.vm(1, vm)?;
+        let id = shown["id"].as_str().context("no id")?;
+        let took = until_answered(&cluster.node(2).log_text(), id)?;
+        println!("{vm} answered {took:?} after the agent began to serve");
+    }
     // The program continues.
     assert_eq!(program.line()?, "meanwhile");
     let (code, problem) = program.end()?;

@@ -46,7 +46,9 @@ fn a_misbehaving_guest_harms_only_itself() -> anyhow::Result<()> {
     ];
     node.fp(&create)?.success()?;
     // All other VMs are forks of the first: booting each would take long under emulation.
-    node.fp(&["fork", "liar", "--name", "honest"])?.success()?;
+    node.fp(&["snapshot", "create", "liar", "liar"])?
+        .success()?;
+    node.fp(&["fork", "@liar", "--name", "honest"])?.success()?;
     node.fp(&["exec", "honest", "--", "true"])?.success()?;
 
     let (idle, busy) = KINDS.split_at(IDLE);
@@ -63,6 +65,13 @@ fn a_misbehaving_guest_harms_only_itself() -> anyhow::Result<()> {
         let more = memory.most()?;
         eprintln!("{kinds:?}: {more} KiB");
         assert!(more < MOST_MEMORY, "{kinds:?}: {more} KiB more");
+        // After the measurement: a capture needs memory for the guest's pages, however the guest behaves.
+        for (vm, _) in kinds {
+            node.fp(&["vm", "pause", vm])?.success()?;
+            let child = format!("{vm}-child");
+            node.fp(&["fork", vm, "--name", &child])?.success()?;
+            node.fp(&["vm", "rm", "--force", vm, &child])?.success()?;
+        }
     }
     Ok(())
 }
@@ -74,7 +83,7 @@ fn join<T>(result: std::thread::Result<anyhow::Result<T>>) -> anyhow::Result<T> 
 fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
     let node = cluster.node(1);
     // The fork has not sent anything yet. Its name selects how it misbehaves.
-    node.fp(&["fork", "liar", "--name", vm])?.success()?;
+    node.fp(&["fork", "@liar", "--name", vm])?.success()?;
     std::thread::scope(|scope| -> anyhow::Result<()> {
         let lied_to = scope.spawn(|| {
             let begun = Instant::now();
@@ -99,11 +108,7 @@ fn check(cluster: &Cluster, vm: &str, said: &[&str]) -> anyhow::Result<()> {
             answer.err
         );
         Ok(())
-    })?;
-    node.fp(&["vm", "pause", vm])?.success()?;
-    let child = format!("{vm}-child");
-    node.fp(&["fork", vm, "--name", &child])?.success()?;
-    node.fp(&["vm", "rm", "--force", vm, &child])?.success()
+    })
 }
 
 /// Measures how much memory an agent's process uses in addition to its memory at the beginning.
