@@ -29,7 +29,7 @@ These environment variables say how much the tests do:
   FP_KILLS                 10     300  times that an agent is killed at a random moment
   FP_AGENT_KILLS            8    1000  times that an agent is killed while guests run
   FP_CUTS                  12    2000  simulated power cuts
-  FP_FAULT_SECONDS         30    1800  seconds of random network and process failures, per cluster
+  FP_FAULT_SECONDS         15    1800  seconds of random network and process failures, per cluster
   FP_FORKS                  8     100  forks whose identities are compared
   FP_SPREAD                 3      30  forks that one request creates on three hosts
   FP_MAP                    8     200  items that `fpagent map` processes while a host is killed
@@ -94,8 +94,9 @@ git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --
 # Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
 # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
 say "building, with clippy's lints and debug assertions"
-export RUSTC_WORKSPACE_WRAPPER=clippy-driver CLIPPY_ARGS=-Dwarnings
-if [ -n "$fast" ]; then exec cargo nextest run --workspace --lib --bins "$@"; fi
+export CLIPPY_ARGS=-Dwarnings
+if [ -n "$fast" ]; then RUSTC_WORKSPACE_WRAPPER=clippy-driver exec cargo nextest run --workspace --lib --bins "$@"; fi
+export RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
 image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
 # At the same time, because a large crate keeps only one processor busy.
 { "$repo/deploy/build-image.sh" tiny "$image" && "$repo/deploy/build-image.sh" debian "$debian" &&
@@ -124,7 +125,7 @@ leftovers() {
         pid=${process#/proc/}
         if [ "$pid" = $$ ] || [ "$pid" = "$BASHPID" ]; then continue; fi
         if grep -qzFx "FP_TEST_RUN=$work" "$process/environ" 2>/dev/null ||
-            tr '\0' ' ' <"$process/cmdline" 2>/dev/null | grep -qF -- "$work/" ||
+            tr '\0' ' ' 2>/dev/null <"$process/cmdline" | grep -qF -- "$work/" ||
             readlink "$process/cwd" 2>/dev/null | grep -qE -- "^($work|$(target_dir)/(tests|tmp))/"; then
             printf '%s\n' "$pid"
         fi
@@ -138,7 +139,7 @@ finish() {
     if [ -n "$left" ]; then
         printf 'test.sh: the tests left these processes running; killing them:\n' >&2
         for pid in $left; do
-            printf '  %s %s\n' "$pid" "$(tr '\0' ' ' <"/proc/$pid/cmdline" 2>/dev/null | cut -c 1-200)" >&2
+            printf '  %s %s\n' "$pid" "$(tr '\0' ' ' 2>/dev/null <"/proc/$pid/cmdline" | cut -c 1-200)" >&2
             kill -KILL "$pid" 2>/dev/null || true
         done
         [ "$status" != 0 ] || status=1
@@ -173,7 +174,7 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
         FPAGENT=$fpagent FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
-        cargo nextest run --workspace --profile "$profile" --test-threads $((2 * $(nproc))) "${@:2}"
+        cargo nextest run --workspace --profile "$profile" --test-threads $((3 * $(nproc) / 2)) "${@:2}"
 }
 if [ -n "$full" ]; then
     FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" --package fp-tests \

@@ -67,6 +67,8 @@ pub fn wait_for<T>(
             patience.as_secs_f64()
         );
         std::thread::sleep(pause);
-        pause = (pause * 3 / 2).min(Duration::from_millis(200));
+        let longest =
+            (begun.elapsed() / 10).clamp(Duration::from_millis(200), Duration::from_secs(1));
+        pause = (pause * 3 / 2).min(longest);
     }
 }

@@ -2,7 +2,7 @@
 //! answers must be linearizable, nothing that was acknowledged may be missing, all nodes must reach the same state, and
 //! no agent may end by itself.
 //!
-//! `FP_FAULT_SECONDS` sets the duration of each test (default 30), `FP_SEED` the random numbers. A failure prints the
+//! `FP_FAULT_SECONDS` sets the duration of each test (default 15), `FP_SEED` the random numbers. A failure prints the
 //! command that repeats it.
 
 use std::{
@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use trust::tls::connect::{Target, channel};
 
 /// Default duration of each test, in seconds.
-const SECONDS: u64 = 30;
+const SECONDS: u64 = 15;
 
 fn survives(nodes: usize, load: Load) -> anyhow::Result<()> {
     let seconds = setting("FP_FAULT_SECONDS")?.unwrap_or(SECONDS);

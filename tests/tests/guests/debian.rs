@@ -159,8 +159,8 @@ fn forks_of_debian_differ_like_separate_installations() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Depth of the tree of forks, and number of children of each machine.
-const TREE: (u32, usize) = (3, 3);
+/// Depth of the tree of forks.
+const DEPTH: u32 = 3;
 
 /// The program is the example `docs/fork.py`.
 #[test]
@@ -168,18 +168,18 @@ fn a_python_program_forks_its_own_machine() -> anyhow::Result<()> {
     let cluster = debian()?;
     let program = fs::read_to_string(repository().join("docs/fork.py"))?;
     put_file(&cluster, "/root/fork.py", &program)?;
-    let (depth, width) = TREE;
-    let words = [depth.to_string(), width.to_string()];
+    let width = amount("FP_SELF_FORKS", 2);
+    let words = [DEPTH.to_string(), width.to_string()];
     let run = ["python3", "/root/fork.py", &words[0], &words[1]];
     // A whole tree shares the test's processors and needs time. The limit ends a program that hangs.
     let output = exec_with(&cluster, 3, "v", &["--timeout", "5m"], &run, &[])?;
     anyhow::ensure!(output.status.success(), "{output:?}");
     let said = String::from_utf8(output.stdout)?;
-    let below: usize = (1..=depth).map(|level| width.pow(level)).sum();
+    let below: usize = (1..=DEPTH).map(|level| width.pow(level)).sum();
     assert_eq!(said.trim(), below.to_string());
     let tree = cluster.node(1).fp(&["tree", "v"])?;
     tree.success()?;
-    for name in ["v-1 ", "v-3-2 ", "v-2-1-3 "] {
+    for name in ["v-1 ", "v-2-2 ", "v-2-1-2 "] {
         assert!(tree.out.contains(name), "{}", tree.out);
     }
     Ok(())

@@ -1,0 +1,11 @@
+#!/usr/bin/env bash
+# Compiles one crate of the workspace, with clippy's lints. deploy/test.sh sets this script as RUSTC_WORKSPACE_WRAPPER.
+#
+# Optimizes the libraries in which agents spend their time, but not their tests. Agents then need half the processor
+# time. A profile in Cargo.toml would also optimize the tests, which adds three minutes to the build.
+arguments=" $* "
+libraries='agent|client|fp_guest|proto|qemu|raft|trust'
+if [[ $arguments =~ \ --crate-name\ ($libraries)\ .*\ --crate-type\ lib\  && $arguments != *' opt-level='* ]]; then
+    exec clippy-driver "$@" -C opt-level=1 -C debug-assertions=on
+fi
+exec clippy-driver "$@"
