@@ -1,8 +1,11 @@
 #!/usr/bin/env bash
 # Compiles one crate of the workspace, with clippy's lints. deploy/test.sh sets this script as RUSTC_WORKSPACE_WRAPPER.
 #
-# Optimizes the libraries in which agents spend their time, but not their tests. Agents then need half the processor
-# time. A profile in Cargo.toml would also optimize the tests, which adds three minutes to the build.
+# Optimizes the libraries in which agents spend their time, but not their tests. Agents then need about 40 % less
+# processor time. A profile in Cargo.toml would also optimize the tests, which adds three minutes to the build. Builds
+# whose profile sets an optimization level, such as that of fpguest, keep their level.
+#
+# Cargo does not notice changes of this script. Run `cargo clean` after a change.
 arguments=" $* "
 libraries='agent|client|fp_guest|proto|qemu|raft|trust'
 if [[ $arguments =~ \ --crate-name\ ($libraries)\ .*\ --crate-type\ lib\  && $arguments != *' opt-level='* ]]; then

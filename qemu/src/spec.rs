@@ -427,8 +427,8 @@ pub fn memory_object(hardware: &Hardware, memory: &Memory) -> Option<Value> {
 
 /// Returns the options of QEMU's emulation.
 fn emulation(hardware: &Hardware) -> String {
-    // The buffer for translated code, in MiB. It takes memory only as far as it is filled. QEMU empties a full buffer and
-    // translates everything again: with 32 MiB, Python starts three times as slowly in Debian. Debian's boot fills 120 MiB.
+    // The buffer for translated code, in MiB: half the guest's memory. It takes memory only as far as it is filled. QEMU
+    // empties a full buffer and translates everything again. Debian's boot fills 120 MiB.
     let buffer = (hardware.memory_bytes >> 21).clamp(64, 512);
     // With a thread for each of the guest's processors, QEMU sometimes crashes or hangs while the guest boots
     // (`iotlb_to_section: Assertion`, https://gitlab.com/qemu-project/qemu/-/issues/1921).
