@@ -20,6 +20,7 @@ pub const FIRST: u32 = 1;
 /// - A VM's disk can grow, and a VM can continue from a snapshot with a smaller disk.
 /// - VMs can have application layers and devices of their hosts.
 /// - Rejections contain sizes with units.
+/// - A change of the kind of a drain is an event also within the millisecond in which the drain began.
 pub const SECOND: u32 = 2;
 
 /// The newest version that this program writes.

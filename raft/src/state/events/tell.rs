@@ -25,6 +25,7 @@ use crate::state::{
     quotas::Quota,
     shared_map::SharedMap,
 };
+use crate::version::SECOND;
 
 /// Maximum length of an event's details, in bytes. The full text is in the object; events must stay small because there
 /// are many.
@@ -309,6 +310,8 @@ impl Teller<'_> {
     }
 
     fn node(&mut self, then: &Node, now: &Node) {
+        // Version 1 misses a change of the kind of drain within one millisecond. All members must tell the same events.
+        let sees_kind = self.after.version >= SECOND;
         let mut told = |kind, detail: &str| self.node_event(kind, now, detail.to_owned());
         let has_started = then.capacity.is_none() && now.capacity.is_some();
         if then.address != now.address {
@@ -325,8 +328,11 @@ impl Teller<'_> {
             let changed: Vec<&str> = changed.map(String::as_str).collect();
             told(EventKind::NodeLabelled, &changed.join(","));
         }
-        let since = |node: &Node| node.drain.as_ref().map(|drain| drain.since);
-        if since(now).is_some() && since(now) != since(then) {
+        let request = |node: &Node| {
+            let drain = node.drain.as_ref()?;
+            Some((drain.since, sees_kind.then_some(drain.how)))
+        };
+        if request(now).is_some() && request(now) != request(then) {
             let rests = now
                 .drain
                 .as_ref()

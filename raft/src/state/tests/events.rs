@@ -129,6 +129,30 @@ fn a_drained_node_is_told_when_nothing_is_left_there() {
 }
 
 #[test]
+fn another_kind_of_drain_in_the_same_millisecond_is_told_from_version_2_on() {
+    for (version, expected) in [(1, &[][..]), (2, &["node.draining n2"])] {
+        let mut world = World::new();
+        world.state.version = version;
+        let drain = |rest| Proposal {
+            request: None,
+            by: Actor::cluster(),
+            now: 5_000,
+            command: Command::DrainNode {
+                node: "n2".into(),
+                voters: Vec::new(),
+                silent: Vec::new(),
+                force: true,
+                rest,
+            },
+        };
+        apply(&mut world.state, &drain(true)).unwrap();
+        let position = world.position();
+        apply(&mut world.state, &drain(false)).unwrap();
+        assert_eq!(world.told(position), expected);
+    }
+}
+
+#[test]
 fn what_is_anothers_did_not_happen() {
     let mut world = World::new();
     let (ann, bob) = (Actor::user("ann"), Actor::user("bob"));

@@ -27,6 +27,13 @@ pub(super) fn without_silent_parts(state: &State) -> State {
     for id in going_back.map(|vm| vm.id).collect::<Vec<_>>() {
         state.vms.change(&id, |vm| vm.is_going_back = false);
     }
+    if state.version < crate::version::SECOND {
+        for node in state.nodes.values_mut() {
+            if let Some(drain) = &mut Arc::make_mut(node).drain {
+                drain.how = DrainHow::Move;
+            }
+        }
+    }
     for lease in state.leases.values_mut() {
         lease.expires_at = 0;
     }
