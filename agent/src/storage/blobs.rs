@@ -8,7 +8,8 @@ use std::{
 };
 
 use qemu::layout::Layout;
-use sha2::{Digest as _, Sha256};
+
+use super::hash::Sha256;
 
 /// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
 const BZIMAGE_MAGIC: (u64, &[u8]) = (0x202, b"HdrS");
@@ -70,7 +71,7 @@ impl Incoming {
         Ok(Self {
             path,
             file,
-            hash: Sha256::new(),
+            hash: Sha256::default(),
             is_hash_of_file: true,
             kept: false,
         })
@@ -79,7 +80,7 @@ impl Incoming {
     /// Appends `bytes`.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;
-        self.hash.update(bytes);
+        self.hash.add(bytes);
         Ok(())
     }
 
@@ -89,8 +90,8 @@ impl Incoming {
         let end = end.ok_or(io::ErrorKind::FileTooLarge)?;
         self.file.set_len(end)?;
         self.file.seek(SeekFrom::Start(end))?;
-        self.hash.update(b"zeros");
-        self.hash.update(count.to_be_bytes());
+        self.hash.add(b"zeros");
+        self.hash.add(&count.to_be_bytes());
         self.is_hash_of_file = false;
         Ok(())
     }
@@ -102,7 +103,7 @@ impl Incoming {
 
     /// Returns a hash of what was received, which is the same when the same file is sent again.
     pub fn received(&self) -> [u8; 32] {
-        self.hash.clone().finalize().into()
+        self.hash.value()
     }
 
     /// The path of the partial file. Valid until [`Incoming::keep`].
@@ -143,13 +144,11 @@ impl Incoming {
     /// Moves the file among the images, under its hash. The file is synced to disk when this returns.
     pub fn keep(mut self, layout: &Layout) -> io::Result<Taken> {
         self.file.sync_all()?;
-        if !self.is_hash_of_file {
-            self.hash = Sha256::new();
-            self.file.seek(SeekFrom::Start(0))?;
-            io::copy(&mut self.file, &mut self.hash)?;
-        }
         let taken = Taken {
-            sha256: self.hash.clone().finalize().into(),
+            sha256: match self.is_hash_of_file {
+                true => self.hash.value(),
+                false => Sha256::of_file(&self.file)?,
+            },
             bytes: self.file.metadata()?.len(),
         };
         layout.share_image(&self.path)?;
@@ -241,7 +240,7 @@ mod tests {
             fs::read(layout.image(&hex(&taken.sha256))).unwrap(),
             content
         );
-        assert_eq!(taken.sha256, <[u8; 32]>::from(Sha256::digest(content)));
+        assert_eq!(taken.sha256, Sha256::of(content));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 pub mod blobs;
 pub mod errors;
 pub mod files;
+mod hash;
 pub mod images;
 pub mod lineages;
 pub mod names;

@@ -8,10 +8,10 @@ use qemu::{
     layout::{self, Layout},
 };
 use raft::state::{Content, FileId, Safety, VmId};
-use sha2::{Digest as _, Sha256};
 
 use crate::storage::{
     blobs::hex,
+    hash::Sha256,
     names::{base_name, layer_name, stream_name},
 };
 
@@ -128,14 +128,7 @@ impl FileName {
                 }
             }
             Expected::Bytes(sum) => Ok(checksum::of_open_file(file)? == sum),
-            Expected::Name => {
-                let mut hash = Sha256::new();
-                let mut file = file.try_clone()?;
-                io::Seek::rewind(&mut file)?;
-                io::copy(&mut file, &mut hash)?;
-                let found: [u8; 32] = hash.finalize().into();
-                Ok(self == Self::Image(found))
-            }
+            Expected::Name => Ok(self == Self::Image(Sha256::of_file(file)?)),
         }
     }
 }

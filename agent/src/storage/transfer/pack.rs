@@ -9,7 +9,8 @@ use rustix::{
     fs::{SeekFrom, seek},
     io::Errno,
 };
-use sha2::{Digest as _, Sha256};
+
+use crate::storage::hash::Sha256;
 
 /// Maximum size of a part before compression, in bytes.
 pub const PART: usize = 256 << 10;
@@ -26,7 +27,7 @@ pub fn digest(page: &[u8]) -> Option<Digest> {
     if is_empty(page) {
         return None;
     }
-    let hash = Sha256::digest(page);
+    let hash = Sha256::of(page);
     let mut digest = Digest::default();
     digest.copy_from_slice(&hash[..16]);
     Some(digest)
