@@ -74,7 +74,7 @@ mkdir -p "$cache"
 # shellcheck source=deploy/image/tiny.sh
 . "$repo/deploy/image/$kind.sh"
 
-for tool in apt-get dpkg-deb busybox cpio mke2fs qemu-img cargo flock lz4 readelf xz zstd; do
+for tool in apt-get dpkg-deb busybox cpio mke2fs qemu-img cargo flock lz4 objcopy readelf xz zstd; do
     command -v "$tool" >/dev/null || die "$tool is missing; deploy/deps.sh installs it"
 done
 check_host
@@ -109,9 +109,10 @@ build_image
 # Without KVM, a guest also needs tsc_early_khz=KHZ, the frequency of the host's time stamp counter. The agent adds it.
 # Otherwise a guest on microvm can measure it only with the PIT, which fails on a busy host, and then the boot hangs.
 # crypto_kdf108_init only tests the kernel's own code, and clearing all memory that the kernel allocates is a protection
-# that these images do not need. Each takes a tenth of a boot without KVM.
+# that these images do not need. Each takes a tenth of a boot without KVM. noreplace-smp saves almost as much: with one
+# processor, the kernel would remove the lock prefixes from its code one by one.
 cat >"$work/image.env" <<ENV
-CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0$cmdline_more"
+CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0 noreplace-smp$cmdline_more"
 READY_LINE="forkypig-guest ready"
 ENV
 [ "$kind" != tiny ] || echo CONTAINERS=yes >>"$work/image.env"

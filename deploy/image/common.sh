@@ -154,7 +154,9 @@ make_busybox_tree() { # ROOT DISK_MODULES
     done
     for module in $modules; do
         file=$(module_file "$module")
-        [ -z "$file" ] || cp "$file" "$root/lib/modules/"
+        # Also drops the module's signature, whose check takes a tenth of a boot without KVM. The check protects nothing
+        # here, because kernel and modules come from the same image. The kernel reports itself as tainted (E).
+        [ -z "$file" ] || objcopy --strip-debug "$file" "$root/lib/modules/$module.ko"
     done
     # shellcheck disable=SC2086 # one word per line
     printf '%s\n' $2 >"$root/etc/modules.disk"

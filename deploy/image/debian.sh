@@ -35,7 +35,7 @@ check_host() {
 make_base() { # ROOT
     local root=$1 key archive site
     key=$(declare -f make_base slim | cat - <(printf '%s\n' "$packages") | sha256sum | cut -c 1-16)
-    archive=$cache/debian-$key.tar.gz
+    archive=$cache/debian-$key.tar.zst
     if [ ! -s "$archive" ]; then
         site=$(mirror bookworm)
         say "installing Debian with $packages"
@@ -44,12 +44,12 @@ make_base() { # ROOT
             --hook-dir=/usr/share/mmdebstrap/hooks/merged-usr bookworm "$root" "deb $site bookworm main" </dev/null
         rm "$root/etc/dpkg/dpkg.cfg.d/99mmdebstrap"
         slim "$root"
-        tar -cz --numeric-owner --sort=name -f "$work/base.tar.gz" -C "$root" .
-        mv "$work/base.tar.gz" "$archive"
+        tar -c --zstd --numeric-owner --sort=name -f "$work/base.tar.zst" -C "$root" .
+        mv "$work/base.tar.zst" "$archive"
         rm -rf --one-file-system "$root"
     fi
     mkdir "$root"
-    tar -xz --numeric-owner -p -f "$archive" -C "$root"
+    tar -x --zstd --numeric-owner -p -f "$archive" -C "$root"
 }
 
 # Deletes documentation and translations, apt's downloads and lists, logs, and files with this host's settings or keys.
