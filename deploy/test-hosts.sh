@@ -63,8 +63,9 @@ make_root() { # NAME
         kernel+=/bookworm
         sources+=("deb [trusted=yes] $site bookworm main")
     fi
-    # Debian's initrd is not needed: make_disk builds another.
+    # Debian's initrd is not needed: make_disk builds another. Without unused drivers, depmod has far less to unpack.
     INITRD=No mmdebstrap --quiet --dpkgopt=force-unsafe-io --aptopt='Acquire::Check-Valid-Until "false"' --variant=apt \
+        --dpkgopt=path-exclude=/usr/lib/modules/'*'/kernel/{sound,drivers/{gpu,iio,infiniband,media,net,staging,usb}}/'*' \
         --include="$kernel",kmod,mount,e2fsprogs,qemu-system-x86,qemu-utils,iproute2,procps"$more" \
         "$suite" "$root" "${sources[@]}"
     if [ "$name" = noble ]; then
@@ -216,7 +217,7 @@ fi
 
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
-    gather "$work/in" fp-qemu:engine fp-qemu:chains fp-qemu:exact_stream fp-qemu:exact_echo fp-tests:guests:lifecycle::
+    gather "$work/in" fp-qemu:engine:{forks,chains,stream,echo}:: fp-tests:guests:lifecycle::
     for name in noble trixie sid; do
         make_root "$name"
         say "testing the engine with $name's QEMU"
@@ -256,9 +257,9 @@ fi
 if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else
-    gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine fp-qemu:exact_echo
+    gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,echo}::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
-    tracking=marks gather "$work/in-older" fp-qemu:engine fp-qemu:exact:a_microvm_with_one_processor
+    tracking=marks gather "$work/in-older" fp-qemu:engine:forks:: fp-qemu:engine:exact::a_microvm_with_one_processor
 fi
 if has_kvm; then
     say "testing with this machine's KVM"

@@ -19,7 +19,7 @@ use crate::{
     types::{Batch, Entry, LogId, StorageError, Vote},
 };
 
-#[path = "../../tests/support/disk.rs"]
+#[path = "../../tests/consensus/support/disk.rs"]
 mod disk;
 
 use disk::{Disk, Faulty, Mood};

@@ -1,10 +1,5 @@
-//! Tests the engine with real QEMU guests: the memory of a fork equals its parent's byte for byte, regardless of how
-//! fast the guest writes, how deep the line of forks is, and how often a parent is forked.
-//!
-//! Requires root, QEMU, and the guest image that `deploy/build-image.sh tiny` creates, in `FP_TEST_IMAGE` or
-//! `.local/image/tiny`.
-
-mod support;
+//! The memory of a fork equals its parent's byte for byte, regardless of how fast the guest writes, how deep the line
+//! of forks is, and how often a parent is forked.
 
 use std::time::Duration;
 
@@ -15,7 +10,8 @@ use qemu::{
     },
     names::{BaseName, LayerName, StreamName},
 };
-use support::{Host, memory::compare, records};
+
+use crate::support::{Host, memory::compare, records};
 
 /// The guest writes to random pages, zeroes pages, and writes to its disk at full speed.
 async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {
@@ -121,7 +117,6 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A changed byte in the stream causes an error, instead of a guest with wrong memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Result<()> {
     let host = Host::new()?;
@@ -150,6 +145,7 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     Ok(())
 }
 
+/// A changed byte in the stream causes an error, instead of a guest with wrong memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_stream_is_not_loaded() -> anyhow::Result<()> {
     let host = Host::new()?;

@@ -3,8 +3,6 @@
 //!
 //! `FP_EXACT_CASES` sets the number of random streams (default 12). A few special cases are always tested.
 
-mod support;
-
 use std::{
     fs::{self, File},
     io::Write as _,
@@ -22,7 +20,8 @@ use qemu::{
     names::{BaseName, StreamName, VmName},
     stream::{Block, Pages, assemble},
 };
-use support::{Host, Shape, q35};
+
+use crate::support::{Host, Shape, q35};
 
 const PAGE: usize = 4096;
 const MEMORY: u64 = 32 << 20;

@@ -9,8 +9,6 @@
 //!
 //! `FP_EXACT_ROUNDS` sets the number of captures per guest (default 6). `FP_SEED` repeats the random choices of a run.
 
-mod support;
-
 use std::time::Duration;
 
 use qemu::{
@@ -21,7 +19,8 @@ use qemu::{
     },
     names::{LayerName, StreamName},
 };
-use support::{
+
+use crate::support::{
     DISK, Host, Shape,
     memory::{compare, compare_firmware},
     merge, q35,

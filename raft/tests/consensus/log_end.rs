@@ -5,11 +5,6 @@
 //! record is then cut off, and its newest synced writes are damaged or removed. `FP_CUTS` sets the number of
 //! repetitions (default 24).
 
-// clippy does not recognize helpers of tests as test code. A panic in them is a test failure.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
-
-mod support;
-
 use std::{
     env,
     fs::{self, File},
@@ -27,7 +22,8 @@ use raft::{
     log::{Identity, LogError, LogGuard, LogStore, Mark, sled::SledBackend},
     types::{Batch, Entry, LogId, Vote},
 };
-use support::device::{Device, Luck, TOLD, random};
+
+use crate::support::device::{Device, Luck, TOLD, random};
 use tempfile::TempDir;
 
 /// Number of recorded changes, and of changes between two restarts of the log.
@@ -170,7 +166,7 @@ struct Recorded {
 
 impl Recorded {
     fn new() -> Self {
-        let device = Device::record("is_recorded");
+        let device = Device::record("log_end::is_recorded");
         let dir = device.folder("log");
         Self {
             device,

@@ -2,8 +2,6 @@
 //! guest is paused. Prints the longest gaps between answers next to QEMU's own figures. Fails if an answer is lost,
 //! repeated or out of order.
 
-mod support;
-
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
@@ -12,7 +10,8 @@ use qemu::{
     machine::capture::{Afterwards, Expected, Mode},
     port,
 };
-use support::{
+
+use crate::support::{
     Host, Shape,
     echo::{Gap, Witness},
     q35,

@@ -1,5 +1,4 @@
 //! Tests that the disk space of the log and the snapshots does not grow with the number of entries ever written.
-#![allow(clippy::unwrap_used)]
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration};
 

@@ -1,8 +1,6 @@
 //! Tests the checks of `exact.rs` with damaged snapshots: one page is missing, the firmware is missing, or a disk block
 //! is lost. Each check must report exactly the planted error.
 
-mod support;
-
 use std::{
     fs::{self, File},
     os::unix::fs::FileExt as _,
@@ -21,7 +19,8 @@ use qemu::{
     },
     names::StreamName,
 };
-use support::{
+
+use crate::support::{
     DISK, Host, Shape,
     memory::{compare, compare_firmware},
     planted, q35, records,

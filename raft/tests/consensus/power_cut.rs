@@ -4,11 +4,6 @@
 //! The writes of three members are recorded below the storage engine (`support::device`) and replayed up to a moment,
 //! with a part of the writes that were not synced then. `FP_CUTS` sets the number of moments (default 12).
 
-// clippy does not recognize helpers of tests as test code. A panic in them is a test failure.
-#![allow(clippy::unwrap_used, clippy::expect_used)]
-
-mod support;
-
 use std::{
     env,
     fs::{self, File},
@@ -21,7 +16,8 @@ use std::{
 use futures::future::join_all;
 use openraft::{EntryPayload, RaftLogReader as _};
 use raft::log::{Identity, LogError, LogStore, sled::SledBackend};
-use support::{
+
+use crate::support::{
     app::Ask,
     cluster::{Cluster, PATIENCE, within},
     device::{Device, Luck, TOLD, random},
@@ -89,7 +85,7 @@ struct Recorded {
 }
 
 fn record() -> Recorded {
-    let device = Device::record("is_recorded");
+    let device = Device::record("power_cut::is_recorded");
     let folder = device.folder_of("log/db").expect("no log was written");
     let first = device.told.first().expect("no text was acknowledged").0;
     assert_eq!(device.told.len() as u64, TEXTS);

@@ -1,10 +1,5 @@
 //! Tests recovery from the data of one member after the loss of a majority.
 
-// A panic in a helper is a test failure.
-#![allow(clippy::unwrap_used)]
-
-mod support;
-
 use std::{
     collections::BTreeSet,
     ops::Range,
@@ -22,7 +17,8 @@ use raft::{
     },
     log::{Identity, Key, LogBackend, LogError, sled::SledBackend},
 };
-use support::{
+
+use crate::support::{
     app::TextApp,
     cluster::{Cluster, within},
 };

@@ -1,9 +1,7 @@
 //! Tests the merging of disk layers with real guests: chains stay short and keep their content. Layers are merged while
 //! the guest writes and while it is captured. An interrupted or failed merge leaves the chain as it was.
 //!
-//! Has the same requirements as `engine.rs`, and needs `mount` for the test of a full disk.
-
-mod support;
+//! Needs `mount` for the test of a full disk.
 
 use std::{
     fs::{self, File},
@@ -25,7 +23,8 @@ use qemu::{
     spec::{self, Start},
 };
 use serde_json::Value;
-use support::{DISK, Host, memory::compare, merge};
+
+use crate::support::{DISK, Host, memory::compare, merge};
 use tokio::time::Instant;
 
 const IMAGE: &str = "disk.qcow2";

@@ -1,6 +1,4 @@
 //! A host for test machines: temporary directories and the guest image.
-// Each test program uses only a part of this module.
-#![allow(dead_code)]
 
 pub mod echo;
 pub mod memory;

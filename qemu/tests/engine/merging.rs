@@ -4,8 +4,6 @@
 //!
 //! Changes the host's KSM settings and restores them.
 
-mod support;
-
 use std::{
     fs,
     path::Path,
@@ -22,7 +20,8 @@ use qemu::{
     },
     record::{HOST_BOOT, host_boot},
 };
-use support::{Host, memory::compare};
+
+use crate::support::{Host, memory::compare};
 
 /// Runs KSM at full speed until dropped. Then restores the original settings.
 struct Hardest {
@@ -85,8 +84,8 @@ impl Drop for Hardest {
 /// Captures a guest, its fork, and a fork of the fork in all modes, while the guest writes and KSM merges its pages.
 async fn exact_and_small(zero_pages: bool, tracked: bool) -> anyhow::Result<()> {
     let host = Host::merging(tracked)?;
-    let hardest = Hardest::begin(zero_pages).await?;
     let mut vm = host.boot("vm", 1, "fp.churn=4").await?;
+    let hardest = Hardest::begin(zero_pages).await?;
     // The guest has no base yet. The first capture creates one.
     host.capture(&mut vm, "first", Mode::Auto, true, Afterwards::GoOn)
         .await?;

@@ -1,7 +1,5 @@
 //! Tests that the Raft membership follows the members of the cluster, and which errors stop a member.
 
-mod support;
-
 use std::{collections::BTreeSet, time::Duration};
 
 use proto::peer::{RaftMessage, ReadIndexRequest, raft_service_client::RaftServiceClient};
@@ -9,7 +7,8 @@ use raft::{
     consensus::{Config, ProposeError, ReadError, StartError, Status, start},
     log::LogError,
 };
-use support::{
+
+use crate::support::{
     app::{Ask, TextApp},
     cluster::{Cluster, PATIENCE, within},
 };

@@ -1,12 +1,11 @@
 //! Tests members whose disks are slow, stalled or failing. A proposal must not be acknowledged before it is on enough
 //! disks.
 
-mod support;
-
 use std::time::Duration;
 
 use raft::consensus::{Config, Handle, ProposeError, Proposed};
-use support::{
+
+use crate::support::{
     app::TextApp,
     cluster::{Cluster, PATIENCE, within},
     disk::Mood,

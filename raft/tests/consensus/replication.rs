@@ -1,12 +1,11 @@
 //! Tests several members together: elections, proposals and reads through any member, and members that stop and return.
 
-mod support;
-
 use std::{collections::BTreeSet, time::Duration};
 
 use futures::future::join_all;
 use raft::consensus::{Config, ProposeError, ReadError};
-use support::cluster::{Cluster, PATIENCE, within};
+
+use crate::support::cluster::{Cluster, PATIENCE, within};
 use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(60);
