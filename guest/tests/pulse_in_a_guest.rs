@@ -226,12 +226,12 @@ fn records_are_the_same_in_all_three_places(cpus: u32, words: &str) {
 
 #[test]
 fn records_are_the_same_in_all_three_places_with_one_processor() {
-    records_are_the_same_in_all_three_places(1, "fp.pulse");
+    records_are_the_same_in_all_three_places(1, "fp.pulse=20");
 }
 
 #[test]
 fn records_are_the_same_in_all_three_places_beside_churn_on_four_processors() {
-    records_are_the_same_in_all_three_places(4, "fp.pulse fp.churn=32 fp.churn-disk");
+    records_are_the_same_in_all_three_places(4, "fp.pulse=20 fp.churn=32 fp.churn-disk");
 }
 
 #[test]

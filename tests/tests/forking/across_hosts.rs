@@ -20,9 +20,6 @@ use harness::{
 };
 use serde_json::Value;
 
-/// Number of busy guests that run at the same time.
-const AT_WORK: usize = 6;
-
 /// Counts a fork's children by node.
 fn places(fork: &Value) -> BTreeMap<&str, usize> {
     let mut places = BTreeMap::new();
@@ -131,19 +128,15 @@ fn forks_of_a_busy_guest_are_identical_on_every_host() -> anyhow::Result<()> {
     }
     assert_eq!(sums.len(), 1, "the forks' memory differs: {sums:?}");
     let (mut ids, mut written) = (BTreeSet::new(), Vec::new());
-    // Each guest keeps a processor busy. So only a few run at a time; each is stopped once it has made progress.
-    for few in all.chunks(AT_WORK) {
-        for name in few {
-            cluster.node(1).fp(&["vm", "resume", name])?.success()?;
-        }
-        for name in few {
-            cluster.wait_pulses(name, 2)?;
-            // A `churn` process exits when it does not read back what it wrote.
-            let churns = shell(&cluster, 2, name, "ps | grep -c '[f]pguest churn'")?;
-            assert_eq!(churns.trim(), "2", "{name}");
-            ids.insert(shell(&cluster, 3, name, "hostname; cat /etc/machine-id")?);
-        }
-        written.extend(histories(&cluster, few)?);
+    // Each guest keeps a processor busy. So they run one at a time; each is stopped once it has made progress.
+    for name in &all {
+        cluster.node(1).fp(&["vm", "resume", name])?.success()?;
+        cluster.wait_pulses(name, 2)?;
+        // A `churn` process exits when it does not read back what it wrote.
+        let churns = shell(&cluster, 2, name, "ps | grep -c '[f]pguest churn'")?;
+        assert_eq!(churns.trim(), "2", "{name}");
+        ids.insert(shell(&cluster, 3, name, "hostname; cat /etc/machine-id")?);
+        written.extend(histories(&cluster, std::slice::from_ref(name))?);
     }
     assert_eq!(ids.len(), all.len(), "{ids:?}");
     share_then_differ(&written);
@@ -155,6 +148,8 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let cluster = with_parent("")?;
     let first = fork(&cluster, 1, &["parent", "--node", "node2"])?;
+    // Otherwise the amount of changes would depend on how long the transfer takes.
+    cluster.node(1).fp(&["vm", "pause", "parent"])?.success()?;
     // Files that the fork does not need to start are fetched, too.
     wait_for("node2 to hold the whole image", PATIENCE, || {
         let shown = cluster.node(1).json(&["image", "show", "tiny"])?;
@@ -171,6 +166,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
         "{all} bytes were fetched for a base of {base_bytes} bytes and an image"
     );
     // Node 2 has the base already: only what the guest wrote since then is transferred.
+    cluster.node(1).fp(&["vm", "resume", "parent"])?.success()?;
     cluster.wait_pulses("parent", 2)?;
     let second = fork(&cluster, 1, &["parent", "--node", "node2"])?;
     assert_eq!(base_of(&cluster, &second)?.1, base.1);

@@ -15,12 +15,14 @@ use serde_json::Value;
 /// Script of the guest `db`: returns each number that it receives, and logs the number with the sender's name.
 const DB: &str = "while read -r n who; do echo $n $who >>/run/got; echo $n; done";
 /// Script of the guest `web`: sends increasing numbers with its own hostname, and waits for each to come back.
+/// Keeps both guests busy, unless the file `/run/slow` exists.
 const WEB: &str = "n=0
 while :; do
     n=$((n + 1)); read -r who </proc/sys/kernel/hostname
     echo $n $who >>/run/sent; echo $n $who
     read -r back || exit 1
     echo $back >>/run/back
+    [ ! -e /run/slow ] || sleep 0.2
 done";
 
 /// Creates a group of two members that talk over one TCP connection.
@@ -167,6 +169,10 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
     node.fp(&["vm", "rm", "--force", "warm-up"])?.success()?;
 
     let forked = fork_group(&cluster, &["app", "-n", "2"])?;
+    // Only app-1 is forked again, and must have messages in transit then.
+    for web in ["web", "web-2"] {
+        shell(&cluster, 1, web, ": >/run/slow")?;
+    }
     let copies = forked["copies"].as_array().context("no copies")?;
     assert_eq!(copies.len(), 2, "{forked}");
     for copy in copies {
@@ -177,6 +183,9 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
     }
     // Fork a copy, too, while all connections are in use.
     fork_group(&cluster, &["app-1", "--name", "again"])?;
+    for web in ["web-1", "again-web-1"] {
+        shell(&cluster, 1, web, ": >/run/slow")?;
+    }
     for web in ["web", "web-1", "web-2", "again-web-1"] {
         goes_on(&cluster, web)?;
     }
@@ -220,6 +229,7 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
 fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
     group(&cluster, "app", "db", "web")?;
+    shell(&cluster, 1, "web", ": >/run/slow")?;
     boot(
         &cluster,
         1,

@@ -171,7 +171,8 @@ fn each_direction_of_a_connection_is_closed_separately() -> anyhow::Result<()> {
         let serve = |port: u16, command: &str| -> anyhow::Result<Forward> {
             let start = format!("rm -f /tmp/came; setsid {command} >/tmp/came 2>/dev/null & :");
             shell(&cluster, 1, "v", &start.replace("PORT", &port.to_string()))?;
-            let listens = format!("until busybox netstat -tln | grep -q ':{port} '; do :; done");
+            let listens =
+                format!("until busybox netstat -tln | grep -q ':{port} '; do sleep 0.2; done");
             shell(&cluster, 1, "v", &listens)?;
             Forward::start(&cluster, through, "v", port)
         };
@@ -195,7 +196,7 @@ fn each_direction_of_a_connection_is_closed_separately() -> anyhow::Result<()> {
         assert_eq!(greeting, "hello\n");
         connection.write_all(&vec![8; MUCH])?;
         connection.shutdown(Shutdown::Write)?;
-        let came = format!("until [ \"$(wc -c </tmp/came)\" = {MUCH} ]; do :; done");
+        let came = format!("until [ \"$(wc -c </tmp/came)\" = {MUCH} ]; do sleep 0.2; done");
         shell(&cluster, 1, "v", &came)?;
 
         // A client that does not read can still send.
@@ -208,7 +209,7 @@ fn each_direction_of_a_connection_is_closed_separately() -> anyhow::Result<()> {
         assert_eq!(first, [0]);
         wait_still(&cluster, "v", "/bin/busybox cat /dev/zero")?;
         connection.write_all(&vec![9; MUCH])?;
-        let heard = format!("until [ \"$(wc -c </tmp/heard)\" = {MUCH} ]; do :; done");
+        let heard = format!("until [ \"$(wc -c </tmp/heard)\" = {MUCH} ]; do sleep 0.2; done");
         shell(&cluster, 1, "v", &heard)?;
         // When the client drops the connection, the guest's side is closed, too.
         drop(connection);

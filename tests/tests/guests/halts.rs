@@ -31,12 +31,10 @@ fn a_guest_on_a_full_disk_pauses_and_continues_with_free_space() -> anyhow::Resu
     fill(&filler, disk.free()? - (16 << 20))?;
 
     // Write about twice the free space in small pieces. The guest is paused as soon as the disk is full.
-    let pieces = |to: &str| {
-        format!(
-            "for piece in $(seq 32); do yes 'a line of what is written' | head -c 1000000{to}; done"
-        )
-    };
-    let script = format!("{}; sha256sum < /root/file", pieces(" >>/root/file; sync"));
+    let piece = "yes 'a line of what is written' | head -c 1000000 >/run/piece";
+    shell(&cluster, 1, "v", piece)?;
+    let pieces = |to: &str| format!("for piece in $(seq 32); do cat /run/piece{to}; done");
+    let script = format!("{}; md5sum < /root/file", pieces(" >>/root/file; sync"));
     let (state, summed) = thread::scope(|scope| {
         let writes = scope.spawn(|| shell(&cluster, 1, "v", &script));
         let shown = wait_for("the VM to be shown as paused", PATIENCE, || {
@@ -58,7 +56,7 @@ fn a_guest_on_a_full_disk_pauses_and_continues_with_free_space() -> anyhow::Resu
     ensure!(problems.contains("VM v stands still"), "{problems}");
     resumed.refused(&["stands still", "disk is full"])?;
 
-    let expected = format!("({}) | sha256sum", pieces(""));
+    let expected = format!("({}) | md5sum", pieces(""));
     let expected = shell(&cluster, 1, "v", &expected)?;
     ensure!(
         summed == expected,
@@ -117,8 +115,7 @@ fn a_cluster_works_while_its_disks_are_full() -> anyhow::Result<()> {
         cluster.node(number).fp(&capture)?.refused(&["disk"])?;
     }
     // Data from the guests fills the rest of the disk.
-    let write =
-        "(yes | head -c 40000000 >/root/file; sync; echo done >/root/done) >/dev/null 2>&1 &";
+    let write = "(dd if=/dev/zero of=/root/file bs=1M count=40; sync; echo done >/root/done) >/dev/null 2>&1 &";
     for number in places {
         shell(&cluster, number, &format!("v{number}"), write)?;
     }
