@@ -11,4 +11,8 @@ libraries='agent|client|fp_guest|proto|qemu|raft|trust'
 if [[ $arguments =~ \ --crate-name\ ($libraries)\ .*\ --crate-type\ lib\  && $arguments != *' opt-level='* ]]; then
     exec clippy-driver "$@" -C opt-level=1 -C debug-assertions=on
 fi
+# The tests start fpagent thousands of times. At a fixed address, it has no pointers to adjust at each start.
+if [[ $arguments =~ \ --crate-name\ fpagent.*\ --crate-type\ bin\  ]]; then
+    exec clippy-driver "$@" -C relocation-model=static
+fi
 exec clippy-driver "$@"

@@ -78,7 +78,8 @@ install_clients() (
         [ -d clients/python/forkypig/v1 ]; then return; fi
     say "installing the clients of the HTTP gateway"
     python3 -m venv .local/python
-    .local/python/bin/pip install --quiet --disable-pip-version-check -r tests/clients/requirements.txt -e clients/python
+    .local/python/bin/pip install --quiet --disable-pip-version-check --no-compile \
+        -r tests/clients/requirements.txt -e clients/python
     npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
     printf '%s\n' "$sum" >.local/python/installed
 )

@@ -80,32 +80,51 @@ if [ -n "$full" ]; then
     say "FP_SEED=$FP_SEED"
 fi
 
-"$repo/deploy/deps.sh" --test
+# Property tests otherwise choose a new seed in each run.
+export PROPTEST_RNG_SEED=${FP_SEED:-1}
+
+lint_scripts() {
+    say "running the linters of scripts"
+    git grep -lzE '^#!/.*sh$' -- .ci deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
+    git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
+    git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$repo/.local/cache/mypy"
+    (cd clients/python && "$repo/.local/python/bin/mypy" --no-error-summary --cache-dir "$repo/.local/cache/mypy-client")
+}
+
+image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
+build_images() {
+    "$repo/deploy/build-image.sh" tiny "$image"
+    "$repo/deploy/build-image.sh" debian "$debian"
+    "$repo/deploy/build-cloud-disk.sh" "$cloud"
+}
+
+"$repo/deploy/deps.sh"
 hash -r
 cd "$repo"
-
 say "checking the format"
 cargo fmt --all --check
-say "running the linters"
-git grep -lzE '^#!/.*sh$' -- .ci deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
-git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
-git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir /dev/null
-(cd clients/python && "$repo/.local/python/bin/mypy" --no-error-summary --cache-dir /dev/null)
-# Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
+
 # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
+export CLIPPY_ARGS=-Dwarnings RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
+# Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
+build=(cargo build --quiet --workspace --all-targets)
+if [ -n "$fast" ]; then
+    RUSTC_WORKSPACE_WRAPPER=clippy-driver build=(cargo test --quiet --workspace --lib --bins --no-run)
+fi
+# Runs during the build, because these steps and a large crate each keep only one processor busy.
+(
+    # Our lints do not apply to cargo-nextest, which this may build.
+    env -u RUSTC_WORKSPACE_WRAPPER "$repo/deploy/deps.sh" --test
+    lint_scripts
+    [ -n "$fast" ] || build_images
+) &
+preparation=$!
 say "building, with clippy's lints and debug assertions"
-export CLIPPY_ARGS=-Dwarnings
-if [ -n "$fast" ]; then RUSTC_WORKSPACE_WRAPPER=clippy-driver exec cargo nextest run --workspace --lib --bins "$@"; fi
-export RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
-image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
-# At the same time, because a large crate keeps only one processor busy.
-{ "$repo/deploy/build-image.sh" tiny "$image" && "$repo/deploy/build-image.sh" debian "$debian" &&
-    "$repo/deploy/build-cloud-disk.sh" "$cloud"; } &
-images=$!
 built=0
-cargo build --quiet --workspace --all-targets || built=$?
-wait "$images"
+"${build[@]}" || built=$?
+wait "$preparation" || die "a package, a linter or a guest image failed: see above"
 [ "$built" = 0 ] || exit "$built"
+if [ -n "$fast" ]; then exec cargo nextest run --workspace --lib --bins "$@"; fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else
@@ -158,8 +177,11 @@ if ! has_kvm; then
     FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick >"$work/kvm.log" 2>&1 &
     kvm=$!
 fi
-say "testing the examples in the documentation"
-cargo test --quiet --workspace --doc || failed=1
+# nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
+if git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
+    say "testing the examples in doc comments"
+    cargo test --quiet --workspace --doc || failed=1
+fi
 # Checks that data and commands of released versions still work. Development checkouts have these checks next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
 if [ -d "$released" ]; then
