@@ -6,7 +6,6 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, PATIENCE, is_alive, signal},
-    guests::amount,
     lineage::{files, fork, histories, names, share_then_differ},
     wait_for,
 };
@@ -185,12 +184,11 @@ fn ready_forks_end_with_the_agent_or_when_memory_is_short() -> anyhow::Result<()
 }
 
 /// Kills the agent at various moments while ready forks are taken. Each fork must exist once or not at all, run, and
-/// leave nothing over. Tries half as many moments as `FP_KILLS` says, and at most ten.
+/// leave nothing over.
 #[test]
 fn ready_forks_survive_an_agent_kill_while_taken() -> anyhow::Result<()> {
     let mut cluster = cluster(1)?;
-    let delays = [0, 4, 8, 12, 20, 2, 6, 10, 15, 30].into_iter();
-    for (round, delay) in delays.take(amount("FP_KILLS", 10).div_ceil(2)).enumerate() {
+    for (round, delay) in [0, 2, 4, 6, 8, 10, 12, 15, 20, 30].into_iter().enumerate() {
         warm(&cluster, 2)?;
         let name = format!("k{round}");
         let args = ["fork", "@s", "-n", "3", "--name", &name];
