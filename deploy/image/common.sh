@@ -154,7 +154,7 @@ make_busybox_tree() { # ROOT DISK_MODULES
     done
     for module in $modules; do
         file=$(module_file "$module")
-        # Also drops the module's signature, whose check takes a tenth of a boot without KVM. The check protects nothing
+        # objcopy drops the module's signature, whose check takes a tenth of a boot without KVM. It protects nothing
         # here, because kernel and modules come from the same image. The kernel reports itself as tainted (E).
         [ -z "$file" ] || objcopy --strip-debug "$file" "$root/lib/modules/$module.ko"
     done
