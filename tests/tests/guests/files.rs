@@ -8,9 +8,10 @@ use std::{
     os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink},
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
+    thread,
 };
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use harness::{
     cluster::{Cluster, PATIENCE, signal},
     fpagent::{Answer, binary},
@@ -249,12 +250,22 @@ fn a_large_copy_resumes_and_survives_a_fork() -> anyhow::Result<()> {
     );
     assert!(!part.exists());
 
-    // Fork the VM while a file is being copied into it.
-    let smaller = at("smaller");
-    fs::write(&smaller, &content[..content.len() / 4])?;
-    let client = spawn(&cluster, 1, &["cp", &smaller, "v:/two"])?;
-    wait_part(&cluster, "/.two.fpcp-part", LARGE / 32)?;
-    fork(&cluster, 3, &["v", "--name", "child"])?;
+    // Fork the VM while a file is being copied into it. The input stays open until the fork is complete, because the
+    // copy could otherwise end first.
+    let smaller = &content[..content.len() / 4];
+    let mut client = spawn(&cluster, 1, &["cp", "-", "v:/two"])?;
+    let mut input = client.stdin.take().context("no input")?;
+    thread::scope(|scope| {
+        let writing = scope.spawn(|| input.write_all(smaller));
+        wait_part(&cluster, "/.two.fpcp-part", LARGE / 32)?;
+        fork(&cluster, 3, &["v", "--name", "child"])?;
+        anyhow::Ok(
+            writing
+                .join()
+                .map_err(|_| anyhow!("the writer panicked"))??,
+        )
+    })?;
+    drop(input);
     let output = client.wait_with_output()?;
     assert!(output.status.success(), "{output:?}");
     assert!(!told(&cluster, "v", "ls -A /")?.contains("fpcp-part"));
@@ -263,16 +274,16 @@ fn a_large_copy_resumes_and_survives_a_fork() -> anyhow::Result<()> {
         .fp(&["cp", "v:/two", &at("two")])?
         .success()?;
     assert!(
-        fs::read(at("two"))? == fs::read(smaller)?,
+        fs::read(at("two"))? == smaller,
         "the file came back changed"
     );
     wait_for("the child to delete the incomplete file", PATIENCE, || {
-        let gone = exec(
-            &cluster,
-            "child",
-            "test ! -e /.two.fpcp-part && test ! -e /two",
-        )?;
-        Ok((gone.code == 0).then_some(()))
+        let names = told(&cluster, "child", "ls -A /")?;
+        anyhow::ensure!(
+            !names.lines().any(|name| name == "two"),
+            "the child has the complete file"
+        );
+        Ok((!names.contains("fpcp-part")).then_some(()))
     })?;
     // Files can also be copied into the child.
     cluster
