@@ -39,6 +39,7 @@ The tiny guest has test programs, which words on its kernel command line start:
                         processor time
   fp.churn[=MIB]        rewrite MIB MiB of memory (default: 64) at full speed, on all processors
   fp.churn-disk         rewrite a file of 16 MiB on the disk at full speed
+  fp.equal=MIB          fill MIB MiB of memory with equal pages, before the guest is ready
   fp.fill=MIB           fill MIB MiB of memory once, then print "fp.fill done"
   fp.rate=MIB           with fp.fill: rewrite MIB MiB of this memory each second
   fp.agent=off          do not run the guest agent

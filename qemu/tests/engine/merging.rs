@@ -84,7 +84,7 @@ impl Drop for Hardest {
 /// Captures a guest, its fork, and a fork of the fork in all modes, while the guest writes and KSM merges its pages.
 async fn exact_and_small(zero_pages: bool, tracked: bool) -> anyhow::Result<()> {
     let host = Host::merging(tracked)?;
-    let mut vm = host.boot("vm", 1, "fp.churn=4").await?;
+    let mut vm = host.boot("vm", 1, "fp.churn=4 fp.equal=16").await?;
     let hardest = Hardest::begin(zero_pages).await?;
     // The guest has no base yet. The first capture creates one.
     host.capture(&mut vm, "first", Mode::Auto, true, Afterwards::GoOn)
