@@ -6,7 +6,10 @@ use proto::v1::{
     Device, ListDevicesRequest, ListDevicesResponse, ReclaimDeviceRequest, ReleaseDeviceRequest,
     device_service_server::DeviceService,
 };
-use raft::state::{Actor, Command, HostDevice, NodeId, find_device};
+use raft::{
+    state::{Actor, Command, HostDevice, NodeId, find_device},
+    version::SECOND,
+};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -58,7 +61,8 @@ impl DeviceService for Api {
             name,
             ..
         } = request;
-        self.upgraded(deadline, "VMs cannot have devices").await?;
+        self.require_version(SECOND, deadline, "VMs cannot have devices")
+            .await?;
         let release = Command::ReleaseDevice {
             node: node.clone(),
             address: address.clone(),
@@ -94,7 +98,8 @@ impl DeviceService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let ReclaimDeviceRequest { node, address, .. } = request;
-        self.upgraded(deadline, "VMs cannot have devices").await?;
+        self.require_version(SECOND, deadline, "VMs cannot have devices")
+            .await?;
         let reclaim = Command::ReclaimDevice {
             node: node.clone(),
             address: address.clone(),

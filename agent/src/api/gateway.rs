@@ -6,9 +6,12 @@ use proto::v1::{
     self, Certificate, CreateKeyRequest, ListKeysRequest, ListKeysResponse, RevokeKeyRequest,
     SetServingRequest, Vm, gateway_service_server::GatewayService, set_serving_request::Change,
 };
-use raft::state::{
-    self, CertificateId, Command, GatewayCommand, Response as Outcome, Sandbox, Serving,
-    ServingChange, names,
+use raft::{
+    state::{
+        self, CertificateId, Command, GatewayCommand, Response as Outcome, Sandbox, Serving,
+        ServingChange, names,
+    },
+    version::SECOND,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -29,7 +32,8 @@ impl GatewayService for Api {
         let hash = request.sha256[..]
             .try_into()
             .map_err(|_| invalid("sha256", "must be 32 bytes"))?;
-        self.upgraded(deadline, "there are no API keys").await?;
+        self.require_version(SECOND, deadline, "there are no API keys")
+            .await?;
         let now = self.node.cluster.now();
         let record = state::Certificate {
             role: convert::role(request.role())
@@ -104,7 +108,7 @@ impl GatewayService for Api {
             Change::TimeoutMs(time) => ServingChange::Timeout(time),
             Change::RetentionMs(time) => ServingChange::Retention(unless_zero(time)),
         };
-        self.upgraded(deadline, "VMs cannot sleep or have public ports")
+        self.require_version(SECOND, deadline, "VMs cannot sleep or have public ports")
             .await?;
         let command = Command::Gateway(GatewayCommand::SetServing {
             vm: request.vm,
@@ -145,7 +149,7 @@ impl Api {
             ..Serving::default()
         };
         if serving != Serving::default() {
-            self.upgraded(deadline, "VMs cannot sleep or be sandboxes")
+            self.require_version(SECOND, deadline, "VMs cannot sleep or be sandboxes")
                 .await?;
         }
         Ok(Arc::new(serving))

@@ -57,14 +57,15 @@ impl ImageService for Api {
             return Err(invalid("kernel", "an initrd or a command line needs a kernel").into());
         }
         if files.is_layer {
-            self.upgraded(deadline, "a layer cannot be imported")
+            self.require_version(SECOND, deadline, "a layer cannot be imported")
                 .await?;
         }
         let key = import_key(&header, &files);
         let guest_agent = convert::spec::guest_agent(header.guest_agent());
         let firmware = files.firmware.filter(|_| files.kernel.is_none());
         if firmware.is_some() {
-            self.upgraded(
+            self.require_version(
+                SECOND,
                 deadline,
                 "an image that boots from its disk cannot be imported",
             )

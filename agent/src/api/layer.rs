@@ -8,7 +8,10 @@ use proto::v1::{
     DeviceRequest, LayerMount, ReadLayerIndexRequest, ReadLayerIndexResponse, SetLayersRequest, Vm,
     layer_service_server::LayerService,
 };
-use raft::state::{Attach, Command, Power, Response as Outcome, VmId, names};
+use raft::{
+    state::{Attach, Command, Power, Response as Outcome, VmId, names},
+    version::SECOND,
+};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use trust::audit;
@@ -25,7 +28,8 @@ impl LayerService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        self.upgraded(deadline, "VMs cannot have layers").await?;
+        self.require_version(SECOND, deadline, "VMs cannot have layers")
+            .await?;
         let command = Command::SetLayers {
             vm: request.vm,
             to: attach::mounts(&request.layers),
@@ -93,7 +97,7 @@ impl Api {
     ) -> Result<Attach, ApiError> {
         let attach = attach::request(layers, devices);
         if attach != Attach::default() {
-            self.upgraded(deadline, "VMs cannot have layers or devices")
+            self.require_version(SECOND, deadline, "VMs cannot have layers or devices")
                 .await?;
         }
         Ok(attach)

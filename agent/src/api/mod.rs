@@ -58,12 +58,9 @@ use proto::{
         vm_service_server::VmServiceServer,
     },
 };
-use raft::{
-    state::{
-        Actor, Command, ForkSource, GatewayCommand, LOCAL_OWNER, ObjectName, RequestKey, Response,
-        State,
-    },
-    version::SECOND,
+use raft::state::{
+    Actor, Command, ForkSource, GatewayCommand, LOCAL_OWNER, ObjectName, RequestKey, Response,
+    State,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -220,16 +217,21 @@ impl Api {
         Ok(self.node.cluster.state())
     }
 
-    /// Waits until the cluster uses the second version of its records. Fails if an agent holds it back. `what` says what
-    /// is not possible until then.
-    async fn upgraded(&self, deadline: Instant, what: &str) -> Result<(), ApiError> {
+    /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back. `what`
+    /// says what is not possible until then.
+    async fn require_version(
+        &self,
+        needed: u32,
+        deadline: Instant,
+        what: &str,
+    ) -> Result<(), ApiError> {
         // A new cluster starts with an older version, and raises it within moments.
         let is_known = |state: &Arc<State>| {
-            let is_held_back = upgrade::understood_by_all(state).is_some_and(|all| all < SECOND);
-            (state.version >= SECOND || is_held_back).then_some(state.version)
+            let is_held_back = upgrade::understood_by_all(state).is_some_and(|all| all < needed);
+            (state.version >= needed || is_held_back).then_some(state.version)
         };
         let version = self.node.cluster.wait_for(deadline, is_known).await;
-        match version.is_some_and(|version| version >= SECOND) {
+        match version.is_some_and(|version| version >= needed) {
             true => Ok(()),
             false => Err(ApiError::Unsupported(format!(
                 "{what} before all agents of the cluster are upgraded"

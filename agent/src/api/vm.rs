@@ -18,9 +18,12 @@ use proto::{
         vm_service_server::VmService,
     },
 };
-use raft::state::{
-    self as model, Actor, Command, GuestAgent, ObjectId, PowerAction, Response as Outcome, State,
-    VmId, names,
+use raft::{
+    state::{
+        self as model, Actor, Command, GuestAgent, ObjectId, PowerAction, Response as Outcome,
+        State, VmId, names,
+    },
+    version::SECOND,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
@@ -95,8 +98,12 @@ impl VmService for Api {
             ),
         };
         if first_boot.is_some() {
-            self.upgraded(deadline, "a VM cannot have settings for its first boot")
-                .await?;
+            self.require_version(
+                SECOND,
+                deadline,
+                "a VM cannot have settings for its first boot",
+            )
+            .await?;
         }
         let command = Command::CreateVm {
             id: VmId(Ulid::new().0),
@@ -461,8 +468,12 @@ impl Api {
         if ports.is_empty() {
             return Ok(ports);
         }
-        self.upgraded(deadline, "a VM's ports on its node cannot be chosen")
-            .await?;
+        self.require_version(
+            SECOND,
+            deadline,
+            "a VM's ports on its node cannot be chosen",
+        )
+        .await?;
         Ok(ports)
     }
 }

@@ -9,7 +9,10 @@ use proto::{
     peer::{GrowDiskRequest, GrowDiskResponse},
     v1::{ResizeVmRequest, ResizeVmResponse},
 };
-use raft::state::{Actor, Command as Change, Power, Response as Outcome, Vm, names};
+use raft::{
+    state::{Actor, Command as Change, Power, Response as Outcome, Vm, names},
+    version::SECOND,
+};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Request, Status};
 use trust::audit;
@@ -71,7 +74,8 @@ impl Api {
         audit::about(|| format!("VM {}", request.vm));
         let state = self.read(deadline).await?;
         let vm = names::vm(&state, by, &request.vm)?;
-        self.upgraded(deadline, "a VM's disk cannot grow").await?;
+        self.require_version(SECOND, deadline, "a VM's disk cannot grow")
+            .await?;
         if is_running(vm) && vm.node != self.node.cluster.here() {
             // Fails before anything changes if the VM's node is offline.
             self.client(&state, vm.node).await?;
