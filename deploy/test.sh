@@ -124,7 +124,9 @@ built=0
 "${build[@]}" || built=$?
 wait "$preparation" || die "a package, a linter or a guest image failed: see above"
 [ "$built" = 0 ] || exit "$built"
-if [ -n "$fast" ]; then exec cargo nextest run --workspace --lib --bins "$@"; fi
+# See .config/nextest.toml.
+slots=$((3 * $(nproc)))
+if [ -n "$fast" ]; then exec cargo nextest run --workspace --lib --bins --test-threads $slots "$@"; fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else
@@ -196,7 +198,7 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
         FPAGENT=$fpagent FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
-        cargo nextest run --workspace --profile "$profile" --test-threads $((3 * $(nproc) / 2)) "${@:2}"
+        cargo nextest run --workspace --profile "$profile" --test-threads $slots "${@:2}"
 }
 if [ -n "$full" ]; then
     FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" --package fp-tests \

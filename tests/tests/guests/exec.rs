@@ -278,7 +278,7 @@ fn a_program_has_a_terminal_of_the_right_size() -> anyhow::Result<()> {
     )?;
     terminal.wait_for("mine-1000:1001-1000")?;
 
-    // Closing the terminal sends SIGHUP to the program.
+    // A program with a terminal also ends when its client is killed.
     let mut terminal = Terminal::open(
         &cluster,
         sized(24, 80),
