@@ -24,6 +24,9 @@ use crate::{
     panics, processes, wait_for,
 };
 
+/// Time limit for the kernel to free the memory of killed processes.
+const TEARDOWN: Duration = Duration::from_secs(10);
+
 /// A cluster of agents.
 #[derive(Debug)]
 pub struct Cluster {
@@ -271,11 +274,18 @@ impl Drop for Cluster {
         if let Err(error) = ended {
             eprintln!("{error}");
         }
-        // A killed agent leaves its control groups behind. `Groups` removes empty groups when it is opened and dropped.
+        // A killed agent leaves its control groups behind. A killed process stays in its group until its memory is
+        // freed, which is after `of_folder` has stopped finding it.
         let entries = fs::read_dir(self.folder.path()).into_iter().flatten();
         let folders = entries.flatten().map(|entry| entry.path());
         for folder in folders.filter(|path| path.is_dir()) {
-            drop(Groups::open(None, &::agent::daemon::group_name(&folder)));
+            let groups = Groups::open(None, &::agent::daemon::group_name(&folder));
+            let removed = wait_for("the control groups to be empty", TEARDOWN, || {
+                Ok(groups.close().then_some(()))
+            });
+            if let Err(error) = removed {
+                eprintln!("{}: {error}", folder.display());
+            }
             if let Err(error) = ::agent::helpers::lazy_files::detach(&folder) {
                 eprintln!("{}: {error}", folder.display());
             }
