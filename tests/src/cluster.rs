@@ -274,21 +274,29 @@ impl Drop for Cluster {
         if let Err(error) = ended {
             eprintln!("{error}");
         }
-        // A killed agent leaves its control groups behind. A killed process stays in its group until its memory is
-        // freed, which is after `of_folder` has stopped finding it.
         let entries = fs::read_dir(self.folder.path()).into_iter().flatten();
-        let folders = entries.flatten().map(|entry| entry.path());
-        for folder in folders.filter(|path| path.is_dir()) {
-            let groups = Groups::open(None, &::agent::daemon::group_name(&folder));
-            let removed = wait_for("the control groups to be empty", TEARDOWN, || {
-                Ok(groups.close().then_some(()))
-            });
-            if let Err(error) = removed {
-                eprintln!("{}: {error}", folder.display());
-            }
-            if let Err(error) = ::agent::helpers::lazy_files::detach(&folder) {
-                eprintln!("{}: {error}", folder.display());
+        for path in entries.flatten().map(|entry| entry.path()) {
+            let cleaned = if path.is_dir() {
+                let detached = ::agent::helpers::lazy_files::detach(&path);
+                remove_groups(&path).and(detached.map_err(Into::into))
+            } else if path.extension().is_some_and(|ending| ending == "log") {
+                // The log remains if a test has deleted the agent's data directory.
+                remove_groups(&path.with_extension(""))
+            } else {
+                Ok(())
+            };
+            if let Err(error) = cleaned {
+                eprintln!("{}: {error}", path.display());
             }
         }
     }
+}
+
+/// Removes the control groups that the killed agent of a data directory has left. A killed process stays in its group
+/// until its memory is freed, which is after [`processes::of_folder`] has stopped finding it.
+fn remove_groups(data: &Path) -> anyhow::Result<()> {
+    let groups = Groups::open(None, &::agent::daemon::group_name(data));
+    wait_for("the control groups to be empty", TEARDOWN, || {
+        Ok(groups.close().then_some(()))
+    })
 }
