@@ -154,8 +154,8 @@ make_busybox_tree() { # ROOT DISK_MODULES
     done
     for module in $modules; do
         file=$(module_file "$module")
-        # objcopy drops the module's signature, whose check takes a tenth of a boot without KVM. It protects nothing
-        # here, because kernel and modules come from the same image. The kernel reports itself as tainted (E).
+        # objcopy drops the module's signature, whose check takes a tenth of a boot without KVM. The check protects
+        # nothing here, because kernel and modules come from the same image. The kernel reports itself as tainted (E).
         [ -z "$file" ] || objcopy --strip-debug "$file" "$root/lib/modules/$module.ko"
     done
     # shellcheck disable=SC2086 # one word per line
