@@ -104,7 +104,12 @@ impl Patience {
             0 => self.pause(),
             _ => Duration::ZERO,
         };
-        if elapsed + pause < self.limit {
+        // One host that does not answer uses up the limit, so every agent gets one try in any case.
+        let limit = match self.tries < self.agents {
+            true => self.timeout,
+            false => self.limit,
+        };
+        if elapsed + pause < limit {
             Step::Again(pause)
         } else {
             Step::GiveUp
@@ -182,6 +187,14 @@ mod tests {
         );
         assert_ne!(patience.after(Trouble::NotConnected, MS), Step::GiveUp);
         assert_eq!(patience.after(Trouble::Distrust, MS), Step::GiveUp);
+    }
+
+    #[test]
+    fn every_agent_is_tried_although_the_first_ones_are_silent() {
+        let mut patience = Patience::new(3, MINUTE);
+        let steps = [1, 2, 3].map(|tries| patience.after(Trouble::NotConnected, tries * UNREACHED));
+        let next = Step::Again(Duration::ZERO);
+        assert_eq!(steps, [next, next, Step::GiveUp]);
     }
 
     #[test]
