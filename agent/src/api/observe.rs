@@ -11,7 +11,7 @@ use client::failure::chain;
 use futures::future::join_all;
 use proto::{
     peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
-    v1::{Transfer, Vm},
+    v1::{Transfer, Vm, VmState},
 };
 use raft::state::{self as model, Actor, Kind, NodeId, Rejection, State, VmId};
 use tokio::time::timeout;
@@ -29,8 +29,9 @@ use crate::{
     },
 };
 
-/// Time limit for a node to report the current state of its VMs.
-const OBSERVE_PATIENCE: Duration = Duration::from_millis(500);
+/// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. A lost
+/// node delays answers by this much only until its lease ends.
+const OBSERVE_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Api {
     /// Returns a VM as it is now: see [`Self::message_of`].
@@ -133,7 +134,8 @@ pub(super) async fn observe_with_guests(node: &Node, wanted: &[String]) -> Obser
     let reports = response.vms.iter_mut().map(|observed| async {
         let handle = observed.id.parse().ok().and_then(|vm| node.vms.get(vm));
         if let Some(handle) = handle.filter(|_| observed.pid != 0) {
-            observed.guest = guest::look(handle.guest()).await;
+            let is_paused = observed.state() == VmState::Paused;
+            observed.guest = guest::look(handle.guest(), is_paused).await;
         }
     });
     join_all(reports).await;

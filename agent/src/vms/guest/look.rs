@@ -15,9 +15,9 @@ const LONGEST: usize = 200;
 /// Maximum number of displayed addresses.
 const MOST_ADDRESSES: usize = 16;
 
-/// Asks a guest for information. `None` if its agent does not answer. Partly empty if the guest takes too long to
-/// describe itself.
-pub async fn look(guest: &Guest) -> Option<GuestInfo> {
+/// Asks a guest for information. `None` if its agent does not answer. Partly empty if the guest is paused or takes
+/// too long to describe itself.
+pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
     if let Contact::Qemu(qemu) = guest.contact() {
         return Some(GuestInfo {
             agent: GuestAgent::Qemu.into(),
@@ -26,7 +26,10 @@ pub async fn look(guest: &Guest) -> Option<GuestInfo> {
         });
     }
     let session = guest.session().ok()?;
-    let looks = timeout(PATIENCE, ask(guest)).await.ok().flatten();
+    let looks = match is_paused {
+        true => None,
+        false => timeout(PATIENCE, ask(guest)).await.ok().flatten(),
+    };
     let looks = looks.unwrap_or_default();
     let welcome = &session.welcome;
     Some(GuestInfo {
