@@ -50,8 +50,11 @@ fn command(
     options: &[&str],
     argv: &[&str],
 ) -> Command {
-    let mut command = Command::new(fpagent::binary());
+    // If the tests run under `nohup`, the command would ignore SIGHUP too.
+    let mut command = Command::new("env");
     command
+        .arg("--default-signal=HUP")
+        .arg(fpagent::binary())
         .args(["exec", vm])
         .args(options)
         .arg("--")

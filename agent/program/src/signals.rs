@@ -4,10 +4,11 @@ use std::{fs, io};
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// Waits for SIGINT and SIGTERM. A signal that was ignored when the command started is still ignored,
-/// as in background jobs of a script.
+/// Waits for SIGHUP, SIGINT and SIGTERM. A signal that was ignored when the command started is still
+/// ignored, as under `nohup` or in background jobs of a script.
 #[derive(Debug)]
 pub struct Ending {
+    hangup: Option<Signal>,
     interrupt: Option<Signal>,
     terminate: Option<Signal>,
 }
@@ -21,6 +22,7 @@ impl Ending {
             _ => Ok(None),
         };
         Ok(Self {
+            hangup: unless_ignored(SignalKind::hangup())?,
             interrupt: unless_ignored(SignalKind::interrupt())?,
             terminate: unless_ignored(SignalKind::terminate())?,
         })
@@ -36,6 +38,7 @@ impl Ending {
             None => std::future::pending().await,
         };
         tokio::select! {
+            number = next(&mut self.hangup, SignalKind::hangup()) => number,
             number = next(&mut self.interrupt, SignalKind::interrupt()) => number,
             number = next(&mut self.terminate, SignalKind::terminate()) => number,
         }

@@ -111,14 +111,17 @@ fn a_program_ends_with_its_client() -> anyhow::Result<()> {
         })?;
         Ok(program)
     };
-    let (terminated, killed) = (started("7001")?, started("7002")?);
-    signal(terminated.pid(), Signal::TERM)?;
-    let (code, problem) = terminated.end()?;
-    assert_eq!((code, problem.as_str()), (Some(128 + 15), ""));
+    for (seconds, ending) in [("7001", Signal::TERM), ("7002", Signal::HUP)] {
+        let client = started(seconds)?;
+        signal(client.pid(), ending)?;
+        let (code, problem) = client.end()?;
+        assert_eq!((code, problem.as_str()), (Some(128 + ending.as_raw()), ""));
+    }
+    let killed = started("7003")?;
     signal(killed.pid(), Signal::KILL)?;
     killed.end()?;
     // The program of the killed client waits 30 s for another connection.
-    for line in ["sleep 7001", "sleep 7002"] {
+    for line in ["sleep 7001", "sleep 7002", "sleep 7003"] {
         wait_for(&format!("{line} to end"), PATIENCE, || {
             Ok((running(&cluster, line)? == 0).then_some(()))
         })?;

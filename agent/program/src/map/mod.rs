@@ -10,7 +10,7 @@ pub(crate) mod shown;
 
 use std::{
     fs::File,
-    io::{self, Read as _},
+    io::{self, Read as _, Write as _},
     os::unix::ffi::OsStrExt as _,
 };
 
@@ -159,7 +159,11 @@ async fn interrupted() -> Failure {
         Ok(mut ending) => ending.next().await,
         Err(error) => return error.into(),
     };
-    eprintln!("fpagent: interrupted; its forks are being deleted");
+    // After SIGHUP the terminal may be gone.
+    let _unseen = writeln!(
+        io::stderr(),
+        "fpagent: interrupted; its forks are being deleted"
+    );
     Failure::new(FailureKind::Guest(INTERRUPTED), "", "")
 }
 
