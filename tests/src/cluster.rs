@@ -2,6 +2,7 @@
 
 mod agent;
 mod members;
+mod settling;
 mod vms;
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
@@ -40,8 +41,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts a cluster of `nodes` agents and waits until all are online. The agents run on this host, or on separate
-    /// hosts if `FP_LINK` is set.
+    /// Starts a cluster of `nodes` agents and waits until all are online and the voters are chosen. The agents run on
+    /// this host, or on separate hosts if `FP_LINK` is set.
     pub fn start(nodes: usize) -> anyhow::Result<Self> {
         Self::start_in(nodes, folder()?)
     }
@@ -74,6 +75,7 @@ impl Cluster {
         }
         // Each node learns from the others' lease renewals that they are online, and uses this to answer requests.
         cluster.wait_online(nodes)?;
+        cluster.wait_all_voters()?;
         Ok(cluster)
     }
 

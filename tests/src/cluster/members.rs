@@ -2,9 +2,13 @@
 
 use std::{
     net::TcpListener,
+    os::{
+        linux::net::SocketAddrExt as _,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
     process,
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicU32, Ordering},
     },
 };
@@ -103,7 +107,7 @@ impl Cluster {
     }
 }
 
-/// Returns a free port of this host, for an agent that is about to start.
+/// Returns a free port of this host. No other test gets it while this process runs, even if nothing listens on it.
 ///
 /// The port is below the range from which the kernel assigns ports to connections, because tests that run at the same
 /// time may use thousands of ports from that range. Each test process starts its search at a different port.
@@ -112,11 +116,18 @@ pub fn free_port() -> anyhow::Result<u16> {
     const PORTS: u32 = 20_000;
     const PER_PROCESS: u32 = 32;
     static NEXT: AtomicU32 = AtomicU32::new(0);
+    static RESERVED: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
     for _ in 0..PORTS {
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
         let offset = process::id().wrapping_mul(PER_PROCESS).wrapping_add(next) % PORTS;
         let port = u16::try_from(FIRST + offset)?;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
+        // Only one socket can have an abstract name, and the name ends with its process.
+        let name = SocketAddr::from_abstract_name(format!("fp-tests-port-{port}"))?;
+        if let Ok(reservation) = UnixDatagram::bind_addr(&name)
+            && TcpListener::bind(("127.0.0.1", port)).is_ok()
+        {
+            let mut reserved = RESERVED.lock().unwrap_or_else(PoisonError::into_inner);
+            reserved.push(reservation);
             return Ok(port);
         }
     }

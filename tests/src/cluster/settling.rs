@@ -1,0 +1,51 @@
+//! Waits for the changes that a [`Cluster`] makes by itself after its nodes have started.
+
+use std::path::Path;
+
+use agent::host::devices::inventory;
+use serde_json::Value;
+
+use super::{Cluster, PATIENCE};
+use crate::wait_for;
+
+impl Cluster {
+    /// Waits until every agent knows all voters. A node that has joined is online before it votes.
+    pub(super) fn wait_all_voters(&self) -> anyhow::Result<()> {
+        let wanted = match self.agents.len() {
+            0..=2 => return Ok(()),
+            3 | 4 => 3,
+            _ => 5,
+        };
+        for agent in &self.agents {
+            wait_for(&format!("{wanted} voters"), PATIENCE, || {
+                let nodes = agent.json(&["node", "ls"])?;
+                let voters = count(&nodes["items"], |node| node["role"] == "voter");
+                Ok((voters == wanted).then_some(()))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the cluster uses the newest version, and all nodes have reported their certificates and devices.
+    /// After that, only requests change the state of a cluster without VMs.
+    pub fn wait_settled(&self) -> anyhow::Result<()> {
+        let nodes = self.agents.len();
+        let devices = nodes * inventory::list(Path::new(inventory::BUSES))?.len();
+        for agent in &self.agents {
+            wait_for("the first reports of all nodes", PATIENCE, || {
+                let trust = agent.json(&["authority", "show"])?;
+                let is_known = |one: &Value| one["certificate"] == trust["signing"]["fingerprint"];
+                let is_settled = count(&trust["nodes"], is_known) == nodes
+                    && agent.json(&["status"])?["version"] == raft::version::newest()
+                    && count(&agent.json(&["device", "ls"])?["items"], |_| true) == devices;
+                Ok(is_settled.then_some(()))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn count(list: &Value, counts: impl Fn(&Value) -> bool) -> usize {
+    let all = list.as_array().into_iter().flatten();
+    all.filter(|one| counts(one)).count()
+}
