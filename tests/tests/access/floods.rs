@@ -192,12 +192,8 @@ async fn a_message_of_one_gibibyte_is_refused_early() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let token = node.json(&["token", "create"])?;
     let token = token["token"].as_str().context("no token")?;
-    // A new cluster changes its state once more, when it starts to use its agents' newest version. Wait for that.
-    let newest = raft::version::newest();
-    let status = wait_for("the newest version to be in use", LONGEST, || {
-        let status = node.json(&["status"])?;
-        Ok((status["version"] == newest).then_some(status))
-    })?;
+    cluster.wait_settled()?;
+    let status = node.json(&["status"])?;
     let before = status["stateDigest"].clone();
     let incarnation = status["incarnation"].as_str().context("no incarnation")?;
     let (admin, peer) = (

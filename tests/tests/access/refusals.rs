@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    net::TcpListener,
     os::unix::fs::PermissionsExt as _,
     path::Path,
     process::Command,
@@ -241,11 +242,9 @@ fn without_a_quorum_changes_are_refused() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_image(3)?;
     cluster.node_mut(2).kill()?;
     cluster.node_mut(3).kill()?;
-    let answer =
-        cluster
-            .node(1)
-            .fp(&["vm", "create", "v", "--image", "tiny", "--timeout", "4s"])?;
-    assert!(answer.code == 3 || answer.code == 124, "{answer:?}");
+    let create = ["vm", "create", "v", "--image", "tiny"];
+    let answer = cluster.node(1).fp(&create)?;
+    assert_eq!(answer.code, 3, "{answer:?}");
     assert!(answer.err.contains("fpagent status"), "{}", answer.err);
     // The status is still available without a quorum.
     let status = cluster.node(1).json(&["status"])?;
@@ -263,6 +262,16 @@ fn without_a_quorum_changes_are_refused() -> anyhow::Result<()> {
         .fp(&["vm", "create", "w", "--image", "tiny"])?
         .success()?;
     Ok(())
+}
+
+#[test]
+fn a_silent_address_does_not_hide_the_next_one() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let node = cluster.node(1);
+    let silent = TcpListener::bind("127.0.0.1:0")?;
+    let addresses = format!("https://{},https://{}", silent.local_addr()?, node.listen);
+    let certs = node.data.join("certs/admin").display().to_string();
+    fpagent::run(Some(&addresses), &["node", "ls", "--certs", &certs])?.success()
 }
 
 fn script(path: &Path, text: &str) -> anyhow::Result<()> {
@@ -311,11 +320,12 @@ fn a_missing_or_old_qemu_is_reported() -> anyhow::Result<()> {
             "the node to report its QEMU",
             harness::cluster::PATIENCE,
             || {
-                let answer = node.fp(&["vm", "create", "v", "--image", "tiny"])?;
-                anyhow::ensure!(answer.code == 1, "{answer:?}");
-                Ok(answer.err.contains("QEMU").then_some(()))
+                let problems = node.json(&["status"])?["problems"].to_string();
+                Ok(problems.contains(words).then_some(()))
             },
         )?;
+        node.fp(&["vm", "create", "v", "--image", "tiny"])?
+            .refused(&["QEMU"])?;
     }
     Ok(())
 }

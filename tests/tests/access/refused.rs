@@ -6,8 +6,6 @@ mod interception;
 use std::{
     fs,
     path::{Path, PathBuf},
-    thread,
-    time::Duration,
 };
 
 use agent::cluster::peers::INCARNATION;
@@ -35,16 +33,6 @@ fn digest(node: &Agent) -> anyhow::Result<String> {
         .as_str()
         .context("no digest")?
         .to_owned())
-}
-
-/// Returns the digest of the state after the changes that follow a start, such as the nodes' reports of their hardware.
-fn settled_digest(node: &Agent) -> anyhow::Result<String> {
-    let mut last = digest(node)?;
-    wait_for("the state to settle", PATIENCE, || {
-        thread::sleep(Duration::from_secs(1));
-        let before = std::mem::replace(&mut last, digest(node)?);
-        Ok((before == last).then(|| last.clone()))
-    })
 }
 
 /// Returns the lines of a node's audit log.
@@ -180,7 +168,7 @@ fn refused_callers_change_nothing_and_are_audited() -> anyhow::Result<()> {
         let tokens = node.json(&["token", "ls"])?;
         Ok((tokens["items"].as_array().map(Vec::len) == Some(1)).then_some(()))
     })?;
-    settled_digest(node)?;
+    setup.cluster.wait_settled()?;
 
     // Refused connections.
     let ca = node.data.join("certs/admin/ca.pem").display().to_string();
@@ -319,7 +307,8 @@ async fn a_node_cannot_act_for_another_node() -> anyhow::Result<()> {
     };
     peers.renew_lease(renew(thief_id)).await?;
 
-    let before = settled_digest(node)?;
+    setup.cluster.wait_settled()?;
+    let before = digest(node)?;
     let term = node.json(&["status"])?["term"].clone();
     let lines = audit_lines(node)?.len();
     // A vote request for a future term: version, term, candidate, not elected, empty log.

@@ -4,13 +4,13 @@ use std::{
     io::{self, Read, Write as _},
     net::{Shutdown, TcpListener, TcpStream},
     path::Path,
-    sync::{Arc, Mutex, mpsc},
+    sync::{Arc, mpsc},
     thread,
     time::Duration,
 };
 
-use anyhow::ensure;
-use harness::cluster::Cluster;
+use anyhow::{Context as _, ensure};
+use harness::cluster::{Cluster, PATIENCE};
 use rustls::{
     ServerConfig, ServerConnection,
     crypto::ring,
@@ -19,7 +19,7 @@ use rustls::{
 };
 use trust::{authority::load_certificate, token::JoinToken};
 
-use super::{Setup, digest, settled_digest};
+use super::{Setup, digest};
 
 /// Forwards connections to the address `to`. For each connection, the receiver gets all bytes that the client sent.
 fn relay(listener: TcpListener, to: String) -> mpsc::Receiver<Vec<u8>> {
@@ -123,7 +123,7 @@ fn collect_data(
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 /// The result of each connection: how many bytes the client sent after the handshake, or why the handshake failed.
-type Connections = Arc<Mutex<Vec<Result<usize, String>>>>;
+type Connections = mpsc::Receiver<io::Result<usize>>;
 
 /// Terminates TLS with the given certificate, and records how each handshake went and how much clients sent afterwards.
 fn intercept(listener: TcpListener, (chain, key): Identity) -> anyhow::Result<Connections> {
@@ -132,8 +132,8 @@ fn intercept(listener: TcpListener, (chain, key): Identity) -> anyhow::Result<Co
         .with_client_cert_verifier(Arc::new(AcceptAnyClient))
         .with_single_cert(chain, key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
-    let (config, results) = (Arc::new(config), Arc::new(Mutex::new(Vec::new())));
-    let shared = Arc::clone(&results);
+    let config = Arc::new(config);
+    let (sender, results) = mpsc::channel();
     thread::spawn(move || -> anyhow::Result<()> {
         for client in listener.incoming() {
             let mut client = client?;
@@ -146,11 +146,7 @@ fn intercept(listener: TcpListener, (chain, key): Identity) -> anyhow::Result<Co
                 let _ends = collect_data(&mut session, &mut client, &mut data);
                 *length = data.len();
             }
-            let result = result.map_err(|error| error.to_string());
-            shared
-                .lock()
-                .map_err(|_| anyhow::anyhow!("a thread panicked"))?
-                .push(result);
+            sender.send(result)?;
         }
         Ok(())
     });
@@ -194,7 +190,8 @@ fn an_intercepted_join_token_is_useless() -> anyhow::Result<()> {
         ],
         key_of(&vic.join("key.pem"))?,
     );
-    settled_digest(node)?;
+    setup.cluster.wait_settled()?;
+    let before = digest(node)?;
     for (what, identity) in [
         ("a self-signed certificate", self_signed),
         ("a viewer's certificate", viewer),
@@ -202,16 +199,13 @@ fn an_intercepted_join_token_is_useless() -> anyhow::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let redirected = redirect(&good, &listener)?;
         let results = intercept(listener, identity)?;
-        let before = digest(node)?;
         ensure!(!setup.can_join(&redirected)?, "{what}: the node joined");
-        let results = results
-            .lock()
-            .map_err(|_| anyhow::anyhow!("a thread panicked"))?
-            .clone();
-        ensure!(!results.is_empty(), "{what}: no client connected");
-        for result in results {
+        // The client may end before the interceptor has read its alert.
+        let first = results.recv_timeout(PATIENCE);
+        let first = first.with_context(|| format!("{what}: no client connected"))?;
+        for result in [first].into_iter().chain(results.try_iter()) {
             ensure!(
-                result.as_ref().is_err(),
+                result.is_err(),
                 "{what}: the client trusted it and sent {result:?} bytes"
             );
         }
@@ -225,7 +219,7 @@ fn an_intercepted_join_token_is_useless() -> anyhow::Result<()> {
     let newcomer = setup.cluster.newcomer("node2")?;
     Cluster::join(&newcomer, &redirected)?.success()?;
     setup.cluster.start_joined(newcomer)?;
-    setup.cluster.wait_online(2)?;
+    setup.cluster.wait_settled()?;
     let node = setup.cluster.node(1);
     let mut replayed = 0;
     while let Ok(all) = recorded.recv_timeout(Duration::from_secs(2)) {
