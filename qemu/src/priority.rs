@@ -231,11 +231,11 @@ mod tests {
         assert_eq!(nice(), 9);
         assert!(share().starts_with(USUAL_WEIGHT));
 
-        priorities
-            .first(process, None)
-            .for_longer(Duration::from_millis(20));
+        let raise_for = |time| priorities.first(process, None).for_longer(time);
+        raise_for(Duration::from_secs(3600));
         priorities.settle(&all, 9);
         assert_eq!(nice(), FIRST_NICE);
+        raise_for(Duration::from_millis(20));
         tokio::time::sleep(Duration::from_millis(30)).await;
         priorities.settle(&all, 9);
         assert_eq!(nice(), 9);

@@ -1,6 +1,9 @@
 //! Requests that run in the background while a test does something else.
 
-use std::thread::{JoinHandle, spawn};
+use std::{
+    collections::BTreeSet,
+    thread::{JoinHandle, spawn},
+};
 
 use anyhow::anyhow;
 
@@ -25,21 +28,25 @@ impl Request {
         }))
     }
 
-    /// Starts a command and waits until its operation is open. Returns the operation's id, too. No other operation may
-    /// be open.
+    /// Starts a command and waits until its operation exists. Returns the operation's id, too. Nothing else may begin an
+    /// operation meanwhile.
     pub fn begun(
         cluster: &Cluster,
         through: usize,
         args: &[&str],
     ) -> anyhow::Result<(Self, String)> {
-        let request = Self::begin(cluster, through, args);
-        let open = wait_for("the operation to be open", PATIENCE, || {
+        let operations = || -> anyhow::Result<BTreeSet<String>> {
             let list = cluster.node(through).json(&["op", "ls"])?;
-            let mut all = list["items"].as_array().into_iter().flatten();
-            let open = all.find(|one| one["state"] == "open");
-            Ok(open.and_then(|one| Some(one["id"].as_str()?.to_owned())))
+            let all = list["items"].as_array().into_iter().flatten();
+            let ids = all.filter_map(|one| Some(one["id"].as_str()?.to_owned()));
+            Ok(ids.collect())
+        };
+        let before = operations()?;
+        let request = Self::begin(cluster, through, args);
+        let new = wait_for("the operation to begin", PATIENCE, || {
+            Ok(operations()?.difference(&before).next().cloned())
         })?;
-        Ok((request, open))
+        Ok((request, new))
     }
 
     /// Waits for the command to end and returns its output.

@@ -95,6 +95,14 @@ impl Session {
         Ok(())
     }
 
+    /// True if the command's output until now contains `text`.
+    pub fn has_seen(&mut self, text: &str) -> bool {
+        for chunk in self.output.try_iter() {
+            self.seen.push_str(&String::from_utf8_lossy(&chunk));
+        }
+        self.seen.contains(text)
+    }
+
     /// Waits until the command's standard error contains `text`.
     pub fn wait_said(&self, text: &str) -> anyhow::Result<()> {
         wait_for(

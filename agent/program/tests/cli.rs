@@ -46,16 +46,21 @@ async fn exit_codes() {
             3,
             "fpagent: no leader; do better\n",
         ),
-        (Reply::Never, 124, "fpagent: no answer within 500ms\n"),
     ];
     for (reply, code, line) in cases {
         fake.will_always(Some(reply));
-        let ran = fpagent(&fake.address, &["vm", "show", "demo", "--timeout", "500ms"]).await;
+        let ran = fpagent(&fake.address, &["vm", "show", "demo"]).await;
         assert_eq!(
             (ran.code, ran.err.as_str(), ran.out.as_str()),
             (code, line, "")
         );
     }
+    fake.will_always(Some(Reply::Never));
+    let ran = fpagent(&fake.address, &["vm", "show", "demo", "--timeout", "500ms"]).await;
+    assert_eq!(
+        (ran.code, ran.err.as_str(), ran.out.as_str()),
+        (124, "fpagent: no answer within 500ms\n", "")
+    );
     fake.will_always(None);
     let ran = fpagent(&fake.address, &["vm", "show", "demo"]).await;
     assert_eq!((ran.code, ran.err.as_str()), (0, ""));

@@ -43,7 +43,6 @@ fn is_recorded() {
     runtime.block_on(within(LIMIT, async {
         // A traced process is slow, so all timeouts are longer.
         let patient = |config: &mut raft::consensus::Config| {
-            config.patience = PATIENCE;
             config.heartbeat *= 5;
             config.election.0 *= 5;
             config.election.1 *= 5;

@@ -138,8 +138,6 @@ async fn a_node_that_was_away_for_long_gets_a_snapshot() {
         let often = |config: &mut Config| {
             config.snapshot_every = 20;
             config.keep_entries = 5;
-            // The test writes much data. A busy disk must not count as a missing majority.
-            config.patience = PATIENCE;
         };
         let mut cluster = Cluster::of(3, often).await;
         let leader = cluster.leader(1, &[]).await;
@@ -196,7 +194,8 @@ async fn reads_anywhere_see_what_was_answered() {
 async fn without_a_majority_requests_are_refused() {
     within(LIMIT, async {
         for leader_stays in [true, false] {
-            let mut cluster = Cluster::of(3, as_meant).await;
+            let impatient = |config: &mut Config| config.patience = Duration::from_secs(2);
+            let mut cluster = Cluster::of(3, impatient).await;
             let leader = cluster.leader(1, &[]).await;
             let stays = if leader_stays { leader } else { leader % 3 + 1 };
             for id in cluster.ids().into_iter().filter(|id| *id != stays) {

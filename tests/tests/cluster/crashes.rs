@@ -59,7 +59,8 @@ fn forks_succeed_while_the_leader_is_killed() -> anyhow::Result<()> {
                     move || -> anyhow::Result<Vec<(String, fpagent::Answer, Instant)>> {
                         let mut answers = Vec::new();
                         let mut round = 0;
-                        while !stop.load(Ordering::Relaxed) && round < 12 {
+                        // Each client forks through both surviving nodes, however long that takes.
+                        while round < 2 || (!stop.load(Ordering::Relaxed) && round < 12) {
                             let name = format!("f{client}-{round}");
                             let address = &survivors[round % survivors.len()];
                             let parent = parents[round % parents.len()];
@@ -118,7 +119,6 @@ fn forks_succeed_while_the_leader_is_killed() -> anyhow::Result<()> {
     cluster.wait_online(3)?;
     // The image may be on the killed node only.
     cluster.wait_vm(1, "probe", "running")?;
-    assert!(answers.len() >= 4, "only {} forks were made", answers.len());
     for (name, answer) in &answers {
         assert_eq!(answer.code, 0, "fork {name} failed: {}", answer.err);
     }

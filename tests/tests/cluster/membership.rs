@@ -254,7 +254,8 @@ fn a_newcomer_that_never_starts_is_removed() -> anyhow::Result<()> {
     let thief = cluster.newcomer("thief")?;
     assert_ne!(Cluster::join(&thief, &token)?.code, 0);
 
-    let token = cluster.token(1, "2s")?;
+    // The newcomer is removed when its token has expired.
+    let token = cluster.token(1, "10s")?;
     let never = cluster.newcomer("never")?;
     Cluster::join(&never, &token)?.success()?;
     assert!(nodes(&cluster, 1)?.contains_key("never"));

@@ -22,7 +22,7 @@ use harness::{
 };
 use serde_json::Value;
 
-use self::pause::{pause_by_threads, sample_threads};
+use self::pause::observe_pause;
 
 /// Starts three nodes and the VM `web` on the first. Its guest writes records.
 fn cluster_with_web() -> anyhow::Result<Cluster> {
@@ -89,20 +89,20 @@ fn a_running_vm_is_moved_with_its_state() -> anyhow::Result<()> {
     )?;
     let old = before["pid"].as_u64().context("no pid")? as u32;
     let done = AtomicBool::new(false);
-    let (moved, samples) = thread::scope(|scope| {
-        let sampling = scope.spawn(|| sample_threads(&cluster, &done));
+    let (moved, observed) = thread::scope(|scope| {
+        let sampling = scope.spawn(|| observe_pause(&cluster, old, &done));
         // Move through node 3, which is neither the source nor the target.
         let moved = cluster
             .node(3)
             .json(&["vm", "move", "web", "--node", "node2"]);
         thread::sleep(Duration::from_millis(500));
         done.store(true, Ordering::Release);
-        let samples = sampling
+        let observed = sampling
             .join()
             .map_err(|_| anyhow::anyhow!("the sampling thread panicked"));
-        (moved, samples)
+        (moved, observed)
     });
-    let (moved, observed) = (moved?, pause_by_threads(&samples??, old)?);
+    let (moved, observed) = (moved?, observed??);
     let pause = Duration::from_secs_f64(moved["pauseMs"].as_f64().context("no pause")? / 1e3);
     println!("pause as reported: {pause:?}, as observed: at most {observed:?}");
     assert!(!pause.is_zero() && pause <= observed);

@@ -66,7 +66,11 @@ impl Client {
         self.count += 1;
         let mut ask = |args: &[&str]| -> anyhow::Result<()> {
             self.did.push(args.join(" "));
-            let answer = fpagent::run(Some(address), args)?;
+            // A client that has sent nothing yet waits only two seconds for the agent, whose restart may take longer.
+            let answer = wait_for("the agent to be back", PATIENCE, || {
+                let answer = fpagent::run(Some(address), args)?;
+                Ok((!answer.err.contains("cannot connect to")).then_some(answer))
+            })?;
             answer.success().with_context(|| args.join(" "))
         };
         let name = format!("n{}", self.count);

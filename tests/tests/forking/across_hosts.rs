@@ -325,7 +325,8 @@ fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()>
     }
     cluster.wait_online(3)?;
     cluster.node_mut(2).kill()?;
-    // With `--lost-after 10m` node 2 does not count as lost, so the fork still places a child there.
+    // Node 2 counts as online until its lease ends, so the fork still places a child there. With `--lost-after 10m` the
+    // fork then waits for it.
     let spread = ["fork", "parent", "-n", "3", "--spread", "-o", "json"];
     let request = Request::begin(&cluster, 3, &spread);
     wait_for("the children on node1 and node3 to run", PATIENCE, || {
@@ -350,27 +351,20 @@ fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()>
     Ok(())
 }
 
-/// Waits until `bytes` of the data that an operation needs have been transferred. Asks node 3, which takes no part in
-/// the transfer.
-fn until_moved(cluster: &Cluster, operation: &str, bytes: u64) -> anyhow::Result<()> {
-    wait_for("some data to be transferred", PATIENCE, || {
-        let shown = cluster.node(3).json(&["op", "show", operation])?;
-        let moved = &shown["transfers"][0]["movedBytes"];
-        Ok((moved.as_u64().unwrap_or_default() >= bytes).then_some(()))
-    })
-}
-
 #[test]
 fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     const RATE: u64 = 8 << 20;
     let mut cluster = Cluster::start_apart(3)?;
+    cluster.import("tiny", "fp.pulse")?;
+    let replicate = ["image", "replicate", "tiny", "--node", "node2"];
+    cluster.node(1).fp(&replicate)?.success()?;
+    let of_image = moved(&cluster, 2)?;
     let giver = cluster.node_mut(1);
     giver.terminate()?;
     giver.set_options(&["--transfer-rate", "8M"]);
     giver.start()?;
     giver.wait_answers()?;
     cluster.wait_online(3)?;
-    cluster.import("tiny", "fp.pulse")?;
     let create = [
         "vm", "create", "parent", "--image", "tiny", "--node", "node1", "--wait",
     ];
@@ -378,8 +372,11 @@ fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     cluster.wait_pulses("parent", 3)?;
     let began = std::time::Instant::now();
     let fork = ["fork", "parent", "--node", "node2", "--name", "far"];
-    let (request, operation) = Request::begun(&cluster, 2, &fork)?;
-    until_moved(&cluster, &operation, RATE)?;
+    let request = Request::begin(&cluster, 2, &fork);
+    // The fork may be complete by then: its child runs before all memory has arrived.
+    wait_for("some data to be transferred", PATIENCE, || {
+        Ok((moved(&cluster, 2)? >= of_image + RATE).then_some(()))
+    })?;
     cluster.network()?.unplug(1)?;
     std::thread::sleep(std::time::Duration::from_secs(3));
     cluster.network()?.plug(1)?;

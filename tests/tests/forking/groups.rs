@@ -142,7 +142,10 @@ fn switches(data: &Path) -> anyhow::Result<Vec<u32>> {
         if words.get(1) != Some(&&b"switch"[..]) {
             continue;
         }
-        let files = fs::read_dir(format!("/proc/{pid}/fd"))?;
+        // The switch may have ended meanwhile.
+        let Ok(files) = fs::read_dir(format!("/proc/{pid}/fd")) else {
+            continue;
+        };
         let holds = files.flatten().any(|file| {
             fs::read_link(file.path()).is_ok_and(|to| inodes.contains(&*to.to_string_lossy()))
         });
@@ -239,7 +242,11 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
         let ping = format!("busybox ping -c 1 -W 2 {to} >/dev/null 2>&1 && echo yes || echo no");
         Ok(shell(&cluster, 1, vm, &ping)?.trim() == "yes")
     };
-    assert!(ping("web", "10.87.0.1")? && ping("db", "10.87.0.2")?);
+    for (vm, to) in [("web", "10.87.0.1"), ("db", "10.87.0.2")] {
+        wait_for(&format!("{vm} to reach {to}"), PATIENCE, || {
+            Ok(ping(vm, to)?.then_some(()))
+        })?;
+    }
     // `other` has the first address in its own group, and is alone there.
     assert!(
         !ping("other", "10.87.0.2")?,
@@ -372,6 +379,8 @@ fn members_stay_on_one_node() -> anyhow::Result<()> {
     })?;
     let stays = drained["drain"]["stays"].to_string();
     assert!(stays.contains("stay on one node"), "{stays}");
-    assert_eq!(cluster.vm(1, "free")?["node"], "node1");
+    wait_for("the VM outside the group to be moved", PATIENCE, || {
+        Ok((cluster.vm(1, "free")?["node"] == "node1").then_some(()))
+    })?;
     node.fp(&["node", "uncordon", "node2"])?.success()
 }

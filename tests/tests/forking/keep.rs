@@ -23,21 +23,21 @@ fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
         node.fp(&[&create[..], how].concat())?.success()
     };
     create("stays", &["--wait"])?;
-    let lease = node.json(&["lease", "create", "--ttl", "10s"])?;
-    let lease = lease["id"].as_str().unwrap_or_default().to_owned();
-    let fork = [
-        "fork", "stays", "-n", "2", "--name", "leased", "--lease", &lease,
-    ];
-    node.fp(&fork)?.success()?;
     let capture = ["snapshot", "create", "stays", "brief", "--ttl", "10m"];
     node.fp(&capture)?.success()?;
-    node.fp(&["fork", "@brief", "--name", "timed", "--ttl", "3s"])?
+    node.fp(&["fork", "@brief", "--name", "timed", "--ttl", "10s"])?
         .success()?;
     node.fp(&["fork", "@brief", "--name", "saved", "--ttl", "20s"])?
         .success()?;
     assert!(!cluster.vm(3, "saved")?["expiresAt"].is_null());
     let keep = ["keep", "vm", "saved", "--forever"];
     cluster.node(3).fp(&keep)?.success()?;
+    let lease = node.json(&["lease", "create", "--ttl", "10s"])?;
+    let lease = lease["id"].as_str().unwrap_or_default().to_owned();
+    let fork = [
+        "fork", "stays", "-n", "2", "--name", "leased", "--lease", &lease,
+    ];
+    node.fp(&fork)?.success()?;
     node.fp(&["lease", "renew", &lease])?.success()?;
     let leases = cluster.node(1).json(&["lease", "ls"])?;
     assert_eq!(leases["items"][0]["vms"], 2, "{leases}");
@@ -68,7 +68,7 @@ fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
     let node = cluster.node(other);
     let shown = node.json(&["snapshot", "show", "@brief"])?;
     assert!(!shown["expiresAt"].is_null(), "{shown}");
-    node.fp(&["keep", "snapshot", "brief", "--ttl", "1s"])?
+    node.fp(&["keep", "snapshot", "brief", "--ttl", "3s"])?
         .success()?;
     wait_for("the snapshot's name to be removed", PATIENCE, || {
         let shown = node.fp(&["snapshot", "show", "@brief"])?;

@@ -25,6 +25,14 @@ use harness::{
 use rustix::process::Signal;
 use serde_json::Value;
 
+/// A program that prints its item's index. Items 1 to 8 take longer, so that the map still runs when a test has seen its
+/// forks or its first result, and causes a fault.
+const SLOW_AT_FIRST: [&str; 3] = [
+    "sh",
+    "-c",
+    "case $FP_INDEX in [1-8]) sleep 6 ;; *) sleep 1 ;; esac; echo $FP_INDEX",
+];
+
 /// Starts `nodes` agents with `options`, and a guest `demo` on the first node.
 fn cluster_with_demo(nodes: usize, options: &[&str]) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(nodes)?;
@@ -238,9 +246,8 @@ fn map_completes_when_a_host_is_killed() -> anyhow::Result<()> {
     let mut cluster = cluster_with_demo(3, &["--lost-after", "6s"])?;
     let count = amount("FP_MAP", 8);
     let n = count.to_string();
-    let program = ["sh", "-c", "sleep 1; echo $FP_INDEX"];
     let map = ["map", "demo", "-n", &n, "--parallel", "9", "--spread"];
-    let args = [&map[..], &["-o", "json", "--"], &program].concat();
+    let args = [&map[..], &["-o", "json", "--"], &SLOW_AT_FIRST].concat();
     let map = Request::begin(&cluster, 2, &args);
     kill_host(&mut cluster, 3, 1)?;
     let answer = map.answer()?;

@@ -57,8 +57,11 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
     wait_for("the first snapshot to be replaced", PATIENCE, || {
         let [safe, all] = scheduled(&cluster, 2)?;
         assert!(!safe.is_empty(), "no scheduled snapshot is replicated");
-        // One more than `--keep` may exist while the next snapshot is being made.
-        assert!(all.len() <= 3, "too many snapshots are kept: {all:?}");
+        // Besides the replicated ones, the newest two may still be copied, and the next one may be made.
+        assert!(
+            safe.len() <= 2 && all.len() <= safe.len() + 3,
+            "too many snapshots are kept: {all:?}, replicated: {safe:?}"
+        );
         Ok((!all.contains(&first)).then_some(()))
     })?;
 

@@ -1,6 +1,11 @@
 //! Reading and writing a VM's console through any node.
 
-use harness::{cluster::Cluster, lineage::fork, session::Session};
+use harness::{
+    cluster::{Cluster, PATIENCE},
+    lineage::fork,
+    session::Session,
+    wait_for,
+};
 
 #[test]
 fn a_console_has_one_writer_and_many_readers() -> anyhow::Result<()> {
@@ -13,7 +18,11 @@ fn a_console_has_one_writer_and_many_readers() -> anyhow::Result<()> {
 
     let mut onlooker = Session::open(&cluster, 1, "a")?;
     let mut writer = Session::open(&cluster, 3, "a")?;
-    writer.ask("first")?;
+    // The onlooker sees only what is written after it has connected.
+    wait_for("the onlooker to connect", PATIENCE, || {
+        writer.send("echo fir''st\n")?;
+        Ok(onlooker.has_seen("first").then_some(()))
+    })?;
     writer.ask("second")?;
     onlooker.wait_for("second")?;
 

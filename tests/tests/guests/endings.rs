@@ -47,11 +47,17 @@ fn wait_end(cluster: &Cluster, name: &str, cause: &str, state: &str) -> anyhow::
     found.with_context(|| format!("the VM is {last}"))
 }
 
-/// Waits until a VM that ended is about to be started again. Returns the delay in seconds.
-fn wait_back_off(cluster: &Cluster, name: &str, cause: &str, restarts: u64) -> anyhow::Result<f64> {
+/// The delay of a restart was over before the test looked. On a busy host that happens with the shortest delays.
+#[derive(Debug, thiserror::Error)]
+#[error("the VM was started again before its delay was seen")]
+struct Missed;
+
+/// Waits until a VM that ended is about to be started again. Returns the delay in milliseconds.
+fn wait_back_off(cluster: &Cluster, name: &str, cause: &str, restarts: u64) -> anyhow::Result<u64> {
     let what = format!("{name} to wait for its restart after its {cause}");
     let vm = wait_for(&what, PATIENCE, || {
         let vm = cluster.vm(1, name)?;
+        anyhow::ensure!(vm["restarts"].as_u64() <= Some(restarts), Missed);
         let there = vm["ending"]["cause"] == cause
             && vm["restarts"] == restarts
             && !vm["nextStartAt"].is_null();
@@ -60,10 +66,11 @@ fn wait_back_off(cluster: &Cluster, name: &str, cause: &str, restarts: u64) -> a
     assert_eq!((&vm["state"], &vm["pid"]), (&"starting".into(), &0.into()));
     let reason = vm["reason"].as_str().context("no reason")?;
     assert!(reason.contains("starting again"), "{reason}");
-    Ok(seconds(&vm["nextStartAt"])? - seconds(&vm["ending"]["at"])?)
+    let delay = seconds(&vm["nextStartAt"])? - seconds(&vm["ending"]["at"])?;
+    Ok((delay.rem_euclid(86_400.0) * 1e3).round() as u64)
 }
 
-/// Returns the seconds since midnight. A difference is wrong if midnight lies between the two times.
+/// Returns the seconds since midnight.
 fn seconds(time: &Value) -> anyhow::Result<f64> {
     let time = time.as_str().context("no time")?;
     let clock = time.split_once('T').context("no clock")?.1;
@@ -132,14 +139,21 @@ fn all_endings_are_recognised_on_every_machine_type() -> anyhow::Result<()> {
 
 #[test]
 fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
+    match check_delays() {
+        Err(error) if error.is::<Missed>() => check_delays(),
+        result => result,
+    }
+}
+
+fn check_delays() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_image(1)?;
     create(&cluster, "v", &["--restart", "on-failure"])?;
     let session = tell(&cluster, "v", PANIC)?;
-    assert_eq!(wait_back_off(&cluster, "v", "panic", 0)?, 1.0);
+    assert_eq!(wait_back_off(&cluster, "v", "panic", 0)?, 1_000);
     drop(session);
     wait_end(&cluster, "v", "panic", "running")?;
     crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 1)?, 2.0);
+    assert_eq!(wait_back_off(&cluster, "v", "crash", 1)?, 2_000);
 
     // The number of restarts and the delay survive a restart of the agent.
     cluster.node_mut(1).kill()?;
@@ -151,7 +165,7 @@ fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
         (&2.into(), &Value::Null)
     );
     crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 2)?, 4.0);
+    assert_eq!(wait_back_off(&cluster, "v", "crash", 2)?, 4_000);
 
     // A start by the user happens at once and resets the number of restarts.
     let node = cluster.node(1);
@@ -162,7 +176,7 @@ fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
         (&"running".into(), &0.into())
     );
     crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 0)?, 1.0);
+    assert_eq!(wait_back_off(&cluster, "v", "crash", 0)?, 1_000);
     wait_end(&cluster, "v", "crash", "running")?;
 
     // A stop by the user cancels the restart.
@@ -175,7 +189,7 @@ fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
         (&"stopped".into(), &Value::Null)
     );
     // The VM must still be stopped after the time of the planned restart.
-    std::thread::sleep(Duration::from_secs_f64(wait + 1.5));
+    std::thread::sleep(Duration::from_millis(wait + 1_500));
     let vm = cluster.vm(1, "v")?;
     assert_eq!((&vm["state"], &vm["pid"]), (&"stopped".into(), &0.into()));
     Ok(())

@@ -105,7 +105,7 @@ fn calls_to_paused_guests_fail_at_once_and_time_limits_hold() -> anyhow::Result<
     // The time limit of a program also applies while its VM is paused.
     let address = node.address();
     let running = std::thread::spawn(move || {
-        let sleep = ["exec", "--timeout", "2s", "v", "--", "sleep", "60"];
+        let sleep = ["exec", "--timeout", "8s", "v", "--", "sleep", "60"];
         harness::fpagent::run(Some(&address), &sleep)
     });
     wait_for("the program to run", PATIENCE, || runs(&cluster, "sleep"))?;

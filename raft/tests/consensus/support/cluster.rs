@@ -131,6 +131,8 @@ impl Cluster {
     pub async fn start_in(&mut self, id: u64, create: bool, cluster: &str, dir: PathBuf) {
         let mut config = Config::new(id, cluster, dir);
         config.create = create;
+        // A busy host must not count as a missing majority.
+        config.patience = PATIENCE;
         (self.tune)(&mut config);
         let disk = Arc::clone(self.disks.entry(id).or_default());
         let engine = move |path: &_, create| Faulty::open(path, create, &disk);

@@ -1,6 +1,6 @@
 //! A node that is killed at failpoints, and the checks that follow each kill.
 
-use std::{fs, time::Duration};
+use std::fs;
 
 use anyhow::Context as _;
 use harness::{
@@ -168,9 +168,7 @@ pub(super) fn restart_with_failpoints(agent: &mut Agent) -> anyhow::Result<()> {
 pub(super) fn wait_killed(cluster: &mut Cluster, number: usize, name: &str) -> anyhow::Result<()> {
     let agent = cluster.node_mut(number);
     let what = format!("the agent to be killed at {name}");
-    wait_for(&what, Duration::from_secs(20), || {
-        Ok(agent.has_ended()?.then_some(()))
-    })?;
+    wait_for(&what, PATIENCE, || Ok(agent.has_ended()?.then_some(())))?;
     anyhow::ensure!(
         agent.was_reached(),
         "the agent ended before it reached {name}:\n{}",

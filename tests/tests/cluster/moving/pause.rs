@@ -18,17 +18,38 @@ type ThreadTimes = BTreeMap<(u32, String), u64>;
 /// Number of successive samples in which a thread must have run to count as the guest.
 const STEADY: usize = 4;
 
-/// The processor time of all threads at one moment.
-pub(super) type Sample = (Instant, ThreadTimes);
+/// Time limit for the new process to be seen running after the move.
+const SEEN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Samples the threads of all QEMU processes every 2 ms until `done` is set.
-pub(super) fn sample_threads(cluster: &Cluster, done: &AtomicBool) -> anyhow::Result<Vec<Sample>> {
-    let mut samples = Vec::new();
-    while !done.load(Ordering::Acquire) {
-        samples.push((Instant::now(), thread_times(&cluster.processes()?)));
+/// The processor time of all threads, read at some moment between `begun` and `ended`.
+struct Sample {
+    begun: Instant,
+    times: ThreadTimes,
+    ended: Instant,
+}
+
+/// Samples the threads of all QEMU processes every 2 ms, until `done` is set and the guest was seen in its new process.
+/// Returns [`pause_by_threads`].
+pub(super) fn observe_pause(
+    cluster: &Cluster,
+    old: u32,
+    done: &AtomicBool,
+) -> anyhow::Result<Duration> {
+    let (mut samples, mut done_at) = (Vec::new(), None);
+    loop {
+        samples.push(Sample {
+            begun: Instant::now(),
+            times: thread_times(&cluster.processes()?),
+            ended: Instant::now(),
+        });
+        if done.load(Ordering::Acquire) {
+            let pause = pause_by_threads(&samples, old);
+            if pause.is_ok() || done_at.get_or_insert_with(Instant::now).elapsed() > SEEN_WITHIN {
+                return pause;
+            }
+        }
         thread::sleep(Duration::from_millis(2));
     }
-    Ok(samples)
 }
 
 fn thread_times(pids: &[u32]) -> ThreadTimes {
@@ -50,14 +71,14 @@ fn thread_times(pids: &[u32]) -> ThreadTimes {
 /// Returns an upper bound of the time for which a busy guest stood still between its old and its new process. On a busy
 /// host there are few samples, and the bound is much longer than the pause. Uses the busiest thread of each process,
 /// which is its virtual processor. `old` is the id of the old process.
-pub(super) fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<Duration> {
+fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<Duration> {
     let spent = |is_old: bool| {
         let mut spent: BTreeMap<&(u32, String), u64> = BTreeMap::new();
         for pair in samples.windows(2) {
             // Skip the main thread, which works while it loads the guest's state.
-            let all = pair[1].1.iter();
+            let all = pair[1].times.iter();
             for (thread, now) in all.filter(|((pid, thread), _)| *thread != pid.to_string()) {
-                let before = pair[0].1.get(thread).unwrap_or(now);
+                let before = pair[0].times.get(thread).unwrap_or(now);
                 if (thread.0 == old) == is_old {
                     *spent.entry(thread).or_default() += now - before;
                 }
@@ -74,21 +95,21 @@ pub(super) fn pause_by_threads(samples: &[Sample], old: u32) -> anyhow::Result<D
     // them all the time.
     let ran = |thread| {
         samples.windows(STEADY + 1).filter(move |row| {
-            row.windows(2).all(
-                |pair| match (pair[0].1.get(thread), pair[1].1.get(thread)) {
+            row.windows(2).all(|pair| {
+                match (pair[0].times.get(thread), pair[1].times.get(thread)) {
                     (Some(before), Some(now)) => *now > before + 1_000_000,
                     _ => false,
-                },
-            )
+                }
+            })
         })
     };
     let last = ran(from)
         .next_back()
         .context("the old process did not run")?;
-    let stopped = last[STEADY].0;
-    let mut later = ran(to).filter(|row| row[0].0 >= stopped);
+    let stopped = last[STEADY].begun;
+    let mut later = ran(to).filter(|row| row[0].begun >= stopped);
     let first = later.next().context("the new process did not run")?;
-    Ok(first[1].0 - last[STEADY - 1].0)
+    Ok(first[1].ended - last[STEADY - 1].begun)
 }
 
 /// Interval at which the guests print a mark on their consoles.

@@ -15,8 +15,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
-    RefusedWith as _, check_results, cluster_with_demo, kill_host, parse_results, path_text,
-    wait_cleaned_up, wait_forks,
+    RefusedWith as _, SLOW_AT_FIRST, check_results, cluster_with_demo, kill_host, parse_results,
+    path_text, wait_cleaned_up, wait_forks,
 };
 
 /// Starts a detached map through a node. Returns the map's id.
@@ -54,9 +54,8 @@ fn a_detached_map_survives_its_driver() -> anyhow::Result<()> {
     let mut cluster = cluster_with_demo(3, &["--lost-after", "6s"])?;
     let count = amount("FP_MAP", 8);
     let n = count.to_string();
-    let program = ["sh", "-c", "sleep 1; echo $FP_INDEX"];
     let map = ["-n", &n, "--parallel", "9", "--spread", "--"];
-    let args = [&map[..], &program].concat();
+    let args = [&map[..], &SLOW_AT_FIRST].concat();
     // The node that received the request drives the map. Another client reads the results through node 2.
     let id = start_detached(&cluster, 3, &args)?;
     assert_eq!(show_map(&cluster, 2, &id)?["driver"], "node3");
