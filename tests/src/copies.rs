@@ -3,7 +3,8 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
-    path::{Path, PathBuf},
+    io::ErrorKind,
+    path::PathBuf,
 };
 
 use anyhow::Context as _;
@@ -24,15 +25,19 @@ pub fn agree(cluster: &Cluster) -> anyhow::Result<()> {
     })?;
     let mut compared = 0;
     for (name, copies) in all.iter().filter(|(_, copies)| copies.len() > 1) {
-        let sums = copies
-            .iter()
-            .map(|copy| sum(copy))
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut sums = Vec::new();
+        for copy in copies {
+            match File::open(copy) {
+                // A node deletes files that it no longer needs at any time.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                opened => sums.push(sum(opened?)?),
+            }
+        }
         anyhow::ensure!(
             sums.windows(2).all(|pair| pair[0] == pair[1]),
             "copies of {name} differ: {copies:?}"
         );
-        compared += 1;
+        compared += usize::from(sums.len() > 1);
     }
     anyhow::ensure!(compared > 0, "no file is on more than one node");
     Ok(())
@@ -53,8 +58,8 @@ fn files(cluster: &Cluster) -> anyhow::Result<BTreeMap<String, Vec<PathBuf>>> {
     Ok(all)
 }
 
-fn sum(path: &Path) -> anyhow::Result<u32> {
-    let mut sparse = Sparse::begin(File::open(path)?)?;
+fn sum(file: File) -> anyhow::Result<u32> {
+    let mut sparse = Sparse::begin(file)?;
     loop {
         if let Some(sum) = sparse.step()? {
             return Ok(sum);
