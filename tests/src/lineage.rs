@@ -60,7 +60,11 @@ pub fn share_then_differ(histories: &[Vec<Record>]) {
 /// Starts a cluster of three nodes with the VM `parent` on the first. Its guest writes records. `words` are added to
 /// the kernel's command line and may make the guest do more.
 pub fn with_parent(words: &str) -> anyhow::Result<Cluster> {
-    let cluster = Cluster::start(3)?;
+    add_parent(Cluster::start(3)?, words)
+}
+
+/// Does the same as [`with_parent`], in a cluster of three that runs already.
+pub fn add_parent(cluster: Cluster, words: &str) -> anyhow::Result<Cluster> {
     cluster.import("tiny", &format!("fp.pulse {words}"))?;
     let create = [
         "vm", "create", "parent", "--image", "tiny", "--node", "node1", "--wait",

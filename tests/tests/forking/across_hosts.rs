@@ -13,7 +13,7 @@ use harness::{
     cluster::{Cluster, PATIENCE},
     copies::agree,
     guests::{amount, shell},
-    lineage::{files, fork, histories, names, share_then_differ, with_parent},
+    lineage::{add_parent, files, fork, histories, names, share_then_differ, with_parent},
     pulse::memory_sum,
     requests::Request,
     wait_for,
@@ -146,7 +146,15 @@ fn forks_of_a_busy_guest_are_identical_on_every_host() -> anyhow::Result<()> {
 #[test]
 fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
-    let cluster = with_parent("")?;
+    let mut cluster = Cluster::start(3)?;
+    // On a busy host an early base may be made during the boot. Each stream would then contain the rest of the boot.
+    let giver = cluster.node_mut(1);
+    giver.terminate()?;
+    giver.set_options(&["--copy-early", "off"]);
+    giver.start()?;
+    giver.wait_answers()?;
+    cluster.wait_online(3)?;
+    let cluster = add_parent(cluster, "")?;
     let first = fork(&cluster, 1, &["parent", "--node", "node2"])?;
     // Otherwise the amount of changes would depend on how long the transfer takes.
     cluster.node(1).fp(&["vm", "pause", "parent"])?.success()?;
