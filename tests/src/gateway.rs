@@ -24,10 +24,7 @@ impl Gateways {
         let (mut cluster, mut addresses) = (Cluster::start(nodes)?, Vec::new());
         for agent in &mut cluster.agents {
             let address = format!("127.0.0.1:{}", free_port()?);
-            agent.terminate()?;
-            agent.set_options(&[&["--http", &address], options].concat());
-            agent.start()?;
-            agent.wait_answers()?;
+            agent.restart_with(&[&["--http", &address], options].concat())?;
             addresses.push(address);
         }
         cluster.wait_online(nodes)?;

@@ -143,6 +143,14 @@ impl Agent {
         self.options = options.iter().map(|option| (*option).to_owned()).collect();
     }
 
+    /// Stops the agent, starts it with these additional options of `fpagent run`, and waits until it answers.
+    pub fn restart_with(&mut self, options: &[&str]) -> anyhow::Result<()> {
+        self.terminate()?;
+        self.set_options(options);
+        self.start()?;
+        self.wait_answers()
+    }
+
     /// Runs this program instead of `fpagent`, from the next start on.
     pub fn set_program(&mut self, program: &str) {
         self.program = Some(program.into());

@@ -193,10 +193,7 @@ fn a_node_is_found_at_its_new_address() -> anyhow::Result<()> {
     for number in [2, 1] {
         let place = cluster.newcomer("place")?.listen;
         let agent = cluster.node_mut(number);
-        agent.terminate()?;
-        agent.set_options(&["--listen", &place]);
-        agent.start()?;
-        agent.wait_answers()?;
+        agent.restart_with(&["--listen", &place])?;
         let name = agent.name.clone();
         wait_for("the node to be online at its new address", PATIENCE, || {
             let Ok(nodes) = nodes(&cluster, 3 - number) else {
@@ -206,11 +203,7 @@ fn a_node_is_found_at_its_new_address() -> anyhow::Result<()> {
             Ok((node["address"] == place.as_str() && node["state"] == "online").then_some(()))
         })?;
         // The node keeps its address without the option.
-        let agent = cluster.node_mut(number);
-        agent.terminate()?;
-        agent.set_options(&[]);
-        agent.start()?;
-        agent.wait_answers()?;
+        cluster.node_mut(number).restart_with(&[])?;
         cluster.wait_online(2)?;
         let nodes = nodes(&cluster, 1)?;
         assert_eq!(nodes[&name]["address"], place.as_str());
@@ -221,11 +214,9 @@ fn a_node_is_found_at_its_new_address() -> anyhow::Result<()> {
 #[test]
 fn a_newcomer_that_never_starts_is_removed() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
-    let agent = cluster.node_mut(1);
-    agent.terminate()?;
-    agent.set_options(&["--newcomer-patience", "1s"]);
-    agent.start()?;
-    agent.wait_answers()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--newcomer-patience", "1s"])?;
     cluster.wait_online(1)?;
 
     // Simulate a join whose answer was lost. A second join with the same token and name gets a new node id and replaces

@@ -95,6 +95,7 @@ fn a_running_vm_is_moved_with_its_state() -> anyhow::Result<()> {
         let moved = cluster
             .node(3)
             .json(&["vm", "move", "web", "--node", "node2"]);
+        // The virtual processor needs some time to become the busiest thread of the new process.
         thread::sleep(Duration::from_millis(500));
         done.store(true, Ordering::Release);
         let observed = sampling
@@ -279,11 +280,9 @@ fn a_vm_that_cannot_be_moved_runs_on() -> anyhow::Result<()> {
         cluster.node(1).fp(&["node", "uncordon", node])?.success()?;
     }
     // The target has too little disk space: its reserve is larger than the disk.
-    let agent = cluster.node_mut(2);
-    agent.terminate()?;
-    agent.set_options(&["--reserve-disk", "900T"]);
-    agent.start()?;
-    agent.wait_answers()?;
+    cluster
+        .node_mut(2)
+        .restart_with(&["--reserve-disk", "900T"])?;
     cluster.wait_online(3)?;
     let answer = cluster
         .node(3)
@@ -300,11 +299,9 @@ fn a_vm_that_cannot_be_moved_runs_on() -> anyhow::Result<()> {
 #[test]
 fn a_cancelled_move_leaves_nothing() -> anyhow::Result<()> {
     let mut cluster = cluster_with_web()?;
-    let source = cluster.node_mut(1);
-    source.terminate()?;
-    source.set_options(&["--transfer-rate", "4M"]);
-    source.start()?;
-    source.wait_answers()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--transfer-rate", "4M"])?;
     cluster.wait_online(3)?;
     let (request, operation) =
         Request::begun(&cluster, 3, &["vm", "move", "web", "--node", "node2"])?;

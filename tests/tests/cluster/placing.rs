@@ -159,11 +159,9 @@ fn a_host_with_another_qemu_is_not_used() -> anyhow::Result<()> {
     let script = "#!/bin/sh\n[ \"$1\" = --version ] && exec echo 'QEMU emulator version 99.1.0'\nexec qemu-system-x86_64 \"$@\"\n";
     fs::write(&other, script)?;
     fs::set_permissions(&other, fs::Permissions::from_mode(0o755))?;
-    let node = cluster.node_mut(2);
-    node.terminate()?;
-    node.set_options(&["--qemu", &other.display().to_string()]);
-    node.start()?;
-    node.wait_answers()?;
+    cluster
+        .node_mut(2)
+        .restart_with(&["--qemu", &other.display().to_string()])?;
     cluster.wait_online(3)?;
     wait_for("node2's QEMU version to be known", PATIENCE, || {
         let said = cluster.node(3).fp(&["fork", "web", "--node", "node2"])?;

@@ -148,11 +148,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
     let mut cluster = Cluster::start(3)?;
     // On a busy host an early base may be made during the boot. Each stream would then contain the rest of the boot.
-    let giver = cluster.node_mut(1);
-    giver.terminate()?;
-    giver.set_options(&["--copy-early", "off"]);
-    giver.start()?;
-    giver.wait_answers()?;
+    cluster.node_mut(1).restart_with(&["--copy-early", "off"])?;
     cluster.wait_online(3)?;
     let cluster = add_parent(cluster, "")?;
     let first = fork(&cluster, 1, &["parent", "--node", "node2"])?;
@@ -325,11 +321,9 @@ fn missed(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()> {
     let mut cluster = with_parent("")?;
     for number in [1, 3] {
-        let agent = cluster.node_mut(number);
-        agent.terminate()?;
-        agent.set_options(&["--lost-after", "10m"]);
-        agent.start()?;
-        agent.wait_answers()?;
+        cluster
+            .node_mut(number)
+            .restart_with(&["--lost-after", "10m"])?;
     }
     cluster.wait_online(3)?;
     cluster.node_mut(2).kill()?;
@@ -367,11 +361,9 @@ fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     let replicate = ["image", "replicate", "tiny", "--node", "node2"];
     cluster.node(1).fp(&replicate)?.success()?;
     let of_image = moved(&cluster, 2)?;
-    let giver = cluster.node_mut(1);
-    giver.terminate()?;
-    giver.set_options(&["--transfer-rate", "8M"]);
-    giver.start()?;
-    giver.wait_answers()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--transfer-rate", "8M"])?;
     cluster.wait_online(3)?;
     let create = [
         "vm", "create", "parent", "--image", "tiny", "--node", "node1", "--wait",
@@ -411,11 +403,9 @@ fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
 #[test]
 fn a_cancelled_transfer_leaves_nothing() -> anyhow::Result<()> {
     let mut cluster = with_parent("")?;
-    let giver = cluster.node_mut(1);
-    giver.terminate()?;
-    giver.set_options(&["--transfer-rate", "1M"]);
-    giver.start()?;
-    giver.wait_answers()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--transfer-rate", "1M"])?;
     cluster.wait_online(3)?;
     let fork = ["fork", "parent", "-n", "2", "--spread", "--name", "far"];
     let on_two = [&fork[..], &["--paused"]].concat();

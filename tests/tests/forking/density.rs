@@ -24,11 +24,7 @@ fn cluster(options: &[&str], words: &str) -> anyhow::Result<Cluster> {
 }
 
 fn restart(cluster: &mut Cluster, options: &[&str]) -> anyhow::Result<()> {
-    let agent = cluster.node_mut(1);
-    agent.terminate()?;
-    agent.set_options(options);
-    agent.start()?;
-    agent.wait_answers()?;
+    cluster.node_mut(1).restart_with(options)?;
     cluster.wait_online(1)
 }
 

@@ -34,11 +34,9 @@ fn cluster() -> anyhow::Result<Cluster> {
 
 /// Restarts a node with a limit on how much it sends per second.
 fn slow_down(cluster: &mut Cluster, number: usize, rate: &str) -> anyhow::Result<()> {
-    let giver = cluster.node_mut(number);
-    giver.terminate()?;
-    giver.set_options(&["--transfer-rate", rate]);
-    giver.start()?;
-    giver.wait_answers()?;
+    cluster
+        .node_mut(number)
+        .restart_with(&["--transfer-rate", rate])?;
     cluster.wait_online(3)
 }
 

@@ -25,8 +25,8 @@ use harness::{
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// A program that prints its item's index. Items 1 to 8 take longer, so that the map still runs when a test has seen its
-/// forks or its first result, and causes a fault.
+/// A program that prints its item's index. Items 1 to 8 take longer, so that a test has time to cause a fault after the
+/// first result.
 const SLOW_AT_FIRST: [&str; 3] = [
     "sh",
     "-c",
@@ -38,11 +38,7 @@ fn cluster_with_demo(nodes: usize, options: &[&str]) -> anyhow::Result<Cluster> 
     let mut cluster = Cluster::start(nodes)?;
     if !options.is_empty() {
         for number in 1..=nodes {
-            let agent = cluster.node_mut(number);
-            agent.terminate()?;
-            agent.set_options(options);
-            agent.start()?;
-            agent.wait_answers()?;
+            cluster.node_mut(number).restart_with(options)?;
         }
         cluster.wait_online(nodes)?;
     }

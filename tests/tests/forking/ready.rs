@@ -236,10 +236,7 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
     let mut cluster = cluster(1)?;
     let options = ["--waiting-processes", "2", "--ready-forks", "0"];
     let agent = cluster.node_mut(1);
-    agent.terminate()?;
-    agent.set_options(&options);
-    agent.start()?;
-    agent.wait_answers()?;
+    agent.restart_with(&options)?;
 
     // Fork a snapshot that was never forked, a VM, and a fork.
     let mut all = vec!["parent".to_owned()];

@@ -17,11 +17,9 @@ fn names(listed: &Value) -> BTreeSet<&str> {
 fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
     for node in 1..=3 {
-        let agent = cluster.node_mut(node);
-        agent.terminate()?;
-        agent.set_options(&["--lost-after", "5s"]);
-        agent.start()?;
-        agent.wait_answers()?;
+        cluster
+            .node_mut(node)
+            .restart_with(&["--lost-after", "5s"])?;
         cluster.wait_online(3)?;
     }
     cluster.import("tiny", "fp.pulse")?;

@@ -35,11 +35,9 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
     let (installed, qemu) = (installed()?, cluster.folder().join("qemu"));
     symlink(&installed, &qemu)?;
-    let agent = cluster.node_mut(1);
-    agent.terminate()?;
-    agent.set_options(&["--qemu", &qemu.display().to_string()]);
-    agent.start()?;
-    agent.wait_answers()?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--qemu", &qemu.display().to_string()])?;
     cluster.wait_online(1)?;
     boot(&cluster, 1, &[("vm", &[])])?;
     shell(&cluster, 1, "vm", "echo kept > /run/note")?;

@@ -36,11 +36,9 @@ impl ProbedNode {
         let id = programs.path().join("id");
         fs::copy("/usr/bin/id", &id)?;
         fs::set_permissions(&id, fs::Permissions::from_mode(0o4755))?;
-        let node = cluster.node_mut(1);
-        node.terminate()?;
-        node.set_options(&["--qemu", &probe.display().to_string()]);
-        node.start()?;
-        node.wait_answers()?;
+        cluster
+            .node_mut(1)
+            .restart_with(&["--qemu", &probe.display().to_string()])?;
         cluster.wait_online(1)?;
         Ok(Self { cluster, programs })
     }

@@ -130,10 +130,7 @@ impl Node {
         options.extend(["--waiting-processes", "2"]);
         let before = self.cluster.processes()?.len();
         let agent = self.cluster.node_mut(1);
-        agent.terminate()?;
-        agent.set_options(&options);
-        agent.start()?;
-        agent.wait_answers()?;
+        agent.restart_with(&options)?;
         wait_for("two waiting processes", PATIENCE, || {
             Ok((self.cluster.processes()?.len() == before + 2).then_some(()))
         })?;
