@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use raft::consensus::{Config, Handle, ProposeError, Proposed};
+use raft::consensus::{Handle, ProposeError, Proposed};
 
 use crate::support::{
     app::TextApp,
-    cluster::{Cluster, PATIENCE, within},
+    cluster::{Cluster, PATIENCE, usual_config, within},
     disk::Mood,
 };
 use tokio::{
@@ -19,8 +19,6 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Long enough for messages to arrive, and shorter than the time after which a disk counts as stalled.
 const MOMENT: Duration = Duration::from_millis(700);
-
-fn as_meant(_: &mut Config) {}
 
 /// Proposes a text through a member without waiting for the outcome.
 fn propose(cluster: &Cluster, id: u64, text: &str) -> JoinHandle<Result<Proposed, ProposeError>> {
@@ -43,7 +41,7 @@ fn holds(cluster: &Cluster, id: u64, text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_leaders_disk_does_not_have_is_done_nowhere() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         let leader = cluster.leader(1, &[]).await;
         let (term, last) = (
             cluster.handle(leader).status().term,
@@ -82,7 +80,7 @@ async fn what_the_leaders_disk_does_not_have_is_done_nowhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_follower_has_not_on_its_disk_does_not_count() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         let leader = cluster.leader(1, &[]).await;
         let others: Vec<u64> = cluster
             .ids()
@@ -107,7 +105,7 @@ async fn what_a_follower_has_not_on_its_disk_does_not_count() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_stands_still_is_replaced() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         let slow = cluster.leader(1, &[]).await;
         let other = cluster.ids().into_iter().find(|id| *id != slow).unwrap();
         cluster.set_disk(slow, Mood::StandsStill);
@@ -131,7 +129,7 @@ async fn a_leader_whose_disk_stands_still_is_replaced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_disk_is_full_is_replaced_and_goes_on_when_there_is_space() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         let full = cluster.leader(1, &[]).await;
         let other = cluster.ids().into_iter().find(|id| *id != full).unwrap();
         cluster.set_disk(full, Mood::Full);
@@ -156,7 +154,7 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_goes_on_when_there_is_space
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         let broken = cluster.leader(1, &[]).await;
         let other = cluster.ids().into_iter().find(|id| *id != broken).unwrap();
         cluster.set_disk(broken, Mood::Fails);

@@ -10,14 +10,12 @@ use raft::{
 
 use crate::support::{
     app::{Ask, TextApp},
-    cluster::{Cluster, PATIENCE, within},
+    cluster::{Cluster, PATIENCE, usual_config, within},
 };
 use tokio::time::Instant;
 use tonic::Code;
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-fn as_meant(_: &mut Config) {}
 
 fn votes(status: &Status, voters: &[u64], learners: &[u64]) -> bool {
     !status.changing
@@ -28,7 +26,7 @@ fn votes(status: &Status, voters: &[u64], learners: &[u64]) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_of_two_votes_and_all_of_three() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of_one(as_meant).await;
+        let mut cluster = Cluster::of_one(usual_config).await;
         cluster.start(2, true).await;
         cluster.set_members(1, &[1, 2]).await;
         cluster
@@ -66,7 +64,7 @@ async fn one_of_two_votes_and_all_of_three() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_leader_hands_over() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         cluster.start(4, true).await;
         let leader = cluster.leader(1, &[]).await;
         let rest: Vec<u64> = (1..=4).filter(|id| *id != leader).collect();
@@ -86,7 +84,7 @@ async fn a_removed_leader_hands_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_voter_is_replaced_when_it_is_removed() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         let leader = cluster.leader(1, &[]).await;
         let lost = leader % 3 + 1;
         cluster.stop(lost).await;
@@ -141,7 +139,7 @@ async fn a_voter_that_is_away_for_long_gives_way_and_comes_back_for_its_zone() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_removed_is_let_go_when_that_is_sure() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         let leader = cluster.leader(1, &[]).await;
         let follower = leader % 3 + 1;
         let last = 6 - leader - follower;
@@ -167,7 +165,7 @@ async fn a_member_that_was_removed_is_let_go_when_that_is_sure() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_applied_ends_the_member() {
     within(LIMIT, async {
-        let cluster = Cluster::of_one(as_meant).await;
+        let cluster = Cluster::of_one(usual_config).await;
         let handle = cluster.handle(1);
         let mut fatal = handle.fatal();
         let deadline = Instant::now() + PATIENCE;
@@ -187,7 +185,7 @@ async fn what_cannot_be_applied_ends_the_member() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_read_does_not_get_into_the_log() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         for id in cluster.ids() {
             let deadline = Instant::now() + PATIENCE;
             let garbage = b"not a proposal".to_vec();
@@ -203,7 +201,7 @@ async fn what_cannot_be_read_does_not_get_into_the_log() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn calls_for_others_are_refused() {
     within(LIMIT, async {
-        let cluster = Cluster::of_one(as_meant).await;
+        let cluster = Cluster::of_one(usual_config).await;
         let channel = cluster.dialer().channel(1).await.unwrap();
         let mut client = RaftServiceClient::new(channel);
         for (cluster_id, target, code) in [
@@ -237,7 +235,7 @@ async fn calls_for_others_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_without_its_disk_does_not_start() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of_one(as_meant).await;
+        let mut cluster = Cluster::of_one(usual_config).await;
         cluster.stop(1).await;
         std::fs::remove_dir_all(cluster.dir(1).join("log")).unwrap();
         let config = Config::new(1, "test", cluster.dir(1));

@@ -20,13 +20,11 @@ use raft::{
 
 use crate::support::{
     app::TextApp,
-    cluster::{Cluster, within},
+    cluster::{Cluster, usual_config, within},
 };
 use tonic::Code;
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-fn as_meant(_: &mut Config) {}
 
 /// Takes snapshots often, so that they contain most of the state.
 fn often_snapshots(config: &mut Config) {
@@ -65,7 +63,7 @@ async fn stopped(tune: fn(&mut Config)) -> (Cluster, Vec<String>, PathBuf) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_goes_on_alone_and_those_of_before_cannot_reach_it() {
-    for tune in [as_meant, often_snapshots] {
+    for tune in [usual_config, often_snapshots] {
         within(LIMIT, goes_on_alone(tune)).await;
     }
 }
@@ -206,7 +204,7 @@ impl LogBackend for CutOff {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_cut_off_anywhere_leaves_the_log_of_before_as_it_was() {
     within(LIMIT, async {
-        let (mut cluster, texts, anew) = stopped(as_meant).await;
+        let (mut cluster, texts, anew) = stopped(usual_config).await;
         let before = held(&cluster.dir(1), "test", 1);
         let state = TextApp::snapshot(&before.app.view());
         let mut cuts = 0;
@@ -244,7 +242,7 @@ async fn what_is_cut_off_anywhere_leaves_the_log_of_before_as_it_was() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_made_of_a_log_that_is_lost_damaged_or_anothers() {
     within(LIMIT, async {
-        let (cluster, _, anew) = stopped(as_meant).await;
+        let (cluster, _, anew) = stopped(usual_config).await;
         let failed = |dir: &Path, cluster: &str| {
             let looked = look::<TextApp>(dir, &identity(cluster, 1));
             match looked.map(|held| held.last) {

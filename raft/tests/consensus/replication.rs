@@ -5,12 +5,10 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use raft::consensus::{Config, ProposeError, ReadError};
 
-use crate::support::cluster::{Cluster, PATIENCE, within};
+use crate::support::cluster::{Cluster, PATIENCE, usual_config, within};
 use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(60);
-
-fn as_meant(_: &mut Config) {}
 
 fn soon() -> Instant {
     Instant::now() + PATIENCE
@@ -19,7 +17,7 @@ fn soon() -> Instant {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_take_proposals_anywhere_and_agree() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         for id in cluster.ids() {
             let text = format!("through {id}");
             let proposed = cluster.write(id, &text).await;
@@ -43,7 +41,7 @@ async fn three_nodes_take_proposals_anywhere_and_agree() {
 async fn concurrent_proposals_share_entries() {
     within(LIMIT, async {
         const COUNT: u64 = 500;
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         let before = cluster.handle(1).status().last_log;
         let writes = (0..COUNT).map(|n| {
             let handle = cluster.handle(n % 3 + 1);
@@ -69,7 +67,7 @@ async fn concurrent_proposals_share_entries() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_leader_takes_over_and_a_repeated_proposal_gets_its_answer() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         let first = cluster.ask("once");
         let leader = cluster.leader(2, &[]).await;
         let answer = cluster.handle(leader).propose(first.clone(), soon()).await;
@@ -113,7 +111,7 @@ async fn another_leader_takes_over_and_a_repeated_proposal_gets_its_answer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_away_catches_up() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, as_meant).await;
+        let mut cluster = Cluster::of(3, usual_config).await;
         cluster.write(1, "before").await;
         let leader = cluster.leader(1, &[]).await;
         let away = leader % 3 + 1;
@@ -172,7 +170,7 @@ async fn a_node_that_was_away_for_long_gets_a_snapshot() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_anywhere_see_what_was_answered() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, as_meant).await;
+        let cluster = Cluster::of(3, usual_config).await;
         for round in 0..30u64 {
             let text = format!("round {round}");
             cluster.write(round % 3 + 1, &text).await;

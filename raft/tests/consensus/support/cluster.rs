@@ -26,6 +26,9 @@ use super::{
 /// Time limit for a single step of a test.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
+/// Leaves the settings of a member as they are.
+pub fn usual_config(_: &mut Config) {}
+
 /// Addresses of the members.
 #[derive(Default)]
 struct Addresses(Mutex<BTreeMap<u64, SocketAddr>>);
