@@ -104,7 +104,7 @@ impl Patience {
             0 => self.pause(),
             _ => Duration::ZERO,
         };
-        // One host that does not answer uses up the limit, so every agent gets one try in any case.
+        // A silent host can use up `self.limit` alone. So only the timeout ends the first round of tries.
         let limit = match self.tries < self.agents {
             true => self.timeout,
             false => self.limit,

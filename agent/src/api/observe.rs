@@ -29,8 +29,8 @@ use crate::{
     },
 };
 
-/// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. A lost
-/// node delays answers by this much only until its lease ends.
+/// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
+/// lost node's lease is still valid, each answer about its VMs takes this long.
 const OBSERVE_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Api {

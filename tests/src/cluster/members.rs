@@ -121,7 +121,7 @@ pub fn free_port() -> anyhow::Result<u16> {
         let next = NEXT.fetch_add(1, Ordering::Relaxed);
         let offset = process::id().wrapping_mul(PER_PROCESS).wrapping_add(next) % PORTS;
         let port = u16::try_from(FIRST + offset)?;
-        // Only one socket can have an abstract name, and the name ends with its process.
+        // Only one socket can have an abstract name, and the kernel frees the name when the process ends.
         let name = SocketAddr::from_abstract_name(format!("fp-tests-port-{port}"))?;
         if let Ok(reservation) = UnixDatagram::bind_addr(&name)
             && TcpListener::bind(("127.0.0.1", port)).is_ok()
