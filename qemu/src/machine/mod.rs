@@ -2,6 +2,7 @@
 //! that changes it.
 
 pub mod capture;
+mod denied;
 mod devices;
 mod end;
 mod events;
@@ -70,6 +71,16 @@ pub enum MachineError {
         exit: Exit,
         /// End of QEMU's log.
         log: String,
+    },
+    /// The user of the VM may not run QEMU.
+    #[error("cannot start {} as the VM's user {uid}: {advice}", program.display())]
+    Denied {
+        /// Path of QEMU.
+        program: PathBuf,
+        /// User id of the VM.
+        uid: u32,
+        /// The cause, and what to do.
+        advice: String,
     },
     /// The migration stream could not be loaded.
     #[error("the snapshot did not load: {0}")]

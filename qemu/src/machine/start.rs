@@ -1,12 +1,12 @@
 //! Starts QEMU processes, and adopts those that an earlier agent started.
 
-use std::{ffi::OsString, fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{ffi::OsString, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::sync::mpsc;
 
 use super::{
-    Engine, Machine, MachineError, block_nodes, initrd, load::activate_disk, log_tail, network,
-    seed, system, used_node,
+    Engine, Machine, MachineError, block_nodes, denied, initrd, load::activate_disk, log_tail,
+    network, seed, system, used_node,
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
@@ -456,6 +456,13 @@ fn start_process(
             engine.groups.remove(&group.path);
         }
     })
-    .map_err(system("cannot start QEMU"))?;
+    .map_err(|error| match launch.user {
+        Some((uid, _)) if error.kind() == io::ErrorKind::PermissionDenied => MachineError::Denied {
+            program: program.path.clone(),
+            uid,
+            advice: denied::advice(&program.path),
+        },
+        _ => system("cannot start QEMU")(error),
+    })?;
     Ok((process, group.map(|group| group.path)))
 }
