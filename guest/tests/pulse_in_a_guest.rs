@@ -181,7 +181,7 @@ impl Guest {
 }
 
 fn dump(raw: &Path, path: &str, to: &Path) {
-    let request = format!("dump {path} {}", to.display());
+    let request = format!("dump {path} \"{}\"", to.display());
     succeed(
         Command::new("/sbin/debugfs")
             .args(["-R", &request])

@@ -195,7 +195,7 @@ pub fn read_disk(image: &Path, writers: u32) -> anyhow::Result<OnDisk> {
 /// kernel). The guest was not told yet that this record is on disk, and [`agree`] allows memory to be one record ahead.
 fn written(image: &Path, file: &str) -> anyhow::Result<Vec<u8>> {
     let out = image.with_extension("file");
-    debugfs(image, &format!("dump {file} {}", out.display()))?;
+    debugfs(image, &format!("dump {file} \"{}\"", out.display()))?;
     let mut bytes = std::fs::read(&out)?;
     if let Some((before, last)) = bytes.split_last_chunk::<RECORD_SIZE>()
         && last.iter().all(|byte| *byte == 0)
