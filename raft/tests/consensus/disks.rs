@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft::consensus::{Handle, ProposeError, Proposed};
+use raft::consensus::{Config, Handle, ProposeError, Proposed};
 
 use crate::support::{
     app::TextApp,
@@ -19,6 +19,11 @@ const LIMIT: Duration = Duration::from_secs(60);
 
 /// Long enough for messages to arrive, and shorter than the time after which a disk counts as stalled.
 const MOMENT: Duration = Duration::from_millis(700);
+
+/// Keeps a stalled process from causing an election, in tests in which the leader must stay.
+fn without_elections(config: &mut Config) {
+    config.election = (LIMIT, 2 * LIMIT);
+}
 
 /// Proposes a text through a member without waiting for the outcome.
 fn propose(cluster: &Cluster, id: u64, text: &str) -> JoinHandle<Result<Proposed, ProposeError>> {
@@ -41,7 +46,7 @@ fn holds(cluster: &Cluster, id: u64, text: &str) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_the_leaders_disk_does_not_have_is_done_nowhere() {
     within(LIMIT, async {
-        let cluster = Cluster::of(3, usual_config).await;
+        let cluster = Cluster::of(3, without_elections).await;
         let leader = cluster.leader(1, &[]).await;
         let (term, last) = (
             cluster.handle(leader).status().term,
@@ -80,7 +85,7 @@ async fn what_the_leaders_disk_does_not_have_is_done_nowhere() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_a_follower_has_not_on_its_disk_does_not_count() {
     within(LIMIT, async {
-        let mut cluster = Cluster::of(3, usual_config).await;
+        let mut cluster = Cluster::of(3, without_elections).await;
         let leader = cluster.leader(1, &[]).await;
         let others: Vec<u64> = cluster
             .ids()
