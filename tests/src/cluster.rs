@@ -13,16 +13,16 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use self::agent::link;
-pub use self::{
-    agent::{Agent, PATIENCE},
-    members::free_port,
-};
-pub use crate::processes::{is_alive, signal};
+pub use self::{agent::Agent, members::free_port};
 use crate::{
     fpagent::{self, Answer},
     image::Image,
     network::Network,
     panics, processes, wait_for,
+};
+pub use crate::{
+    processes::{is_alive, signal},
+    timeouts::PATIENCE,
 };
 
 /// Time limit for the kernel to free the memory of killed processes.
@@ -83,6 +83,13 @@ impl Cluster {
     pub fn with_image(nodes: usize) -> anyhow::Result<Self> {
         let cluster = Self::start(nodes)?;
         cluster.import("tiny", "")?;
+        Ok(cluster)
+    }
+
+    /// Starts a cluster and calls [`Cluster::import_minimal`], for guests that only run.
+    pub fn with_minimal(nodes: usize) -> anyhow::Result<Self> {
+        let cluster = Self::start(nodes)?;
+        cluster.import_minimal("")?;
         Ok(cluster)
     }
 
@@ -242,12 +249,15 @@ fn reports_online(agent: &Agent, nodes: usize) -> anyhow::Result<Option<bool>> {
     Ok(Some(online >= nodes && leader && with_role >= nodes))
 }
 
-/// Creates a folder for a cluster on the machine's disk, where data directories usually are. Guests run as other users,
-/// so the folder's mode lets them pass through.
+/// Creates a folder for a cluster, outside the repository: guests run as other users and must be able to pass through,
+/// and the paths of sockets are limited to 107 bytes. Like a real data directory, the folder is on a disk.
 pub(crate) fn folder() -> anyhow::Result<tempfile::TempDir> {
-    let base = crate::repository().join("target/tests");
-    fs::create_dir_all(&base)?;
-    let folder = tempfile::tempdir_in(base.canonicalize()?)?;
+    let usual = std::env::temp_dir().canonicalize()?;
+    let is_in_memory = rustix::fs::statfs(&usual)?.f_type == libc::TMPFS_MAGIC;
+    let folder = match is_in_memory {
+        true => tempfile::tempdir_in("/var/tmp")?,
+        false => tempfile::tempdir_in(usual)?,
+    };
     fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o711))?;
     Ok(folder)
 }

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::network::Namespace;
+use crate::{network::Namespace, timeouts};
 
 /// Path of the `fpagent` program under test: `FPAGENT`, or the one that `deploy/quickstart.sh` builds.
 pub fn binary() -> PathBuf {
@@ -107,7 +107,7 @@ pub fn command(host: Option<&Namespace>, address: Option<&str>, args: &[&str]) -
         None => Command::new(binary()),
     };
     if args.first().is_some_and(|first| PATIENT.contains(first)) && !args.contains(&"--timeout") {
-        command.args(["--timeout", "4m"]);
+        command.args(["--timeout", timeouts::COMMAND]);
     }
     command
         .args(args)

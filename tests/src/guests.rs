@@ -15,27 +15,33 @@ use crate::{
     cluster::{Cluster, PATIENCE},
     fpagent,
     image::Image,
-    wait_for,
+    timeouts, wait_for,
 };
 
 /// Creates VMs from the image `guest` (see [`Cluster::with_guests`]) and waits until their guests are ready. Each VM
-/// has its own options of `vm create`.
+/// has its own options of `vm create`. The guests boot one after the other, so that a test keeps one processor busy.
 pub fn boot(cluster: &Cluster, through: usize, vms: &[(&str, &[&str])]) -> anyhow::Result<()> {
     let memory = Image::of_guests()?.memory();
     for (name, options) in vms {
         let create = ["vm", "create", name, "--image", "guest", "--memory", memory];
         let create = [&create, *options].concat();
         cluster.node(through).fp(&create)?.success()?;
-    }
-    for (name, _) in vms {
         ready(cluster, through, name)?;
     }
     Ok(())
 }
 
-/// Waits up to five minutes until a guest is ready. Several guests that boot at the same time are slow.
+/// Waits until a guest is ready.
 pub fn ready(cluster: &Cluster, through: usize, vm: &str) -> anyhow::Result<()> {
-    let wait = ["vm", "wait", vm, "--for", "ready", "--timeout", "5m"];
+    let wait = [
+        "vm",
+        "wait",
+        vm,
+        "--for",
+        "ready",
+        "--timeout",
+        timeouts::READY,
+    ];
     let answer = cluster.node(through).fp(&wait)?;
     answer
         .success()

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, env, fs, path::PathBuf};
 
 use anyhow::Context as _;
 
-use crate::repository;
+use crate::{repository, timeouts};
 
 /// A guest image.
 #[derive(Debug, Clone, Copy)]
@@ -15,7 +15,8 @@ pub enum Image {
     Debian,
 }
 
-/// Environment variable that selects the image for tests that work with either: `tiny` (default) or `debian`.
+/// Environment variable that selects the image for tests that work with either: `tiny` (default) or `debian`. If
+/// it is set, this image also replaces the minimal guest.
 const GUESTS: &str = "FP_TEST_GUESTS";
 
 /// Environment variable with the boot timeout of guests, such as `5m`, for slow hosts.
@@ -29,6 +30,11 @@ impl Image {
             Ok("debian") => Ok(Self::Debian),
             other => anyhow::bail!("{GUESTS} is {other:?}, but must be tiny or debian"),
         }
+    }
+
+    /// True if `FP_TEST_GUESTS` is set.
+    pub(crate) fn is_selected() -> bool {
+        env::var_os(GUESTS).is_some()
     }
 
     /// Memory that a VM with this image needs, as a value for `--memory`.
@@ -84,11 +90,9 @@ impl Image {
             })
             .collect();
         let cmdline = format!("{} {}", setting("CMDLINE")?, words.join(" "));
-        // Emulated guests sometimes hang early in their boot. The boot timeout is shorter than the tests' time limits,
-        // so that the agent restarts such a guest in time.
         let usual = match self {
-            Self::Tiny => "90s",
-            Self::Debian => "120s",
+            Self::Tiny => timeouts::BOOT,
+            Self::Debian => timeouts::DEBIAN_BOOT,
         };
         let boot_timeout = env::var(BOOT_TIMEOUT).unwrap_or_else(|_| usual.to_owned());
         let options = [

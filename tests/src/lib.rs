@@ -17,6 +17,7 @@ pub mod guests;
 pub mod image;
 pub mod lineage;
 pub mod linear;
+mod minimal;
 #[cfg(test)]
 mod modules;
 pub mod nemesis;
@@ -33,6 +34,7 @@ pub mod secrecy;
 pub mod session;
 pub mod small_disk;
 pub mod soundness;
+mod timeouts;
 pub mod users;
 pub mod witness;
 pub mod workload;

@@ -66,8 +66,19 @@ pub fn with_parent(words: &str) -> anyhow::Result<Cluster> {
 /// Does the same as [`with_parent`], in a cluster of three that runs already.
 pub fn add_parent(cluster: Cluster, words: &str) -> anyhow::Result<Cluster> {
     cluster.import("tiny", &format!("fp.pulse {words}"))?;
+    create_parent(cluster, "tiny")
+}
+
+/// Does the same as [`with_parent`], with the minimal guest.
+pub fn with_minimal_parent() -> anyhow::Result<Cluster> {
+    let cluster = Cluster::start(3)?;
+    cluster.import_minimal("fp.pulse")?;
+    create_parent(cluster, "minimal")
+}
+
+fn create_parent(cluster: Cluster, image: &str) -> anyhow::Result<Cluster> {
     let create = [
-        "vm", "create", "parent", "--image", "tiny", "--node", "node1", "--wait",
+        "vm", "create", "parent", "--image", image, "--node", "node1", "--wait",
     ];
     cluster.node(2).fp(&create)?.success()?;
     cluster.wait_pulses("parent", 3)?;

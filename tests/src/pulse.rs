@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use guest::{
     history::{parse_disk, verify},
-    pages::{PAGE_SIZE, Scan},
+    pages::{PAGE_SIZE, Page, Scan},
     record::Record,
 };
 use qemu::{disk, layout::Layout, names::VmName, record::VmRecord, spec};
@@ -111,6 +111,13 @@ pub fn on_disk(data: &Path, vm: &Value) -> anyhow::Result<Vec<Record>> {
         "{}",
         String::from_utf8_lossy(&convert.stderr)
     );
+    let mut first = [0; PAGE_SIZE];
+    File::open(&raw)?.read_exact_at(&mut first, 0)?;
+    // The minimal guest writes pages of records in place of a file system. Each boot begins with the first page.
+    if let Some(page) = Page::decode(&first) {
+        let records = Scan::of(&fs::read(&raw)?).and_then(|scan| scan.records(page.run));
+        return records.map_err(|broken| anyhow::anyhow!("disk: {broken:?}"));
+    }
     // Replays the journal, as a boot does, without repairing anything.
     let replay = Command::new("/sbin/e2fsck")
         .args(["-y", "-E", "journal_only"])
@@ -122,7 +129,7 @@ pub fn on_disk(data: &Path, vm: &Value) -> anyhow::Result<Vec<Record>> {
         .arg(&raw)
         .output()?;
     anyhow::ensure!(fsck.status.success(), "{fsck:?}");
-    let request = format!("dump /var/lib/pulse {}", file.display());
+    let request = format!("dump /var/lib/pulse \"{}\"", file.display());
     let dump = Command::new("/sbin/debugfs")
         .args(["-R", &request])
         .arg(&raw)

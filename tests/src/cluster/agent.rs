@@ -6,7 +6,6 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     sync::Arc,
-    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -18,11 +17,9 @@ use crate::{
     fpagent::{self, Answer},
     network::Namespace,
     processes::signal,
+    timeouts::{self, PATIENCE},
     wait_for,
 };
-
-/// Time limit for most waits. Without other load, these take about a second.
-pub const PATIENCE: Duration = Duration::from_secs(180);
 
 /// Option of `fpagent run`: number of processes that wait for forks.
 const WAITING: &str = "--waiting-processes";
@@ -103,6 +100,9 @@ impl Agent {
         };
         let rate = link().filter(|_| !self.options.iter().any(|option| option == RATE));
         let rate = rate.map(|rate| [RATE.to_owned(), rate]);
+        let timeouts = timeouts::AGENT.into_iter().filter(|[name, _]| {
+            self.host.is_none() && !self.options.iter().any(|option| option == name)
+        });
         let child = self
             .command("setsid")
             .arg(program)
@@ -113,6 +113,7 @@ impl Agent {
             .arg(self.socket())
             .args(&self.options)
             .args(waiting_processes)
+            .args(timeouts.flatten())
             .args(rate.into_iter().flatten())
             .env("RUST_LOG", "info,openraft=off,agent=debug,qemu=debug")
             .env(failpoint::VARIABLE, self.failpoint())

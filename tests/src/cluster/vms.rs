@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use super::{Cluster, PATIENCE};
-use crate::{image::Image, wait_for};
+use crate::{image::Image, minimal, wait_for};
 
 impl Cluster {
     /// Imports the tiny image as `name`. `words` are added to the kernel's command line.
@@ -14,7 +14,20 @@ impl Cluster {
 
     /// Imports an image as `name`. `words` are added to the kernel's command line.
     pub fn import_image(&self, name: &str, image: Image, words: &str) -> anyhow::Result<()> {
-        let options = image.import_options(words)?;
+        self.import_with(name, &image.import_options(words)?)
+    }
+
+    /// Imports the guest without Linux as `minimal`. With `fp.pulse` in `words` it writes records. If `FP_TEST_GUESTS` is
+    /// set, imports the image of [`Image::of_guests`] under this name instead.
+    pub fn import_minimal(&self, words: &str) -> anyhow::Result<()> {
+        if Image::is_selected() {
+            return self.import_image("minimal", Image::of_guests()?, words);
+        }
+        let files = tempfile::tempdir()?;
+        self.import_with("minimal", &minimal::import_options(files.path(), words)?)
+    }
+
+    fn import_with(&self, name: &str, options: &[String]) -> anyhow::Result<()> {
         let import = ["image", "import", name].into_iter();
         let import: Vec<&str> = import.chain(options.iter().map(String::as_str)).collect();
         self.node(1).fp(&import)?.success()
