@@ -18,6 +18,7 @@ use harness::{
     secrecy, wait_for,
 };
 use proto::peer::{RenewLeaseRequest, peer_service_client::PeerServiceClient};
+use qemu::failpoint::KILL;
 use serde_json::Value;
 use tonic::{
     Code,
@@ -167,10 +168,10 @@ fn replace(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<()> {
 
 #[test]
 fn the_authority_is_replaced_while_the_cluster_is_in_use() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(3)?;
+    let mut cluster = Cluster::with_minimal(3)?;
     let folder = tempfile::tempdir()?;
     let boot = [
-        "vm", "create", "web", "--image", "tiny", "--node", "node2", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node2", "--wait",
     ];
     cluster.node(1).fp(&boot)?.success()?;
     let pid = cluster.vm(1, "web")?["pid"].clone();
@@ -334,6 +335,11 @@ fn a_node_left_out_of_the_replacement_is_refused_with_advice() -> anyhow::Result
 #[test]
 fn the_authority_is_replaced_without_the_leader() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
+    for agent in &mut cluster.agents {
+        agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+        agent.restart_with(&[])?;
+    }
+    cluster.wait_online(3)?;
     let all = ["node1", "node2", "node3"];
     let old = wait_renewed(&cluster, 1, "", &all)?;
     let leader = cluster.leader()?;
@@ -342,11 +348,13 @@ fn the_authority_is_replaced_without_the_leader() -> anyhow::Result<()> {
         .filter(|number| *number != leader)
         .map(|number| all[number - 1])
         .collect();
+    // The leader ends when it learns of the replacement, before it can renew its own certificate.
+    cluster.node(leader).arm("authority.noted", KILL)?;
     cluster
         .node(through)
         .fp(&["authority", "replace"])?
         .success()?;
-    cluster.node_mut(leader).kill()?;
+    cluster.node_mut(leader).wait_end()?;
     let new = wait_renewed(&cluster, through, &old, &others)?;
     let finish = ["authority", "finish", "--yes"];
     cluster

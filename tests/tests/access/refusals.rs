@@ -29,9 +29,9 @@ fn digest(cluster: &Cluster) -> anyhow::Result<String> {
 
 #[test]
 fn bad_requests_are_refused_and_change_nothing() -> anyhow::Result<()> {
-    let cluster = Cluster::with_image(1)?;
+    let cluster = Cluster::with_minimal(1)?;
     let node = cluster.node(1);
-    node.fp(&["vm", "create", "v", "--image", "tiny", "--wait"])?
+    node.fp(&["vm", "create", "v", "--image", "minimal", "--wait"])?
         .success()?;
     node.fp(&["vm", "pause", "v"])?.success()?;
     let before = digest(&cluster)?;
@@ -43,22 +43,24 @@ fn bad_requests_are_refused_and_change_nothing() -> anyhow::Result<()> {
         (&["fork", "v@nothing"], &["nothing", "snapshot ls"]),
         (&["snapshot", "create", "nobody"], &["nobody"]),
         (
-            &["vm", "create", "v", "--image", "tiny"],
+            &["vm", "create", "v", "--image", "minimal"],
             &["v", "another name"],
         ),
         (
             &["vm", "create", "w", "--image", "nothing"],
             &["nothing", "image ls"],
         ),
-        (&["vm", "create", "../w", "--image", "tiny"], &["name"]),
-        (&["vm", "create", "a,b", "--image", "tiny"], &["name"]),
-        (&["vm", "create", "a\nb", "--image", "tiny"], &["name"]),
-        (&["vm", "create", &long, "--image", "tiny"], &["name"]),
+        (&["vm", "create", "../w", "--image", "minimal"], &["name"]),
+        (&["vm", "create", "a,b", "--image", "minimal"], &["name"]),
+        (&["vm", "create", "a\nb", "--image", "minimal"], &["name"]),
+        (&["vm", "create", &long, "--image", "minimal"], &["name"]),
         (&["fork", "v", "--name", "a/b"], &["name"]),
         (&["fork", "v", "-n", "0"], &["count"]),
         (&["fork", "v", "-n", "100000"], &["count"]),
         (
-            &["vm", "create", "w", "--image", "tiny", "--memory", "4096G"],
+            &[
+                "vm", "create", "w", "--image", "minimal", "--memory", "4096G",
+            ],
             &["node1", "memory"],
         ),
         (
@@ -67,14 +69,14 @@ fn bad_requests_are_refused_and_change_nothing() -> anyhow::Result<()> {
                 "create",
                 "w",
                 "--image",
-                "tiny",
+                "minimal",
                 "--node",
                 "elsewhere",
             ],
             &["elsewhere", "node ls"],
         ),
         (
-            &["vm", "create", "w", "--image", "tiny", "--disk", "1M"],
+            &["vm", "create", "w", "--image", "minimal", "--disk", "1M"],
             &["disk"],
         ),
         (&["vm", "rm", "v"], &["v", "--force"]),
@@ -191,13 +193,13 @@ fn a_guest_that_never_boots_fails_with_boot_timeout() -> anyhow::Result<()> {
 
 #[test]
 fn a_repeated_request_is_carried_out_once() -> anyhow::Result<()> {
-    let cluster = Cluster::with_image(3)?;
+    let cluster = Cluster::with_minimal(3)?;
     let create = [
         "vm",
         "create",
         "v",
         "--image",
-        "tiny",
+        "minimal",
         "--request-id",
         "r1",
         "--wait",
@@ -205,7 +207,15 @@ fn a_repeated_request_is_carried_out_once() -> anyhow::Result<()> {
     let first = cluster.node(1).json(&create)?;
     let again = cluster.node(2).json(&create)?;
     assert_eq!(first["id"], again["id"]);
-    let other = ["vm", "create", "w", "--image", "tiny", "--request-id", "r1"];
+    let other = [
+        "vm",
+        "create",
+        "w",
+        "--image",
+        "minimal",
+        "--request-id",
+        "r1",
+    ];
     cluster
         .node(3)
         .fp(&other)?
@@ -239,10 +249,10 @@ fn a_repeated_request_is_carried_out_once() -> anyhow::Result<()> {
 
 #[test]
 fn without_a_quorum_changes_are_refused() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(3)?;
+    let mut cluster = Cluster::with_minimal(3)?;
     cluster.node_mut(2).kill()?;
     cluster.node_mut(3).kill()?;
-    let create = ["vm", "create", "v", "--image", "tiny"];
+    let create = ["vm", "create", "v", "--image", "minimal"];
     let answer = cluster.node(1).fp(&create)?;
     assert_eq!(answer.code, 3, "{answer:?}");
     assert!(answer.err.contains("fpagent status"), "{}", answer.err);
@@ -259,7 +269,7 @@ fn without_a_quorum_changes_are_refused() -> anyhow::Result<()> {
     // Use another name: the request that was answered with "unavailable" may still be carried out later.
     cluster
         .node(2)
-        .fp(&["vm", "create", "w", "--image", "tiny"])?
+        .fp(&["vm", "create", "w", "--image", "minimal"])?
         .success()?;
     Ok(())
 }
@@ -296,7 +306,7 @@ fn an_agent_starts_without_a_visible_session_leader() -> anyhow::Result<()> {
 
 #[test]
 fn a_missing_or_old_qemu_is_reported() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(1)?;
+    let mut cluster = Cluster::with_minimal(1)?;
     let old = cluster.folder().join("old-qemu");
     script(&old, "#!/bin/sh\necho 'QEMU emulator version 7.2.15'\n")?;
     for (qemu, words) in [
@@ -324,7 +334,7 @@ fn a_missing_or_old_qemu_is_reported() -> anyhow::Result<()> {
                 Ok(problems.contains(words).then_some(()))
             },
         )?;
-        node.fp(&["vm", "create", "v", "--image", "tiny"])?
+        node.fp(&["vm", "create", "v", "--image", "minimal"])?
             .refused(&["QEMU"])?;
     }
     Ok(())

@@ -26,12 +26,12 @@ fn pids(cluster: &Cluster, through: usize) -> anyhow::Result<BTreeMap<String, u6
 
 #[test]
 fn forks_succeed_while_the_leader_is_killed() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(3)?;
+    let mut cluster = Cluster::with_minimal(3)?;
     for (name, node) in [("a", "node1"), ("b", "node2"), ("c", "node3")] {
         cluster
             .node(1)
             .fp(&[
-                "vm", "create", name, "--image", "tiny", "--node", node, "--wait",
+                "vm", "create", name, "--image", "minimal", "--node", node, "--wait",
             ])?
             .success()?;
     }
@@ -94,7 +94,7 @@ fn forks_succeed_while_the_leader_is_killed() -> anyhow::Result<()> {
         // A request that is sent after the kill must succeed.
         let probe = fpagent::run(
             Some(&survivors[0]),
-            &["vm", "create", "probe", "--image", "tiny", "-o", "json"],
+            &["vm", "create", "probe", "--image", "minimal", "-o", "json"],
         )?;
         probe.success()?;
         first_after = Some(killed.elapsed());
@@ -153,12 +153,12 @@ fn forks_succeed_while_the_leader_is_killed() -> anyhow::Result<()> {
 
 #[test]
 fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(3)?;
+    let mut cluster = Cluster::with_minimal(3)?;
     for (name, node) in [("a", "node1"), ("b", "node2"), ("c", "node3")] {
         cluster
             .node(2)
             .fp(&[
-                "vm", "create", name, "--image", "tiny", "--node", node, "--wait",
+                "vm", "create", name, "--image", "minimal", "--node", node, "--wait",
             ])?
             .success()?;
     }
@@ -225,10 +225,10 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
 
 #[test]
 fn guests_run_on_after_an_orderly_stop() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(1)?;
+    let mut cluster = Cluster::with_minimal(1)?;
     cluster
         .node(1)
-        .fp(&["vm", "create", "a", "--image", "tiny", "--wait"])?
+        .fp(&["vm", "create", "a", "--image", "minimal", "--wait"])?
         .success()?;
     cluster.node(1).fp(&["fork", "a"])?.success()?;
     let before = pids(&cluster, 1)?;

@@ -94,12 +94,12 @@ fn is(kind: &str, name: &str) -> impl Fn(&Value) -> bool {
 #[test]
 fn a_follower_gets_each_event_once_when_agents_are_killed() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let address = |node: usize| cluster.node(node).address();
     let follower = Follower::start(&[address(2), address(3), address(1)].join(","))?;
     let node = cluster.node(1);
     let create = [
-        "vm", "create", "web", "--image", "tiny", "--node", "node1", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node1", "--wait",
     ];
     node.fp(&create)?.success()?;
     follower.wait_for("an event about the running VM", is("vm.running", "web"))?;

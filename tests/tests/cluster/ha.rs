@@ -22,9 +22,9 @@ use serde_json::Value;
 /// Starts three hosts, and a VM on the first that is restored elsewhere if its host is lost.
 fn cluster() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start_apart(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let create = [
-        "vm", "create", "web", "--image", "tiny", "--node", "node1", "--ha", "restore", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node1", "--ha", "restore", "--wait",
     ];
     cluster.node(2).fp(&create)?.success()?;
     Ok(cluster)
@@ -217,10 +217,10 @@ fn cut_off(cluster: &Cluster, number: usize, vm: &Value) -> anyhow::Result<Durat
 #[test]
 fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     let cluster = Cluster::start_apart(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     // Use another node than the leader's, so that the cut does not cause an election.
     let create = [
-        "vm", "create", "web", "--image", "tiny", "--node", "node3", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node3", "--wait",
     ];
     cluster.node(1).fp(&create)?.success()?;
     let node = cluster.node(2);

@@ -4,7 +4,8 @@
 //! The failpoints are read from the sources. The tests fail if no request is known for a failpoint, or if the request
 //! does not reach it.
 //!
-//! `FP_FAILPOINTS` selects a part of the failpoints, such as 2/3 for the second third (default: all).
+//! `FP_FAILPOINTS` selects a part of the failpoints, such as 2/3 for the second third, or 1/1 for all. Without it,
+//! the agent is killed at those in [`FIXED`].
 
 mod authority;
 mod captures;
@@ -17,6 +18,36 @@ use std::env;
 
 use anyhow::Context as _;
 use harness::failpoints;
+
+/// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
+const FIXED: [&str; 26] = [
+    "authority.asked",
+    "authority.in-place",
+    "capture.base-made",
+    "capture.disk-moved",
+    "capture.stopped",
+    "early.named",
+    "group.captured",
+    "merge.job-finalized",
+    "move.disk-frozen",
+    "move.handed",
+    "move.moment-held",
+    "move.ready",
+    "operation.captured",
+    "pool.given-up",
+    "pool.made",
+    "pool.taken",
+    "remove.process-ended",
+    "reset.gave-way",
+    "restore.claimed",
+    "secure.stream-kept",
+    "shape.overlay-made",
+    "suspend.put-away",
+    "transfer.file-whole",
+    "transfer.part-read",
+    "transfer.part-written",
+    "verify.summed",
+];
 
 /// The request that brings an agent to a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,9 +145,10 @@ fn failpoints_of(triggers: &[Trigger]) -> anyhow::Result<Vec<String>> {
     )
 }
 
-/// Returns the part of `names` that `FP_FAILPOINTS` selects. It has at least one name, unless `names` is empty.
-fn selected(names: Vec<String>) -> anyhow::Result<Vec<String>> {
+/// Returns the part of `names` that `FP_FAILPOINTS` selects, or else those in [`FIXED`].
+fn selected(mut names: Vec<String>) -> anyhow::Result<Vec<String>> {
     let Ok(part) = env::var("FP_FAILPOINTS") else {
+        names.retain(|name| FIXED.contains(&name.as_str()));
         return Ok(names);
     };
     let (part, parts) = part
@@ -132,7 +164,15 @@ fn selected(names: Vec<String>) -> anyhow::Result<Vec<String>> {
 fn every_failpoint_is_tested() -> anyhow::Result<()> {
     let all = failpoints::all()?;
     assert!(all.len() > 50, "only {} failpoints were found", all.len());
+    for name in FIXED {
+        assert!(all.contains(name), "{name} is not a failpoint");
+    }
     for name in all {
+        let has_fixed = |one| FIXED.iter().any(|fixed| trigger(fixed) == Some(one));
+        assert!(
+            trigger(&name).is_none_or(has_fixed),
+            "FIXED has no failpoint with the trigger of {name}"
+        );
         let is_tested = trigger(&name).is_some() || devices::STEPS.contains(&name.as_str());
         assert!(is_tested, "no test reaches {name}");
     }

@@ -299,9 +299,9 @@ fn a_node_that_lost_its_disk_joins_as_a_new_node() -> anyhow::Result<()> {
 
 #[test]
 fn removing_a_node_by_force_ends_and_reports_its_vms() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(2)?;
+    let mut cluster = Cluster::with_minimal(2)?;
     let create = [
-        "vm", "create", "web", "--image", "tiny", "--node", "node2", "--wait",
+        "vm", "create", "web", "--image", "minimal", "--node", "node2", "--wait",
     ];
     cluster.node(1).fp(&create)?.success()?;
     cluster
@@ -334,6 +334,6 @@ fn removing_a_node_by_force_ends_and_reports_its_vms() -> anyhow::Result<()> {
     let gold = cluster.node(1).json(&["snapshot", "show", "gold"])?;
     assert!(gold.to_string().contains("node2 was removed"), "{gold}");
     // The name can be used again.
-    let create = ["vm", "create", "web", "--image", "tiny", "--wait"];
+    let create = ["vm", "create", "web", "--image", "minimal", "--wait"];
     cluster.node(1).fp(&create)?.success()
 }

@@ -12,8 +12,10 @@ use serde_json::Value;
 
 /// Starts three nodes and a guest `web` on the first.
 fn cluster() -> anyhow::Result<Cluster> {
-    let cluster = Cluster::with_image(3)?;
-    let create = ["vm", "create", "web", "--image", "tiny", "--node", "node1"];
+    let cluster = Cluster::with_minimal(3)?;
+    let create = [
+        "vm", "create", "web", "--image", "minimal", "--node", "node1",
+    ];
     cluster
         .node(2)
         .fp(&[&create[..], &["--wait"]].concat())?
@@ -42,7 +44,7 @@ fn label(cluster: &Cluster, node: &str, label: &str) -> anyhow::Result<()> {
 fn vms_are_placed_by_their_constraints() -> anyhow::Result<()> {
     let cluster = cluster()?;
     label(&cluster, "node2", "disk=ssd")?;
-    let create = ["vm", "create", "db", "--image", "tiny"];
+    let create = ["vm", "create", "db", "--image", "minimal"];
     let apart = ["--where", "disk=ssd", "--apart-from", "web", "--wait"];
     let created = cluster.node(3).json(&[&create[..], &apart].concat())?;
     assert_eq!(created["node"], "node2");
@@ -138,7 +140,7 @@ fn a_lack_of_memory_is_reported_with_numbers() -> anyhow::Result<()> {
         "create",
         "big",
         "--image",
-        "tiny",
+        "minimal",
         "--apart-from",
         "web",
     ];

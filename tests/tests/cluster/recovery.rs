@@ -224,14 +224,14 @@ fn backup(cluster: &Cluster, name: &str, more: &[&str]) -> anyhow::Result<String
 
 #[test]
 fn a_restored_state_adopts_its_vms_and_keeps_newer_ones_running() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(1)?;
+    let mut cluster = Cluster::with_minimal(1)?;
     // The test counts bases.
     cluster.node_mut(1).terminate()?;
     cluster.node_mut(1).set_options(&["--copy-early", "off"]);
     cluster.node_mut(1).start()?;
     cluster.wait_online(1)?;
     let create = |cluster: &Cluster, name: &str| -> anyhow::Result<u32> {
-        let vm = ["vm", "create", name, "--image", "tiny", "--wait"];
+        let vm = ["vm", "create", name, "--image", "minimal", "--wait"];
         cluster.node(1).fp(&vm)?.success()?;
         let pid = cluster.vm(1, name)?["pid"].as_u64().context("no pid")?;
         Ok(u32::try_from(pid)?)

@@ -10,14 +10,19 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, PATIENCE, signal},
     copies::agree,
     guests::{amount, shell},
-    lineage::{add_parent, files, fork, histories, names, share_then_differ, with_parent},
+    lineage::{
+        add_parent, files, fork, histories, names, share_then_differ, with_minimal_parent,
+        with_parent,
+    },
     pulse::memory_sum,
     requests::Request,
     wait_for,
 };
+use qemu::failpoint::{KILL, STOP};
+use rustix::process::Signal;
 use serde_json::Value;
 
 /// Counts a fork's children by node.
@@ -233,7 +238,7 @@ fn text(value: &Value) -> anyhow::Result<&str> {
 
 #[test]
 fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow::Result<()> {
-    let mut cluster = with_parent("")?;
+    let mut cluster = with_minimal_parent()?;
     for (args, words) in [
         (&["fork", "parent", "--node", "node9"][..], &["node9"][..]),
         (
@@ -317,20 +322,23 @@ fn missed(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
     })
 }
 
+/// Restarts a node with the program that has failpoints.
+fn use_failpoints(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
+    let agent = cluster.node_mut(number);
+    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    agent.restart_with(&[])?;
+    cluster.wait_online(3)
+}
+
 #[test]
 fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()> {
-    let mut cluster = with_parent("")?;
-    for number in [1, 3] {
-        cluster
-            .node_mut(number)
-            .restart_with(&["--lost-after", "10m"])?;
-    }
-    cluster.wait_online(3)?;
-    cluster.node_mut(2).kill()?;
-    // Node 2 counts as online until its lease ends, so the fork still places a child there. With `--lost-after 10m` the
-    // fork then waits for it.
+    let mut cluster = with_minimal_parent()?;
+    use_failpoints(&mut cluster, 2)?;
+    // Node 2 is online when the fork is placed, and ends before it has done anything for it.
+    cluster.node(2).arm("operation.begun", KILL)?;
     let spread = ["fork", "parent", "-n", "3", "--spread", "-o", "json"];
     let request = Request::begin(&cluster, 3, &spread);
+    cluster.node_mut(2).wait_end()?;
     wait_for("the children on node1 and node3 to run", PATIENCE, || {
         let list = cluster.node(3).json(&["vm", "ls"])?;
         let vms = list["items"].as_array().into_iter().flatten();
@@ -406,44 +414,36 @@ fn a_cancelled_transfer_leaves_nothing() -> anyhow::Result<()> {
     cluster
         .node_mut(1)
         .restart_with(&["--transfer-rate", "1M"])?;
-    cluster.wait_online(3)?;
-    let fork = ["fork", "parent", "-n", "2", "--spread", "--name", "far"];
-    let on_two = [&fork[..], &["--paused"]].concat();
-    let mut cancelled = false;
-    for _ in 0..5 {
-        let (request, operation) = Request::begun(&cluster, 1, &on_two)?;
-        let show = ["op", "show", &operation];
-        wait_for("the transfer to start", PATIENCE, || {
-            let shown = cluster.node(3).json(&show)?;
-            let moved = shown["transfers"][0]["movedBytes"].as_u64();
-            Ok((moved > Some(0) || shown["state"] != "open").then_some(()))
-        })?;
-        cluster
-            .node(3)
-            .fp(&["op", "cancel", &operation])?
-            .success()?;
-        let answer = request.answer()?;
-        // Children that were loaded before the cancellation stay. Delete them.
-        let listed = cluster.node(1).json(&["vm", "ls"])?;
-        for vm in listed["items"].as_array().into_iter().flatten() {
-            if vm["name"] != "parent" {
-                let id = vm["id"].as_str().context("no id")?;
-                cluster
-                    .node(1)
-                    .fp(&["vm", "rm", "--force", id])?
-                    .success()?;
-            }
-        }
-        cancelled = answer.code != 0;
-        if cancelled {
-            answer.refused(&["cancelled"])?;
-            break;
+    use_failpoints(&mut cluster, 2)?;
+    // The fork cannot complete while the process of its child on node 2 is stopped.
+    cluster.node(2).arm("restore.loading", STOP)?;
+    let fork = [
+        "fork", "parent", "-n", "3", "--spread", "--name", "far", "--paused",
+    ];
+    let (request, operation) = Request::begun(&cluster, 1, &fork)?;
+    wait_for("the transfer to node2 to start", PATIENCE, || {
+        Ok((cluster.node(2).was_reached() && moved(&cluster, 2)? > 0).then_some(()))
+    })?;
+    cluster
+        .node(3)
+        .fp(&["op", "cancel", &operation])?
+        .success()?;
+    for pid in qemu::host::processes_of(&cluster.node(2).data)? {
+        // The agent may have ended the process already.
+        let _ended = signal(pid, Signal::CONT);
+    }
+    request.answer()?.refused(&["cancelled"])?;
+    // Children that were loaded before the cancellation stay. Delete them.
+    let listed = cluster.node(1).json(&["vm", "ls"])?;
+    for vm in listed["items"].as_array().into_iter().flatten() {
+        if vm["name"] != "parent" {
+            let id = vm["id"].as_str().context("no id")?;
+            cluster
+                .node(1)
+                .fp(&["vm", "rm", "--force", id])?
+                .success()?;
         }
     }
-    assert!(
-        cancelled,
-        "all five forks completed before they could be cancelled"
-    );
     wait_for("node2 to remove all fetched files", PATIENCE, || {
         let is_empty = |folder| -> anyhow::Result<bool> {
             let folder = cluster.node(2).data.join(folder);

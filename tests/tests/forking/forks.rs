@@ -13,11 +13,11 @@ use harness::{
 #[test]
 fn a_vm_is_forked_through_any_node() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     cluster
         .node(1)
         .fp(&[
-            "vm", "create", "parent", "--image", "tiny", "--node", "node2", "--wait",
+            "vm", "create", "parent", "--image", "minimal", "--node", "node2", "--wait",
         ])?
         .success()?;
     assert_eq!(cluster.vm(3, "parent")?["node"], "node2");
@@ -80,10 +80,10 @@ fn the_memory_of_a_quiet_vm_is_copied_before_its_first_fork() -> anyhow::Result<
 #[test]
 fn a_parent_is_forked_twenty_times() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     cluster
         .node(2)
-        .fp(&["vm", "create", "parent", "--image", "tiny", "--wait"])?
+        .fp(&["vm", "create", "parent", "--image", "minimal", "--wait"])?
         .success()?;
     cluster.wait_pulses("parent", 3)?;
     let mut children = Vec::new();
@@ -110,10 +110,10 @@ fn a_parent_is_forked_twenty_times() -> anyhow::Result<()> {
 #[test]
 fn children_outlive_their_parent_and_all_files_are_deleted() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let node = cluster.node(1);
     node.fp(&[
-        "vm", "create", "parent", "--image", "tiny", "--node", "node3", "--wait",
+        "vm", "create", "parent", "--image", "minimal", "--node", "node3", "--wait",
     ])?
     .success()?;
     cluster.wait_pulses("parent", 3)?;
@@ -129,8 +129,8 @@ fn children_outlive_their_parent_and_all_files_are_deleted() -> anyhow::Result<(
     let automatic = made["snapshot"].as_str().context("no snapshot")?;
     node.fp(&["snapshot", "rm", automatic])?
         .refused(&["parent-1", "parent-2"])?;
-    node.fp(&["image", "rm", "tiny"])?
-        .refused(&["tiny", "parent", "other"])?;
+    node.fp(&["image", "rm", "minimal"])?
+        .refused(&["minimal", "parent", "other"])?;
     node.fp(&["vm", "rm", "parent"])?.refused(&["parent"])?;
 
     node.fp(&["vm", "rm", "--force", "parent"])?.success()?;
@@ -156,7 +156,7 @@ fn children_outlive_their_parent_and_all_files_are_deleted() -> anyhow::Result<(
         .collect();
     assert_eq!(left, ["kept"]);
     node.fp(&["snapshot", "rm", "kept"])?.success()?;
-    node.fp(&["image", "rm", "tiny"])?.success()?;
+    node.fp(&["image", "rm", "minimal"])?.success()?;
     wait_for("all files and processes to be removed", PATIENCE, || {
         Ok((cluster.processes()?.is_empty() && files(&cluster)?.is_empty()).then_some(()))
     })
@@ -165,9 +165,9 @@ fn children_outlive_their_parent_and_all_files_are_deleted() -> anyhow::Result<(
 
 #[test]
 fn a_vm_is_stopped_paused_restarted_and_resumed() -> anyhow::Result<()> {
-    let cluster = Cluster::with_image(1)?;
+    let cluster = Cluster::with_minimal(1)?;
     let node = cluster.node(1);
-    node.fp(&["vm", "create", "v", "--image", "tiny", "--wait"])?
+    node.fp(&["vm", "create", "v", "--image", "minimal", "--wait"])?
         .success()?;
     let first = cluster.vm(1, "v")?["pid"].clone();
     node.fp(&["vm", "pause", "v"])?.success()?;
@@ -206,9 +206,9 @@ fn a_vm_is_stopped_paused_restarted_and_resumed() -> anyhow::Result<()> {
 
 #[test]
 fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
-    let cluster = Cluster::with_image(1)?;
+    let cluster = Cluster::with_minimal(1)?;
     let node = cluster.node(1);
-    node.fp(&["vm", "create", "v", "--image", "tiny", "--wait"])?
+    node.fp(&["vm", "create", "v", "--image", "minimal", "--wait"])?
         .success()?;
     // While the parent's process is stopped, the fork cannot be complete before it is cancelled.
     let parent = u32::try_from(cluster.vm(1, "v")?["pid"].as_u64().context("no pid")?)?;
@@ -247,10 +247,10 @@ fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
 #[test]
 fn a_parent_is_forked_by_several_clients_at_once() -> anyhow::Result<()> {
     let cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     cluster
         .node(2)
-        .fp(&["vm", "create", "parent", "--image", "tiny", "--wait"])?
+        .fp(&["vm", "create", "parent", "--image", "minimal", "--wait"])?
         .success()?;
     cluster.wait_pulses("parent", 3)?;
     let children = std::thread::scope(|scope| -> anyhow::Result<Vec<String>> {

@@ -43,6 +43,16 @@ fn group(cluster: &Cluster, name: &str, db: &str, web: &str) -> anyhow::Result<(
     goes_on(cluster, web)
 }
 
+/// Sends one ping, which must be answered. By default, Linux would drop it after 3 s without an answer to ARP.
+fn reaches(cluster: &Cluster, vm: &str, address: &str) -> anyhow::Result<()> {
+    let seconds = PATIENCE.as_secs() / 2;
+    let ping = format!(
+        "for limit in /proc/sys/net/ipv4/neigh/*/mcast_solicit; do echo {seconds} >$limit; done
+        busybox ping -c 1 -W {seconds} {address}"
+    );
+    shell(cluster, 1, vm, &ping).map(drop)
+}
+
 fn lines(cluster: &Cluster, vm: &str, file: &str) -> anyhow::Result<Vec<String>> {
     let text = shell(cluster, 1, vm, &format!("cat {file} 2>/dev/null; :"))?;
     Ok(text.lines().map(str::to_owned).collect())
@@ -242,11 +252,8 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
         let ping = format!("busybox ping -c 1 -W 2 {to} >/dev/null 2>&1 && echo yes || echo no");
         Ok(shell(&cluster, 1, vm, &ping)?.trim() == "yes")
     };
-    for (vm, to) in [("web", "10.87.0.1"), ("db", "10.87.0.2")] {
-        wait_for(&format!("{vm} to reach {to}"), PATIENCE, || {
-            Ok(ping(vm, to)?.then_some(()))
-        })?;
-    }
+    reaches(&cluster, "web", "10.87.0.1")?;
+    reaches(&cluster, "db", "10.87.0.2")?;
     // `other` has the first address in its own group, and is alone there.
     assert!(
         !ping("other", "10.87.0.2")?,
@@ -338,10 +345,7 @@ fn members_stay_on_one_node() -> anyhow::Result<()> {
         .refused(&["group \"app\"", "stay on one node"])?;
 
     // A member reaches its network again after a reset, a suspend and a restart.
-    let ping = || -> anyhow::Result<()> {
-        let ping = "for i in $(seq 50); do busybox ping -c 1 -W 1 10.87.0.1 >/dev/null 2>&1 && exit 0; done; exit 1";
-        shell(&cluster, 1, "web", ping).map(drop)
-    };
+    let ping = || reaches(&cluster, "web", "10.87.0.1");
     ping()?;
     node.fp(&["snapshot", "create", "web", "then"])?.success()?;
     node.fp(&["vm", "reset", "web", "--to", "then"])?

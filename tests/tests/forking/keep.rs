@@ -16,10 +16,12 @@ fn names(cluster: &Cluster, through: usize) -> anyhow::Result<Vec<String>> {
 #[test]
 fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let node = cluster.node(2);
     let create = |name, how: &[&str]| {
-        let create = ["vm", "create", name, "--image", "tiny", "--node", "node1"];
+        let create = [
+            "vm", "create", name, "--image", "minimal", "--node", "node1",
+        ];
         node.fp(&[&create[..], how].concat())?.success()
     };
     create("stays", &["--wait"])?;
@@ -48,7 +50,7 @@ fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
         "create",
         "x",
         "--image",
-        "tiny",
+        "minimal",
         "--lease",
         &format!("{}Z", &lease[1..]),
     ])?

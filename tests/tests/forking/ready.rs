@@ -14,10 +14,10 @@ use rustix::process::Signal;
 /// Starts `nodes` agents and a guest on the last node, captured as `s`.
 fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(nodes)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let node = format!("node{nodes}");
     let create = [
-        "vm", "create", "parent", "--image", "tiny", "--node", &node, "--wait",
+        "vm", "create", "parent", "--image", "minimal", "--node", &node, "--wait",
     ];
     cluster.node(1).fp(&create)?.success()?;
     cluster.wait_pulses("parent", 3)?;
@@ -81,7 +81,7 @@ fn nothing_is_left(cluster: &Cluster, vms: &[&str]) -> anyhow::Result<()> {
     node.fp(&[&["vm", "rm", "--force"], vms].concat())?
         .success()?;
     node.fp(&["snapshot", "rm", "s"])?.success()?;
-    node.fp(&["image", "rm", "tiny"])?.success()?;
+    node.fp(&["image", "rm", "minimal"])?.success()?;
     wait_for("all files and processes to be removed", PATIENCE, || {
         Ok((cluster.processes()?.is_empty() && files(cluster)?.is_empty()).then_some(()))
     })

@@ -22,8 +22,10 @@ fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
             .restart_with(&["--lost-after", "5s"])?;
         cluster.wait_online(3)?;
     }
-    cluster.import("tiny", "fp.pulse")?;
-    let create = ["vm", "create", "web", "--image", "tiny", "--node", "node1"];
+    cluster.import_minimal("fp.pulse")?;
+    let create = [
+        "vm", "create", "web", "--image", "minimal", "--node", "node1",
+    ];
     wait_for("node1 to accept a VM", PATIENCE, || {
         // After the restarts the leader may not have heard from node1 yet.
         Ok((cluster.node(2).fp(&create)?.code == 0).then_some(()))

@@ -15,7 +15,11 @@ use serde_json::Value;
 fn create(cluster: &Cluster, name: &str, args: &[&str]) -> anyhow::Result<()> {
     cluster
         .node(1)
-        .fp(&[&["vm", "create", name, "--image", "tiny", "--wait"], args].concat())?
+        .fp(&[
+            &["vm", "create", name, "--image", "minimal", "--wait"],
+            args,
+        ]
+        .concat())?
         .success()?;
     cluster.wait_pulses(name, 3)
 }
@@ -35,7 +39,7 @@ fn cluster(nodes: usize, more: &[&str]) -> anyhow::Result<Cluster> {
         node.wait_answers()?;
     }
     cluster.wait_online(nodes)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     Ok(cluster)
 }
 

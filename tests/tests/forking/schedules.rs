@@ -25,9 +25,11 @@ fn scheduled(cluster: &Cluster, through: usize) -> anyhow::Result<[BTreeSet<Stri
 #[test]
 fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     let node = cluster.node(2);
-    let create = ["vm", "create", "web", "--image", "tiny", "--node", "node1"];
+    let create = [
+        "vm", "create", "web", "--image", "minimal", "--node", "node1",
+    ];
     let every = ["--snapshot-every", "10s", "--keep", "2"];
     node.fp(&[&create[..], &every, &["--replicas", "4"]].concat())?
         .refused(&["cannot keep 4 copies: 3 of 3 nodes can hold one"])?;

@@ -47,17 +47,31 @@ fn wait_end(cluster: &Cluster, name: &str, cause: &str, state: &str) -> anyhow::
     found.with_context(|| format!("the VM is {last}"))
 }
 
-/// The delay of a restart was over before the test looked. On a busy host that happens with the shortest delays.
-#[derive(Debug, thiserror::Error)]
-#[error("the VM was started again before its delay was seen")]
-struct Missed;
+/// Waits for the restart number `nth` in the VM's life to be announced, and checks its delay and its count. Events stay,
+/// so a short delay cannot pass unseen.
+fn announced(cluster: &Cluster, nth: usize, seconds: u64, count: u64) -> anyhow::Result<()> {
+    let line = wait_for(&format!("restart {nth} to be announced"), PATIENCE, || {
+        let events = cluster
+            .node(1)
+            .fp(&["events", "--since", "oldest", "-o", "json"])?;
+        events.success()?;
+        let mut restarts = events
+            .out
+            .lines()
+            .filter(|line| line.contains("starting again"));
+        Ok(restarts.nth(nth - 1).map(str::to_owned))
+    })?;
+    let expected = format!("starting again {seconds} s after that (restart {count})");
+    anyhow::ensure!(line.contains(&expected), "{expected:?} is not in: {line}");
+    Ok(())
+}
 
 /// Waits until a VM that ended is about to be started again. Returns the delay in milliseconds.
 fn wait_back_off(cluster: &Cluster, name: &str, cause: &str, restarts: u64) -> anyhow::Result<u64> {
     let what = format!("{name} to wait for its restart after its {cause}");
     let vm = wait_for(&what, PATIENCE, || {
         let vm = cluster.vm(1, name)?;
-        anyhow::ensure!(vm["restarts"].as_u64() <= Some(restarts), Missed);
+        anyhow::ensure!(vm["restarts"].as_u64() <= Some(restarts), "{vm}");
         let there = vm["ending"]["cause"] == cause
             && vm["restarts"] == restarts
             && !vm["nextStartAt"].is_null();
@@ -137,23 +151,30 @@ fn all_endings_are_recognised_on_every_machine_type() -> anyhow::Result<()> {
     })
 }
 
-#[test]
-fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
-    match check_delays() {
-        Err(error) if error.is::<Missed>() => check_delays(),
-        result => result,
+/// Crashes the VM `v` until it waits for 16 s, which leaves a test time to intervene. Returns this delay in milliseconds.
+/// `events` restarts were announced so far, and `in_a_row` of them count for the delay.
+fn crash_until_long_delay(cluster: &Cluster, events: usize, in_a_row: u64) -> anyhow::Result<u64> {
+    const LAST: u64 = 4;
+    for (nth, restarts) in (events + 1..).zip(in_a_row..=LAST) {
+        cluster.wait_vm(1, "v", "running")?;
+        crash(cluster, "v")?;
+        announced(cluster, nth, 1 << restarts, restarts + 1)?;
     }
+    let wait = wait_back_off(cluster, "v", "crash", LAST)?;
+    assert_eq!(wait, 1_000 << LAST);
+    Ok(wait)
 }
 
-fn check_delays() -> anyhow::Result<()> {
+#[test]
+fn restarts_are_delayed_longer_until_a_user_intervenes() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_image(1)?;
     create(&cluster, "v", &["--restart", "on-failure"])?;
     let session = tell(&cluster, "v", PANIC)?;
-    assert_eq!(wait_back_off(&cluster, "v", "panic", 0)?, 1_000);
+    announced(&cluster, 1, 1, 1)?;
     drop(session);
     wait_end(&cluster, "v", "panic", "running")?;
     crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 1)?, 2_000);
+    announced(&cluster, 2, 2, 2)?;
 
     // The number of restarts and the delay survive a restart of the agent.
     cluster.node_mut(1).kill()?;
@@ -164,8 +185,7 @@ fn check_delays() -> anyhow::Result<()> {
         (&vm["restarts"], &vm["nextStartAt"]),
         (&2.into(), &Value::Null)
     );
-    crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 2)?, 4_000);
+    crash_until_long_delay(&cluster, 2, 2)?;
 
     // A start by the user happens at once and resets the number of restarts.
     let node = cluster.node(1);
@@ -175,13 +195,9 @@ fn check_delays() -> anyhow::Result<()> {
         (&vm["state"], &vm["restarts"]),
         (&"running".into(), &0.into())
     );
-    crash(&cluster, "v")?;
-    assert_eq!(wait_back_off(&cluster, "v", "crash", 0)?, 1_000);
-    wait_end(&cluster, "v", "crash", "running")?;
+    let wait = crash_until_long_delay(&cluster, 5, 0)?;
 
     // A stop by the user cancels the restart.
-    crash(&cluster, "v")?;
-    let wait = wait_back_off(&cluster, "v", "crash", 1)?;
     node.fp(&["vm", "stop", "v"])?.success()?;
     let vm = cluster.vm(1, "v")?;
     assert_eq!(

@@ -1,4 +1,4 @@
-//! Package upgrades that replace QEMU while VMs still run on the old version.
+//! Package upgrades that replace QEMU while VMs still run on the old version, and a QEMU that VMs cannot reach.
 
 use std::{
     fs,
@@ -44,7 +44,7 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
 
     // The real QEMU, except for the version that it reports.
     let newer = format!(
-        "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 'QEMU emulator version 99.1.0'\nexec {} \"$@\"\n",
+        "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 'QEMU emulator version 99.1.0'\nexec '{}' \"$@\"\n",
         installed.display()
     );
     replace(&qemu, |new| {
@@ -81,4 +81,25 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
     node.fp(&["vm", "resume", "vm"])?.success()?;
     ensure!(shell(&cluster, 1, "vm", "cat /run/note")? == "kept\n");
     Ok(())
+}
+
+#[test]
+fn a_qemu_in_a_private_folder_is_reported_with_advice() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_minimal(1)?;
+    let private = cluster.folder().join("my programs");
+    fs::create_dir(&private)?;
+    fs::set_permissions(&private, fs::Permissions::from_mode(0o700))?;
+    let qemu = private.join("qemu");
+    symlink(installed()?, &qemu)?;
+    let qemu = qemu.display().to_string();
+    cluster.node_mut(1).restart_with(&["--qemu", &qemu])?;
+    cluster.wait_online(1)?;
+    let node = cluster.node(1);
+    let advice = format!("chmod o+x '{}'", private.display());
+    node.fp(&["vm", "create", "vm", "--image", "minimal", "--wait"])?
+        .refused(&[&qemu, "as the VM's user 18790", &advice])?;
+
+    fs::set_permissions(&private, fs::Permissions::from_mode(0o701))?;
+    node.fp(&["vm", "start", "vm"])?.success()?;
+    cluster.wait_vm(1, "vm", "running").map(drop)
 }

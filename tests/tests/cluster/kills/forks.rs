@@ -94,7 +94,9 @@ fn reset_and_suspend_survive_a_kill_at_each_step() -> anyhow::Result<()> {
 fn a_group_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let mut node = Node::start(&[])?;
     for member in ["db", "web"] {
-        let create = ["vm", "create", member, "--image", "tiny", "--group", "app"];
+        let create = [
+            "vm", "create", member, "--image", "minimal", "--group", "app",
+        ];
         node.fp(&[&create[..], &["--wait"]].concat())?;
         node.cluster.wait_pulses(member, 3)?;
     }

@@ -24,7 +24,7 @@ impl Node {
     /// Starts the node. During the parent's first capture, kills the agent at each failpoint in `first`.
     pub(super) fn start(first: &[String]) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(1)?;
-        cluster.import("tiny", "fp.pulse")?;
+        cluster.import_minimal("fp.pulse")?;
         let boot = cluster.folder().join("boot");
         fs::write(&boot, "first\n")?;
         let boot = boot.display().to_string();
@@ -42,7 +42,7 @@ impl Node {
         agent.set_options(&options);
         restart_with_failpoints(agent)?;
         cluster.wait_online(1)?;
-        let create = ["vm", "create", "parent", "--image", "tiny", "--wait"];
+        let create = ["vm", "create", "parent", "--image", "minimal", "--wait"];
         cluster.node(1).fp(&create)?.success()?;
         cluster.wait_pulses("parent", 3)?;
 

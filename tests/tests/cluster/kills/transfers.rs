@@ -21,13 +21,13 @@ use super::{
 /// Starts three nodes, two of them with failpoints, and a guest on the first that writes records.
 fn two_nodes_with_failpoints(vm: &str) -> anyhow::Result<Cluster> {
     let mut cluster = Cluster::start(3)?;
-    cluster.import("tiny", "fp.pulse")?;
+    cluster.import_minimal("fp.pulse")?;
     for number in [1, 2] {
         restart_with_failpoints(cluster.node_mut(number))?;
     }
     cluster.wait_online(3)?;
     let create = [
-        "vm", "create", vm, "--image", "tiny", "--node", "node1", "--wait",
+        "vm", "create", vm, "--image", "minimal", "--node", "node1", "--wait",
     ];
     cluster.node(3).fp(&create)?.success()?;
     cluster.wait_pulses(vm, 3)?;
