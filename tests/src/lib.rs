@@ -32,6 +32,8 @@ pub mod raw;
 pub mod requests;
 pub mod secrecy;
 pub mod session;
+#[cfg(test)]
+mod sizes;
 pub mod small_disk;
 pub mod soundness;
 mod timeouts;

@@ -1,0 +1,68 @@
+//! Checks that the filters in `.config/nextest.toml` name existing tests. The runner ignores a name that matches nothing,
+//! so a renamed test would silently leave the default set.
+
+use std::{fs, path::PathBuf};
+
+use crate::repository;
+
+/// Folders of the integration tests whose modules the filters name.
+const PROGRAMS: [&str; 6] = [
+    "qemu/tests/engine",
+    "raft/tests/consensus",
+    "tests/tests/access",
+    "tests/tests/cluster",
+    "tests/tests/forking",
+    "tests/tests/guests",
+];
+
+/// Returns the source files of a module such as `kills::forks`, in all test programs.
+fn sources(module: &str) -> impl Iterator<Item = PathBuf> {
+    let file = format!("{}.rs", module.replace("::", "/"));
+    let all = PROGRAMS.map(|program| repository().join(program).join(&file));
+    all.into_iter().filter(|path| path.exists())
+}
+
+/// True if a filter's argument matches a test. It must be `=MODULE::TEST` or `/^MODULE::/`.
+fn is_matched(argument: &str) -> bool {
+    if let Some((module, test)) = argument
+        .strip_prefix('=')
+        .and_then(|path| path.rsplit_once("::"))
+    {
+        let function = format!("fn {test}(");
+        return sources(module).any(|path| fs::read_to_string(path).unwrap().contains(&function));
+    }
+    let module = argument
+        .strip_prefix("/^")
+        .and_then(|rest| rest.strip_suffix("::/"));
+    module.is_some_and(|module| sources(module).next().is_some())
+}
+
+#[test]
+fn every_filter_of_the_runner_names_a_test() {
+    let settings = fs::read_to_string(repository().join(".config/nextest.toml")).unwrap();
+    let code = settings.lines().filter(|line| !line.starts_with('#'));
+    let filters = code.flat_map(|line| line.split("test(").skip(1));
+    let arguments: Vec<&str> = filters
+        .map(|rest| rest.split_once(')').unwrap().0)
+        .collect();
+    assert!(!arguments.is_empty());
+    for argument in arguments {
+        assert!(
+            is_matched(argument),
+            "test({argument}) matches no test, or is neither =MODULE::TEST nor /^MODULE::/"
+        );
+    }
+}
+
+#[test]
+fn wrong_names_are_noticed() {
+    assert!(is_matched("=kills::every_failpoint_is_tested") && is_matched("/^kills::forks::/"));
+    for wrong in [
+        "=kills::every_failpoint",
+        "=none::tutorial",
+        "/^none::/",
+        "tutorial",
+    ] {
+        assert!(!is_matched(wrong), "{wrong}");
+    }
+}
