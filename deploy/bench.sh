@@ -80,7 +80,7 @@ out=${out:-$(target_dir)/bench}
 build() { # [BENCHMARK]
     local profile=${FP_PROFILE:-dist} program=${1:-bench}
     say "building the agent and the benchmark"
-    cargo build --profile "$profile" --package fpagent --package fp-tests --bin fpagent --bin "$program"
+    cargo build --profile "$profile" --package fpagent --package fp-bench --bin fpagent --bin "$program"
     mkdir -p "$out"
     FPAGENT=${FPAGENT:-$(target_dir)/$profile/fpagent} find_fpagent
     bench=$(target_dir)/$profile/$program

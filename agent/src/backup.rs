@@ -171,7 +171,7 @@ impl Backup {
 
 #[cfg(test)]
 mod tests {
-    use raft::state::{Command, Proposal, apply};
+    use raft::state::{Found, Proposal, apply};
 
     use super::*;
 
@@ -181,11 +181,12 @@ mod tests {
             request: None,
             by: state::Actor::cluster(),
             now: 5,
-            command: Command::Found {
+            command: Found {
                 cluster: ClusterId(1),
                 name: "host-a".to_owned(),
                 address: "h:1".to_owned(),
-            },
+            }
+            .into(),
         };
         apply(&mut state, &found).unwrap();
         let about = About {
@@ -248,7 +249,7 @@ mod tests {
         let error = Backup::read(&impossible.to_bytes()).unwrap_err();
         assert!(matches!(error, BackupError::Impossible(_)), "{error}");
         let mut newer = backup(None);
-        newer.state.version = raft::version::newest() + 1;
+        newer.state.version = raft::version::NEWEST + 1;
         let error = Backup::read(&newer.to_bytes()).unwrap_err();
         let BackupError::Content(error) = error else {
             panic!("{error}");

@@ -149,13 +149,10 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
         .initrd
         .iter()
         .map(|blob| file(v1::ImageFileKind::Initrd, blob, 0));
-    let disk = image
-        .disk
-        .iter()
-        .map(|disk| match state.is_layer(image.id) {
-            true => file(v1::ImageFileKind::Layer, &disk.blob, 0),
-            false => file(v1::ImageFileKind::Disk, &disk.blob, disk.virtual_bytes),
-        });
+    let disk = image.disk.iter().map(|disk| match image.is_layer {
+        true => file(v1::ImageFileKind::Layer, &disk.blob, 0),
+        false => file(v1::ImageFileKind::Disk, &disk.blob, disk.virtual_bytes),
+    });
     v1::Image {
         id: image.id.to_string(),
         owner: image.ownership.owner.clone(),
@@ -172,7 +169,7 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
             .collect(),
         created_at: Some(timestamp(image.created_at)),
         guest_agent: guest_agent_message(image.guest_agent).into(),
-        firmware: match state.firmware.get(&image.id) {
+        firmware: match image.firmware {
             None => v1::Firmware::Unspecified,
             Some(Firmware::Bios) => v1::Firmware::Bios,
             Some(Firmware::Uefi) => v1::Firmware::Uefi,

@@ -1,7 +1,8 @@
 //! The cluster's desired state, replicated through Raft.
 //!
 //! - [`state`]: data model, commands and their application. Pure.
-//! - [`stored`] and [`codec`]: encoding for disk and network.
+//! - `layout` and [`codec`]: encoding for disk and network.
+//! - [`version`] and [`features`]: what agents of different releases may write.
 //! - [`log`]: persistent Raft log and vote, in sled.
 //! - [`consensus`]: a Raft member with proposals and linearizable reads, for any state machine.
 //! - [`node`]: combines [`consensus`] and [`state`]. The agent uses only this module.
@@ -12,10 +13,11 @@ extern crate self as raft;
 
 pub mod codec;
 pub mod consensus;
+pub mod features;
+mod layout;
 pub mod log;
 pub mod node;
 pub mod records;
 pub mod state;
-pub mod stored;
 pub mod types;
 pub mod version;

@@ -4,9 +4,13 @@
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
+    time::Duration,
 };
 
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 pub use crate::consensus::{
     AWAY, BeginError, Caller, Config, DialError, Dialer, InitializeError, Leading, ReadError,
@@ -18,6 +22,9 @@ use crate::{
     log::Identity,
     state::{ClusterId, Node, NodeId, Outcome, Proposal, State, apply},
 };
+
+/// How long a proposal waits for nodes that have not reported their features.
+const FEATURE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state after an applied batch. `view` is the state, which includes the log up to `index`.
 pub type Published = consensus::Published<Arc<State>>;
@@ -44,7 +51,9 @@ impl App for Replicated {
         let proposal = codec::decode_proposal(proposal).map_err(unreadable)?;
         // Clones the state only if readers still hold the previous version.
         let outcome = apply(Arc::make_mut(&mut self.0), &proposal);
-        Ok(codec::encode_outcome(&outcome))
+        // A log can contain a feature that a newer agent of this node had reported.
+        codec::check_features(&self.0).map_err(unreadable)?;
+        Ok(codec::encode_outcome(&outcome, self.0.version))
     }
 
     fn view(&self) -> Arc<State> {
@@ -80,6 +89,39 @@ pub enum ProposeError {
     /// The leader's answer cannot be decoded: a newer version encoded it.
     #[error("the leader's answer cannot be read")]
     Answer(#[from] CodecError),
+    /// The proposal was not sent, because it uses a feature that the cluster has not enabled.
+    #[error(
+        "this needs the feature {feature:?}, which the cluster has not enabled: {}",
+        held_back_by(nodes)
+    )]
+    Feature {
+        /// The feature.
+        feature: &'static str,
+        /// The names of the nodes that hold it back.
+        nodes: Vec<String>,
+    },
+}
+
+/// Says which nodes keep the cluster from an upgrade. `nodes` are their names.
+pub fn held_back_by(nodes: &[String]) -> String {
+    match nodes {
+        [] => "the leader has yet to enable it".to_owned(),
+        [node] => format!("node {node} holds it back"),
+        nodes => format!("nodes {} hold it back", nodes.join(", ")),
+    }
+}
+
+/// Encodes a proposal so that every member of the cluster can read and apply it.
+fn encode(proposal: &Proposal, state: &State) -> Result<Vec<u8>, ProposeError> {
+    // This node's state may be older than the leader's. That is safe: older formats stay readable, and features stay
+    // enabled.
+    let (record, features) = codec::encode_proposal_with_features(proposal, state.version);
+    let Some(feature) = features.into_iter().find(|one| !state.has_feature(one)) else {
+        return Ok(record);
+    };
+    let nodes = state.holding_back(feature).into_iter();
+    let nodes = nodes.map(|node| node.name.clone()).collect();
+    Err(ProposeError::Feature { feature, nodes })
 }
 
 impl ProposeError {
@@ -163,27 +205,45 @@ impl Handle {
     ///
     /// Repeats the attempt until the deadline, or until there has been no majority for 2 seconds. The command may
     /// therefore be applied twice, so a proposal without a request id must be idempotent.
+    ///
+    /// A proposal that uses a feature fails if a node holds the feature back.
     pub async fn propose(
         &self,
         proposal: &Proposal,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        // This node's version may be older than the leader's. That is safe: an older format is always readable.
-        let version = self.0.view().borrow().view.version;
-        let proposed = self
-            .0
-            .propose(codec::encode_proposal(proposal, version), deadline)
-            .await?;
+        let mut record = encode(proposal, &self.state());
+        if let Err(ProposeError::Feature { feature, .. }) = record {
+            self.wait_for_feature(feature, deadline).await;
+            record = encode(proposal, &self.state());
+        }
+        let proposed = self.0.propose(record?, deadline).await?;
         Ok(codec::decode_outcome(&proposed.outcome)?)
     }
 
     /// Proposes a command once, if this node is the leader. If the leadership ends during the call, the outcome is
     /// unknown.
     pub async fn propose_leading(&self, proposal: &Proposal) -> Result<Outcome, ProposeError> {
-        let version = self.0.view().borrow().view.version;
-        let proposal = codec::encode_proposal(proposal, version);
-        let proposed = self.0.propose_leading(proposal).await?;
+        let record = encode(proposal, &self.state())?;
+        let proposed = self.0.propose_leading(record).await?;
         Ok(codec::decode_outcome(&proposed.outcome)?)
+    }
+
+    /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its features
+    /// within moments.
+    async fn wait_for_feature(&self, feature: &str, deadline: Instant) {
+        let mut published = self.published();
+        let is_decided = |now: &Published| {
+            now.view.has_feature(feature) || now.view.lacking(feature).next().is_some()
+        };
+        let deadline = deadline.min(Instant::now() + FEATURE_TIMEOUT);
+        // The caller checks the state again, however the wait ends.
+        drop(timeout_at(deadline, published.wait_for(is_decided)).await);
+    }
+
+    /// Returns the state as this node has applied it.
+    pub fn state(&self) -> Arc<State> {
+        Arc::clone(&self.0.view().borrow().view)
     }
 
     /// Confirms with a majority that this node is the leader. Returns `None` if it is not, or if the majority does not

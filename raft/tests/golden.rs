@@ -1,9 +1,8 @@
 //! Checks that released storage formats stay readable, and are still written in the same way.
 //!
-//! Each line of a file in `tests/golden/v1` contains the name of a record and its bytes in hexadecimal. These records were
-//! released. If one of them can no longer be decoded, the change needs a new format, like `stored::v2`; do not replace
-//! the record. `tests/golden/v2` contains only records that differ in version 2. To add records, or to change a format
-//! before its release, run
+//! Each line of a file in `tests/golden` contains the name of a record and its bytes in hexadecimal. Never replace a
+//! released record: if it can no longer be decoded or is written differently, a fixed part of a layout has changed.
+//! `v2` contains only records that differ from those of version 1. To add records, run
 //!
 //! ```text
 //! cargo test -p fp-raft --test golden -- --ignored write_the_golden_files
@@ -17,9 +16,11 @@ mod samples;
 use std::{collections::BTreeMap, fmt::Write as _, fs, path::PathBuf, sync::Arc};
 
 use raft::{
-    codec,
+    codec, features,
     state::{
-        Actor, Command, Firmware, FirstBoot, ImageId, NodePort, ObjectId, Proposal, State, VmId,
+        Actor, CancelOperation, Command, EnableFeatures, Firmware, FirstBoot, ImageId, ImportImage,
+        NodePort, ObjectId, Outcome, Proposal, Purged, ReportPorts, ResizeVm, SetBootTimeout,
+        State, VmId,
     },
 };
 
@@ -67,7 +68,7 @@ fn proposals() -> Records {
 fn outcomes() -> Records {
     samples::outcomes()
         .into_iter()
-        .map(|(name, outcome)| (name, codec::encode_outcome(&outcome)))
+        .map(|(name, outcome)| (name, codec::encode_outcome(&outcome, 1)))
         .collect()
 }
 
@@ -123,41 +124,39 @@ fn second_proposals() -> Vec<(&'static str, Proposal)> {
     let all = samples::proposals()
         .into_iter()
         .map(|(_, proposal)| proposal);
-    let is_create = |proposal: &Proposal| matches!(proposal.command, Command::CreateVm { .. });
+    let is_create = |proposal: &Proposal| matches!(proposal.command, Command::CreateVm(_));
     let mut create = all.clone().find(is_create).unwrap();
-    if let Command::CreateVm {
-        node_ports,
-        first_boot,
-        ..
-    } = &mut create.command
-    {
-        node_ports.insert(22, 2222);
-        *first_boot = Some(some_first_boot());
+    if let Command::CreateVm(create) = &mut create.command {
+        create.node_ports.insert(22, 2222);
+        create.first_boot = Some(some_first_boot());
     }
-    let is_import = |proposal: &Proposal| matches!(proposal.command, Command::ImportImage { .. });
+    let is_import = |proposal: &Proposal| matches!(proposal.command, Command::ImportImage(_));
     let mut import = all.clone().find(is_import).unwrap();
-    if let Command::ImportImage { firmware, .. } = &mut import.command {
+    if let Command::ImportImage(ImportImage { firmware, .. }) = &mut import.command {
         *firmware = Some(Firmware::Uefi);
     }
     let report = Proposal {
-        command: Command::ReportPorts {
+        command: ReportPorts {
             vm: VmId(5),
             ports: [(22, 2222), (65_535, 1)].into(),
-        },
+        }
+        .into(),
         ..create.clone()
     };
     let resize = Proposal {
-        command: Command::ResizeVm {
+        command: ResizeVm {
             vm: "web".into(),
             disk_bytes: 1 << 30,
-        },
+        }
+        .into(),
         ..create.clone()
     };
     let timeout = Proposal {
-        command: Command::SetBootTimeout {
+        command: SetBootTimeout {
             image: "tiny".into(),
             boot_timeout_ms: 300_000,
-        },
+        }
+        .into(),
         ..create.clone()
     };
     [
@@ -181,17 +180,30 @@ fn some_first_boot() -> FirstBoot {
     }
 }
 
-fn second_state() -> State {
+/// What remains of the record `state` of version 2: most entries of its side tables describe no object.
+fn sparse_second_state() -> State {
     let mut state = samples::state();
     state.version = 2;
-    let port = |port, chosen| NodePort { port, chosen };
-    let ports = [(22, port(2222, true)), (80, port(40_000, false))];
-    state.ports.insert(VmId(5), ports.into());
-    state.firmware.insert(ImageId(3), Firmware::Bios);
-    state
-        .first_boots
-        .insert(VmId(5), Arc::new(some_first_boot()));
     samples::attachments::add_to(&mut state);
+    state
+}
+
+/// A state with an entry in each side table of version 2.
+fn second_state() -> State {
+    let mut state = sparse_second_state();
+    let port = |port, chosen| NodePort { port, chosen };
+    let vm = state.vms.values().next().unwrap().id;
+    state.vms.change(&vm, |vm| {
+        vm.ports = [(22, port(2222, true)), (80, port(40_000, false))].into();
+        vm.first_boot = Some(Arc::new(some_first_boot()));
+    });
+    let image = Arc::make_mut(state.images.get_mut(&ImageId(0x31)).unwrap());
+    (image.firmware, image.is_layer) = (Some(Firmware::Bios), true);
+    let snapshot = *state.snapshots.keys().next().unwrap();
+    Arc::make_mut(state.snapshots.get_mut(&snapshot).unwrap())
+        .spec
+        .attachments = samples::attachments::attachments();
+    state.certificates.values_mut().next().unwrap().key_hash = Some([5; 32]);
     state
 }
 
@@ -199,9 +211,14 @@ fn second() -> Records {
     let record = |(name, proposal): (&str, Proposal)| {
         (name.to_owned(), codec::encode_proposal(&proposal, 2))
     };
-    let state = ("state".to_owned(), codec::encode_state(&second_state()));
+    let state = (
+        "whole-state".to_owned(),
+        codec::encode_state(&second_state()),
+    );
+    // Cannot be written again: see `sparse_second_state`.
+    let sparse = read("v2/all.hex").remove_entry("state");
     let proposals = second_proposals().into_iter().map(record);
-    proposals.chain([state]).collect()
+    proposals.chain([state]).chain(sparse).collect()
 }
 
 #[test]
@@ -211,9 +228,90 @@ fn the_second_version_is_read_as_it_was_written() {
         let read = codec::decode_proposal(&golden[name]).unwrap();
         assert_eq!(read, proposal, "{name}: {HINT}");
     }
-    let read = codec::decode_state(&golden["state"]).unwrap();
-    assert_eq!(read, second_state(), "{HINT}");
+    for (name, state) in [
+        ("state", sparse_second_state()),
+        ("whole-state", second_state()),
+    ] {
+        assert_eq!(
+            codec::decode_state(&golden[name]).unwrap(),
+            state,
+            "{name}: {HINT}"
+        );
+    }
     assert_eq!(second(), golden, "{HINT}");
+}
+
+fn third_proposals() -> Vec<(String, Proposal)> {
+    let mut all = samples::proposals();
+    let second = second_proposals().into_iter();
+    all.extend(second.map(|(name, proposal)| (format!("second-{name}"), proposal)));
+    let features = || ["one".to_owned(), "two".to_owned()].into();
+    for (_, proposal) in &mut all {
+        match &mut proposal.command {
+            Command::Join(join) => join.features = features(),
+            Command::ReportNode(report) => report.capacity.features = features(),
+            _ => {}
+        }
+    }
+    let enable = Proposal {
+        command: EnableFeatures {
+            features: features(),
+        }
+        .into(),
+        ..all[0].1.clone()
+    };
+    all.push(("enable-features".to_owned(), enable));
+    all
+}
+
+fn third_outcomes() -> Vec<(String, Outcome)> {
+    [samples::outcomes(), samples::coded_outcomes()].concat()
+}
+
+fn third_state() -> State {
+    State {
+        version: 3,
+        features: [features::SERVING_EVENTS.to_owned()].into(),
+        ..second_state()
+    }
+}
+
+fn third() -> [(&'static str, Records); 3] {
+    let proposals = third_proposals()
+        .into_iter()
+        .map(|(name, one)| (name, codec::encode_proposal(&one, 3)));
+    let outcomes = third_outcomes()
+        .into_iter()
+        .map(|(name, one)| (name, codec::encode_outcome(&one, 3)));
+    let states = [("full".to_owned(), codec::encode_state(&third_state()))];
+    [
+        ("v3/proposals.hex", proposals.collect()),
+        ("v3/outcomes.hex", outcomes.collect()),
+        ("v3/states.hex", states.into()),
+    ]
+}
+
+#[test]
+fn the_third_version_is_read_as_it_was_written() {
+    let [proposals, outcomes, states] = third().map(|(file, records)| {
+        assert_eq!(records, read(file), "{file}: {HINT}");
+        records
+    });
+    for (name, proposal) in third_proposals() {
+        assert_eq!(
+            codec::decode_proposal(&proposals[&name]).unwrap(),
+            proposal,
+            "{name}"
+        );
+    }
+    for (name, outcome) in third_outcomes() {
+        assert_eq!(
+            codec::decode_outcome(&outcomes[&name]).unwrap(),
+            outcome,
+            "{name}"
+        );
+    }
+    assert_eq!(codec::decode_state(&states["full"]).unwrap(), third_state());
 }
 
 #[test]
@@ -223,12 +321,20 @@ fn write_the_golden_files() {
     write("v1/outcomes.hex", &outcomes());
     write("v1/states.hex", &states());
     write("v2/all.hex", &second());
+    for (file, records) in third() {
+        write(file, &records);
+    }
 }
 
 #[test]
 fn what_is_cut_short_altered_or_from_the_future_is_refused() {
     let (_, proposal) = samples::proposals().into_iter().next().unwrap();
-    let record = codec::encode_proposal(&proposal, 1);
+    for version in 1..=raft::version::NEWEST {
+        check_damage(&codec::encode_proposal(&proposal, version));
+    }
+}
+
+fn check_damage(record: &[u8]) {
     for end in 0..record.len() {
         assert!(
             codec::decode_proposal(&record[..end]).is_err(),
@@ -237,7 +343,7 @@ fn what_is_cut_short_altered_or_from_the_future_is_refused() {
     }
     let longer: Vec<u8> = record.iter().copied().chain([0]).collect();
     assert!(codec::decode_proposal(&longer).is_err());
-    let next = raft::version::newest() as u8 + 1;
+    let next = raft::version::NEWEST as u8 + 1;
     let newer: Vec<u8> = [next]
         .into_iter()
         .chain(record[1..].iter().copied())
@@ -268,12 +374,13 @@ fn a_length_that_lies_allocates_nothing() {
 #[test]
 fn the_largest_proposals_are_read() {
     let limit = usize::try_from(codec::PROPOSAL_LIMIT).unwrap();
-    let one_long_text = Command::CancelOperation {
+    let one_long_text = CancelOperation {
         operation: "x".repeat(limit - 20),
-    };
+    }
+    .into();
     // The smallest possible items, two bytes each, so that their number is as large as possible.
     let objects = vec![ObjectId::Vm(VmId(1)); limit / 2 - 15];
-    let many_small_items = Command::Purged { node: 1, objects };
+    let many_small_items = Purged { node: 1, objects }.into();
     for command in [one_long_text, many_small_items] {
         let proposal = Proposal {
             request: None,

@@ -50,18 +50,24 @@ impl Cluster {
     /// Does the same as [`Cluster::start`], in the given folder.
     pub fn start_in(nodes: usize, folder: tempfile::TempDir) -> anyhow::Result<Self> {
         let network = link().map(|_| Network::of(nodes)).transpose()?;
-        Self::start_on(nodes, folder, network)
+        Self::start_on(nodes, folder, network, None)
     }
 
     /// Does the same as [`Cluster::start`], with each agent on a host of its own.
     pub fn start_apart(nodes: usize) -> anyhow::Result<Self> {
-        Self::start_on(nodes, folder()?, Some(Network::of(nodes)?))
+        Self::start_on(nodes, folder()?, Some(Network::of(nodes)?), None)
+    }
+
+    /// Does the same as [`Cluster::start`], with agents that run `program`, such as a released version.
+    pub fn start_running(nodes: usize, program: &str) -> anyhow::Result<Self> {
+        Self::start_on(nodes, folder()?, None, Some(program))
     }
 
     fn start_on(
         nodes: usize,
         folder: tempfile::TempDir,
         network: Option<Network>,
+        program: Option<&str>,
     ) -> anyhow::Result<Self> {
         panics::keep();
         let mut cluster = Self {
@@ -71,7 +77,7 @@ impl Cluster {
             network,
         };
         for number in 1..=nodes {
-            cluster.add_numbered(number)?;
+            cluster.add_numbered(number, program)?;
         }
         // Each node learns from the others' lease renewals that they are online, and uses this to answer requests.
         cluster.wait_online(nodes)?;

@@ -54,7 +54,7 @@ pub(crate) fn token(
     vm: VmId,
     purpose: Purpose,
 ) -> Option<String> {
-    let signer = hmac::Key::new(hmac::HMAC_SHA256, state.keys.get(&key)?);
+    let signer = hmac::Key::new(hmac::HMAC_SHA256, &state.certificates.get(&key)?.key_hash?);
     let tag = hmac::sign(
         &signer,
         &[&vm.0.to_be_bytes()[..], &[purpose as u8]].concat(),
@@ -80,8 +80,19 @@ mod tests {
     #[test]
     fn a_token_fits_one_key_one_sandbox_and_one_purpose() {
         let (mut state, key, other) = (State::new(), CertificateId(1), CertificateId(2));
-        state.keys.insert(key, [1; 32]);
-        state.keys.insert(other, [2; 32]);
+        for (id, byte) in [(key, 1), (other, 2)] {
+            let record = raft::state::Certificate {
+                name: id.to_string(),
+                owner: "ann".into(),
+                role: raft::state::Role::Operator,
+                created_at: 0,
+                expires_at: 1,
+                revoked_at: None,
+                authority: [0; 32],
+                key_hash: Some([byte; 32]),
+            };
+            state.certificates.insert(id, record);
+        }
         let text = token(&state, key, VmId(7), Purpose::Ports).unwrap();
         assert_eq!(
             key_of_token(&state, &text, VmId(7), Purpose::Ports),

@@ -7,7 +7,10 @@ use proto::v1::{
     NodeAuthority, ReplaceAuthorityRequest,
 };
 use qemu::failpoint;
-use raft::state::{AuthorityCertificate, Command, Kind, Rejection, ReplacementPhase, State};
+use raft::state::{
+    AuthorityCertificate, FinishAuthority, Kind, Problem, Rejection, ReplaceAuthority,
+    ReplacementPhase, State,
+};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use trust::{
@@ -55,7 +58,7 @@ impl Api {
             data.stage_authority(&new).map_err(internal)?;
             failpoint::reached("authority.laid");
         }
-        let command = Command::ReplaceAuthority {
+        let command = ReplaceAuthority {
             old: stated(own.certificate().to_vec())?,
             new: match further {
                 Some(further) => further.new.clone(),
@@ -63,7 +66,8 @@ impl Api {
             },
             cross: cross.to_vec(),
             is_compromised,
-        };
+        }
+        .into();
         let changed = self.change(&by, key, command, deadline).await;
         if is_made && matches!(changed, Err(ApiError::Rejected(_))) {
             data.unstage_authority().map_err(internal)?;
@@ -85,7 +89,7 @@ impl Api {
             false => "every node is renewed".to_owned(),
         });
         let key = request_key(&request, |request| &mut request.request_id);
-        self.change(&by, key, Command::FinishAuthority { force }, deadline)
+        self.change(&by, key, FinishAuthority { force }.into(), deadline)
             .await?;
         Ok(Response::new(self.authority(deadline).await?))
     }
@@ -145,8 +149,9 @@ pub(super) fn check_signs(own: &Authority, known: Option<&Known>) -> Result<(), 
     Err(ApiError::Rejected(Rejection::WrongState {
         kind: Kind::Authority,
         name: hex(Some(own.fingerprint())).chars().take(16).collect(),
-        problem: "was replaced, and this node starts to use the new one within seconds: try again"
-            .to_owned(),
+        problem: Problem::text(
+            "was replaced, and this node starts to use the new one within seconds: try again",
+        ),
     }))
 }
 

@@ -3,7 +3,9 @@
 use std::time::{Duration, SystemTime};
 
 use proto::v1::{Certificate, CreateCertificateRequest, CreateCertificateResponse};
-use raft::state::{self, Actor, CertificateId, Command, RequestKey, Response as Outcome};
+use raft::state::{
+    self, Actor, CertificateId, Command, IssueCertificate, RequestKey, Response as Outcome,
+};
 use tokio::time::Instant;
 use trust::{TrustError, authority::UserCertificate};
 use ulid::Ulid;
@@ -81,7 +83,7 @@ impl Api {
         // A client that repeats the request after a lost answer has a new key.
         body.csr.clear();
         let key = request_key(&body, |request| &mut request.request_id);
-        let command = Command::IssueCertificate {
+        let command = IssueCertificate {
             id,
             name: request.name.clone(),
             owner,
@@ -89,7 +91,8 @@ impl Api {
             expires_at,
             authority: authority.fingerprint(),
             replace: request.replace,
-        };
+        }
+        .into();
         let (id, recorded) = self.change_certificate(by, key, command, deadline).await?;
         if recorded.authority != authority.fingerprint() {
             let problem = "was used for a certificate of an authority that has been replaced since: use a new one";
@@ -118,8 +121,7 @@ impl Api {
     ) -> Result<Vec<Certificate>, ApiError> {
         let (state, now) = (self.read(deadline).await?, self.node.cluster.now());
         let all = state.certificates.iter();
-        let wanted =
-            all.filter(|(id, one)| one.expires_at > now && state.keys.contains_key(id) == keys);
+        let wanted = all.filter(|(_, one)| one.expires_at > now && one.key_hash.is_some() == keys);
         Ok(wanted
             .map(|(id, one)| convert::certificate(*id, one))
             .collect())

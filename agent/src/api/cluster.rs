@@ -15,7 +15,7 @@ use proto::v1::{
     ListTokensResponse, ReplaceAuthorityRequest, RevokeCertificateRequest, RevokeTokenRequest,
     RevokeTokenResponse, Token, cluster_service_server::ClusterService,
 };
-use raft::state::{Actor, Command, Owned, State, TokenId};
+use raft::state::{Actor, CreateToken, Owned, RevokeCertificate, RevokeToken, State, TokenId};
 use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 use trust::{audit, replacement::Known, token::JoinToken};
@@ -88,6 +88,7 @@ impl ClusterService for Api {
                     .map_err(|error| ApiError::Internal(chain(&error)))?,
             ),
             version: state.version,
+            features: state.features.iter().cloned().collect(),
         }))
     }
 
@@ -136,12 +137,13 @@ impl ClusterService for Api {
         let key_hash = token.key_hash().map_err(internal)?;
         let expires_at = self.node.cluster.now() + ttl.as_millis() as u64;
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::CreateToken {
+        let command = CreateToken {
             id: TokenId(id.0),
             key_hash,
             expires_at,
             authority,
-        };
+        }
+        .into();
         self.change(&by, key, command, deadline).await?;
         if !self
             .node
@@ -213,9 +215,10 @@ impl ClusterService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::RevokeCertificate {
+        let command = RevokeCertificate {
             certificate: request.certificate,
-        };
+        }
+        .into();
         let (id, certificate) = self.change_certificate(&by, key, command, deadline).await?;
         Ok(Response::new(convert::certificate(id, &certificate)))
     }
@@ -292,7 +295,7 @@ impl ClusterService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        self.change(&by, key, Command::RevokeToken { id: request.id }, deadline)
+        self.change(&by, key, RevokeToken { id: request.id }.into(), deadline)
             .await?;
         Ok(Response::new(RevokeTokenResponse {}))
     }

@@ -7,7 +7,7 @@ use proto::v1::{
     device_service_server::DeviceService,
 };
 use raft::{
-    state::{Actor, Command, HostDevice, NodeId, find_device},
+    state::{Actor, HostDevice, NodeId, ReclaimDevice, ReleaseDevice, find_device},
     version::SECOND,
 };
 use tokio::time::Instant;
@@ -27,12 +27,10 @@ impl DeviceService for Api {
         let (by, deadline) = asked(&request)?;
         let state = self.read(deadline).await?;
         let mut all = BTreeMap::new();
-        for (&node, present) in &state.devices {
+        for (&node, host) in &state.nodes {
+            let present = host.devices.iter().flat_map(|all| all.iter());
             // A released device is listed even while it is missing.
-            for device in present
-                .iter()
-                .chain(state.released_on(node).map(|one| &one.device))
-            {
+            for device in present.chain(state.released_on(node).map(|one| &one.device)) {
                 all.insert(
                     (state.node_name(node), &device.address),
                     (node, device.clone()),
@@ -63,11 +61,12 @@ impl DeviceService for Api {
         } = request;
         self.require_version(SECOND, deadline, "VMs cannot have devices")
             .await?;
-        let release = Command::ReleaseDevice {
+        let release = ReleaseDevice {
             node: node.clone(),
             address: address.clone(),
             name,
-        };
+        }
+        .into();
         self.change(&by, key, release, deadline).await?;
         let is_tried = |device: &HostDevice| device.is_ready || !device.problem.is_empty();
         let device = self
@@ -79,7 +78,7 @@ impl DeviceService for Api {
         // Otherwise the node would take the device as soon as the host leaves it unused for a moment.
         self.node
             .cluster
-            .report(Command::ReclaimDevice { node, address })
+            .report(ReclaimDevice { node, address }.into())
             .await;
         Err(Status::from(ApiError::HostUnfit {
             problem: format!(
@@ -100,10 +99,11 @@ impl DeviceService for Api {
         let ReclaimDeviceRequest { node, address, .. } = request;
         self.require_version(SECOND, deadline, "VMs cannot have devices")
             .await?;
-        let reclaim = Command::ReclaimDevice {
+        let reclaim = ReclaimDevice {
             node: node.clone(),
             address: address.clone(),
-        };
+        }
+        .into();
         self.change(&by, key, reclaim, deadline).await?;
         let device = self.reported(&by, (&node, &address), |device| !device.is_ready, deadline);
         Ok(Response::new(device.await?))

@@ -9,9 +9,9 @@ use proto::{
     v1::{ForkRequest, ForkResponse, ForkedVm},
 };
 use raft::state::{
-    Actor, Candidate, CaptureMode, Command, Constraints, ForkSource, Kind, MAX_CHILDREN, Millis,
-    NodeId, Operation, OperationId, OperationState, Placing, Rejection, Response, State, Wanted,
-    names, places_of_fork,
+    Actor, Candidate, CaptureMode, Constraints, Fork, ForkSource, Kind, MAX_CHILDREN, Millis,
+    NodeId, Operation, OperationId, OperationState, Placing, Problem, Rejection, Response, State,
+    Wanted, names, places_of_fork,
 };
 use tokio::{
     sync::oneshot,
@@ -93,7 +93,7 @@ fn located(
                 .ok_or_else(|| Rejection::WrongState {
                     kind: Kind::Snapshot,
                     name: snapshot.clone(),
-                    problem: "is on no node".to_owned(),
+                    problem: Problem::text("is on no node"),
                 })?;
             Ok((*node, Source::Snapshot(found.id)))
         }
@@ -123,10 +123,10 @@ impl Api {
         let placing = placing(&request, &constraints)?;
         let candidates = self.node.candidates();
         audit::about(|| forked(by, &source));
-        let mut attach = self
+        let attach = self
             .attach(&request.layers, request.devices.as_ref(), deadline)
             .await?;
-        attach.serving = self
+        let serving = self
             .serving(
                 request.sleep_after_ms,
                 request.sandbox.as_ref(),
@@ -169,7 +169,7 @@ impl Api {
                 .prepare_fork(&source, operation, &placing, &wanted, mode)
                 .unwrap_or_default(),
         };
-        let command = Command::Fork {
+        let command = Fork {
             operation,
             source,
             count: request.count,
@@ -186,7 +186,9 @@ impl Api {
             candidates,
             life,
             expires_at: self.expiry(),
-        };
+            serving,
+        }
+        .into();
         let id = match self.change(by, key, command, deadline).await? {
             Response::Operation(id) => id,
             other => return Err(unexpected(other)),

@@ -8,8 +8,8 @@ use proto::v1::{
 };
 use raft::{
     state::{
-        self, CertificateId, Command, GatewayCommand, Response as Outcome, Sandbox, Serving,
-        ServingChange, names,
+        self, CertificateId, CreateKey, Response as Outcome, RevokeCertificate, Sandbox, Serving,
+        ServingChange, SetServing, names,
     },
     version::SECOND,
 };
@@ -46,9 +46,10 @@ impl GatewayService for Api {
             expires_at: now + lifetime(request.ttl_seconds)?,
             revoked_at: None,
             authority: self.node.cluster.authority().fingerprint(),
+            key_hash: None,
         };
         let id = CertificateId(Ulid::new().0);
-        let command = Command::Gateway(GatewayCommand::CreateKey { id, record, hash });
+        let command = CreateKey { id, record, hash }.into();
         let (id, record) = self.change_certificate(&by, key, command, deadline).await?;
         Ok(Response::new(convert::certificate(id, &record)))
     }
@@ -70,7 +71,7 @@ impl GatewayService for Api {
         let key = request_key(&request, |request| &mut request.request_id);
         let state = self.read(deadline).await?;
         let is_key = names::certificate(&state, &request.key)
-            .is_ok_and(|(id, _)| state.keys.contains_key(&id));
+            .is_ok_and(|(_, record)| record.key_hash.is_some());
         if !is_key && !self.was_carried_out(&by, &key) {
             return Err(invalid(
                 "key",
@@ -78,9 +79,10 @@ impl GatewayService for Api {
             )
             .into());
         }
-        let command = Command::RevokeCertificate {
+        let command = RevokeCertificate {
             certificate: request.key,
-        };
+        }
+        .into();
         let (id, record) = self.change_certificate(&by, key, command, deadline).await?;
         Ok(Response::new(convert::certificate(id, &record)))
     }
@@ -110,10 +112,11 @@ impl GatewayService for Api {
         };
         self.require_version(SECOND, deadline, "VMs cannot sleep or have public ports")
             .await?;
-        let command = Command::Gateway(GatewayCommand::SetServing {
+        let command = SetServing {
             vm: request.vm,
             change,
-        });
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => Ok(Response::new(self.vm_message(&by, id).await?)),
             other => Err(unexpected(other).into()),

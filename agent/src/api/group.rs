@@ -11,7 +11,8 @@ use proto::v1::{
     ForkedVm, Group, GroupCopy, GroupMember, ListGroupsResponse,
 };
 use raft::state::{
-    Actor, Command, NodeId, ObjectId, Operation, OperationId, Response, State, Vm, VmId, names,
+    Actor, DeleteGroup, ForkGroup, NodeId, ObjectId, Operation, OperationId, Response, State, Vm,
+    VmId, names,
 };
 use tokio::time::Instant;
 use ulid::Ulid;
@@ -31,7 +32,7 @@ impl Api {
         self.has_room()?;
         let key = request_key(&request, |request| &mut request.request_id);
         let mode = convert::capture_mode(request.mode());
-        let command = Command::ForkGroup {
+        let command = ForkGroup {
             operation: OperationId::from_ulid(Ulid::new().0),
             count: request.count,
             name: Some(request.name).filter(|name| !name.is_empty()),
@@ -40,7 +41,8 @@ impl Api {
             candidates: self.node.candidates(),
             expires_at: self.expiry(),
             group: request.group,
-        };
+        }
+        .into();
         let id = match self.change(by, key, command, deadline).await? {
             Response::Operation(id) => id,
             other => return Err(unexpected(other)),
@@ -112,10 +114,11 @@ impl Api {
         let members: Vec<VmId> = names::group(&state, by, &request.group)
             .map(|members| members.iter().map(|vm| vm.id).collect())
             .unwrap_or_default();
-        let command = Command::DeleteGroup {
+        let command = DeleteGroup {
             group: request.group,
             force: request.force,
-        };
+        }
+        .into();
         match self.change(by, key, command, deadline).await? {
             Response::Done => {}
             other => return Err(unexpected(other)),

@@ -11,7 +11,10 @@ use proto::v1::{
     import_image_request::Part,
 };
 use raft::{
-    state::{Command, ImageId, ObjectId, RequestKey, Response as Outcome, names},
+    state::{
+        DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
+        SetBootTimeout, names,
+    },
     version::SECOND,
 };
 use sha2::{Digest as _, Sha256};
@@ -71,7 +74,7 @@ impl ImageService for Api {
             )
             .await?;
         }
-        let command = Command::ImportImage {
+        let command = ImportImage {
             id: ImageId(Ulid::new().0),
             name: header.name,
             kernel: files.kernel,
@@ -88,7 +91,8 @@ impl ImageService for Api {
             firmware,
             is_layer: files.is_layer,
             node: self.node.cluster.here(),
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Image(id) => {
                 let state = self.node.cluster.state();
@@ -126,7 +130,7 @@ impl ImageService for Api {
             .images
             .values()
             .filter(|image| image.ownership.is_seen_by(&by))
-            .filter(|image| state.is_layer(image.id) == request.get_ref().layers)
+            .filter(|image| image.is_layer == request.get_ref().layers)
             .map(|image| convert::image(&state, &by, image))
             .collect();
         images.sort_by(|a, b| (&a.name, &a.owner).cmp(&(&b.name, &b.owner)));
@@ -158,15 +162,14 @@ impl ImageService for Api {
         audit::about(|| format!("image {}", request.image));
         let state = self.read(deadline).await?;
         names::image(&state, &by, &request.image).map_err(ApiError::from)?;
-        if state.version < SECOND {
-            let problem = "images cannot be changed before all agents of the cluster are upgraded";
-            return Err(ApiError::Unsupported(problem.to_owned()).into());
-        }
+        self.require_version(SECOND, deadline, "images cannot be changed")
+            .await?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::SetBootTimeout {
+        let command = SetBootTimeout {
             image: request.image,
             boot_timeout_ms: request.boot_timeout_ms,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Image(id) => {
                 let state = self.node.cluster.state();
@@ -198,9 +201,10 @@ impl ImageService for Api {
         self.change(
             &by,
             key,
-            Command::DeleteImage {
+            DeleteImage {
                 image: request.image,
-            },
+            }
+            .into(),
             deadline,
         )
         .await?;

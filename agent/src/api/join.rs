@@ -6,7 +6,7 @@ use proto::v1::{
     JoinRequest, JoinResponse, WithdrawJoinRequest, WithdrawJoinResponse,
     join_service_server::JoinService,
 };
-use raft::state::{self, Actor, Command, Response as Outcome};
+use raft::state::{self, Actor, Join, Response as Outcome, WithdrawJoin};
 use tonic::{Request, Response, Status};
 use trust::{names, tls::server::PeerRole};
 
@@ -54,13 +54,15 @@ impl JoinService for Api {
         body.csr.clear();
         let key = request_key(&body, |request| &mut request.request_id);
         let patience = self.node.newcomer_patience.as_millis() as u64;
-        let command = Command::Join {
+        let command = Join {
             start_by: self.node.cluster.now() + patience,
             key_hash,
             name: request.name.clone(),
             address: request.address,
             newest_version: request.newest_version,
-        };
+            features: request.features.into_iter().collect(),
+        }
+        .into();
         let id = match self
             .change(&Actor::cluster(), key, command, deadline)
             .await?
@@ -98,7 +100,7 @@ impl JoinService for Api {
     ) -> Result<Response<WithdrawJoinResponse>, Status> {
         let deadline = deadline(&request);
         let key_hash = token_hash(&request)?;
-        let command = Command::WithdrawJoin { key_hash };
+        let command = WithdrawJoin { key_hash }.into();
         // Safe to repeat: needs no request id.
         let outcome = self.node.cluster.propose(None, command, deadline).await;
         outcome.map_err(ApiError::from)?.map_err(ApiError::from)?;

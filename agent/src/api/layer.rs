@@ -9,7 +9,7 @@ use proto::v1::{
     layer_service_server::LayerService,
 };
 use raft::{
-    state::{Attach, Command, Power, Response as Outcome, VmId, names},
+    state::{Attach, Power, Response as Outcome, SetLayers, VmId, names},
     version::SECOND,
 };
 use tokio::time::Instant;
@@ -30,10 +30,11 @@ impl LayerService for Api {
         let key = request_key(&request, |request| &mut request.request_id);
         self.require_version(SECOND, deadline, "VMs cannot have layers")
             .await?;
-        let command = Command::SetLayers {
+        let command = SetLayers {
             vm: request.vm,
             to: attach::mounts(&request.layers),
-        };
+        }
+        .into();
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),

@@ -7,7 +7,8 @@ use proto::v1::{
     lease_service_server::LeaseService, set_keep_request::Object,
 };
 use raft::state::{
-    Command, LeaseId, Life, ObjectId, ObjectName, Response as Outcome, State, VmId, names,
+    CreateLease, EndLease, LeaseId, Life, ObjectId, ObjectName, RenewLease, Response as Outcome,
+    SetLife, State, VmId, names,
 };
 use tonic::{Request, Response, Status};
 use trust::audit;
@@ -30,10 +31,11 @@ impl LeaseService for Api {
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::CreateLease {
+        let command = CreateLease {
             id: LeaseId(Ulid::new().0),
             ttl: request.ttl_ms,
-        };
+        }
+        .into();
         let outcome = self.change(&by, key, command, deadline).await?;
         self.lease_message(outcome).map(Response::new)
     }
@@ -45,9 +47,10 @@ impl LeaseService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         audit::about(|| format!("lease {}", request.lease));
-        let command = Command::RenewLease {
+        let command = RenewLease {
             lease: request.lease,
-        };
+        }
+        .into();
         // Needs no request id: renewing a lease twice is harmless.
         let renewed = self
             .node
@@ -66,9 +69,10 @@ impl LeaseService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let before = self.read(deadline).await?;
-        let command = Command::EndLease {
+        let command = EndLease {
             lease: request.lease,
-        };
+        }
+        .into();
         let ended = match self.change(&by, key, command, deadline).await? {
             Outcome::EndedLease(id) => id,
             other => return Err(unexpected(other).into()),
@@ -113,7 +117,7 @@ impl LeaseService for Api {
                 return Err(ApiError::InvalidField { field, problem }.into());
             }
         };
-        let command = Command::SetLife { object, life };
+        let command = SetLife { object, life }.into();
         let outcome = self.change(&by, key, command, deadline).await?;
         let state = self.node.cluster.state();
         let life = match outcome {

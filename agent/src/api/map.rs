@@ -12,8 +12,8 @@ use proto::v1::{
 use raft::{
     node::Published,
     state::{
-        Command, ForkSource, Kind, MapAsker, MapId, MapJob, Millis, OperationId, Owned as _,
-        Rejection, Response as Outcome, names,
+        CancelMap, DeleteMap, ForkSource, Kind, MapAsker, MapId, MapJob, Millis, OperationId,
+        Owned as _, Rejection, Response as Outcome, StartMap, names,
     },
 };
 use tokio::sync::watch;
@@ -62,7 +62,7 @@ impl MapService for Api {
             0 => KEPT_FOR,
             asked => asked,
         };
-        let command = Command::StartMap {
+        let command = StartMap {
             id: MapId(Ulid::new().0),
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),
             asker,
@@ -73,7 +73,8 @@ impl MapService for Api {
             candidates: self.node.candidates(),
             kept_for,
             expires_at: self.expiry(),
-        };
+        }
+        .into();
         let outcome = self.change(&by, key, command, deadline).await?;
         self.map_message(outcome).map(Response::new)
     }
@@ -139,7 +140,7 @@ impl MapService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::CancelMap { map: request.map };
+        let command = CancelMap { map: request.map }.into();
         let outcome = self.change(&by, key, command, deadline).await?;
         self.map_message(outcome).map(Response::new)
     }
@@ -151,10 +152,11 @@ impl MapService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::DeleteMap {
+        let command = DeleteMap {
             map: request.map,
             force: request.force,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::DeletedMap(_) => Ok(Response::new(DeleteMapResponse {})),
             other => Err(unexpected(other).into()),

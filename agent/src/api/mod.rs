@@ -58,9 +58,15 @@ use proto::{
         vm_service_server::VmServiceServer,
     },
 };
+use raft::node::held_back_by;
 use raft::state::{
-    Actor, Command, ForkSource, GatewayCommand, LOCAL_OWNER, ObjectName, RequestKey, Response,
-    State,
+    Actor, CancelMap, CancelOperation, Command, CordonNode, CreateKey, CreateLease, CreateSnapshot,
+    CreateToken, CreateVm, DeleteGroup, DeleteImage, DeleteMap, DeleteNode, DeleteQuota,
+    DeleteSnapshot, DeleteVm, DrainNode, EndLease, Fork, ForkGroup, ForkSource, ImportImage,
+    IssueCertificate, Join, LOCAL_OWNER, LabelNode, MoveVm, ObjectName, ProtectVm, ReclaimDevice,
+    ReleaseDevice, RenewLease, ReplaceAuthority, ReplicateSnapshot, RequestKey, ResetVm, ResizeVm,
+    Response, RevokeCertificate, RevokeToken, SetBootTimeout, SetLayers, SetLife, SetPower,
+    SetQuota, SetServing, Share, StartMap, State, SuspendVm, TagSnapshot, WarmSnapshot,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -72,7 +78,7 @@ use trust::{
 };
 use ulid::Ulid;
 
-use crate::{errors::ApiError, leader::upgrade, node::Node};
+use crate::{errors::ApiError, node::Node};
 
 /// Deadline of a call without `grpc-timeout`.
 const DEFAULT_PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
@@ -227,16 +233,21 @@ impl Api {
     ) -> Result<(), ApiError> {
         // A new cluster starts with an older version, and raises it within moments.
         let is_known = |state: &Arc<State>| {
-            let is_held_back = upgrade::understood_by_all(state).is_some_and(|all| all < needed);
-            (state.version >= needed || is_held_back).then_some(state.version)
+            let is_held_back = state.common_version().is_some_and(|all| all < needed);
+            (state.version >= needed || is_held_back).then_some(())
         };
-        let version = self.node.cluster.wait_for(deadline, is_known).await;
-        match version.is_some_and(|version| version >= needed) {
-            true => Ok(()),
-            false => Err(ApiError::Unsupported(format!(
-                "{what} before all agents of the cluster are upgraded"
-            ))),
+        self.node.cluster.wait_for(deadline, is_known).await;
+        let state = self.node.cluster.state();
+        if state.version >= needed {
+            return Ok(());
         }
+        let nodes = state.nodes.values();
+        let older = nodes.filter(|node| node.newest_version().is_none_or(|newest| newest < needed));
+        let older: Vec<String> = older.map(|node| node.name.clone()).collect();
+        Err(ApiError::Unsupported(format!(
+            "{what} before all agents of the cluster are upgraded: {}",
+            held_back_by(&older)
+        )))
     }
 
     /// Returns an error if the disk has less free space than is reserved for the Raft log.
@@ -261,119 +272,118 @@ impl Api {
 /// Describes the object of a change for the audit log.
 fn subject(by: &Actor, command: &Command) -> String {
     match command {
-        Command::RevokeToken { id } => format!("token {id}"),
-        Command::IssueCertificate {
-            id,
+        Command::RevokeToken(RevokeToken { id }) => format!("token {id}"),
+        Command::IssueCertificate(IssueCertificate { id,
             name,
             owner,
             role,
-            ..
-        } => {
+            .. }) => {
             let role = unit_of(*role);
             match owner == name {
                 true => format!("certificate {id} of {name}, {role}"),
                 false => format!("certificate {id} of {name}, {role}, owner {owner}"),
             }
         }
-        Command::Gateway(GatewayCommand::CreateKey { id, record, .. }) => {
+        Command::CreateKey(CreateKey { id, record, .. }) => {
             let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
             format!("key {id} of {name}, {role}, owner {owner}")
         }
-        Command::Gateway(GatewayCommand::SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
-        Command::RevokeCertificate { certificate } => format!("certificate {certificate}"),
-        Command::ReplaceAuthority { is_compromised, .. } => match is_compromised {
+        Command::SetServing(SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
+        Command::RevokeCertificate(RevokeCertificate { certificate }) => format!("certificate {certificate}"),
+        Command::ReplaceAuthority(ReplaceAuthority { is_compromised, .. }) => match is_compromised {
             true => "authority, compromised".to_owned(),
             false => "authority".to_owned(),
         },
-        Command::Join { name, address, .. } => format!("node {name} at {address}"),
-        Command::LabelNode { node, .. }
-        | Command::CordonNode { node, .. }
-        | Command::DrainNode { node, .. }
-        | Command::DeleteNode { node, .. } => {
+        Command::Join(Join { name, address, .. }) => format!("node {name} at {address}"),
+        Command::LabelNode(LabelNode { node, .. })
+        | Command::CordonNode(CordonNode { node, .. })
+        | Command::DrainNode(DrainNode { node, .. })
+        | Command::DeleteNode(DeleteNode { node, .. }) => {
             format!("node {node}")
         }
-        Command::ReleaseDevice { node, address, .. } | Command::ReclaimDevice { node, address } => {
+        Command::ReleaseDevice(ReleaseDevice { node, address, .. }) | Command::ReclaimDevice(ReclaimDevice { node, address }) => {
             format!("device {address} of node {node}")
         }
-        Command::ImportImage { name, .. } => made(by, format!("image {name}")),
-        Command::DeleteImage { image } | Command::SetBootTimeout { image, .. } => {
+        Command::ImportImage(ImportImage { name, .. }) => made(by, format!("image {name}")),
+        Command::DeleteImage(DeleteImage { image }) | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
             format!("image {image}")
         }
-        Command::CreateVm { name, .. } => made(by, format!("VM {name}")),
-        Command::SetPower { vm, action } => format!("VM {vm}, {action:?}"),
-        Command::DeleteVm { vm, .. }
-        | Command::ResetVm { vm, .. }
-        | Command::ResizeVm { vm, .. }
-        | Command::SetLayers { vm, .. }
-        | Command::ProtectVm { vm, .. }
-        | Command::SuspendVm { vm, .. } => format!("VM {vm}"),
-        Command::MoveVm { vm, node, .. } => match node {
+        Command::CreateVm(CreateVm { name, .. }) => made(by, format!("VM {name}")),
+        Command::SetPower(SetPower { vm, action }) => format!("VM {vm}, {action:?}"),
+        Command::DeleteVm(DeleteVm { vm, .. })
+        | Command::ResetVm(ResetVm { vm, .. })
+        | Command::ResizeVm(ResizeVm { vm, .. })
+        | Command::SetLayers(SetLayers { vm, .. })
+        | Command::ProtectVm(ProtectVm { vm, .. })
+        | Command::SuspendVm(SuspendVm { vm, .. }) => format!("VM {vm}"),
+        Command::MoveVm(MoveVm { vm, node, .. }) => match node {
             Some(node) => format!("VM {vm}, to node {node}"),
             None => format!("VM {vm}"),
         },
-        Command::CreateSnapshot { vm, .. } => made(by, format!("VM {vm}")),
-        Command::Fork { source, .. } => forked(by, source),
-        Command::ForkGroup { group, .. } => made(by, format!("group {group}")),
-        Command::DeleteGroup { group, .. } => format!("group {group}"),
-        Command::CancelOperation { operation } => format!("operation {operation}"),
-        Command::TagSnapshot { snapshot, .. }
-        | Command::WarmSnapshot { snapshot, .. }
-        | Command::ReplicateSnapshot { snapshot, .. }
-        | Command::DeleteSnapshot { snapshot } => format!("snapshot {snapshot}"),
-        Command::Share { object, with, stop } => {
+        Command::CreateSnapshot(CreateSnapshot { vm, .. }) => made(by, format!("VM {vm}")),
+        Command::Fork(Fork { source, .. }) => forked(by, source),
+        Command::ForkGroup(ForkGroup { group, .. }) => made(by, format!("group {group}")),
+        Command::DeleteGroup(DeleteGroup { group, .. }) => format!("group {group}"),
+        Command::CancelOperation(CancelOperation { operation }) => format!("operation {operation}"),
+        Command::TagSnapshot(TagSnapshot { snapshot, .. })
+        | Command::WarmSnapshot(WarmSnapshot { snapshot, .. })
+        | Command::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
+        | Command::DeleteSnapshot(DeleteSnapshot { snapshot }) => format!("snapshot {snapshot}"),
+        Command::Share(Share { object, with, stop }) => {
             let what = called(object);
             let with = with.as_deref().unwrap_or("everyone");
             let shared = if *stop { "not shared" } else { "shared" };
             format!("{what}, {shared} with {with}")
         }
-        Command::CreateLease { id, .. } => made(by, format!("lease {id}")),
-        Command::RenewLease { lease } | Command::EndLease { lease } => format!("lease {lease}"),
-        Command::StartMap { id, source, .. } => format!("map {id} of {}", forked(by, source)),
-        Command::CancelMap { map } | Command::DeleteMap { map, .. } => format!("map {map}"),
-        Command::SetLife { object, .. } => called(object),
-        Command::SetQuota { owner, .. } | Command::DeleteQuota { owner } => {
+        Command::CreateLease(CreateLease { id, .. }) => made(by, format!("lease {id}")),
+        Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => format!("lease {lease}"),
+        Command::StartMap(StartMap { id, source, .. }) => format!("map {id} of {}", forked(by, source)),
+        Command::CancelMap(CancelMap { map }) | Command::DeleteMap(DeleteMap { map, .. }) => format!("map {map}"),
+        Command::SetLife(SetLife { object, .. }) => called(object),
+        Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
             format!("quota of {owner}")
         }
         // A token has an id but no name. The commands below come from nodes, not from users: they have no description.
-        Command::CreateToken { id, .. } => format!("token {id}"),
-        Command::Found { .. }
-        | Command::WithdrawJoin { .. }
-        | Command::ForgetNewcomers
-        | Command::MoveNode { .. }
+        Command::CreateToken(CreateToken { id, .. }) => format!("token {id}"),
+        Command::Found(_)
+        | Command::WithdrawJoin(_)
+        | Command::ForgetNewcomers(_)
+        | Command::MoveNode(_)
         // `authority::finish` describes this command itself.
-        | Command::FinishAuthority { .. }
-        | Command::SignWithNewAuthority { .. }
-        | Command::ReportTrust { .. }
-        | Command::ReportNode { .. }
-        | Command::RaiseVersion { .. }
-        | Command::ReportImage { .. }
-        | Command::ReportPorts { .. }
-        | Command::ReportLayers { .. }
-        | Command::ReportDevices { .. }
-        | Command::ReportVms { .. }
-        | Command::ReportSteps { .. }
-        | Command::SnapshotReady { .. }
-        | Command::GroupCaptured { .. }
-        | Command::ReportGroup { .. }
-        | Command::Arrive { .. }
-        | Command::StayOnNode { .. }
-        | Command::ReportChildren { .. }
-        | Command::FailOperation { .. }
-        | Command::CloseParts { .. }
-        | Command::PlaceMap { .. }
-        | Command::TakeMap { .. }
-        | Command::ReportMap { .. }
-        | Command::EndMap { .. }
-        | Command::Expire
-        | Command::LostSnapshot { .. }
-        | Command::HoldSnapshot { .. }
-        | Command::PlaceCopies { .. }
-        | Command::TakeScheduled { .. }
-        | Command::WakeNode { .. }
-        | Command::GuardVms { .. }
-        | Command::RestoreVms { .. }
-        | Command::SecureSnapshot { .. }
-        | Command::Purged { .. } => String::new(),
+        | Command::FinishAuthority(_)
+        | Command::SignWithNewAuthority(_)
+        | Command::ReportTrust(_)
+        | Command::ReportNode(_)
+        | Command::RaiseVersion(_)
+        | Command::EnableFeatures(_)
+        | Command::ReportImage(_)
+        | Command::ReportPorts(_)
+        | Command::ReportLayers(_)
+        | Command::ReportDevices(_)
+        | Command::ReportVms(_)
+        | Command::ReportSteps(_)
+        | Command::SnapshotReady(_)
+        | Command::GroupCaptured(_)
+        | Command::ReportGroup(_)
+        | Command::Arrive(_)
+        | Command::StayOnNode(_)
+        | Command::ReportChildren(_)
+        | Command::FailOperation(_)
+        | Command::CloseParts(_)
+        | Command::PlaceMap(_)
+        | Command::TakeMap(_)
+        | Command::ReportMap(_)
+        | Command::EndMap(_)
+        | Command::Expire(_)
+        | Command::LostSnapshot(_)
+        | Command::HoldSnapshot(_)
+        | Command::PlaceCopies(_)
+        | Command::TakeScheduled(_)
+        | Command::WakeNode(_)
+        | Command::GuardVms(_)
+        | Command::RestoreVms(_)
+        | Command::SecureSnapshot(_)
+        | Command::Purged(_) => String::new(),
     }
 }
 

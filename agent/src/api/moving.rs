@@ -8,7 +8,7 @@ use proto::{
 };
 use raft::{
     codec,
-    state::{Actor, Command, OperationId},
+    state::{Actor, Arrive, Command, MoveVm, OperationId},
 };
 use tokio::{sync::oneshot, time::Instant};
 use tonic::Status;
@@ -29,13 +29,14 @@ impl Api {
         deadline: Instant,
     ) -> Result<MoveVmResponse, ApiError> {
         let key = request_key(&request, |request| &mut request.request_id);
-        let change = Command::MoveVm {
+        let change = MoveVm {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: request.vm,
             node: Some(request.node).filter(|node| !node.is_empty()),
             candidates: self.node.candidates(),
             expires_at: self.expiry(),
-        };
+        }
+        .into();
         let ended = self.carried_out(by, key, change, deadline).await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         Ok(MoveVmResponse {
@@ -56,7 +57,7 @@ impl Api {
         let operation = request.operation.parse().map_err(malformed)?;
         let proposal = codec::decode_proposal(&request.arrival)
             .map_err(|error| Status::invalid_argument(error.to_string()))?;
-        let Command::Arrive { content, disk, .. } = proposal.command else {
+        let Command::Arrive(Arrive { content, disk, .. }) = proposal.command else {
             return Err(Status::invalid_argument(
                 "the message is not the arrival of a VM",
             ));

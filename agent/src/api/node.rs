@@ -7,7 +7,10 @@ use proto::v1::{
     LabelNodeRequest, ListNodesRequest, ListNodesResponse, Node, NodeRoom,
     node_service_server::NodeService,
 };
-use raft::state::{Actor, Command, Kind, NodeId, Rejection, Response as Outcome, State, names};
+use raft::state::{
+    Actor, CordonNode, DeleteNode, DrainNode, Kind, LabelNode, NodeId, Problem, Rejection,
+    Response as Outcome, State, names,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status};
 use trust::audit;
@@ -50,11 +53,12 @@ impl NodeService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let set = request.set;
-        let command = Command::LabelNode {
+        let command = LabelNode {
             node: request.node,
             set,
             remove: request.remove,
-        };
+        }
+        .into();
         Ok(Response::new(self.changed_node(
             &by,
             self.change(&by, key, command, deadline).await?,
@@ -68,10 +72,11 @@ impl NodeService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::CordonNode {
+        let command = CordonNode {
             node: request.node,
             schedulable: request.schedulable,
-        };
+        }
+        .into();
         Ok(Response::new(self.changed_node(
             &by,
             self.change(&by, key, command, deadline).await?,
@@ -86,13 +91,14 @@ impl NodeService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let (voters, silent) = self.voters_for_drain(&request, deadline).await?;
-        let command = Command::DrainNode {
+        let command = DrainNode {
             node: request.node,
             voters,
             silent,
             force: request.force,
             rest: request.suspend,
-        };
+        }
+        .into();
         Ok(Response::new(self.changed_node(
             &by,
             self.change(&by, key, command, deadline).await?,
@@ -112,10 +118,11 @@ impl NodeService for Api {
         if !self.was_carried_out(&by, &key) {
             self.check_majority_without(&request.node, deadline).await?;
         }
-        let command = Command::DeleteNode {
+        let command = DeleteNode {
             node: request.node,
             force: request.force,
-        };
+        }
+        .into();
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::DeletedNode(id) => id,
             other => return Err(unexpected(other).into()),
@@ -163,7 +170,7 @@ impl Api {
                 return Err(Rejection::WrongState {
                     kind: Kind::Node,
                     name,
-                    problem,
+                    problem: Problem::text(problem),
                 }
                 .into());
             }
@@ -293,18 +300,7 @@ mod tests {
     fn state(count: u64) -> State {
         let mut state = State::new();
         for id in 1..=count {
-            let node = raft::state::Node {
-                id,
-                name: format!("n{id}"),
-                address: "h:1".to_owned(),
-                schedulable: true,
-                labels: Default::default(),
-                created_at: 1,
-                capacity: None,
-                start_by: None,
-                trust: None,
-                drain: None,
-            };
+            let node = raft::state::Node::new(id, &format!("n{id}"), "h:1", 1);
             state.nodes.insert(id, Arc::new(node));
         }
         state

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use proto::peer::{Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
-use raft::state::{Command, NodeId};
+use raft::state::{MoveNode, NodeId};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Status};
 use trust::tls::server::PeerRole;
@@ -96,7 +96,7 @@ impl Api {
         if known.is_none_or(|known| *known == address) {
             return;
         }
-        let command = Command::MoveNode { node, address };
+        let command = MoveNode { node, address }.into();
         let deadline = Instant::now() + RENEW_PATIENCE / 2;
         if let Err(error) = self.node.cluster.propose(None, command, deadline).await {
             tracing::debug!(node, %error, "could not record a node's address yet");

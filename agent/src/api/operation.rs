@@ -6,7 +6,7 @@ use proto::v1::{
     self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest,
     ListOperationsResponse, operation_service_server::OperationService,
 };
-use raft::state::{Command, Operation, OperationState, Response as Outcome, State, names};
+use raft::state::{CancelOperation, Operation, OperationState, Response as Outcome, State, names};
 use tonic::{Request, Response, Status};
 use trust::audit;
 
@@ -73,9 +73,10 @@ impl OperationService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::CancelOperation {
+        let command = CancelOperation {
             operation: request.operation,
-        };
+        }
+        .into();
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::Operation(id) => id,
             other => return Err(unexpected(other).into()),

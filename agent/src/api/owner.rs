@@ -6,7 +6,10 @@ use proto::v1::{
     owner_service_server::OwnerService,
     share_request::{Object, With},
 };
-use raft::state::{self, Command, Kind, ObjectName, Rejection, Response as Outcome, State, names};
+use raft::state::{
+    self, DeleteQuota, Kind, ObjectName, Rejection, Response as Outcome, SetQuota, Share, State,
+    names,
+};
 use tonic::{Request, Response, Status};
 use trust::audit;
 
@@ -35,11 +38,12 @@ impl OwnerService for Api {
                 return Err(invalid("with", "name an owner, or everyone").into());
             }
         };
-        let command = Command::Share {
+        let command = Share {
             object,
             with,
             stop: request.stop,
-        };
+        }
+        .into();
         let outcome = self.change(&by, key, command, deadline).await?;
         let state = self.node.cluster.state();
         let ownership = match outcome {
@@ -61,7 +65,7 @@ impl OwnerService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let said = request.quota.unwrap_or_default();
-        let command = Command::SetQuota {
+        let command = SetQuota {
             owner: request.owner.clone(),
             quota: state::Quota {
                 vms: said.vms,
@@ -71,7 +75,8 @@ impl OwnerService for Api {
                 snapshots: said.snapshots,
                 images: said.images,
             },
-        };
+        }
+        .into();
         self.change(&by, key, command, deadline).await?;
         Ok(Response::new(message(
             &self.node.cluster.state(),
@@ -127,9 +132,10 @@ impl OwnerService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::DeleteQuota {
+        let command = DeleteQuota {
             owner: request.owner,
-        };
+        }
+        .into();
         self.change(&by, key, command, deadline).await?;
         Ok(Response::new(DeleteQuotaResponse {}))
     }

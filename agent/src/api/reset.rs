@@ -2,7 +2,8 @@
 
 use proto::v1::{ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm};
 use raft::state::{
-    Actor, CaptureMode, Command, Operation, OperationId, Power, Response as Outcome, names,
+    Actor, CaptureMode, Command, Operation, OperationId, Power, ResetVm, Response as Outcome,
+    SuspendVm, names,
 };
 use tokio::time::Instant;
 use trust::audit;
@@ -27,12 +28,15 @@ impl Api {
         }
         let (of, name) = vm_and_name(&request.snapshot);
         let to = Some((name.to_owned(), of.map(str::to_owned)));
-        let change = |operation| Command::ResetVm {
-            operation,
-            vm: request.vm.clone(),
-            to,
-            paused: request.paused,
-            expires_at: self.expiry(),
+        let change = |operation| {
+            ResetVm {
+                operation,
+                vm: request.vm.clone(),
+                to,
+                paused: request.paused,
+                expires_at: self.expiry(),
+            }
+            .into()
         };
         let source = names::snapshot_of(&self.node.cluster.state(), by, name, of)
             .ok()
@@ -58,12 +62,15 @@ impl Api {
         if found.power != Power::Suspended {
             return Ok(None);
         }
-        let change = |operation| Command::ResetVm {
-            operation,
-            vm: vm.to_owned(),
-            to: None,
-            paused: false,
-            expires_at: self.expiry(),
+        let change = |operation| {
+            ResetVm {
+                operation,
+                vm: vm.to_owned(),
+                to: None,
+                paused: false,
+                expires_at: self.expiry(),
+            }
+            .into()
         };
         let source = Some(Source::Snapshot(moment));
         self.go_back(by, key, vm, source, change, deadline)
@@ -126,12 +133,13 @@ impl Api {
             let source = Source::Vm(vm.id);
             self.prepare(vm.node, operation, source, vec![], CaptureMode::Auto);
         }
-        let change = Command::SuspendVm {
+        let change = SuspendVm {
             operation,
             vm: request.vm,
             mode: CaptureMode::Auto,
             expires_at: self.expiry(),
-        };
+        }
+        .into();
         let ended = self.carried_out(by, key, change, deadline).await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         self.vm_message(by, id).await

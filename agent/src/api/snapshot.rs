@@ -8,8 +8,8 @@ use proto::v1::{
     TagSnapshotRequest, WarmSnapshotRequest, snapshot_service_server::SnapshotService,
 };
 use raft::state::{
-    Actor, Candidate, Command, Kind, ObjectId, OperationId, Rejection, Response as Outcome,
-    SnapshotId, names,
+    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Kind, ObjectId, OperationId, Rejection,
+    ReplicateSnapshot, Response as Outcome, SnapshotId, TagSnapshot, WarmSnapshot, names,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -50,7 +50,7 @@ impl SnapshotService for Api {
         let wait = request.wait;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let expires_at = self.expiry();
-        let command = Command::CreateSnapshot {
+        let command = CreateSnapshot {
             operation,
             vm: request.vm,
             name,
@@ -59,7 +59,8 @@ impl SnapshotService for Api {
             replicas: request.replicas,
             candidates: self.candidates_for(request.replicas),
             expires_at,
-        };
+        }
+        .into();
         let operation = match self.change(&by, key, command, deadline).await? {
             Outcome::Operation(operation) => operation,
             other => return Err(unexpected(other).into()),
@@ -115,11 +116,12 @@ impl SnapshotService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let (vm, name) = vm_and_name(&request.snapshot);
-        let command = Command::WarmSnapshot {
+        let command = WarmSnapshot {
             snapshot: name.to_owned(),
             vm: vm.map(str::to_owned),
             count: request.count,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Snapshot(id) => Ok(Response::new(self.snapshot_with_ready(&by, id).await?)),
             other => Err(unexpected(other).into()),
@@ -134,12 +136,13 @@ impl SnapshotService for Api {
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
         let (vm, name) = vm_and_name(&request.snapshot);
-        let command = Command::ReplicateSnapshot {
+        let command = ReplicateSnapshot {
             snapshot: name.to_owned(),
             vm: vm.map(str::to_owned),
             replicas: request.replicas,
             candidates: self.node.candidates(),
-        };
+        }
+        .into();
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::Snapshot(id) => id,
             other => return Err(unexpected(other).into()),
@@ -157,10 +160,11 @@ impl SnapshotService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::TagSnapshot {
+        let command = TagSnapshot {
             snapshot: request.snapshot,
             name: request.name,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Snapshot(id) => Ok(Response::new(self.snapshot_message(&by, id)?)),
             other => Err(unexpected(other).into()),
@@ -174,9 +178,10 @@ impl SnapshotService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::DeleteSnapshot {
+        let command = DeleteSnapshot {
             snapshot: request.snapshot,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::DeletedSnapshot(id) => {
                 let completed = self.purged(ObjectId::Snapshot(id), deadline).await;

@@ -20,8 +20,8 @@ use proto::{
 };
 use raft::{
     state::{
-        self as model, Actor, Command, GuestAgent, ObjectId, PowerAction, Response as Outcome,
-        State, VmId, names,
+        self as model, Actor, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction, ProtectVm,
+        Response as Outcome, SetPower, State, VmId, names,
     },
     version::SECOND,
 };
@@ -44,11 +44,6 @@ use crate::{
     errors::ApiError,
 };
 
-/// Default memory of a VM, bytes.
-const DEFAULT_MEMORY: u64 = 256 << 20;
-/// Default memory of a VM that boots a distribution from its disk, bytes.
-const DISTRIBUTION_MEMORY: u64 = 1 << 30;
-
 #[tonic::async_trait]
 impl VmService for Api {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
@@ -57,16 +52,14 @@ impl VmService for Api {
         let by = for_owner(by, &request.owner)?;
         self.has_room()?;
         let key = request_key(&request, |request| &mut request.request_id);
-        let accelerator = spec::accelerator(request.accelerator());
-        let restart = spec::restart_policy(request.restart());
-        let unready = spec::unready(request.unready());
+
         let life = self.life(request.keep.as_ref())?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
         let node_ports = self.node_ports(&request, deadline).await?;
-        let mut attach = self
+        let attach = self
             .attach(&request.layers, request.devices.as_ref(), deadline)
             .await?;
-        attach.serving = self
+        let serving = self
             .serving(
                 request.sleep_after_ms,
                 request.sandbox.as_ref(),
@@ -74,28 +67,11 @@ impl VmService for Api {
                 deadline,
             )
             .await?;
-        let with_kernel = match attach.devices.as_deref() {
-            None | Some([]) => model::Machine::Microvm,
-            Some(_) => model::Machine::Q35,
-        };
         let boots_from_disk = self.boots_from_disk(&by, &request.image, deadline).await?;
-        let (machine, memory, first_boot) = match boots_from_disk {
-            Some(agent) => (
-                spec::machine(request.machine()).unwrap_or(model::Machine::Q35),
-                DISTRIBUTION_MEMORY,
-                Some(spec::first_boot(
-                    request.first_boot.take().unwrap_or_default(),
-                    agent,
-                )),
-            ),
-            None => (
-                spec::machine(request.machine()).unwrap_or(with_kernel),
-                DEFAULT_MEMORY,
-                request
-                    .first_boot
-                    .take()
-                    .map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
-            ),
+        let spec = spec::of_request(&request, boots_from_disk.is_some(), &attach)?;
+        let first_boot = match (boots_from_disk, request.first_boot.take()) {
+            (Some(agent), first) => Some(spec::first_boot(first.unwrap_or_default(), agent)),
+            (None, first) => first.map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
         };
         if first_boot.is_some() {
             self.require_version(
@@ -105,31 +81,15 @@ impl VmService for Api {
             )
             .await?;
         }
-        let command = Command::CreateVm {
+        let command = CreateVm {
             id: VmId(Ulid::new().0),
             name: request.name,
             image: request.image,
             node: Some(request.node).filter(|node| !node.is_empty()),
             constraints: convert::constraints(request.constraints),
             candidates: self.node.candidates(),
-            cpus: if request.cpus == 0 { 1 } else { request.cpus },
-            memory_bytes: if request.memory_bytes == 0 {
-                memory
-            } else {
-                request.memory_bytes
-            },
-            disk_bytes: request.disk_bytes,
-            machine,
-            accelerator,
-            cpu_model: Some(request.cpu_model).filter(|model| !model.is_empty()),
-            cmdline: request.cmdline,
-            limits: spec::limits(request.limits.unwrap_or_default()),
-            restart,
+            spec,
             labels: request.labels,
-            network: spec::network(request.network),
-            publish: spec::publish(&request.publish)?,
-            self_fork: request.self_fork,
-            unready,
             life,
             schedule: request.snapshots.map(spec::schedule),
             ha,
@@ -137,7 +97,9 @@ impl VmService for Api {
             node_ports,
             first_boot,
             attach,
-        };
+            serving,
+        }
+        .into();
         let id = match self.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
@@ -226,10 +188,11 @@ impl VmService for Api {
             .change(
                 &by,
                 key,
-                Command::SetPower {
+                SetPower {
                     vm: request.vm,
                     action,
-                },
+                }
+                .into(),
                 deadline,
             )
             .await?
@@ -253,10 +216,11 @@ impl VmService for Api {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let command = Command::DeleteVm {
+        let command = DeleteVm {
             vm: request.vm,
             force: request.force,
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::DeletedVm(id) => {
                 let completed = self.purged(ObjectId::Vm(id), deadline).await;
@@ -360,12 +324,13 @@ impl VmService for Api {
         let key = request_key(&request, |request| &mut request.request_id);
         let ha = spec::ha(request.on_host_loss())?;
         let snapshots = spec::schedule_change(request.snapshots, request.stop_snapshots)?;
-        let command = Command::ProtectVm {
+        let command = ProtectVm {
             vm: request.vm,
             snapshots,
             ha,
             candidates: self.node.candidates(),
-        };
+        }
+        .into();
         match self.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => Ok(Response::new(self.vm_message(&by, id).await?)),
             other => Err(unexpected(other).into()),
@@ -444,12 +409,7 @@ impl Api {
     ) -> Result<Option<GuestAgent>, ApiError> {
         let look = |state: &State| {
             let image = names::image(state, by, image).ok()?;
-            Some(
-                state
-                    .firmware
-                    .contains_key(&image.id)
-                    .then_some(image.guest_agent),
-            )
+            Some(image.firmware.map(|_| image.guest_agent))
         };
         // An image never changes, so an old state is as good as the latest if it has the image.
         if let Some(found) = look(&self.node.cluster.state()) {

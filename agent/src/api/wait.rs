@@ -180,30 +180,15 @@ fn has_ended(vm: &model::Vm) -> Option<Result<(), ApiError>> {
 
 #[cfg(test)]
 mod tests {
-    use raft::state::{
-        Accelerator, ImageId, Limits, Machine, Network, RestartPolicy, Source, Unready, VmId,
-        VmSpec,
-    };
+    use raft::state::{ImageId, Source, VmId, VmSpec};
 
     use super::*;
 
     fn vm(phase: Phase, reported_boot: u64) -> model::Vm {
         let spec = VmSpec {
             image: ImageId(1),
-            cpus: 1,
             memory_bytes: 1 << 28,
-            disk_bytes: 0,
-            machine: Machine::Microvm,
-            accelerator: Accelerator::Auto,
-            cpu_model: None,
-            cmdline: String::new(),
-            limits: Limits::default(),
-            restart: RestartPolicy::default(),
-            network: Network::default(),
-            publish: Vec::new(),
-            self_fork: 0,
-            unready: Unready::default(),
-            attachments: Default::default(),
+            ..VmSpec::default()
         };
         model::Vm {
             phase,

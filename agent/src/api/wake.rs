@@ -15,9 +15,9 @@ impl Api {
         let cluster = &self.node.cluster;
         if !cluster
             .state()
-            .serving
+            .vms
             .get(&id)
-            .is_some_and(|serving| serving.wakes())
+            .is_some_and(|vm| vm.serving.wakes())
         {
             return Ok(());
         }

@@ -132,7 +132,7 @@ impl Cluster {
 
     /// The replicated state as this node has applied it.
     pub fn state(&self) -> Arc<State> {
-        Arc::clone(&self.raft.published().borrow().view)
+        self.raft.state()
     }
 
     /// Proposes a change on behalf of the cluster itself.
@@ -156,7 +156,7 @@ impl Cluster {
     ) -> Result<Outcome, ProposeError> {
         // Wait for the cluster time, which a leader sends once it has heard a majority of voters. Founding a cluster
         // must not wait: its node is the only voter.
-        if !matches!(command, Command::Found { .. }) {
+        if !matches!(command, Command::Found(_)) {
             self.hear_own_clock();
             let until = deadline.min(Instant::now() + TIME_PATIENCE);
             if timeout_at(until, self.clock.known()).await.is_err() {

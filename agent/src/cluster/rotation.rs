@@ -16,7 +16,10 @@ use proto::peer::FetchAuthorityRequest;
 use qemu::failpoint;
 use raft::{
     node::Published,
-    state::{Command, Fingerprint, NodeId, NodeTrust, Replacement, ReplacementPhase, State},
+    state::{
+        Command, Fingerprint, NodeId, NodeTrust, Replacement, ReplacementPhase, ReportTrust,
+        SignWithNewAuthority, State,
+    },
 };
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -230,7 +233,7 @@ impl Keeper {
         let is_news =
             known.is_some_and(|known| known.has_started() && known.trust.as_ref() != Some(&trust));
         if is_news {
-            self.propose(Command::ReportTrust { node, trust }).await;
+            self.propose(ReportTrust { node, trust }.into()).await;
         }
         Ok(())
     }
@@ -242,7 +245,7 @@ impl Keeper {
             return;
         };
         if let Some((number, absent)) = ready(state, &online) {
-            self.propose(Command::SignWithNewAuthority { number, absent })
+            self.propose(SignWithNewAuthority { number, absent }.into())
                 .await;
         }
     }
@@ -312,7 +315,7 @@ async fn fetch(cluster: &Cluster, replacement: &Replacement) -> Result<Authority
 
 #[cfg(test)]
 mod tests {
-    use raft::state::{AuthorityCertificate, Labels, Node as Member};
+    use raft::state::{AuthorityCertificate, Node as Member};
 
     use super::*;
 
@@ -325,20 +328,12 @@ mod tests {
         let cluster = |(index, holds): (usize, &Option<u8>)| {
             let id = index as u64 + 1;
             let cluster = Member {
-                id,
-                name: format!("n{id}"),
-                address: "h:1".into(),
-                schedulable: true,
-                labels: Labels::new(),
-                created_at: 0,
-                capacity: None,
-                start_by: None,
                 trust: holds.map(|byte| NodeTrust {
                     key: [0; 32],
                     authority: [1; 32],
                     holds: [byte; 32],
                 }),
-                drain: None,
+                ..Member::new(id, &format!("n{id}"), "h:1", 0)
             };
             (id, Arc::new(cluster))
         };

@@ -12,7 +12,6 @@ pub fn request(layers: &[v1::LayerMount], devices: Option<&v1::DeviceRequest>) -
         mounts: mounts(layers),
         devices: named.map(|devices| devices.wanted.clone()),
         waits_for_devices: devices.is_some_and(|devices| devices.wait),
-        ..Attach::default()
     }
 }
 
@@ -43,7 +42,10 @@ pub fn layers(state: &State, by: &Actor, layers: &Layers) -> Vec<v1::LayerMount>
 
 /// Converts a device to a message for `by`.
 pub fn device(state: &State, by: &Actor, node: NodeId, device: &HostDevice) -> v1::Device {
-    let released = state.released.get(&(node, device.address.clone()));
+    let released = state
+        .nodes
+        .get(&node)
+        .and_then(|node| node.released.get(&device.address));
     let vm = released.and_then(|released| state.vms.get(&released.vm?));
     let is = match (released, vm) {
         (None, _) => v1::DeviceState::Host,

@@ -109,6 +109,7 @@ pub fn node(
             newest_version: capacity.newest_version,
             processor: capacity.processor.clone(),
             problems: capacity.problems.clone(),
+            features: capacity.features.iter().cloned().collect(),
         }),
         vms: match by.is_admin {
             true => state.vms.count_of(node.id) as u32,

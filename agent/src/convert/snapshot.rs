@@ -94,7 +94,10 @@ pub fn snapshot(state: &State, by: &Actor, snapshot: &Snapshot) -> v1::Snapshot 
         base_bytes: content.map_or(0, |content| content.base_bytes),
         stream_bytes: content.map_or(0, |content| content.stream_bytes),
         layer_bytes: content.map_or(0, |content| content.layer_bytes),
-        dependents: state::dependents_of_snapshot(state, by, snapshot.id),
+        dependents: state::dependents_of_snapshot(state, by, snapshot.id)
+            .iter()
+            .map(ToString::to_string)
+            .collect(),
         image: image_name(state, by, snapshot.spec.image),
         qemu_version: content.map_or_else(String::new, |content| content.qemu_version.clone()),
         capture: content.map(|content| report_message(&content.report)),

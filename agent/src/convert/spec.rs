@@ -4,14 +4,78 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 use raft::state::{
-    Accelerator, FirstBoot, GuestAgent, Ha, Limits, Machine, Network, RestartPolicy, Schedule,
-    ScheduleChange, Unready, Vm,
+    Accelerator, Attach, FirstBoot, GuestAgent, Ha, Limits, Machine, Network, RestartPolicy,
+    Schedule, ScheduleChange, Unready, Vm, VmSpec,
 };
 
 use crate::errors::ApiError;
 
+/// Default memory of a VM that boots a distribution from its disk, bytes.
+const DISTRIBUTION_MEMORY: u64 = 1 << 30;
+
+/// Reads the specification that a request asks for. `attach` has the request's devices.
+pub fn of_request(
+    request: &v1::CreateVmRequest,
+    boots_from_disk: bool,
+    attach: &Attach,
+) -> Result<VmSpec, ApiError> {
+    let mut default = VmSpec::default();
+    if boots_from_disk {
+        default.memory_bytes = DISTRIBUTION_MEMORY;
+    }
+    if boots_from_disk || attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
+        default.machine = Machine::Q35;
+    }
+    Ok(VmSpec {
+        cpus: Some(request.cpus)
+            .filter(|cpus| *cpus != 0)
+            .unwrap_or(default.cpus),
+        memory_bytes: Some(request.memory_bytes)
+            .filter(|bytes| *bytes != 0)
+            .unwrap_or(default.memory_bytes),
+        disk_bytes: request.disk_bytes,
+        machine: machine(request.machine()).unwrap_or(default.machine),
+        accelerator: accelerator(request.accelerator()),
+        cpu_model: Some(request.cpu_model.clone()).filter(|model| !model.is_empty()),
+        cmdline: request.cmdline.clone(),
+        limits: limits(request.limits.unwrap_or_default()),
+        restart: restart_policy(request.restart()),
+        network: network(request.network),
+        publish: publish(&request.publish)?,
+        self_fork: request.self_fork,
+        unready: unready(request.unready()),
+        // `apply` sets these two.
+        image: default.image,
+        attachments: default.attachments,
+    })
+}
+
+/// Returns a VM's message with only the fields that need nothing but the specification.
+pub(super) fn message(spec: &VmSpec) -> v1::Vm {
+    let machine = match spec.machine {
+        Machine::Microvm => "microvm",
+        Machine::Q35 => "q35",
+    };
+    v1::Vm {
+        cpus: spec.cpus,
+        memory_bytes: spec.memory_bytes,
+        disk_bytes: spec.disk_bytes,
+        machine: machine.to_owned(),
+        accelerator: accelerator_message(spec.accelerator).into(),
+        cpu_model: spec.cpu_model.clone().unwrap_or_default(),
+        limits: Some(limits_message(&spec.limits)),
+        restart: restart_policy_message(spec.restart).into(),
+        network: Some(network_message(spec.network)),
+        publish: spec.publish.iter().copied().map(u32::from).collect(),
+        self_fork: spec.self_fork,
+        unready: unready_message(spec.unready).into(),
+        wanted_devices: spec.attachments.devices.wanted.clone(),
+        ..v1::Vm::default()
+    }
+}
+
 /// Converts a request's machine type.
-pub fn machine(machine: v1::Machine) -> Option<Machine> {
+fn machine(machine: v1::Machine) -> Option<Machine> {
     match machine {
         v1::Machine::Unspecified => None,
         v1::Machine::Microvm => Some(Machine::Microvm),
@@ -30,7 +94,7 @@ pub fn first_boot(first: v1::FirstBoot, agent: GuestAgent) -> FirstBoot {
 }
 
 /// Converts a request's resource limits. 0 means no limit.
-pub fn limits(limits: v1::Limits) -> Limits {
+fn limits(limits: v1::Limits) -> Limits {
     let some = |number: u32| Some(number).filter(|number| *number != 0);
     Limits {
         cpu_percent: some(limits.cpu_percent),
@@ -39,7 +103,7 @@ pub fn limits(limits: v1::Limits) -> Limits {
     }
 }
 
-pub(super) fn limits_message(limits: &Limits) -> v1::Limits {
+fn limits_message(limits: &Limits) -> v1::Limits {
     v1::Limits {
         cpu_percent: limits.cpu_percent.unwrap_or_default(),
         memory_bytes: limits.memory_bytes.unwrap_or_default(),
@@ -114,7 +178,7 @@ pub(super) fn ha_message(ha: Ha) -> v1::OnHostLoss {
 }
 
 /// Converts a request's restart policy.
-pub fn restart_policy(policy: v1::RestartPolicy) -> RestartPolicy {
+fn restart_policy(policy: v1::RestartPolicy) -> RestartPolicy {
     match policy {
         v1::RestartPolicy::Unspecified | v1::RestartPolicy::Never => RestartPolicy::Never,
         v1::RestartPolicy::OnFailure => RestartPolicy::OnFailure,
@@ -122,7 +186,7 @@ pub fn restart_policy(policy: v1::RestartPolicy) -> RestartPolicy {
     }
 }
 
-pub(super) fn restart_policy_message(policy: RestartPolicy) -> v1::RestartPolicy {
+fn restart_policy_message(policy: RestartPolicy) -> v1::RestartPolicy {
     match policy {
         RestartPolicy::Never => v1::RestartPolicy::Never,
         RestartPolicy::OnFailure => v1::RestartPolicy::OnFailure,
@@ -131,7 +195,7 @@ pub(super) fn restart_policy_message(policy: RestartPolicy) -> v1::RestartPolicy
 }
 
 /// Converts a request's accelerator.
-pub fn accelerator(accelerator: v1::Accelerator) -> Accelerator {
+fn accelerator(accelerator: v1::Accelerator) -> Accelerator {
     match accelerator {
         v1::Accelerator::Unspecified | v1::Accelerator::Auto => Accelerator::Auto,
         v1::Accelerator::Kvm => Accelerator::Kvm,
@@ -156,7 +220,7 @@ pub(super) fn accelerator_name(accelerator: Accelerator) -> &'static str {
 }
 
 /// Converts a request's network.
-pub fn network(network: Option<v1::Network>) -> Network {
+fn network(network: Option<v1::Network>) -> Network {
     let network = network.unwrap_or_default();
     match network.kind() {
         v1::NetworkKind::None => Network::None,
@@ -166,7 +230,7 @@ pub fn network(network: Option<v1::Network>) -> Network {
     }
 }
 
-pub(super) fn network_message(network: Network) -> v1::Network {
+fn network_message(network: Network) -> v1::Network {
     let (kind, no_egress) = match network {
         Network::None => (v1::NetworkKind::None, false),
         Network::User { egress } => (v1::NetworkKind::User, !egress),
@@ -178,7 +242,7 @@ pub(super) fn network_message(network: Network) -> v1::Network {
 }
 
 /// Converts the ports that a VM publishes.
-pub fn publish(ports: &[u32]) -> Result<Vec<u16>, ApiError> {
+fn publish(ports: &[u32]) -> Result<Vec<u16>, ApiError> {
     let port = |port: &u32| {
         u16::try_from(*port).map_err(|_| ApiError::InvalidField {
             field: "publish",
@@ -195,14 +259,14 @@ pub fn node_ports(ports: &BTreeMap<u32, u32>) -> Result<BTreeMap<u16, u16>, ApiE
 }
 
 /// Converts a request's policy for forks that did not fully take their new identity.
-pub fn unready(unready: v1::Unready) -> Unready {
+fn unready(unready: v1::Unready) -> Unready {
     match unready {
         v1::Unready::Unspecified | v1::Unready::Run => Unready::Run,
         v1::Unready::Hold => Unready::Hold,
     }
 }
 
-pub(super) fn unready_message(unready: Unready) -> v1::Unready {
+fn unready_message(unready: Unready) -> v1::Unready {
     match unready {
         Unready::Run => v1::Unready::Run,
         Unready::Hold => v1::Unready::Hold,

@@ -1,19 +1,11 @@
 //! Converts VMs.
 
 use proto::v1;
-use raft::state::{Actor, Ha, Machine, Phase, Power, Source, State, Vm};
+use raft::state::{Actor, Ha, Phase, Power, Source, State, Vm};
 
 use super::{attach, spec};
 use crate::{
-    convert::{
-        ending_message, image_name, life, sharing,
-        snapshot::snapshot_id,
-        spec::{
-            accelerator_message, limits_message, network_message, restart_policy_message,
-            unready_message,
-        },
-        timestamp,
-    },
+    convert::{ending_message, image_name, life, sharing, snapshot::snapshot_id, timestamp},
     vms::{network, status::VmPhase},
 };
 
@@ -56,7 +48,7 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         Ha::Off => None,
         Ha::Arming | Ha::Restore => state.restore_point(vm),
     };
-    let serving = state.serving.get(&vm.id);
+
     v1::Vm {
         id: vm.id.to_string(),
         owner: vm.ownership.owner.clone(),
@@ -73,7 +65,7 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
             false => "its node does not answer".to_owned(),
         },
         layers: attach::layers(state, by, &vm.spec.attachments.layers),
-        wanted_devices: vm.spec.attachments.devices.wanted.clone(),
+
         devices: state
             .devices_of(vm.id, vm.node)
             .into_iter()
@@ -87,15 +79,7 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
             Source::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
         },
         pid: fresh.map_or(0, |fresh| fresh.pid),
-        memory_bytes: vm.spec.memory_bytes,
-        cpus: vm.spec.cpus,
-        disk_bytes: vm.spec.disk_bytes,
-        accelerator: accelerator_message(vm.spec.accelerator).into(),
-        cpu_model: vm.spec.cpu_model.clone().unwrap_or_default(),
-        machine: match vm.spec.machine {
-            Machine::Microvm => "microvm".to_owned(),
-            Machine::Q35 => "q35".to_owned(),
-        },
+
         labels: vm.labels.clone(),
         created_at: Some(timestamp(vm.created_at)),
         expires_at: life(vm.life).0,
@@ -127,21 +111,13 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         }
         .into(),
         warnings: fresh.map_or_else(Vec::new, |fresh| fresh.warnings.clone()),
-        limits: Some(limits_message(&vm.spec.limits)),
+
         memory_use: fresh.and_then(|fresh| fresh.memory),
-        restart: restart_policy_message(vm.spec.restart).into(),
+
         ending: vm.ending.as_ref().map(ending_message),
         restarts: vm.restarts,
         next_start_at: vm.next_start.map(timestamp),
-        network: Some(network_message(vm.spec.network)),
-        publish: vm
-            .spec
-            .publish
-            .iter()
-            .map(|port| u32::from(*port))
-            .collect(),
-        self_fork: vm.spec.self_fork,
-        unready: unready_message(vm.spec.unready).into(),
+
         settings: vm.settings.clone(),
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
@@ -161,12 +137,9 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
             }
         }),
         by_guest: vm.by_guest,
-        sleep_after_ms: serving.and_then(|serving| serving.sleep_after).unwrap_or(0),
-        exposed: serving
-            .iter()
-            .flat_map(|serving| &serving.exposed)
-            .map(|port| u32::from(*port))
-            .collect(),
+        sleep_after_ms: vm.serving.sleep_after.unwrap_or(0),
+        exposed: vm.serving.exposed.iter().copied().map(u32::from).collect(),
+        ..spec::message(&vm.spec)
     }
 }
 

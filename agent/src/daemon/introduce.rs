@@ -7,8 +7,12 @@ use std::{
 };
 
 use qemu::host;
-use raft::state::{Accelerator, Capacity, Command};
-use tokio::time::sleep;
+use raft::{
+    features,
+    state::{Accelerator, Capacity, Found, IssueCertificate, ReportNode, State},
+    version::{NEWEST, THIRD},
+};
+use tokio::time::Instant;
 use trust::authority::{self, load_certificate};
 
 use crate::node::Node;
@@ -39,7 +43,7 @@ async fn note_first_admin(node: &Node, certs: &Path) {
                 .certificates
                 .contains_key(&user.certificate) =>
         {
-            let command = Command::IssueCertificate {
+            let command = IssueCertificate {
                 id: user.certificate,
                 name: user.name,
                 owner: user.owner,
@@ -47,7 +51,8 @@ async fn note_first_admin(node: &Node, certs: &Path) {
                 expires_at: user.expires_at,
                 authority: authority.fingerprint(),
                 replace: false,
-            };
+            }
+            .into();
             node.cluster.report(command).await;
         }
         Ok(_) => {}
@@ -64,11 +69,12 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
         if let Err(error) = node.cluster.raft.initialize().await {
             tracing::error!(%error, "cannot found the cluster");
         }
-        let command = Command::Found {
+        let command = Found {
             cluster: node.cluster.id(),
             name: node.cluster.identity.name.clone(),
             address: node.cluster.identity.advertise.clone(),
-        };
+        }
+        .into();
         node.cluster.report(command).await;
     }
     if node.cluster.identity.is_founder() {
@@ -79,21 +85,33 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
     let is_same = |one: &Capacity, other: &Capacity| {
         (&one.qemu_version, &one.accelerators) == (&other.qemu_version, &other.accelerators)
     };
+    // Versions 1 and 2 cannot carry features, so a report from before version 3 is repeated.
+    let lacks_features = |state: &State| {
+        let own = state
+            .nodes
+            .get(&node.cluster.here())
+            .and_then(|own| own.capacity.as_ref());
+        state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
+    };
     let mut told: Option<Capacity> = None;
     loop {
         let capacity = capacity(&node);
-        if told.as_ref().is_none_or(|told| !is_same(told, &capacity)) {
-            let command = Command::ReportNode {
+        if lacks_features(&node.cluster.state())
+            || told.as_ref().is_none_or(|told| !is_same(told, &capacity))
+        {
+            let command = ReportNode {
                 node: node.cluster.here(),
                 address: node.cluster.identity.advertise.clone(),
                 capacity: capacity.clone(),
-            };
+            }
+            .into();
             node.cluster.report(command).await;
             told = Some(capacity);
         }
+        let is_due = |state: &Arc<State>| lacks_features(state).then_some(());
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = sleep(LOOK) => {}
+            _ = node.cluster.wait_for(Instant::now() + LOOK, is_due) => {}
         }
     }
 }
@@ -114,7 +132,8 @@ fn capacity(node: &Node) -> Capacity {
         accelerators: accelerators.collect(),
         processor: fitness.processor.to_string(),
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-        newest_version: raft::version::newest(),
+        newest_version: NEWEST,
+        features: features::supported().clone(),
         problems: crate::doctor::problems(&checks),
     }
 }

@@ -313,6 +313,10 @@ fn list_command(kind: Kind) -> &'static str {
 }
 
 fn for_proposal(error: &ProposeError) -> Answer {
+    if let ProposeError::Feature { .. } = error {
+        let hint = "upgrade and start the agents of all nodes, or leave out the option; see `fpagent status`";
+        return Answer::new(Code::Unimplemented, Reason::NotSupported, hint);
+    }
     let hint = "see `fpagent status`: most of the voters must run and reach each other; you can safely repeat the \
                 request with the same request id";
     if error.is_deadline() {

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use raft::state::{Command, Millis, State};
+use raft::state::{ForgetNewcomers, Millis, State};
 use tokio::time::Instant;
 
 use crate::node::Node;
@@ -24,7 +24,7 @@ pub async fn forget_late(node: Arc<Node>) {
             let deadline = Instant::now() + PATIENCE;
             match node
                 .cluster
-                .propose(None, Command::ForgetNewcomers, deadline)
+                .propose(None, ForgetNewcomers.into(), deadline)
                 .await
             {
                 Ok(_) => tracing::info!("removed new nodes that have not started in time"),

@@ -1,92 +1,89 @@
-//! Cluster upgrades: the cluster switches to a newer format of its records once every node's agent supports it. The
-//! oldest agent decides.
+//! Cluster upgrades: the leader raises the format version and enables features once every node's agent supports them.
 
 use std::{sync::Arc, time::Duration};
 
-use raft::state::{Command, State};
+use raft::state::State;
 use tokio::time::sleep;
 
 use crate::node::Node;
 
-/// Pause of the leader after each check or refusal.
+/// Pause before a node checks again whether it leads, and after a refusal.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The newest record version that every node supports. `None` while a node has not reported its version.
-pub fn understood_by_all(state: &State) -> Option<u32> {
-    let versions = state.nodes.values().map(|node| {
-        let capacity = node.capacity.as_ref()?;
-        Some(capacity.newest_version)
-    });
-    versions.min().flatten()
-}
-
-/// Describes each node whose older agent keeps the cluster from using a newer version, one sentence for each.
+/// Describes each node whose older agent keeps the cluster from a newer version or a feature, one sentence for each.
 pub fn held_back_by(state: &State) -> Vec<String> {
-    let newest = |node: &raft::state::Node| {
-        let capacity = node.capacity.as_ref();
-        capacity.map_or(0, |capacity| capacity.newest_version)
-    };
-    let best = state.nodes.values().map(|node| newest(node)).max();
-    let best = best.unwrap_or_default().max(state.version);
-    let older = state
+    let versions = state
         .nodes
         .values()
-        .filter(|node| (1..best).contains(&newest(node)));
-    older
-        .map(|node| {
-            let agent = node.capacity.as_ref().map(|own| own.agent_version.as_str());
+        .filter_map(|node| node.newest_version());
+    let best = versions.max().unwrap_or_default().max(state.version);
+    let pending = state.pending_features();
+    let describe = |node: &Arc<raft::state::Node>| {
+        let capacity = node.capacity.as_ref()?;
+        let lacked = pending
+            .iter()
+            .copied()
+            .filter(|feature| node.supports(feature) == Some(false));
+        let lacked: Vec<&str> = lacked.collect();
+        let effect = if capacity.newest_version < best {
             format!(
-                "node {}: its agent ({}) is older than others: the cluster uses version {} of its records rather than \
-                 {best} until it is upgraded",
-                node.name,
-                agent.unwrap_or_default(),
-                state.version,
+                "uses version {} of its records rather than {best}",
+                state.version
             )
-        })
-        .collect()
+        } else if !lacked.is_empty() {
+            format!("cannot enable these features: {}", lacked.join(", "))
+        } else {
+            return None;
+        };
+        Some(format!(
+            "node {}: its agent ({}) is older than others: until it is upgraded, the cluster {effect}",
+            node.name, capacity.agent_version
+        ))
+    };
+    state.nodes.values().filter_map(describe).collect()
 }
 
-/// Raises the record version whenever this node is the leader and all nodes support a newer one. Runs until the agent
-/// ends.
+/// Proposes each upgrade that becomes possible while this node is the leader. Runs until the agent ends.
 pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
-    loop {
-        let wanted = {
-            let state = &published.borrow_and_update().view;
-            understood_by_all(state).filter(|version| *version > state.version)
-        };
-        if let Some(to) = wanted
-            && node.cluster.raft.status().leader == Some(node.cluster.here())
-            && let Some(Ok(())) = node.cluster.report(Command::RaiseVersion { to }).await
+    let upgrade = async {
+        while published
+            .wait_for(|now| now.view.next_upgrade().is_some())
+            .await
+            .is_ok()
         {
-            tracing::info!(
-                version = to,
-                "every agent supports this version of the records: the cluster uses it from now on"
-            );
+            if node.cluster.raft.status().leader == Some(node.cluster.here())
+                && let Some(command) = node.cluster.state().next_upgrade()
+                && let Some(Ok(())) = node.cluster.report(command).await
+            {
+                let state = node.cluster.state();
+                tracing::info!(
+                    version = state.version,
+                    features = ?state.features,
+                    "every agent supports this version and these features: the cluster uses them from now on"
+                );
+            } else {
+                sleep(PAUSE).await;
+            }
         }
-        tokio::select! {
-            () = node.cancel.cancelled() => return,
-            // Check again after the pause, because leadership may have changed without new state.
-            () = sleep(PAUSE) => {}
-        }
-        if published.has_changed().is_err() {
-            return;
-        }
-    }
+    };
+    node.cancel.run_until_cancelled(upgrade).await;
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
-    use raft::state::{Capacity, Labels};
+    use raft::state::Capacity;
 
     use super::*;
 
-    fn state(version: u32, newest: &[Option<u32>]) -> State {
-        let node = |(index, newest): (usize, &Option<u32>)| {
-            let id = index as u64 + 1;
-            let capacity = newest.map(|newest_version| Capacity {
+    /// A state with one node for each report of a newest version and features.
+    fn state(version: u32, reports: &[Option<(u32, &[&str])>]) -> State {
+        let mut state = State {
+            version,
+            ..State::new()
+        };
+        for (id, report) in (1..).zip(reports) {
+            let capacity = report.map(|(newest_version, features)| Capacity {
                 cpus: 1,
                 memory_bytes: 1 << 30,
                 qemu_version: "10.0.2".into(),
@@ -95,50 +92,59 @@ mod tests {
                 agent_version: format!("0.{newest_version}.0"),
                 newest_version,
                 problems: vec![],
+                features: features.iter().map(|one| (*one).to_owned()).collect(),
             });
             let node = raft::state::Node {
-                id,
-                name: format!("n{id}"),
-                address: "h:1".into(),
-                schedulable: true,
-                labels: Labels::new(),
-                created_at: 0,
-                start_by: None,
-                trust: None,
-                drain: None,
                 capacity,
+                ..raft::state::Node::new(id, &format!("n{id}"), "h:1", 0)
             };
-            (id, Arc::new(node))
-        };
-        let nodes: BTreeMap<_, _> = newest.iter().enumerate().map(node).collect();
-        State {
-            version,
-            nodes,
-            ..State::new()
+            state.nodes.insert(id, Arc::new(node));
         }
+        state
+    }
+
+    fn version(newest: u32) -> Option<(u32, &'static [&'static str])> {
+        Some((newest, &[]))
     }
 
     #[test]
     fn the_oldest_decides() {
-        assert_eq!(understood_by_all(&State::new()), None);
-        assert_eq!(understood_by_all(&state(1, &[Some(2), None])), None);
-        assert_eq!(understood_by_all(&state(1, &[Some(2), Some(3)])), Some(2));
+        assert_eq!(State::new().common_version(), None);
+        assert_eq!(state(1, &[version(2), None]).common_version(), None);
+        assert_eq!(
+            state(1, &[version(2), version(3)]).common_version(),
+            Some(2)
+        );
     }
 
     #[test]
     fn who_is_older_is_told() {
-        let told = |version, newest: &[Option<u32>]| held_back_by(&state(version, newest));
-        assert!(told(1, &[Some(1), Some(1)]).is_empty());
+        assert!(held_back_by(&state(1, &[version(1), version(1)])).is_empty());
         assert!(
-            told(1, &[Some(1), None]).is_empty(),
+            held_back_by(&state(1, &[version(1), None])).is_empty(),
             "a node that has not reported does not count"
         );
-        assert!(told(2, &[Some(2), Some(2)]).is_empty());
-        let old = told(1, &[Some(2), Some(1), Some(2)]);
+        assert!(held_back_by(&state(2, &[version(2), version(2)])).is_empty());
+        let old = held_back_by(&state(1, &[version(2), version(1), version(2)]));
         assert_eq!(old.len(), 1);
         assert!(
             old[0].contains("node n2") && old[0].contains("0.1.0"),
             "{old:?}"
+        );
+    }
+
+    #[test]
+    fn a_node_that_lacks_a_feature_is_named_with_it() {
+        let reports = [
+            Some((3, &["a", "b"][..])),
+            Some((3, &["a"][..])),
+            version(3),
+        ];
+        let told = held_back_by(&state(3, &reports));
+        assert_eq!(told.len(), 1, "n3 has yet to report: {told:?}");
+        assert!(
+            told[0].starts_with("node n2") && told[0].ends_with("features: b"),
+            "{told:?}"
         );
     }
 }

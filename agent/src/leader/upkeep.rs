@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use raft::state::{Command, NodeId, State};
+use raft::state::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, State};
 use tokio::time::{Instant, sleep};
 
 use crate::node::Node;
@@ -34,7 +34,7 @@ pub async fn run(node: Arc<Node>) {
         }
         let state = node.cluster.state();
         if !state.overdue(node.cluster.now()).is_empty() {
-            propose(&node, Command::Expire).await;
+            propose(&node, Expire.into()).await;
         }
         let silent_for = |id| node.cluster.leases.silent_for(id, since);
         for command in waited_for_too_long(&state, node.lost_after, silent_for) {
@@ -59,7 +59,7 @@ fn copies_elsewhere(
     let lost: Vec<NodeId> = state.nodes.keys().filter(is_lost).copied().collect();
     let candidates = node.candidates();
     let replaced = state.copies_to_replace(&candidates, &lost);
-    (!replaced.is_empty()).then_some(Command::PlaceCopies { candidates, lost })
+    (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
 }
 
 /// Assigns maps that the cluster places to new nodes, if their current node is lost, is being drained, or has released
@@ -72,10 +72,13 @@ fn driven_elsewhere(
     let candidates = node.candidates();
     let is_lost = |id| silent_for(id) >= node.lost_after;
     let left = state.maps_to_place(node.cluster.now(), &candidates, is_lost);
-    let place = |(map, epoch)| Command::PlaceMap {
-        map,
-        epoch,
-        candidates: candidates.clone(),
+    let place = |(map, epoch)| {
+        PlaceMap {
+            map,
+            epoch,
+            candidates: candidates.clone(),
+        }
+        .into()
     };
     left.into_iter().map(place).collect()
 }
@@ -94,7 +97,7 @@ fn waited_for_too_long(
             silent.as_secs()
         );
         let node = *node;
-        (!state.parts_of(node).is_empty()).then_some(Command::CloseParts { node, reason })
+        (!state.parts_of(node).is_empty()).then_some(CloseParts { node, reason }.into())
     });
     lost.collect()
 }

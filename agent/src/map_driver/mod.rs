@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use proto::v1::{self, ForkRequest, MapResult, Reason};
 use raft::state::{
-    Command, LeaseId, MAP_ITEM_OUTPUT, MAP_REDUCED_OUTPUT, Map, MapId, NodeId, State,
+    EndMap, LeaseId, MAP_ITEM_OUTPUT, MAP_REDUCED_OUTPUT, Map, MapId, NodeId, State, TakeMap,
 };
 use tokio::{
     runtime::Handle,
@@ -101,12 +101,13 @@ async fn drive(node: Arc<Node>, calls: Within, id: MapId) {
 async fn begin(node: &Node, id: MapId) -> Option<Arc<Map>> {
     let map = node.cluster.state().maps.get(&id).cloned()?;
     let lease = LeaseId(Ulid::new().0);
-    let command = Command::TakeMap {
+    let command = TakeMap {
         map: id,
         node: node.cluster.here(),
         epoch: map.epoch,
         lease,
-    };
+    }
+    .into();
     let deadline = Instant::now() + PATIENCE;
     match node.cluster.propose(None, command, deadline).await {
         Ok(Ok(_)) => {}
@@ -151,12 +152,13 @@ async fn go_on(node: &Arc<Node>, calls: &Within, map: &Map) {
         }
         Err(failure) => (Some(failure.message().to_owned()), None),
     };
-    let command = Command::EndMap {
+    let command = EndMap {
         map: map.id,
         epoch: map.epoch,
         failure,
         reduced: reduced.map(convert::map_result_of),
-    };
+    }
+    .into();
     let told = tokio::select! {
         told = node.cluster.report(command) => told,
         () = is_over(node, map) => return,

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, convert::Infallible, future::pending};
 
 use proto::v1::MapResult;
-use raft::state::{Command, Map, MapId};
+use raft::state::{Map, MapId, ReportMap};
 use tokio::sync::{Notify, oneshot};
 
 use crate::{convert, node::Node};
@@ -60,12 +60,13 @@ impl<'a> Reports<'a> {
             self.rung.notified().await;
             loop {
                 let (results, told) = self.batch();
-                let command = Command::ReportMap {
+                let command = ReportMap {
                     map: self.map,
                     epoch: self.epoch,
                     results,
                     note: self.note.borrow().clone(),
-                };
+                }
+                .into();
                 if self.node.cluster.report(command).await.is_none() {
                     // The agent is being stopped.
                     pending::<()>().await;

@@ -6,8 +6,9 @@ use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use qemu::layout::write_whole;
 use raft::state::{
-    Actor, CaptureMode, Command, DrainHow, Millis, Node as Member, NodeId, Operation, OperationId,
-    OperationKind, OperationState, Power, Rejection, Source, State, Vm, VmId,
+    Actor, CaptureMode, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation, OperationId,
+    OperationKind, OperationState, Power, Rejection, ResetVm, Source, State, StayOnNode, SuspendVm,
+    Vm, VmId, WakeNode,
 };
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
@@ -120,9 +121,10 @@ fn was_restarted(node: &Node, rests: bool) -> io::Result<bool> {
 
 /// Asks the cluster to resume this node's VMs that were suspended for a reboot of the host.
 async fn wake(node: &Node) {
-    let command = Command::WakeNode {
+    let command = WakeNode {
         node: node.cluster.here(),
-    };
+    }
+    .into();
     let deadline = Instant::now() + PROPOSAL_PATIENCE;
     match node.cluster.propose(None, command, deadline).await {
         Ok(_) => {
@@ -258,39 +260,42 @@ async fn carry_out(
     let (vm, command) = match step {
         Step::Move(vm) => {
             let operation = OperationId::from_ulid(Ulid::new().0);
-            let command = Command::MoveVm {
+            let command = MoveVm {
                 operation,
                 vm: vm.to_string(),
                 node: None,
                 candidates: node.candidates(),
                 expires_at: node.cluster.now() + MOVE_PATIENCE,
-            };
+            }
+            .into();
             (vm, command)
         }
         Step::Suspend(vm) => {
-            let command = Command::SuspendVm {
+            let command = SuspendVm {
                 operation: OperationId::from_ulid(Ulid::new().0),
                 vm: vm.to_string(),
                 mode: CaptureMode::Auto,
                 expires_at: node.cluster.now() + MOVE_PATIENCE,
-            };
+            }
+            .into();
             (vm, command)
         }
         Step::Resume(vm, power) => {
-            let command = Command::ResetVm {
+            let command = ResetVm {
                 operation: OperationId::from_ulid(Ulid::new().0),
                 vm: vm.to_string(),
                 to: None,
                 paused: power == Power::Paused,
                 expires_at: node.cluster.now() + MOVE_PATIENCE,
-            };
+            }
+            .into();
             (vm, command)
         }
         Step::Stay(vm, reason) => {
             let name = state.vms.get(&vm).map(|vm| vm.name.clone());
             tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
             let node = node.cluster.here();
-            (vm, Command::StayOnNode { node, vm, reason })
+            (vm, StayOnNode { node, vm, reason }.into())
         }
     };
     let deadline = Instant::now() + PROPOSAL_PATIENCE;

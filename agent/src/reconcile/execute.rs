@@ -12,7 +12,8 @@ use std::{
 use client::failure::chain;
 use qemu::{failpoint, machine::Engine, names::VmName, record::VmRecord};
 use raft::state::{
-    Command as Change, Forgotten, ObjectId, OperationKind, OperationState, SnapshotId, State, VmId,
+    Command as Change, FailOperation, Forgotten, LostSnapshot, ObjectId, OperationKind,
+    OperationState, Purged, ReportVms, SnapshotId, State, VmId,
 };
 use tokio::time::Instant;
 
@@ -79,19 +80,21 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
         } => {
             report(
                 node,
-                Change::FailOperation {
+                FailOperation {
                     operation,
                     reason,
                     cancelled,
-                },
+                }
+                .into(),
             );
         }
         Action::Report(reports) => report(
             node,
-            Change::ReportVms {
+            ReportVms {
                 node: node.cluster.here(),
                 reports,
-            },
+            }
+            .into(),
         ),
         Action::Secure(snapshot) => work::begin(&node.storage, state, Work::Secure, snapshot),
         Action::Verify(snapshot) => work::begin(&node.storage, state, Work::Verify, snapshot),
@@ -123,11 +126,9 @@ fn report_lost(node: &Arc<Node>, state: &State, snapshot: SnapshotId, reason: St
             let node = context.cluster.here();
             report(
                 &context,
-                Change::LostSnapshot {
-                    snapshot,
+                LostSnapshot { snapshot,
                     node,
-                    reason,
-                },
+                    reason, }.into(),
             );
         }
     });
@@ -192,10 +193,11 @@ fn start(
     };
     report(
         node,
-        Change::ReportVms {
+        ReportVms {
             node: node.cluster.here(),
             reports: vec![failed],
-        },
+        }
+        .into(),
     );
 }
 
@@ -288,10 +290,13 @@ fn collect(node: &Arc<Node>, objects: Vec<ObjectId>) {
                 failpoint::reached("remove.swept");
                 context
                     .cluster
-                    .report(Change::Purged {
-                        node: context.cluster.here(),
-                        objects,
-                    })
+                    .report(
+                        Purged {
+                            node: context.cluster.here(),
+                            objects,
+                        }
+                        .into(),
+                    )
                     .await;
                 failpoint::reached("remove.purged");
             }

@@ -17,7 +17,7 @@ use std::{
 };
 
 use raft::{
-    state::{Command as Change, State},
+    state::{ReportPorts, ReportSteps, State},
     version::SECOND,
 };
 use tokio::time::sleep;
@@ -107,7 +107,7 @@ fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
         if is_about_this && failed != vm.failed_steps {
             // One report at a time: the resulting change of the state triggers the next round.
             let vm = *id;
-            return execute::report(node, Change::ReportSteps { vm, boot, failed });
+            return execute::report(node, ReportSteps { vm, boot, failed }.into());
         }
     }
 }
@@ -119,7 +119,7 @@ fn report_ports(node: &Arc<Node>, state: &State) {
     }
     // One report at a time: the resulting change of the state triggers the next round.
     if let Some((vm, ports)) = node.ports.unreported(state) {
-        execute::report(node, Change::ReportPorts { vm, ports });
+        execute::report(node, ReportPorts { vm, ports }.into());
     }
 }
 

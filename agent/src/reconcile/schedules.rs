@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use raft::state::{Actor, Command, Millis, OperationId, VmId};
+use raft::state::{Actor, Millis, OperationId, TakeScheduled, VmId};
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
@@ -48,13 +48,14 @@ pub async fn run(node: Arc<Node>) {
 
 /// Starts a scheduled snapshot. Returns `false` if the cluster refused it, so that the next attempt must wait.
 async fn begin(node: &Node, vm: VmId) -> bool {
-    let command = Command::TakeScheduled {
+    let command = TakeScheduled {
         operation: OperationId::from_ulid(Ulid::new().0),
         vm,
         node: node.cluster.here(),
         candidates: node.candidates(),
         expires_at: node.cluster.now() + CAPTURE_PATIENCE,
-    };
+    }
+    .into();
     let deadline = Instant::now() + PATIENCE;
     let cluster = Actor::cluster();
     let proposed = node.cluster.propose_for(&cluster, None, command, deadline);

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use qemu::process::cpu_time;
-use raft::state::{Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, Vm, VmId};
+use raft::state::{Actor, CaptureMode, Millis, OperationId, Phase, Power, SuspendVm, Vm, VmId};
 use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 
@@ -71,9 +71,7 @@ async fn check(
     let (mut after, mut begun) = (BTreeMap::new(), 0);
     let runs = |vm: &&Arc<Vm>| vm.power == Power::Running && vm.phase == Phase::Running;
     for vm in state.vms.of(node.cluster.here()).filter(runs) {
-        let Some(serving) = state.serving.get(&vm.id) else {
-            continue;
-        };
+        let serving = &vm.serving;
         let pauses_at = serving
             .sandbox
             .as_ref()
@@ -108,12 +106,13 @@ async fn check(
 }
 
 async fn suspend(node: &Node, vm: &Vm) {
-    let command = Command::SuspendVm {
+    let command = SuspendVm {
         operation: OperationId::from_ulid(Ulid::new().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,
         expires_at: node.cluster.now() + SUSPEND_PATIENCE,
-    };
+    }
+    .into();
     let owner = Actor::user(&vm.ownership.owner);
     match node
         .cluster

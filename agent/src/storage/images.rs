@@ -3,7 +3,7 @@
 use std::sync::{Arc, PoisonError};
 
 use client::failure::chain;
-use raft::state::{Blob, Command, Image, ImageId};
+use raft::state::{Blob, Image, ImageId, ReportImage};
 
 use super::errors::StorageError;
 use crate::storage::{Storage, transfer::Usable};
@@ -32,10 +32,13 @@ impl Storage {
             self.ensure_blob(&image, blob, None).await?;
         }
         self.cluster
-            .report(Command::ReportImage {
-                image: id,
-                node: self.cluster.here(),
-            })
+            .report(
+                ReportImage {
+                    image: id,
+                    node: self.cluster.here(),
+                }
+                .into(),
+            )
             .await;
         Ok(())
     }

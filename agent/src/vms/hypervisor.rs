@@ -59,7 +59,7 @@ impl Hypervisor {
             .map(|image| image.guest_agent);
         // A guest with our kernel may have been captured just before its agent started.
         let lacked_agent = match vm.source {
-            Source::Snapshot(id) if state.firmware.contains_key(&vm.spec.image) => {
+            Source::Snapshot(id) if state.boots_from_disk(&vm.spec) => {
                 let content = state
                     .snapshots
                     .get(&id)
@@ -74,7 +74,7 @@ impl Hypervisor {
         handle.guest().introduce(Introduction {
             identity,
             is_qemu: agent == Some(GuestAgent::Qemu),
-            first_boot: identity::first_boot(state, vm),
+            first_boot: identity::first_boot(vm),
         });
     }
 }

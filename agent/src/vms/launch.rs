@@ -178,7 +178,7 @@ pub fn boot(
                 .map(|initrd| layout::image(&hex(&initrd.sha256))),
             cmdline,
         },
-        None if state.firmware.contains_key(&image.id) => Start::Firmware,
+        None if image.firmware.is_some() => Start::Firmware,
         None => return Err(Unfit::NoKernel(image.name.clone())),
     };
     let new_layer = layers.is_none();
@@ -196,7 +196,7 @@ pub fn boot(
         has_run,
         ready_line: match &image.ready_line {
             Some(line) => ReadyLine::Text(line.clone()),
-            None if start == Start::Firmware => match state.first_boots.get(&vm.id) {
+            None if start == Start::Firmware => match &vm.first_boot {
                 Some(first) if first.installs_agent => ReadyLine::Login,
                 // No agent will follow, or the guest has one already, which answers earlier.
                 _ => ReadyLine::Text(LOGIN.to_owned()),
@@ -219,8 +219,8 @@ pub fn boot(
 
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
 pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Unfit> {
-    let first = state.first_boots.get(&vm.id);
-    let Some(first) = first.filter(|_| state.firmware.contains_key(&vm.spec.image)) else {
+    let first = vm.first_boot.as_ref();
+    let Some(first) = first.filter(|_| state.boots_from_disk(&vm.spec)) else {
         return Ok(None);
     };
     let agent = match first.installs_agent {

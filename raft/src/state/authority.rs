@@ -2,6 +2,7 @@
 //! public certificates, never private keys.
 
 use super::model::Millis;
+use crate::layout::layouts;
 
 /// SHA-256 of a certificate in DER form.
 pub type Fingerprint = [u8; 32];
@@ -80,4 +81,11 @@ pub struct NodeTrust {
     pub authority: Fingerprint,
     /// The newest authority that the node trusts and whose key it has stored on disk.
     pub holds: Fingerprint,
+}
+
+layouts! {
+    struct AuthorityCertificate { fingerprint, der, expires_at }
+    enum ReplacementPhase { 0: Spreading, 1: Renewing, 2: Finished }
+    struct Replacement { number, phase, old, new, cross, is_compromised, began_at, finished_at }
+    struct NodeTrust { key, authority, holds }
 }

@@ -8,9 +8,18 @@ use super::{
 impl State {
     /// The released devices of a node, ordered by address.
     pub fn released_on(&self, node: NodeId) -> impl Iterator<Item = &Released> {
-        let from = self.released.range((node, String::new())..);
-        from.take_while(move |((of, _), _)| *of == node)
-            .map(|(_, released)| &**released)
+        let all = self
+            .nodes
+            .get(&node)
+            .into_iter()
+            .flat_map(|node| node.released.values());
+        all.map(|released| &**released)
+    }
+
+    /// The released devices of all nodes, each with its node.
+    pub(super) fn all_released(&self) -> impl Iterator<Item = (NodeId, &Released)> {
+        let nodes = self.nodes.values();
+        nodes.flat_map(|node| node.released.values().map(|one| (node.id, &**one)))
     }
 
     /// The devices that a VM has on a node. They are ordered by model, so that a fork finds the same models in the same

@@ -2,6 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
+use crate::layout::{LayoutError, Reader, Stored, Writer};
+
 /// Number of ids reserved for each operation, for its snapshot and children. Operation ids are multiples of this.
 pub const DERIVED_IDS: u128 = 1 << 16;
 
@@ -28,6 +30,16 @@ macro_rules! ulid_types {
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(f, "{}({})", stringify!($name), self)
+            }
+        }
+
+        impl Stored for $name {
+            fn write(&self, writer: &mut Writer) {
+                self.0.write(writer);
+            }
+
+            fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+                reader.read().map(Self)
             }
         }
 

@@ -30,7 +30,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     operations::operations(state)?;
     tombstones(state)?;
     vms::ports(state)?;
-    vms::first_boots(state)?;
+
     attachments::layers(state)?;
     attachments::devices(state)?;
     gateway::check(state)?;

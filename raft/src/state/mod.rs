@@ -13,6 +13,7 @@ mod devices;
 mod events;
 mod ids;
 mod invariants;
+mod kind;
 mod limits;
 mod loads;
 mod model;
@@ -21,6 +22,7 @@ mod owned_map;
 mod owners;
 mod parts;
 mod placement;
+mod problem;
 mod proposal;
 mod put_back;
 mod quotas;
@@ -28,6 +30,7 @@ mod requests;
 mod response;
 mod shared_map;
 mod sizes;
+mod upgrades;
 mod vms;
 
 pub use apply::{
@@ -38,11 +41,13 @@ pub use command::*;
 pub use events::{Audience, BadPosition, Event, EventKind, Events, KEPT_EVENTS, Subject};
 pub use ids::*;
 pub use invariants::{Violation, check};
+pub use kind::Kind;
 pub use limits::*;
 pub use loads::{CHILD_BYTES, Load, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use model::*;
 pub use owned_map::OwnedMap;
 pub use owners::*;
+pub use problem::{Problem, Resource};
 pub use proposal::*;
 pub use put_back::Users;
 pub use quotas::*;
@@ -90,14 +95,7 @@ impl Default for State {
             events: Default::default(),
             forgotten: None,
             replacement: None,
-            ports: Default::default(),
-            firmware: Default::default(),
-            first_boots: Default::default(),
-            layers: Default::default(),
-            devices: Default::default(),
-            released: Default::default(),
-            keys: Default::default(),
-            serving: Default::default(),
+            features: Default::default(),
         }
     }
 }
@@ -108,9 +106,11 @@ impl State {
         Self::default()
     }
 
-    /// True if an image is an application layer.
-    pub fn is_layer(&self, image: ImageId) -> bool {
-        self.layers.contains_key(&image)
+    /// True if VMs with this specification boot from their disk, through firmware.
+    pub fn boots_from_disk(&self, spec: &VmSpec) -> bool {
+        self.images
+            .get(&spec.image)
+            .is_some_and(|image| image.firmware.is_some())
     }
 
     /// Returns a node's name, or its number if the node is unknown.

@@ -9,14 +9,16 @@ mod search;
 
 use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
-pub use self::rules::{KEY_RULE, MAX_NAME, check_name, check_owner, is_key, is_valid, shown};
+pub use self::rules::{MAX_NAME, check_name, check_owner, is_key, is_valid, shown};
 pub(super) use self::search::not_found;
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
+pub use super::problem::KEY_RULE;
 use super::{
     ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId},
+    kind::Kind,
     model::{Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm},
     owners::Actor,
-    response::{Kind, Rejection},
+    response::Rejection,
 };
 
 /// Finds a node by name or number.
@@ -44,7 +46,7 @@ pub fn image<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Ima
 /// Finds an application layer that `by` may see.
 pub fn layer<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
     match image(state, by, text) {
-        Ok(image) if state.is_layer(image.id) => Ok(image),
+        Ok(image) if image.is_layer => Ok(image),
         Ok(_) | Err(Rejection::NotFound { .. }) => Err(not_found(Kind::Layer, text)),
         refused => refused,
     }

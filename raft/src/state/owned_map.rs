@@ -6,6 +6,7 @@ use super::{
     owners::Owned,
     shared_map::{Iter, SharedMap},
 };
+use crate::layout::{LayoutError, Reader, Stored, Writer};
 
 /// A map of owned objects. Copies are cheap: see [`SharedMap`], whose read access it provides.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,5 +100,15 @@ impl<'a, I, T> IntoIterator for &'a OwnedMap<I, T> {
 
     fn into_iter(self) -> Self::IntoIter {
         self.all.iter()
+    }
+}
+
+impl<I: Stored + Ord + Clone, T: Stored + Owned> Stored for OwnedMap<I, T> {
+    fn write(&self, writer: &mut Writer) {
+        self.all.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.items()
     }
 }

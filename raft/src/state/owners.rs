@@ -6,9 +6,11 @@ use std::collections::BTreeSet;
 
 use super::{
     ids::VmId,
+    kind::Kind,
     model::{Image, Map, Operation, Snapshot, State, Vm},
-    response::{Kind, Rejection},
+    response::Rejection,
 };
+use crate::layout::layouts;
 
 /// Owner for requests through the Unix socket, and for the cluster's own actions.
 pub const LOCAL_OWNER: &str = "admin";
@@ -206,4 +208,10 @@ impl Operation {
     pub fn is_seen_by(&self, by: &Actor) -> bool {
         by.sees(&self.owner)
     }
+}
+
+layouts! {
+    struct Actor { owner, is_admin }
+    struct Ownership { owner, everyone, shared_with }
+    struct Captured { vm, name, owner }
 }

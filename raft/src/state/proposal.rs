@@ -1,6 +1,7 @@
 //! Proposals: commands with their context. Also states which commands may be sent again.
 
 use super::{command::Command, model::Millis, owners::Actor};
+use crate::layout::layouts;
 
 /// A command with its context, as proposed to Raft.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,87 +32,94 @@ impl Command {
     /// repeated `SnapshotReady` is refused.
     pub fn is_repeatable(&self) -> bool {
         match self {
-            Self::Found { .. }
-            | Self::ReportNode { .. }
-            | Self::SignWithNewAuthority { .. }
-            | Self::ReportTrust { .. }
-            | Self::RaiseVersion { .. }
-            | Self::MoveNode { .. }
-            | Self::WithdrawJoin { .. }
-            | Self::ForgetNewcomers
-            | Self::ReportImage { .. }
-            | Self::ReportPorts { .. }
-            | Self::ReportLayers { .. }
-            | Self::ReportDevices { .. }
-            | Self::ReclaimDevice { .. }
-            | Self::ReportVms { .. }
-            | Self::ReportSteps { .. }
-            | Self::SnapshotReady { .. }
-            | Self::GroupCaptured { .. }
-            | Self::ReportGroup { .. }
-            | Self::Arrive { .. }
-            | Self::StayOnNode { .. }
-            | Self::WakeNode { .. }
-            | Self::ReportChildren { .. }
-            | Self::FailOperation { .. }
-            | Self::CloseParts { .. }
-            | Self::LostSnapshot { .. }
-            | Self::HoldSnapshot { .. }
-            | Self::SecureSnapshot { .. }
-            | Self::PlaceCopies { .. }
-            | Self::GuardVms { .. }
-            | Self::RestoreVms { .. }
-            | Self::RenewLease { .. }
-            | Self::PlaceMap { .. }
-            | Self::TakeMap { .. }
-            | Self::ReportMap { .. }
-            | Self::EndMap { .. }
-            | Self::Expire
-            | Self::Purged { .. } => true,
-            Self::CreateToken { .. }
-            | Self::RevokeToken { .. }
-            | Self::IssueCertificate { .. }
-            | Self::RevokeCertificate { .. }
-            | Self::ReplaceAuthority { .. }
-            | Self::FinishAuthority { .. }
-            | Self::Join { .. }
-            | Self::DeleteNode { .. }
-            | Self::LabelNode { .. }
-            | Self::CordonNode { .. }
-            | Self::DrainNode { .. }
-            | Self::ImportImage { .. }
-            | Self::DeleteImage { .. }
-            | Self::SetBootTimeout { .. }
-            | Self::CreateVm { .. }
-            | Self::SetPower { .. }
-            | Self::DeleteVm { .. }
-            | Self::ResizeVm { .. }
-            | Self::SetLayers { .. }
-            | Self::ReleaseDevice { .. }
-            | Self::CreateSnapshot { .. }
-            | Self::ResetVm { .. }
-            | Self::SuspendVm { .. }
-            | Self::MoveVm { .. }
-            | Self::Fork { .. }
-            | Self::ForkGroup { .. }
-            | Self::DeleteGroup { .. }
-            | Self::CancelOperation { .. }
-            | Self::TagSnapshot { .. }
-            | Self::WarmSnapshot { .. }
-            | Self::ReplicateSnapshot { .. }
-            | Self::ProtectVm { .. }
-            | Self::TakeScheduled { .. }
-            | Self::DeleteSnapshot { .. }
-            | Self::CreateLease { .. }
-            | Self::EndLease { .. }
-            | Self::StartMap { .. }
-            | Self::CancelMap { .. }
-            | Self::DeleteMap { .. }
-            | Self::SetLife { .. }
-            | Self::Share { .. }
-            | Self::Gateway(_)
-            | Self::SetQuota { .. }
-            | Self::DeleteQuota { .. } => false,
+            Self::Found(_)
+            | Self::ReportNode(_)
+            | Self::SignWithNewAuthority(_)
+            | Self::ReportTrust(_)
+            | Self::RaiseVersion(_)
+            | Self::EnableFeatures(_)
+            | Self::MoveNode(_)
+            | Self::WithdrawJoin(_)
+            | Self::ForgetNewcomers(_)
+            | Self::ReportImage(_)
+            | Self::ReportPorts(_)
+            | Self::ReportLayers(_)
+            | Self::ReportDevices(_)
+            | Self::ReclaimDevice(_)
+            | Self::ReportVms(_)
+            | Self::ReportSteps(_)
+            | Self::SnapshotReady(_)
+            | Self::GroupCaptured(_)
+            | Self::ReportGroup(_)
+            | Self::Arrive(_)
+            | Self::StayOnNode(_)
+            | Self::WakeNode(_)
+            | Self::ReportChildren(_)
+            | Self::FailOperation(_)
+            | Self::CloseParts(_)
+            | Self::LostSnapshot(_)
+            | Self::HoldSnapshot(_)
+            | Self::SecureSnapshot(_)
+            | Self::PlaceCopies(_)
+            | Self::GuardVms(_)
+            | Self::RestoreVms(_)
+            | Self::RenewLease(_)
+            | Self::PlaceMap(_)
+            | Self::TakeMap(_)
+            | Self::ReportMap(_)
+            | Self::EndMap(_)
+            | Self::Expire(_)
+            | Self::Purged(_) => true,
+            Self::CreateToken(_)
+            | Self::RevokeToken(_)
+            | Self::IssueCertificate(_)
+            | Self::RevokeCertificate(_)
+            | Self::ReplaceAuthority(_)
+            | Self::FinishAuthority(_)
+            | Self::Join(_)
+            | Self::DeleteNode(_)
+            | Self::LabelNode(_)
+            | Self::CordonNode(_)
+            | Self::DrainNode(_)
+            | Self::ImportImage(_)
+            | Self::DeleteImage(_)
+            | Self::SetBootTimeout(_)
+            | Self::CreateVm(_)
+            | Self::SetPower(_)
+            | Self::DeleteVm(_)
+            | Self::ResizeVm(_)
+            | Self::SetLayers(_)
+            | Self::ReleaseDevice(_)
+            | Self::CreateSnapshot(_)
+            | Self::ResetVm(_)
+            | Self::SuspendVm(_)
+            | Self::MoveVm(_)
+            | Self::Fork(_)
+            | Self::ForkGroup(_)
+            | Self::DeleteGroup(_)
+            | Self::CancelOperation(_)
+            | Self::TagSnapshot(_)
+            | Self::WarmSnapshot(_)
+            | Self::ReplicateSnapshot(_)
+            | Self::ProtectVm(_)
+            | Self::TakeScheduled(_)
+            | Self::DeleteSnapshot(_)
+            | Self::CreateLease(_)
+            | Self::EndLease(_)
+            | Self::StartMap(_)
+            | Self::CancelMap(_)
+            | Self::DeleteMap(_)
+            | Self::SetLife(_)
+            | Self::Share(_)
+            | Self::CreateKey(_)
+            | Self::SetServing(_)
+            | Self::SetQuota(_)
+            | Self::DeleteQuota(_) => false,
         }
     }
+}
+
+layouts! {
+    struct Proposal { request, by, now, command }
+    struct RequestKey { id, body }
 }

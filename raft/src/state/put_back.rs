@@ -7,9 +7,10 @@ use super::{
     apply::{add_node, revoke},
     authority::Replacement,
     ids::{NodeId, OperationId},
+    kind::Kind,
     model::{Forgotten, Millis, Operation, OperationKind, OperationState, State},
     names,
-    response::{Kind, Rejection},
+    response::Rejection,
 };
 
 /// Node numbers to skip. Nodes that joined after the restored state hold these numbers, with valid certificates.

@@ -3,14 +3,10 @@
 
 use super::{
     model::{Power, State, Vm},
+    problem::{Problem, Resource},
     response::Rejection,
-    sizes::size,
 };
-use crate::version::SECOND;
-
-/// Names of the resources counted in bytes, as used in refusals.
-const MEMORY: &str = "bytes of memory";
-const DISKS: &str = "bytes of disks";
+use crate::layout::layouts;
 
 /// Resources used by an owner.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -128,35 +124,42 @@ impl Quota {
 
     /// Describes each limit that `more` would exceed, one line each. Resources that the request does not need are not
     /// checked: an owner above a limit can still do everything that needs no more of that resource.
-    fn exceeded(&self, version: u32, used: Usage, more: Usage) -> Vec<String> {
+    fn exceeded(&self, used: Usage, more: Usage) -> Vec<Problem> {
         let of = [
-            ("VMs", self.vms, used.vms, more.vms),
-            ("processors", self.cpus, used.cpus, more.cpus),
+            (Resource::Vms, self.vms, used.vms, more.vms),
+            (Resource::Cpus, self.cpus, used.cpus, more.cpus),
             (
-                MEMORY,
+                Resource::Memory,
                 self.memory_bytes,
                 used.memory_bytes,
                 more.memory_bytes,
             ),
-            (DISKS, self.disk_bytes, used.disk_bytes, more.disk_bytes),
-            ("snapshots", self.snapshots, used.snapshots, more.snapshots),
-            ("images", self.images, used.images, more.images),
+            (
+                Resource::Disks,
+                self.disk_bytes,
+                used.disk_bytes,
+                more.disk_bytes,
+            ),
+            (
+                Resource::Snapshots,
+                self.snapshots,
+                used.snapshots,
+                more.snapshots,
+            ),
+            (Resource::Images, self.images, used.images, more.images),
         ];
-        let too_much = of.into_iter().filter_map(|(what, allowed, used, more)| {
-            let allowed = allowed?;
-            if more == 0 || used.saturating_add(more) <= allowed {
-                return None;
-            }
-            let is_size = version >= SECOND && [MEMORY, DISKS].contains(&what);
-            let (what, shown): (_, fn(u32, u64) -> String) = match is_size {
-                true => (what.trim_start_matches("bytes "), size),
-                false => (what, |_, count| count.to_string()),
-            };
-            let [used, allowed, more] = [used, allowed, more].map(|count| shown(version, count));
-            Some(format!(
-                "{used} of {allowed} {what} are used, and {more} more asked for"
-            ))
-        });
+        let too_much = of
+            .into_iter()
+            .filter_map(|(resource, allowed, used, more)| {
+                let allowed = allowed?;
+                let is_over = more > 0 && used.saturating_add(more) > allowed;
+                is_over.then_some(Problem::OverLimit {
+                    resource,
+                    used,
+                    allowed,
+                    more,
+                })
+            });
         too_much.collect()
     }
 }
@@ -194,7 +197,7 @@ impl State {
         let Some(quota) = self.quotas.get(owner) else {
             return Ok(());
         };
-        let exceeded = quota.exceeded(self.version, self.used_by(owner), more);
+        let exceeded = quota.exceeded(self.used_by(owner), more);
         match exceeded.is_empty() {
             true => Ok(()),
             false => Err(Rejection::OverQuota {
@@ -203,4 +206,8 @@ impl State {
             }),
         }
     }
+}
+
+layouts! {
+    struct Quota { vms, cpus, memory_bytes, disk_bytes, snapshots, images }
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use super::{KEPT_REQUESTS, response::Outcome};
+use crate::layout::{LayoutError, Reader, Stored, Writer, layouts};
 
 /// Records per chunk. Chunks are shared between copies of the state; a change copies at most one chunk.
 const CHUNK: usize = 250;
@@ -72,22 +73,24 @@ impl Requests {
             self.chunks.remove(0);
         }
     }
-
-    /// The chunks, for encoding.
-    pub(crate) fn chunks(&self) -> &[Arc<BTreeMap<String, RequestRecord>>] {
-        &self.chunks
-    }
-
-    /// Creates the collection from decoded chunks.
-    pub(crate) fn from_chunks(chunks: Vec<BTreeMap<String, RequestRecord>>) -> Self {
-        Self {
-            chunks: chunks.into_iter().map(Arc::new).collect(),
-        }
-    }
 }
 
 fn key(owner: &str, id: &str) -> String {
     format!("{owner}/{id}")
+}
+
+layouts! {
+    struct RequestRecord { body, outcome }
+}
+
+impl Stored for Requests {
+    fn write(&self, writer: &mut Writer) {
+        self.chunks.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.read().map(|chunks| Self { chunks })
+    }
 }
 
 #[cfg(test)]

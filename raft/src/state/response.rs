@@ -1,8 +1,13 @@
 //! Answers to commands.
 
-use std::fmt;
+use std::slice;
 
-use super::ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId};
+use super::{
+    ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
+    problem::Problem,
+};
+use crate::layout::layouts;
 
 /// The outcome of a command.
 pub type Outcome = Result<Response, Rejection>;
@@ -40,60 +45,6 @@ pub enum Response {
     DeletedMap(MapId),
 }
 
-/// The kind of object that a message is about.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A node.
-    Node,
-    /// A join token.
-    Token,
-    /// An image.
-    Image,
-    /// A VM.
-    Vm,
-    /// A snapshot.
-    Snapshot,
-    /// An operation.
-    Operation,
-    /// A certificate.
-    Certificate,
-    /// An owner's quota.
-    Quota,
-    /// The certificate authority or its replacement.
-    Authority,
-    /// A client's lease.
-    Lease,
-    /// A group of VMs.
-    Group,
-    /// A map that the cluster runs.
-    Map,
-    /// An application layer.
-    Layer,
-    /// A device of a host.
-    Device,
-}
-
-impl fmt::Display for Kind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(match self {
-            Self::Node => "node",
-            Self::Token => "join token",
-            Self::Image => "image",
-            Self::Vm => "VM",
-            Self::Snapshot => "snapshot",
-            Self::Operation => "operation",
-            Self::Certificate => "certificate",
-            Self::Quota => "quota of owner",
-            Self::Authority => "authority",
-            Self::Lease => "lease",
-            Self::Group => "group",
-            Self::Map => "map",
-            Self::Layer => "layer",
-            Self::Device => "device",
-        })
-    }
-}
-
 /// Why a command was refused. A refused command leaves the state unchanged. In all variants, `kind` and `name` describe
 /// the object as the user named it, `field` is the request's field in camel case, and `problem` continues a sentence
 /// that starts with the object or field.
@@ -102,7 +53,7 @@ impl fmt::Display for Kind {
 pub enum Rejection {
     /// A field has an invalid value.
     #[error("{field}: {problem}")]
-    InvalidField { field: String, problem: String },
+    InvalidField { field: String, problem: Problem },
     /// The object does not exist, or the user may not see it.
     #[error("there is no {kind} {name:?}")]
     NotFound { kind: Kind, name: String },
@@ -129,36 +80,36 @@ pub enum Rejection {
     )]
     NotOwner { kind: Kind, name: String },
     /// Other objects depend on this one; `dependents` lists some of them, each with its kind.
-    #[error("{kind} {name:?} is in use by {dependents:?}")]
+    #[error("{kind} {name:?} is in use by {:?}", texts(dependents))]
     InUse {
         kind: Kind,
         name: String,
-        dependents: Vec<String>,
+        dependents: Vec<Problem>,
     },
     /// The object's current state does not allow the command.
     #[error("{kind} {name:?} {problem}")]
     WrongState {
         kind: Kind,
         name: String,
-        problem: String,
+        problem: Problem,
     },
     /// `short` of the `wanted` VMs cannot be placed. `reasons` has one line for each node considered, most informative
     /// first. If a VM family has reached its limit, there is a single line.
-    #[error("cannot place {short} of {wanted}: {}", reasons.join(", "))]
+    #[error("cannot place {short} of {wanted}: {}", join(reasons, ", "))]
     NoCapacity {
         short: u32,
         wanted: u32,
-        reasons: Vec<String>,
+        reasons: Vec<Problem>,
     },
     /// Too few nodes can hold a copy. The first of the `reasons` says how many can; one line follows for each node that
     /// cannot.
-    #[error("cannot keep {wanted} copies: {}", reasons.join("; "))]
-    TooFewNodes { wanted: u32, reasons: Vec<String> },
+    #[error("cannot keep {wanted} copies: {}", join(reasons, "; "))]
+    TooFewNodes { wanted: u32, reasons: Vec<Problem> },
     /// The owner's quota would be exceeded; one line for each exceeded limit.
-    #[error("the quota of owner {owner:?} is exceeded: {}", exceeded.join("; "))]
+    #[error("the quota of owner {owner:?} is exceeded: {}", join(exceeded, "; "))]
     OverQuota {
         owner: String,
-        exceeded: Vec<String>,
+        exceeded: Vec<Problem>,
     },
     /// The request id was already used with a different body.
     #[error("request id {id:?} was already used with another body")]
@@ -166,6 +117,52 @@ pub enum Rejection {
     /// The token is unknown, used or expired.
     #[error("the join token is unknown, used or expired")]
     BadToken,
+}
+
+pub(super) fn texts(problems: &[Problem]) -> Vec<String> {
+    problems.iter().map(Problem::to_string).collect()
+}
+
+fn join(problems: &[Problem], separator: &str) -> String {
+    texts(problems).join(separator)
+}
+
+impl Rejection {
+    /// The parts of the refusal that have a code.
+    pub(super) fn problems_mut(&mut self) -> &mut [Problem] {
+        match self {
+            Self::InvalidField { problem, .. } | Self::WrongState { problem, .. } => {
+                slice::from_mut(problem)
+            }
+            Self::InUse {
+                dependents: problems,
+                ..
+            }
+            | Self::NoCapacity {
+                reasons: problems, ..
+            }
+            | Self::TooFewNodes {
+                reasons: problems, ..
+            }
+            | Self::OverQuota {
+                exceeded: problems, ..
+            } => problems,
+            Self::NotFound { .. }
+            | Self::GivenUp { .. }
+            | Self::Ambiguous { .. }
+            | Self::NameTaken { .. }
+            | Self::NotOwner { .. }
+            | Self::RequestIdReused { .. }
+            | Self::BadToken => &mut [],
+        }
+    }
+
+    /// Converts the refusal to what versions 1 and 2 can store.
+    pub(super) fn replace_codes_by_text(&mut self) {
+        for problem in self.problems_mut() {
+            *problem = Problem::text(problem.to_string());
+        }
+    }
 }
 
 /// Why a map's snapshot can never be forked.
@@ -180,4 +177,27 @@ pub enum MomentError {
     /// No node has the snapshot, with this stored reason.
     #[error("the moment that it forks was lost: {0}")]
     Lost(String),
+}
+
+layouts! {
+    enum Response {
+        0: Done, 1: Node(id), 2: DeletedNode(id), 3: Image(id), 4: Vm(id), 5: DeletedVm(id), 6: Snapshot(id),
+        7: DeletedSnapshot(id), 8: Operation(id), 9: Certificate(id), 10: Lease(id), 11: EndedLease(id), 12: Map(id),
+        13: DeletedMap(id),
+    }
+    enum Rejection {
+        0: InvalidField { field, problem },
+        1: NotFound { kind, name },
+        2: GivenUp { kind, name, node },
+        3: Ambiguous { kind, name, matches },
+        4: NameTaken { kind, name },
+        5: NotOwner { kind, name },
+        6: InUse { kind, name, dependents },
+        7: WrongState { kind, name, problem },
+        8: NoCapacity { short, wanted, reasons },
+        9: TooFewNodes { wanted, reasons },
+        10: OverQuota { owner, exceeded },
+        11: RequestIdReused { id },
+        12: BadToken,
+    }
 }

@@ -10,6 +10,8 @@ use std::{
     sync::Arc,
 };
 
+use crate::layout::{LayoutError, Reader, Stored, Writer};
+
 /// Maximum entries in a chunk. Of two neighbouring chunks, at least one holds more than a quarter of this.
 const CHUNK: usize = 128;
 
@@ -357,6 +359,16 @@ impl<K: Ord + Borrow<Q>, Q: Ord + ?Sized, V> Index<&Q> for SharedMap<K, V> {
     #[allow(clippy::expect_used)]
     fn index(&self, key: &Q) -> &V {
         self.get(key).expect("no entry has this key")
+    }
+}
+
+impl<K: Stored + Ord + Clone, V: Stored + Clone> Stored for SharedMap<K, V> {
+    fn write(&self, writer: &mut Writer) {
+        writer.entries(self.len(), self.iter());
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.items()
     }
 }
 

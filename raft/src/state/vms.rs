@@ -14,6 +14,7 @@ use super::{
     quotas::Usage,
     shared_map::{Iter, SharedMap},
 };
+use crate::layout::{LayoutError, Reader, Stored, Writer};
 
 /// A name or name prefix, and the owner.
 type Key = (Arc<str>, Arc<str>);
@@ -375,5 +376,15 @@ impl Index<&VmId> for Vms {
 
     fn index(&self, id: &VmId) -> &Arc<Vm> {
         &self.all[id]
+    }
+}
+
+impl Stored for Vms {
+    fn write(&self, writer: &mut Writer) {
+        self.all.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.items()
     }
 }

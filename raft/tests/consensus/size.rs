@@ -5,7 +5,7 @@ use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::D
 use futures::future::join_all;
 use raft::{
     node::{self, DialError, Dialer, Handle},
-    state::{Actor, ClusterId, Command, Labels, Proposal},
+    state::{Actor, ClusterId, Command, Found, LabelNode, Labels, Proposal},
 };
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -45,11 +45,12 @@ async fn propose(node: &Handle, command: Command) {
 }
 
 fn label(number: u64) -> Command {
-    Command::LabelNode {
+    LabelNode {
         node: "a".into(),
         set: Labels::from([("written".into(), format!("{number:0255}"))]),
         remove: Vec::new(),
     }
+    .into()
 }
 
 /// Returns the disk space of a folder's files in bytes. Files that are deleted meanwhile count as 0.
@@ -72,11 +73,12 @@ async fn the_store_does_not_grow_with_what_was_written() {
     config.keep_entries = 50;
     let node = node::start(config, Arc::new(Alone)).await.unwrap();
     node.initialize().await.unwrap();
-    let found = Command::Found {
+    let found = Found {
         cluster: ClusterId(1),
         name: "a".into(),
         address: "a:1".into(),
-    };
+    }
+    .into();
     propose(&node, found).await;
 
     let mut sizes = Vec::new();

@@ -40,17 +40,17 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
     }];
     let mut all = super::proposals().into_iter().map(|(_, proposal)| proposal);
     let mut fork = all
-        .find(|one| matches!(one.command, Command::Fork { .. }))
+        .find(|one| matches!(one.command, Command::Fork(_)))
         .unwrap();
-    if let Command::Fork { attach, .. } = &mut fork.command {
-        *attach = Attach {
+    if let Command::Fork(fork) = &mut fork.command {
+        fork.attach = Attach {
             mounts: to.clone(),
             devices: Some(vec!["gpu".into()]),
             waits_for_devices: true,
-            serving: super::gateway::serving(),
         };
+        fork.serving = super::gateway::serving();
     }
-    let report = LayersReport {
+    let report = ReportLayers {
         vm: VmId(5),
         boot: 3,
         mounts: layers().mounts,
@@ -61,33 +61,37 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
         ("fork", fork.command.clone()),
         (
             "set-layers",
-            Command::SetLayers {
+            SetLayers {
                 vm: "web".into(),
                 to,
-            },
+            }
+            .into(),
         ),
-        ("report-layers", Command::ReportLayers { report }),
+        ("report-layers", report.into()),
         (
             "report-devices",
-            Command::ReportDevices {
+            ReportDevices {
                 node: 1,
                 all: vec![device()],
-            },
+            }
+            .into(),
         ),
         (
             "release",
-            Command::ReleaseDevice {
+            ReleaseDevice {
                 node: "a".into(),
                 address: "01:00.1".into(),
                 name: "large".into(),
-            },
+            }
+            .into(),
         ),
         (
             "reclaim",
-            Command::ReclaimDevice {
+            ReclaimDevice {
                 node: "a".into(),
                 address: "01:00.1".into(),
-            },
+            }
+            .into(),
         ),
     ];
     commands
@@ -104,28 +108,30 @@ pub fn proposals() -> impl Iterator<Item = (&'static str, Proposal)> {
         })
 }
 
+/// Gives the first VM layers, a device and settings for the gateway, and its node the device.
 pub fn add_to(state: &mut State) {
     let mut vm = Vm::clone(state.vms.values().next().unwrap());
-    let devices = DeviceRequest {
-        wanted: vec!["gpu".into()],
-        waits: true,
-        nodes: [1, 2].into(),
-    };
-    vm.spec.attachments = Attachments {
-        layers: layers(),
-        devices,
-    };
+    vm.spec.attachments = attachments();
+    vm.serving = super::gateway::serving();
     let released = Released {
         device: device(),
         name: "large".into(),
         vm: Some(vm.id),
     };
-    state.serving.insert(vm.id, super::gateway::serving());
-    state.keys.insert(CertificateId(4), [5; 32]);
     state.vms.insert(vm.id, Arc::new(vm));
-    state.layers.insert(ImageId(8), ());
-    state.devices.insert(1, Arc::new(vec![device()]));
-    state
-        .released
-        .insert((1, device().address), Arc::new(released));
+    let node = Arc::make_mut(state.nodes.get_mut(&1).unwrap());
+    node.devices = Some(Arc::new(vec![device()]));
+    node.released.insert(device().address, Arc::new(released));
+}
+
+pub fn attachments() -> Attachments {
+    let devices = DeviceRequest {
+        wanted: vec!["gpu".into()],
+        waits: true,
+        nodes: [1, 2].into(),
+    };
+    Attachments {
+        layers: layers(),
+        devices,
+    }
 }

@@ -32,19 +32,24 @@ pub fn commands() -> impl Iterator<Item = (&'static str, Command)> {
         expires_at: 2,
         revoked_at: None,
         authority: [3; 32],
+        key_hash: None,
     };
-    let set = |change| GatewayCommand::SetServing {
-        vm: "web".into(),
-        change,
+    let set = |change| {
+        SetServing {
+            vm: "web".into(),
+            change,
+        }
+        .into()
     };
     let all = [
         (
             "create-key",
-            GatewayCommand::CreateKey {
+            CreateKey {
                 id: CertificateId(4),
                 record,
                 hash: [5; 32],
-            },
+            }
+            .into(),
         ),
         ("expose", set(ServingChange::Expose(80))),
         ("hide", set(ServingChange::Hide(80))),
@@ -53,5 +58,4 @@ pub fn commands() -> impl Iterator<Item = (&'static str, Command)> {
         ("retention", set(ServingChange::Retention(None))),
     ];
     all.into_iter()
-        .map(|(name, command)| (name, Command::Gateway(command)))
 }

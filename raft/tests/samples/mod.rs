@@ -41,6 +41,7 @@ fn capacity() -> Capacity {
         agent_version: "0.1.0".into(),
         newest_version: 1,
         problems: vec!["no write tracking".into()],
+        features: Default::default(),
     }
 }
 
@@ -112,10 +113,7 @@ fn spec() -> VmSpec {
     VmSpec {
         image: ImageId(0x31),
         cpus: 4,
-        memory_bytes: 256 << 20,
         disk_bytes: 1 << 30,
-        machine: Machine::Microvm,
-        accelerator: Accelerator::Auto,
         cpu_model: Some("max,+x2apic".into()),
         cmdline: "fp.pulse".into(),
         limits: Limits {
@@ -128,7 +126,7 @@ fn spec() -> VmSpec {
         publish: vec![22, 80, 65_535],
         self_fork: 9,
         unready: Unready::Hold,
-        attachments: Default::default(),
+        ..VmSpec::default()
     }
 }
 
@@ -190,21 +188,21 @@ pub fn outcomes() -> Vec<(String, Outcome)> {
             Err(Rejection::NoCapacity {
                 short: 3,
                 wanted: 1_000,
-                reasons: vec!["n1 is offline".into()],
+                reasons: vec![Problem::text("n1 is offline")],
             }),
         ),
         (
             "too-few-nodes".into(),
             Err(Rejection::TooFewNodes {
                 wanted: 3,
-                reasons: vec!["n2 is cordoned".into()],
+                reasons: vec![Problem::text("n2 is cordoned")],
             }),
         ),
         (
             "invalid".into(),
             Err(Rejection::InvalidField {
                 field: "cpus".into(),
-                problem: "too many".into(),
+                problem: Problem::text("too many"),
             }),
         ),
     ];
@@ -242,7 +240,7 @@ pub fn outcomes() -> Vec<(String, Outcome)> {
             Err(Rejection::InUse {
                 kind,
                 name: name(),
-                dependents: some(),
+                dependents: some().into_iter().map(Problem::text).collect(),
             }),
         ),
         (
@@ -250,11 +248,60 @@ pub fn outcomes() -> Vec<(String, Outcome)> {
             Err(Rejection::WrongState {
                 kind,
                 name: name(),
-                problem: "is off".into(),
+                problem: Problem::text("is off"),
             }),
         ),
     ]);
     outcomes
+}
+
+/// Returns samples of refusals with codes, which exist since version 3.
+pub fn coded_outcomes() -> Vec<(String, Outcome)> {
+    let node = || "n1".to_owned();
+    let problems = [
+        ("no-values", Problem::Suspended),
+        ("numbers", Problem::OutOfRange { min: 1, max: 300 }),
+        (
+            "id",
+            Problem::BeingMoved {
+                operation: OperationId(DERIVED_IDS),
+            },
+        ),
+        (
+            "kind",
+            Problem::Dependent {
+                kind: Kind::Layer,
+                name: "v1".into(),
+            },
+        ),
+        (
+            "list",
+            Problem::DrainLosesQuorum {
+                voters: 3,
+                needed: 2,
+                away: vec![(node(), true)],
+            },
+        ),
+        (
+            "resource",
+            Problem::OverLimit {
+                resource: Resource::Disks,
+                used: 1,
+                allowed: 2,
+                more: 1 << 30,
+            },
+        ),
+        ("last", Problem::MoreNodes { count: 7 }),
+    ];
+    let outcome = |(name, problem)| {
+        let rejection = Rejection::WrongState {
+            kind: Kind::Node,
+            name: node(),
+            problem,
+        };
+        (format!("code-{name}"), Err(rejection))
+    };
+    problems.into_iter().map(outcome).collect()
 }
 
 /// A quota with some limits.

@@ -48,6 +48,7 @@ pub fn state() -> State {
                 stays: Default::default(),
             }),
             capacity,
+            ..Node::new(id, "", "", 0)
         };
         state.nodes.insert(id, Arc::new(node));
     }
@@ -89,6 +90,7 @@ pub fn state() -> State {
             expires_at: 99,
             revoked_at,
             authority: [id as u8; 32],
+            key_hash: None,
         };
         state.certificates.insert(CertificateId(id), certificate);
     }
@@ -116,6 +118,8 @@ pub fn state() -> State {
         guest_agent: GuestAgent::None,
         nodes: [1, 2].into(),
         created_at: 30,
+        firmware: None,
+        is_layer: false,
     };
     state.images.insert(image.id, Arc::new(image));
     state.quotas.insert("bob".into(), quota());
@@ -271,6 +275,7 @@ fn add_vms(state: &mut State) {
             name: "app".into(),
             number: 16,
         }),
+        ..Vm::new(VmId(id), String::new(), "", 1, spec(), source, 0)
     };
     let fork = Source::Snapshot(snapshot);
     for vm in [

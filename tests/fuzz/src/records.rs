@@ -11,7 +11,7 @@ use raft::{
     records::{Entry, LogId, SnapshotMeta, Vote},
     state::{self, State},
     types,
-    version::FIRST,
+    version::NEWEST,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -26,7 +26,11 @@ fn kept(length: usize) -> isize {
 fn record(input: &mut Input<'_>) -> Vec<u8> {
     let version = input.u8();
     // Most inputs have a known version.
-    let version = if version < 250 { 1 } else { version };
+    let version = if version < 250 {
+        1 + version % NEWEST as u8
+    } else {
+        version
+    };
     [&[version], input.bytes(usize::MAX)].concat()
 }
 
@@ -60,14 +64,15 @@ fn one<T: Serialize + DeserializeOwned>(record: &[u8]) -> Option<T> {
 /// Decodes data that nodes store on disk.
 pub fn stored(bytes: &[u8]) {
     let mut input = Input::new(bytes);
-    match input.u8() % 8 {
+    let kind = input.u8();
+    match kind % 8 {
         0 => framed(&mut input),
         1 => drop(one::<Vote>(&record(&mut input)).map(types::Vote::from)),
         2 => drop(one::<Entry>(&record(&mut input)).map(types::Entry::from)),
         3 => drop(one::<SnapshotMeta>(&record(&mut input)).map(types::SnapshotMeta::from)),
         4 => drop(one::<LogId>(&record(&mut input)).map(types::LogId::from)),
         5 => outcome(&record(&mut input)),
-        6 => proposals(&mut input),
+        6 => proposals(&mut input, 1 + u32::from(kind / 8) % NEWEST),
         _ => whole_state(&record(&mut input)),
     }
 }
@@ -99,21 +104,24 @@ fn framed(input: &mut Input<'_>) {
 
 fn outcome(record: &[u8]) {
     if let Ok(outcome) = bounded(record, codec::decode_outcome) {
-        let again = codec::decode_outcome(&codec::encode_outcome(&outcome));
+        let again = codec::decode_outcome(&codec::encode_outcome(&outcome, record[0].into()));
         assert!(again.is_ok_and(|again| again == outcome), "{outcome:?}");
     }
 }
 
 /// Applies several proposals in a row. A refused proposal may change only the list of remembered requests.
-fn proposals(input: &mut Input<'_>) {
-    let mut state = State::new();
+fn proposals(input: &mut Input<'_>, version: u32) {
+    let mut state = State {
+        version,
+        ..State::new()
+    };
     for _ in 0..4 {
         let length = input.length();
-        let record = [&[1], input.bytes(length)].concat();
+        let record = [&[version as u8], input.bytes(length)].concat();
         let Ok(proposal) = bounded(&record, codec::decode_proposal) else {
             return;
         };
-        let written = codec::encode_proposal(&proposal, FIRST);
+        let written = codec::encode_proposal(&proposal, version);
         assert!(codec::decode_proposal(&written).is_ok_and(|again| again == proposal));
         let before = state.clone();
         if state::apply(&mut state, &proposal).is_err() {

@@ -52,15 +52,22 @@ impl Cluster {
     }
 
     /// Creates the node with this number, and starts its agent. The first node creates the cluster; the others join it.
-    pub(super) fn add_numbered(&mut self, number: usize) -> anyhow::Result<()> {
+    pub(super) fn add_numbered(
+        &mut self,
+        number: usize,
+        program: Option<&str>,
+    ) -> anyhow::Result<()> {
         let name = format!("node{number}");
-        let agent = match &self.network {
+        let mut agent = match &self.network {
             Some(network) => {
                 let host = Arc::clone(network.host(number));
                 self.agent(&name, format!("{}:{PORT}", address(number)), Some(host))
             }
             None => self.newcomer(&name)?,
         };
+        if let Some(program) = program {
+            agent.set_program(program);
+        }
         if number > 1 {
             return self.join_and_start(1, agent).map(drop);
         }

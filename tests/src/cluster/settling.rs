@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use agent::host::devices::inventory;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::{Cluster, PATIENCE};
 use crate::wait_for;
@@ -26,7 +26,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until the cluster uses the newest version, and all nodes have reported their certificates and devices.
+    /// Waits until the cluster has enabled its features, and all nodes have reported their certificates and devices.
     /// After that, only requests change the state of a cluster without VMs.
     pub fn wait_settled(&self) -> anyhow::Result<()> {
         let nodes = self.agents.len();
@@ -36,7 +36,7 @@ impl Cluster {
                 let trust = agent.json(&["authority", "show"])?;
                 let is_known = |one: &Value| one["certificate"] == trust["signing"]["fingerprint"];
                 let is_settled = count(&trust["nodes"], is_known) == nodes
-                    && agent.json(&["status"])?["version"] == raft::version::newest()
+                    && agent.json(&["status"])?["features"] == json!(raft::features::supported())
                     && count(&agent.json(&["device", "ls"])?["items"], |_| true) == devices;
                 Ok(is_settled.then_some(()))
             })?;

@@ -1,5 +1,7 @@
-//! Two versions of the agent in one cluster: the oldest agent limits the version that the cluster uses. Nodes are
-//! upgraded one after another while VMs run and the cluster is in use. Afterwards the old version is refused.
+//! Agents of two releases in one cluster: the oldest agent limits the features that the cluster uses. Nodes are upgraded
+//! one after another while VMs run and the cluster is in use. Afterwards the older agent is refused.
+
+mod released;
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -8,28 +10,37 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Agent, Cluster, PATIENCE},
     fpagent, wait_for,
 };
 use serde_json::Value;
 
-/// Returns the version that each node uses, and the problems that it reports.
-fn versions(cluster: &Cluster) -> anyhow::Result<Vec<(u64, String)>> {
-    let nodes = 1..=cluster.agents.len();
-    let look = |node| {
-        let status = cluster.node(node).json(&["status"])?;
-        let version = status["version"].as_u64().context("no version")?;
-        Ok((version, status["problems"].to_string()))
+/// Returns for each node whether it uses the feature `next`, and the problems that it reports.
+fn statuses(cluster: &Cluster) -> anyhow::Result<Vec<(bool, String)>> {
+    let look = |agent: &Agent| {
+        let status = agent.json(&["status"])?;
+        let features = status["features"].as_array().context("no features")?;
+        Ok((
+            features.contains(&"next".into()),
+            status["problems"].to_string(),
+        ))
     };
-    nodes.map(look).collect()
+    cluster.agents.iter().map(look).collect()
 }
 
 /// Restarts a node with the newer agent.
 fn upgrade(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
+    cluster
+        .node_mut(number)
+        .set_variable("FP_NEXT_VERSION", "1");
+    restart(cluster, number, env!("CARGO_BIN_EXE_fpagent-failpoints"))
+}
+
+/// Restarts a node with another program.
+fn restart(cluster: &mut Cluster, number: usize, program: &str) -> anyhow::Result<()> {
     let agent = cluster.node_mut(number);
     agent.terminate()?;
-    agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
-    agent.set_variable("FP_NEXT_VERSION", "1");
+    agent.set_program(program);
     agent.start()?;
     agent.wait_answers()?;
     cluster.wait_online(3)
@@ -37,10 +48,10 @@ fn upgrade(cluster: &mut Cluster, number: usize) -> anyhow::Result<()> {
 
 #[test]
 fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
-    let mut cluster = Cluster::with_image(3)?;
+    let mut cluster = Cluster::with_minimal(3)?;
     for (name, node) in [("a", "node1"), ("b", "node2"), ("c", "node3")] {
         let create = [
-            "vm", "create", name, "--image", "tiny", "--node", node, "--wait",
+            "vm", "create", name, "--image", "minimal", "--node", node, "--wait",
         ];
         cluster.node(1).fp(&create)?.success()?;
     }
@@ -51,10 +62,7 @@ fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
 
     let addresses: Vec<String> = cluster.agents.iter().map(|agent| agent.address()).collect();
     let addresses = addresses.join(",");
-    wait_for("all nodes to use the current version", PATIENCE, || {
-        let all = versions(&cluster)?;
-        Ok(all.iter().all(|(version, _)| *version == 2).then_some(()))
-    })?;
+    cluster.wait_settled()?;
     let goes_on = AtomicBool::new(true);
     let rounds = thread::scope(|scope| -> anyhow::Result<u32> {
         let worker = scope.spawn(|| fpagent::work(&addresses, &goes_on));
@@ -66,19 +74,22 @@ fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
                     "all nodes to report the agent that holds the upgrade back",
                     PATIENCE,
                     || {
-                        let all = versions(&cluster)?;
-                        for (version, problems) in &all {
-                            assert_eq!(*version, 2, "after node{number}: {problems}");
+                        let all = statuses(&cluster)?;
+                        for (is_enabled, problems) in &all {
+                            assert!(!is_enabled, "after node{number}: {problems}");
                         }
-                        let told = |problems: &str| problems.contains("node node3: its agent");
+                        let told = |problems: &str| {
+                            problems.contains("node node3: its agent")
+                                && problems.contains("features: next")
+                        };
                         Ok(all.iter().all(|(_, problems)| told(problems)).then_some(()))
                     },
                 )?;
             }
             upgrade(&mut cluster, 3)?;
-            wait_for("all nodes to use the new version", PATIENCE, || {
-                let all = versions(&cluster)?;
-                Ok(all.iter().all(|(version, _)| *version == 3).then_some(()))
+            wait_for("all nodes to use the new feature", PATIENCE, || {
+                let all = statuses(&cluster)?;
+                Ok(all.iter().all(|(is_enabled, _)| *is_enabled).then_some(()))
             })
         })();
         goes_on.store(false, Ordering::Relaxed);
@@ -90,18 +101,18 @@ fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
     })?;
     println!("{rounds} changes were made and read during the upgrade");
     anyhow::ensure!(rounds > 10, "the worker made too few changes: {rounds}");
-    for (_, problems) in versions(&cluster)? {
+    for (_, problems) in statuses(&cluster)? {
         anyhow::ensure!(!problems.contains("older"), "{problems}");
     }
     assert_eq!(pids(&cluster)?, before, "a VM was restarted");
     cluster
         .node(2)
-        .fp(&["fork", "c", "--name", "d", "--timeout", "30s"])?
+        .fp(&["fork", "c", "--name", "d"])?
         .success()?;
 
-    // The old version must refuse data of the new version, both when it joins and in an existing data directory.
+    // The older agent is refused, both when it joins and with an existing data directory.
     let newcomer = cluster.newcomer("node4")?;
-    Cluster::join(&newcomer, &token)?.refused(&["cannot join", "version 3", "understands 2"])?;
+    Cluster::join(&newcomer, &token)?.refused(&["cannot join", "lacks (next)"])?;
     anyhow::ensure!(
         !newcomer.data.exists(),
         "the refused join left a data directory"
@@ -113,7 +124,10 @@ fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
     let old = ["run", "--data-dir", &data, "--socket", &socket];
     let answer = fpagent::run(None, &old)?;
     assert_eq!(answer.code, 1, "{answer:?}");
-    anyhow::ensure!(answer.err.contains("has version 3"), "{answer:?}");
+    anyhow::ensure!(
+        answer.err.contains("uses the feature \"next\""),
+        "{answer:?}"
+    );
     // The attempt with the old version changed nothing.
     let agent = cluster.node_mut(3);
     agent.start()?;

@@ -48,9 +48,8 @@ pub async fn sandboxes(team: &Team, query: &Query) -> Result<Answer, Status> {
     };
     let state = team.caller.agent.latest().await?;
     let all = state
-        .serving
-        .keys()
-        .filter_map(|vm| Sandbox::of(&state, *vm))
+        .sandboxes()
+        .filter_map(|vm| Sandbox::of(&state, vm.id))
         .filter(is_wanted);
     page(query, all.map(|one| (one.vm.id.0, one)).collect(), |one| {
         team.describe(one)

@@ -81,8 +81,8 @@ fn search(
         keys.entry(&record.owner).or_default().push(*id);
     }
     let mut sandboxes = state
-        .serving
-        .keys()
+        .sandboxes()
+        .map(|vm| &vm.id)
         .filter(|vm| only.is_none_or(|only| only == **vm));
     sandboxes.find_map(|vm| {
         let mut of_owner = keys.get(&state.vms.get(vm)?.ownership.owner)?.iter();

@@ -14,7 +14,7 @@ use super::{
     guest::{GuestArgs, SecretFrom, WAIT_EXAMPLES, WaitArgs, secret_from},
     keep::KeepArgs,
     label,
-    layer::LayerArgs,
+    layer::{LayerArgs, stacked},
     owner::OwnerArg,
     timeout,
 };
@@ -383,6 +383,62 @@ pub struct CreateArgs {
     /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
+}
+
+impl CreateArgs {
+    /// Builds the request. `first_boot` has the content of the files that the options name.
+    pub fn request(self, first_boot: Option<v1::FirstBoot>) -> v1::CreateVmRequest {
+        v1::CreateVmRequest {
+            first_boot,
+            name: self.name,
+            image: self.image,
+            cpus: self.cpus,
+            memory_bytes: self.memory.unwrap_or(0),
+            disk_bytes: self.disk.unwrap_or(0),
+            node: self.node,
+            constraints: Some(self.constraints.into()),
+            group: self.group,
+            layers: stacked(self.layers.layers),
+            devices: self.devices.request(),
+            machine: self
+                .machine
+                .map_or(v1::Machine::Unspecified, v1::Machine::from)
+                .into(),
+            accelerator: v1::Accelerator::from(self.accel).into(),
+            cpu_model: self.cpu_model,
+            cmdline: self.cmdline,
+            limits: Some(v1::Limits {
+                cpu_percent: self.cpu_limit.unwrap_or(0),
+                memory_bytes: self.memory_limit.unwrap_or(0),
+                pids: self.pids_limit.unwrap_or(0),
+            }),
+            restart: v1::RestartPolicy::from(self.restart).into(),
+            network: Some(self.guest.network()),
+            publish: self
+                .guest
+                .publish
+                .iter()
+                .map(|port| port.guest.into())
+                .collect(),
+            node_ports: self
+                .guest
+                .publish
+                .iter()
+                .filter_map(|port| Some((port.guest.into(), port.node?.into())))
+                .collect(),
+            self_fork: self.guest.allow_self_fork,
+            unready: v1::Unready::from(self.guest.unready).into(),
+            labels: self.labels.into_iter().collect(),
+            wait: self.wait,
+            owner: self.owner.owner,
+            keep: self.keep.keep(),
+            sleep_after_ms: self.sleep.millis(),
+            sandbox: None,
+            snapshots: self.kept.schedule(self.snapshot_every),
+            on_host_loss: v1::OnHostLoss::from(self.ha).into(),
+            request_id: self.change.id(),
+        }
+    }
 }
 
 /// Options for the first boot of a VM. cloud-init applies them, or else the guest's agent.

@@ -100,7 +100,8 @@ async fn let_in(
         name: args.name.clone(),
         address: advertise.clone(),
         csr: csr.into(),
-        newest_version: raft::version::newest(),
+        newest_version: raft::version::NEWEST,
+        features: raft::features::supported().iter().cloned().collect(),
         // A new id for each call: an earlier join may have been answered, and two nodes must not
         // get the same number.
         request_id: Ulid::new().to_string(),

@@ -2,9 +2,9 @@
 
 use futures::{StreamExt as _, stream};
 use proto::v1::{
-    Accelerator, CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, Limits,
-    Machine, MoveVmRequest, OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest,
-    ResizeVmRequest, RestartPolicy, SetVmPowerRequest, SuspendVmRequest, Unready,
+    CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, MoveVmRequest,
+    OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest, ResizeVmRequest,
+    SetVmPowerRequest, SuspendVmRequest,
 };
 use serde::Serialize;
 
@@ -13,7 +13,6 @@ use super::boot_progress;
 use crate::{
     args::{
         Change,
-        layer::stacked,
         vm::{CreateArgs, Every, PowerArgs, VmCommand},
     },
     context::Context,
@@ -165,56 +164,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let first_boot = first_boot::read(&args.first_boot)?;
     let text = format!("creating {}", args.name);
     let progress = Progress::spinner(text.clone());
-    let request = CreateVmRequest {
-        first_boot,
-        name: args.name,
-        image: args.image,
-        cpus: args.cpus,
-        memory_bytes: args.memory.unwrap_or(0),
-        disk_bytes: args.disk.unwrap_or(0),
-        node: args.node,
-        constraints: Some(args.constraints.into()),
-        group: args.group,
-        layers: stacked(args.layers.layers),
-        devices: args.devices.request(),
-        machine: args
-            .machine
-            .map_or(Machine::Unspecified, Machine::from)
-            .into(),
-        accelerator: Accelerator::from(args.accel).into(),
-        cpu_model: args.cpu_model,
-        cmdline: args.cmdline,
-        limits: Some(Limits {
-            cpu_percent: args.cpu_limit.unwrap_or(0),
-            memory_bytes: args.memory_limit.unwrap_or(0),
-            pids: args.pids_limit.unwrap_or(0),
-        }),
-        restart: RestartPolicy::from(args.restart).into(),
-        network: Some(args.guest.network()),
-        publish: args
-            .guest
-            .publish
-            .iter()
-            .map(|port| port.guest.into())
-            .collect(),
-        node_ports: args
-            .guest
-            .publish
-            .iter()
-            .filter_map(|port| Some((port.guest.into(), port.node?.into())))
-            .collect(),
-        self_fork: args.guest.allow_self_fork,
-        unready: Unready::from(args.guest.unready).into(),
-        labels: args.labels.into_iter().collect(),
-        wait: args.wait,
-        owner: args.owner.owner,
-        keep: args.keep.keep(),
-        sleep_after_ms: args.sleep.millis(),
-        sandbox: None,
-        snapshots: args.kept.schedule(args.snapshot_every),
-        on_host_loss: OnHostLoss::from(args.ha).into(),
-        request_id: args.change.id(),
-    };
+    let request = args.request(first_boot);
     if !request.wait || progress.is_hidden() {
         return context.one(send_create(context, &request).await?);
     }

@@ -380,6 +380,7 @@ fn admit_admin(
             expires_at: user.expires_at,
             revoked_at: None,
             authority: authority.fingerprint(),
+            key_hash: None,
         },
     );
     Ok(admin)

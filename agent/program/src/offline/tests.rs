@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use raft::state::{Command, Proposal, apply};
+use raft::state::{CreateToken, Found, IssueCertificate, Proposal, apply};
 
 use super::*;
 use agent::backup::About;
@@ -13,12 +13,13 @@ fn backup() -> (Backup, Authority) {
     let authority = Authority::create(cluster).unwrap();
     let mut state = State::new();
     let commands = [
-        Command::Found {
+        Found {
             cluster: ClusterId(cluster.0),
             name: "host-a".to_owned(),
             address: "10.0.0.1:7400".to_owned(),
-        },
-        Command::IssueCertificate {
+        }
+        .into(),
+        IssueCertificate {
             id: raft::state::CertificateId(9),
             name: "ann".to_owned(),
             owner: "ann".to_owned(),
@@ -26,13 +27,15 @@ fn backup() -> (Backup, Authority) {
             expires_at: u64::MAX,
             authority: authority.fingerprint(),
             replace: false,
-        },
-        Command::CreateToken {
+        }
+        .into(),
+        CreateToken {
             id: raft::state::TokenId(8),
             key_hash: [1; 32],
             expires_at: u64::MAX,
             authority: authority.fingerprint(),
-        },
+        }
+        .into(),
     ];
     for command in commands {
         let proposal = Proposal {

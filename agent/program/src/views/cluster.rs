@@ -27,6 +27,7 @@ pub struct StatusView {
     pub state_digest: String,
     pub memory: Option<HostMemoryView>,
     pub version: u32,
+    pub features: Vec<String>,
 }
 
 impl From<v1::GetStatusResponse> for StatusView {
@@ -48,6 +49,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             state_digest: status.state_digest,
             memory: status.memory.map(HostMemoryView::from),
             version: status.version,
+            features: status.features,
         }
     }
 }

@@ -123,6 +123,7 @@ fn revoked_and_expired_certificates_are_refused() {
         expires_at: u64::MAX,
         revoked_at: None,
         authority: [1; 32],
+        key_hash: None,
     };
     state.certificates.insert(SERIAL, recorded.clone());
     assert_eq!(check_certificate(&ann, &state, 2), Ok(()));

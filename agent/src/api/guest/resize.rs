@@ -10,7 +10,7 @@ use proto::{
     v1::{ResizeVmRequest, ResizeVmResponse},
 };
 use raft::{
-    state::{Actor, Command as Change, Power, Response as Outcome, Vm, names},
+    state::{Actor, Power, ResizeVm, Response as Outcome, Vm, names},
     version::SECOND,
 };
 use tokio::time::{Instant, timeout_at};
@@ -81,10 +81,11 @@ impl Api {
             self.client(&state, vm.node).await?;
         }
         let key = request_key(&request, |request| &mut request.request_id);
-        let change = Change::ResizeVm {
+        let change = ResizeVm {
             vm: request.vm,
             disk_bytes: request.disk_bytes,
-        };
+        }
+        .into();
         self.change(by, key, change, deadline).await
     }
 

@@ -5,8 +5,8 @@ use std::{error::Error, fs::File, io};
 use client::failure::chain;
 use proto::v1::CommitImageRequest;
 use raft::state::{
-    Actor, Blob, Command, Content, DiskBlob, Image, ImageId, Kind, Owned as _, Proposal, Rejection,
-    Response as Outcome, Snapshot, State, apply, names,
+    Actor, Blob, Content, DiskBlob, Image, ImageId, ImportImage, Kind, Owned as _, Problem,
+    Proposal, Rejection, Response as Outcome, Snapshot, State, apply, names,
 };
 use tokio::time::Instant;
 use trust::audit;
@@ -50,22 +50,25 @@ impl Api {
         let image = state.images.get(&snapshot.spec.image);
         let image =
             image.ok_or_else(|| failed(&StorageError::UnknownImage(snapshot.spec.image)))?;
-        let import = |blob| Command::ImportImage {
-            is_layer: false,
-            id: ImageId(Ulid::new().0),
-            name: name.clone(),
-            kernel: image.kernel.clone(),
-            initrd: image.initrd.clone(),
-            disk: Some(DiskBlob {
-                blob,
-                virtual_bytes: snapshot.spec.disk_bytes,
-            }),
-            cmdline: image.cmdline.clone(),
-            ready_line: image.ready_line.clone(),
-            boot_timeout_ms: image.boot_timeout_ms,
-            guest_agent: image.guest_agent,
-            firmware: state.firmware.get(&image.id).copied(),
-            node: self.node.cluster.here(),
+        let import = |blob| {
+            ImportImage {
+                is_layer: false,
+                id: ImageId(Ulid::new().0),
+                name: name.clone(),
+                kernel: image.kernel.clone(),
+                initrd: image.initrd.clone(),
+                disk: Some(DiskBlob {
+                    blob,
+                    virtual_bytes: snapshot.spec.disk_bytes,
+                }),
+                cmdline: image.cmdline.clone(),
+                ready_line: image.ready_line.clone(),
+                boot_timeout_ms: image.boot_timeout_ms,
+                guest_agent: image.guest_agent,
+                firmware: image.firmware,
+                node: self.node.cluster.here(),
+            }
+            .into()
         };
         // A trial on a copy of the state refuses a taken name or an exceeded quota before any data is copied.
         let trial = Proposal {
@@ -155,7 +158,7 @@ fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
     Err(Rejection::WrongState {
         kind: Kind::Snapshot,
         name: snapshot.shown_name(),
-        problem: problem.to_owned(),
+        problem: Problem::text(problem),
     })
 }
 

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use raft::{
     node::Leading,
-    state::{Candidate, Command, NodeId},
+    state::{Candidate, Command, NodeId, RestoreVms},
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -118,11 +118,12 @@ async fn restore_if_lost(
     // answered with a grant before that entry is visible here.
     if is_lost() {
         let silent_for = cluster.leases.unheard_for(node).unwrap_or_default();
-        let command = Command::RestoreVms {
+        let command = RestoreVms {
             node,
             silent_for: u64::try_from(silent_for.as_millis()).unwrap_or(u64::MAX),
             candidates,
-        };
+        }
+        .into();
         tracing::warn!(
             node,
             ?silent_for,

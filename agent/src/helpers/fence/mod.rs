@@ -33,7 +33,7 @@ use client::failure::chain;
 use qemu::{machine::Engine, names::VmName, process::ProcessId};
 use raft::{
     node::{Leading, Published},
-    state::{Command, Ha, NodeId, State, VmId},
+    state::{GuardVms, Ha, NodeId, State, VmId},
 };
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{
@@ -451,10 +451,11 @@ async fn report(
     if vms.is_empty() {
         return;
     }
-    let command = Command::GuardVms {
+    let command = GuardVms {
         node: fence.node,
         vms,
-    };
+    }
+    .into();
     let deadline = Instant::now() + REPORT_PATIENCE;
     if let Err(error) = cluster.propose(None, command, deadline).await {
         tracing::debug!(%error, "cannot report the watched VMs yet");

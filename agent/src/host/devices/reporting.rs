@@ -11,7 +11,7 @@ use std::{
 use client::failure::chain;
 use qemu::vfio;
 use raft::{
-    state::{Command, HostDevice, Released, State},
+    state::{HostDevice, Released, ReportDevices, State},
     version::SECOND,
 };
 use tokio::time::Instant;
@@ -41,14 +41,10 @@ pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
             match blocking(move || prepare(&data, &released, is_first)).await {
                 Ok(mut all) => {
                     names.describe(&mut all);
-                    if cluster
-                        .state()
-                        .devices
-                        .get(&node)
-                        .map_or(&[][..], |known| known)
-                        != all
-                    {
-                        cluster.report(Command::ReportDevices { node, all }).await;
+                    let state = cluster.state();
+                    let known = state.nodes.get(&node).and_then(|own| own.devices.as_ref());
+                    if known.map_or(&[][..], |known| known) != all {
+                        cluster.report(ReportDevices { node, all }.into()).await;
                     }
                 }
                 Err(error) => tracing::warn!(%error, "cannot list the devices of this host"),

@@ -1,9 +1,6 @@
 //! Tests the steps of a drain.
 
-use raft::state::{
-    Accelerator, CaptureMode, Drain, ImageId, Kind, Labels, Limits, Machine, Network,
-    RestartPolicy, Source, Unready, Vm, VmSpec,
-};
+use raft::state::{CaptureMode, Drain, ImageId, Kind, Problem, Source, Vm, VmSpec};
 
 use super::*;
 
@@ -13,39 +10,20 @@ const NODE: NodeId = 1;
 fn state(vms: u128) -> State {
     let mut state = State::new();
     let own = Member {
-        id: NODE,
-        name: "n1".into(),
-        address: "h:1".into(),
         schedulable: false,
-        labels: Labels::new(),
-        created_at: 0,
-        capacity: None,
-        start_by: None,
-        trust: None,
         drain: Some(Drain {
             how: DrainHow::Move,
             since: 10,
             stays: BTreeMap::new(),
         }),
+        ..Member::new(NODE, "n1", "h:1", 0)
     };
     state.nodes.insert(NODE, Arc::new(own));
     for id in 1..=vms {
         let spec = VmSpec {
             image: ImageId(1),
-            cpus: 1,
             memory_bytes: 1 << 28,
-            disk_bytes: 0,
-            machine: Machine::Microvm,
-            accelerator: Accelerator::Auto,
-            cpu_model: None,
-            cmdline: String::new(),
-            limits: Limits::default(),
-            restart: RestartPolicy::default(),
-            network: Network::default(),
-            publish: Vec::new(),
-            self_fork: 0,
-            unready: Unready::default(),
-            attachments: Default::default(),
+            ..VmSpec::default()
         };
         let name = format!("vm{id}");
         let vm = Vm::new(VmId(id), name, "ann", NODE, spec, Source::Image, 0);
@@ -201,12 +179,12 @@ fn what_is_refused_is_waited_for_a_while() {
     let busy = Rejection::WrongState {
         kind: Kind::Vm,
         name: "vm1".into(),
-        problem: "is being captured".into(),
+        problem: Problem::BeingCapturedByOther,
     };
     let full = Rejection::NoCapacity {
         short: 1,
         wanted: 1,
-        reasons: vec!["n2 is cordoned".into()],
+        reasons: vec![Problem::NodeCordoned { node: "n2".into() }],
     };
     assert_eq!(steps(busy.clone(), PLACE_PATIENCE), moves(&[1]));
     assert_eq!(steps(full.clone(), PLACE_PATIENCE / 2), moves(&[1]));

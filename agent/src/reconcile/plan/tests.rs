@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use qemu::past::{Cause, End, Past};
 use raft::state::{
-    Accelerator, CaptureMode, Checksums, Machine, Network, Operation, OperationKind, Phase, Power,
-    RestartPolicy, Safety, Source, Unready, VmSpec,
+    Accelerator, CaptureMode, Checksums, Operation, OperationKind, Phase, Power, RestartPolicy,
+    Safety, Source, VmSpec,
 };
 
 use super::*;
@@ -41,20 +41,9 @@ fn idle_node() -> Observed {
 fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: Source) -> Vm {
     let spec = VmSpec {
         image: IMAGE,
-        cpus: 1,
-        memory_bytes: 256 << 20,
         disk_bytes: 1 << 30,
-        machine: Machine::Microvm,
-        accelerator: Accelerator::Auto,
-        cpu_model: None,
-        cmdline: String::new(),
-        limits: raft::state::Limits::default(),
         restart: RestartPolicy::Never,
-        network: Network::default(),
-        publish: vec![],
-        self_fork: 0,
-        unready: Unready::default(),
-        attachments: Default::default(),
+        ..VmSpec::default()
     };
     Vm {
         power,

@@ -16,9 +16,7 @@ use qemu::{
     failpoint, layout,
     write_back::{WriteBack, sync_folder},
 };
-use raft::state::{
-    Checksums, Command as Change, Content, FileId, NodeId, Safety, SnapshotId, State,
-};
+use raft::state::{Checksums, Content, FileId, NodeId, Safety, SecureSnapshot, SnapshotId, State};
 use tokio::time::sleep;
 
 use crate::{
@@ -121,11 +119,14 @@ async fn secure(
     let checksums = Checksums { base, layers };
     storage
         .cluster
-        .report(Change::SecureSnapshot {
-            snapshot,
-            node: storage.cluster.here(),
-            checksums,
-        })
+        .report(
+            SecureSnapshot {
+                snapshot,
+                node: storage.cluster.here(),
+                checksums,
+            }
+            .into(),
+        )
         .await;
     failpoint::reached("secure.told");
     tracing::debug!(%snapshot, "a snapshot is on disk");

@@ -13,7 +13,7 @@ use qemu::{
     failpoint,
     write_back::{WriteBack, sync_folder},
 };
-use raft::state::{Command, Content, NodeId, Snapshot, SnapshotId, State, VmId};
+use raft::state::{Content, HoldSnapshot, NodeId, Snapshot, SnapshotId, State, VmId};
 use tokio::{
     sync::oneshot,
     time::{Instant, sleep},
@@ -265,10 +265,13 @@ impl Storage {
         }
         failpoint::reached("transfer.on-disk");
         self.cluster
-            .report(Command::HoldSnapshot {
-                snapshot: kept.id,
-                node: self.cluster.here(),
-            })
+            .report(
+                HoldSnapshot {
+                    snapshot: kept.id,
+                    node: self.cluster.here(),
+                }
+                .into(),
+            )
             .await;
         failpoint::reached("transfer.told");
     }

@@ -5,7 +5,7 @@ use guest::channel::{
     mux::Broken,
 };
 use qemu::shelf::{SLOT_BYTES, SLOTS, Shelf};
-use raft::state::{Command as Change, Layers, LayersReport, MAX_LAYER_BYTES, MAX_LAYERS, VmId};
+use raft::state::{Layers, MAX_LAYER_BYTES, MAX_LAYERS, ReportLayers, VmId};
 
 use super::guest::{LONGEST_PROBLEM, ask};
 use crate::{
@@ -116,17 +116,14 @@ pub(super) async fn apply_and_report(
     if after != *layers {
         // Closes the files of replaced layers, so that deleting them frees their space.
         set_shelf(hypervisor, handle, &after).await?;
-        let report = LayersReport {
+        let report = ReportLayers {
             vm,
             boot,
             mounts: after.mounts,
             used,
             problem,
         };
-        hypervisor
-            .cluster
-            .report(Change::ReportLayers { report })
-            .await;
+        hypervisor.cluster.report(report.into()).await;
     }
     Ok(())
 }

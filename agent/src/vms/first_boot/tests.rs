@@ -2,29 +2,18 @@
 
 use std::{fs, process::Command};
 
-use raft::state::{
-    Accelerator, ImageId, Limits, Machine, RestartPolicy, Source, Unready, VmId, VmSpec,
-};
+use raft::state::{ImageId, Machine, RestartPolicy, Source, VmId, VmSpec};
 
 use super::*;
 
 fn vm() -> Vm {
     let spec = VmSpec {
         image: ImageId(1),
-        cpus: 1,
         memory_bytes: 1 << 30,
         disk_bytes: 1 << 30,
         machine: Machine::Q35,
-        accelerator: Accelerator::Auto,
-        cpu_model: None,
-        cmdline: String::new(),
-        limits: Limits::default(),
         restart: RestartPolicy::Never,
-        network: Network::default(),
-        publish: vec![],
-        self_fork: 0,
-        unready: Unready::default(),
-        attachments: Default::default(),
+        ..VmSpec::default()
     };
     Vm::new(VmId(7), "web".to_owned(), "ann", 1, spec, Source::Image, 0)
 }

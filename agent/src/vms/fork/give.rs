@@ -15,8 +15,8 @@ use qemu::{
 use raft::{
     codec,
     state::{
-        Actor, Command as Change, Content, FileId, NodeId, Operation, OperationState, Power,
-        Proposal, Snapshot, State, Vm, VmId,
+        Actor, Arrive, Command as Change, Content, FileId, NodeId, Operation, OperationState,
+        Power, Proposal, Snapshot, State, Vm, VmId,
     },
 };
 use tokio::{
@@ -175,12 +175,13 @@ impl Run {
 
     /// The command with which the new node records the VM's arrival.
     fn arrival(&self, node: NodeId, content: Option<Content>, disk: Option<Vec<FileId>>) -> Change {
-        Change::Arrive {
+        Arrive {
             operation: self.operation,
             node,
             content,
             disk,
         }
+        .into()
     }
 
     /// Releases the last capture, which was sent or is useless, so that the next capture gets new files.

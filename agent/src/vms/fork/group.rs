@@ -14,7 +14,8 @@ use qemu::{
     machine::capture::{Afterwards, Ticket, together},
 };
 use raft::state::{
-    ChildResult, Command as Change, Content, Operation, OperationState, Snapshot, State, VmId,
+    ChildResult, Content, GroupCaptured, Operation, OperationState, ReportGroup, Snapshot, State,
+    VmId,
 };
 use tokio::time::Instant;
 
@@ -110,7 +111,7 @@ pub(super) async fn carry_out(
             told = Some(hypervisor.tasks.spawn(async move {
                 let told = context
                     .cluster
-                    .report(Change::GroupCaptured { captured })
+                    .report(GroupCaptured { captured }.into())
                     .await;
                 failpoint::reached("group.told");
                 told
@@ -153,7 +154,7 @@ pub(super) async fn carry_out(
     let results = ids.zip(results).collect();
     hypervisor
         .cluster
-        .report(Change::ReportGroup { results })
+        .report(ReportGroup { results }.into())
         .await;
     failpoint::reached("group.children-told");
     Ok(())

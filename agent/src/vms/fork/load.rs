@@ -150,7 +150,7 @@ impl Run {
         };
         self.hypervisor.introduce(state, child, 1);
         // `introduce` would find this in the snapshot, but `state` may be older than the capture.
-        if !content.agent && state.firmware.contains_key(&child.spec.image) {
+        if !content.agent && state.boots_from_disk(&child.spec) {
             handle.guest().expect_agent(false);
         }
         let mut became = match content.agent.then_some(one) {

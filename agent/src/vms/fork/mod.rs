@@ -31,8 +31,8 @@ use qemu::{
     priority::ComesFirst,
 };
 use raft::state::{
-    CaptureMode, Command as Change, Content, FileId, OperationId, OperationState, SnapshotId,
-    State, VmId,
+    CaptureMode, Content, FailOperation, FileId, OperationId, OperationState, ReportChildren,
+    SnapshotId, State, VmId,
 };
 use tokio::{
     sync::{Semaphore, SemaphorePermit, mpsc},
@@ -338,12 +338,13 @@ impl Forks {
                     problem.reason()
                 };
                 let change = match own_failures {
-                    Some(results) => Change::ReportChildren { operation, results },
-                    None => Change::FailOperation {
+                    Some(results) => ReportChildren { operation, results }.into(),
+                    None => FailOperation {
                         operation,
                         reason,
                         cancelled,
-                    },
+                    }
+                    .into(),
                 };
                 context.cluster.report(change).await;
             }
@@ -399,11 +400,12 @@ impl Forks {
                     false => problem.reason(),
                 };
                 // The failure of this operation fails all operations of the group.
-                let change = Change::FailOperation {
+                let change = FailOperation {
                     operation: first,
                     reason,
                     cancelled,
-                };
+                }
+                .into();
                 context.cluster.report(change).await;
             }
             for capture in captures {

@@ -4,8 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use qemu::{failpoint, machine::capture::Afterwards};
 use raft::state::{
-    CHILD_BYTES, ChildResult, Command as Change, Content, Layers, Operation, OperationId,
-    OperationKind, OperationState, Snapshot, State,
+    CHILD_BYTES, ChildResult, Content, Layers, Operation, OperationId, OperationKind,
+    OperationState, ReportChildren, Snapshot, SnapshotReady, State,
 };
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -95,10 +95,11 @@ impl Run {
                 self.attach_devices(operation).await;
                 let content = content?;
                 failpoint::reached("operation.captured");
-                let ready = Change::SnapshotReady {
+                let ready = SnapshotReady {
                     operation: operation.id,
                     content: content.clone(),
-                };
+                }
+                .into();
                 if operation.kind == OperationKind::Snapshot {
                     self.hypervisor.cluster.report(ready).await;
                     failpoint::reached("operation.snapshot-told");
@@ -236,10 +237,13 @@ impl Run {
         measure(&results);
         self.hypervisor
             .cluster
-            .report(Change::ReportChildren {
-                operation: self.operation,
-                results,
-            })
+            .report(
+                ReportChildren {
+                    operation: self.operation,
+                    results,
+                }
+                .into(),
+            )
             .await;
         failpoint::reached("operation.children-told");
     }

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use qemu::{failpoint, machine::capture::Afterwards};
-use raft::state::{Command as Change, Operation, OperationState, Safety, Snapshot, State};
+use raft::state::{Operation, OperationState, Safety, Snapshot, SnapshotReady, State};
 use tokio::time::Instant;
 
 use super::run::Run;
@@ -46,10 +46,11 @@ impl Run {
                 .capture(state, operation, Afterwards::Hold, None)
                 .await?;
             failpoint::reached("suspend.captured");
-            let ready = Change::SnapshotReady {
+            let ready = SnapshotReady {
                 operation: operation.id,
                 content,
-            };
+            }
+            .into();
             if let Some(Err(rejection)) = self.hypervisor.cluster.report(ready).await {
                 return Err(rejection.into());
             }

@@ -11,8 +11,7 @@ use std::{sync::Arc, time::Duration};
 
 use qemu::failpoint;
 use raft::state::{
-    ChildResult, Command as Change, Content, ObjectId, Operation, Power, Snapshot, Source, State,
-    Vm, VmId,
+    Arrive, ChildResult, Content, ObjectId, Operation, Power, Snapshot, Source, State, Vm, VmId,
 };
 use tokio::{sync::mpsc, time::Instant};
 
@@ -159,12 +158,15 @@ impl Run {
         handle: Option<VmHandle>,
     ) -> Result<(), OperationError> {
         failpoint::reached("move.ready");
-        let told = self.hypervisor.cluster.report(Change::Arrive {
-            operation: self.operation,
-            node: self.hypervisor.cluster.here(),
-            content: arrival.content.clone(),
-            disk: arrival.disk.clone(),
-        });
+        let told = self.hypervisor.cluster.report(
+            Arrive {
+                operation: self.operation,
+                node: self.hypervisor.cluster.here(),
+                content: arrival.content.clone(),
+                disk: arrival.disk.clone(),
+            }
+            .into(),
+        );
         match told.await {
             Some(Ok(())) => {}
             Some(Err(refused)) => return Err(refused.into()),

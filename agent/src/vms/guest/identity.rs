@@ -79,10 +79,10 @@ pub fn mounts(layers: &Layers) -> Vec<Mount> {
 }
 
 /// The settings of a VM's first boot, if this is it.
-pub fn first_boot(state: &State, vm: &Vm) -> Option<FirstBoot> {
+pub fn first_boot(vm: &Vm) -> Option<FirstBoot> {
     /// Leaves room for SSH host keys in the same message.
     const MOST: usize = guest::channel::frame::MAX_PAYLOAD - (4 << 10);
-    let first = state.first_boots.get(&vm.id)?;
+    let first = vm.first_boot.as_ref()?;
     let whole = FirstBoot {
         ssh_keys: first.ssh_keys.clone(),
         password: first.password.clone(),

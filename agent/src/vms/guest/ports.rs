@@ -89,7 +89,7 @@ impl Ports {
     /// Returns a VM whose node ports differ from the replicated state, with its guest ports and node ports.
     pub fn unreported(&self, state: &State) -> Option<(VmId, BTreeMap<u16, u16>)> {
         self.open().iter().find_map(|(vm, open)| {
-            let known = state.ports.get(vm);
+            let known = state.vms.get(vm).map(|vm| &vm.ports);
             let is_new = |guest: &u16, port: u16| {
                 let known = known.and_then(|known| known.get(guest));
                 known.is_none_or(|known| !known.chosen && known.port != port)
@@ -151,7 +151,7 @@ impl Ports {
         open: &mut Open,
     ) {
         open.problems.clear();
-        let known = state.ports.get(&vm);
+        let known = state.vms.get(&vm).map(|vm| &vm.ports);
         let mut before = None;
         for port in publish {
             if open.ports.contains_key(port) {

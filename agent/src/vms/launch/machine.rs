@@ -15,12 +15,12 @@ use crate::host::fitness::Fitness;
 
 /// The machine for a spec on this host.
 pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Unfit> {
-    let mut hardware = hardware_with(spec, image(state, spec)?.guest_agent, fitness)?;
-    let firmware = state.firmware.get(&spec.image);
-    if firmware.is_some() {
+    let image = image(state, spec)?;
+    let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
+    if image.firmware.is_some() {
         hardware.devices.push(Device::Generation);
     }
-    if firmware == Some(&Firmware::Uefi) {
+    if image.firmware == Some(Firmware::Uefi) {
         if !Path::new(UEFI_FIRMWARE).exists() {
             return Err(Unfit::NoUefi);
         }
@@ -201,20 +201,12 @@ mod tests {
         let has_pit = |machine, cpu_model: Option<&str>, accelerator, tsc_khz| {
             let spec = VmSpec {
                 image: ImageId(1),
-                cpus: 1,
                 memory_bytes: 1 << 28,
-                disk_bytes: 0,
                 machine,
                 accelerator,
                 cpu_model: cpu_model.map(str::to_owned),
-                cmdline: String::new(),
-                limits: raft::state::Limits::default(),
                 restart: raft::state::RestartPolicy::Never,
-                network: Network::default(),
-                publish: vec![],
-                self_fork: 0,
-                unready: raft::state::Unready::default(),
-                attachments: Default::default(),
+                ..VmSpec::default()
             };
             let fitness = Fitness {
                 qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),

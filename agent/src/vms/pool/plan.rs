@@ -71,8 +71,8 @@ mod tests {
 
     use proptest::prelude::*;
     use raft::state::{
-        Accelerator, CaptureReport, Captured, Content, ImageId, Limits, Machine, Network,
-        OperationId, Ownership, RestartPolicy, Safety, Snapshot, Unready, VmId, VmSpec,
+        Accelerator, CaptureReport, Captured, Content, ImageId, OperationId, Ownership, Safety,
+        Snapshot, VmId, VmSpec,
     };
 
     use super::*;
@@ -118,20 +118,8 @@ mod tests {
             nodes: [1].into(),
             spec: VmSpec {
                 image: ImageId(1),
-                cpus: 1,
                 memory_bytes: 1 << 28,
-                disk_bytes: 0,
-                machine: Machine::Microvm,
-                accelerator: Accelerator::Auto,
-                cpu_model: None,
-                cmdline: String::new(),
-                limits: Limits::default(),
-                restart: RestartPolicy::default(),
-                network: Network::default(),
-                publish: vec![],
-                self_fork: 0,
-                unready: Unready::default(),
-                attachments: Default::default(),
+                ..VmSpec::default()
             },
             family: None,
             member: None,

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use super::{invalid, leaving};
 use crate::state::{
-    authority::{AuthorityCertificate, Fingerprint, NodeTrust, Replacement, ReplacementPhase},
+    authority::{Fingerprint, NodeTrust, Replacement, ReplacementPhase},
+    command::ReplaceAuthority,
     ids::NodeId,
+    kind::Kind,
     model::{Millis, Node, State},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Maximum length of a certificate in bytes. Forky Pig's own are shorter than 1,000.
@@ -19,35 +22,34 @@ fn named(fingerprint: &Fingerprint) -> String {
     start.map(|byte| format!("{byte:02x}")).collect()
 }
 
-fn wrong_state(authority: &Fingerprint, problem: impl Into<String>) -> Rejection {
+fn wrong_state(authority: &Fingerprint, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Authority,
         name: named(authority),
-        problem: problem.into(),
+        problem,
     }
 }
 
 /// Starts a replacement, or starts over if the new authority has not signed anything yet. Once it signs, the command
 /// can only record that the old key was stolen.
-pub(super) fn replace(
-    state: &mut State,
-    now: Millis,
-    old: &AuthorityCertificate,
-    new: &AuthorityCertificate,
-    cross: &[u8],
-    is_compromised: bool,
-) -> Outcome {
+pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority) -> Outcome {
+    let &ReplaceAuthority {
+        ref old,
+        ref new,
+        ref cross,
+        is_compromised,
+    } = command;
     if state.cluster.is_none() {
         return Err(wrong_state(
             &old.fingerprint,
-            "cannot be replaced: the cluster is not founded yet",
+            Problem::ReplacementBeforeFounding,
         ));
     }
-    if [&*old.der, &*new.der, cross]
+    if [&old.der, &new.der, cross]
         .iter()
         .any(|der| der.len() > MAX_CERTIFICATE)
     {
-        return Err(invalid("authority", "has too long a certificate"));
+        return Err(invalid("authority", Problem::CertificateTooLong));
     }
     let before = state.replacement.clone();
     if let Some(before) = &before
@@ -56,7 +58,7 @@ pub(super) fn replace(
         if !is_compromised || before.is_compromised {
             return Err(wrong_state(
                 &before.old.fingerprint,
-                "is being replaced, and the new one signs already: finish that first",
+                Problem::ReplacementUnfinished,
             ));
         }
         refuse_unknown_keys(state)?;
@@ -67,13 +69,10 @@ pub(super) fn replace(
         return Ok(Response::Done);
     }
     if before.is_some_and(|before| before.signing().fingerprint != old.fingerprint) {
-        return Err(wrong_state(
-            &old.fingerprint,
-            "is not the cluster's any more, and the node that was asked does not know that yet",
-        ));
+        return Err(wrong_state(&old.fingerprint, Problem::AuthorityOutdated));
     }
     if new.fingerprint == old.fingerprint {
-        return Err(invalid("authority", "cannot replace itself"));
+        return Err(invalid("authority", Problem::ReplacesItself));
     }
     if is_compromised {
         refuse_unknown_keys(state)?;
@@ -85,7 +84,7 @@ pub(super) fn replace(
         phase: ReplacementPhase::Spreading,
         old: old.clone(),
         new: new.clone(),
-        cross: cross.to_vec(),
+        cross: cross.clone(),
         is_compromised: is_compromised || was_compromised,
         began_at: now,
         finished_at: None,
@@ -105,7 +104,7 @@ fn refuse_unknown_keys(state: &State) -> Result<(), Rejection> {
         Some(node) => Err(Rejection::WrongState {
             kind: Kind::Node,
             name: node.name.clone(),
-            problem: "has not said yet which key it has: start its agent, or remove it".to_owned(),
+            problem: Problem::KeyUnknown,
         }),
         None => Ok(()),
     }
@@ -169,21 +168,23 @@ pub(super) fn finish(state: &mut State, now: Millis, force: bool) -> Outcome {
         return Err(Rejection::WrongState {
             kind: Kind::Authority,
             name: "of the cluster".to_owned(),
-            problem: "is not being replaced".to_owned(),
+            problem: Problem::NoReplacement,
         });
     };
     let (old, new) = (replacement.old.fingerprint, replacement.new.fingerprint);
     if replacement.phase == ReplacementPhase::Spreading {
-        return Err(wrong_state(
-            &new,
-            "does not sign yet: not all nodes that are online have it",
-        ));
+        return Err(wrong_state(&new, Problem::DoesNotSignYet));
     }
     let started = state.nodes.values().filter(|node| node.has_started());
     let started = started.count();
     let behind: Vec<&Arc<Node>> = without(state, |trust| trust.authority == new).collect();
     let left = behind.iter().filter(|node| node.has_started()).count();
-    let named_all = || behind.iter().map(|node| format!("node {}", node.name));
+    let named_all = || {
+        behind.iter().map(|node| Problem::Dependent {
+            kind: Kind::Node,
+            name: node.name.clone(),
+        })
+    };
     if !force && !behind.is_empty() {
         return Err(Rejection::InUse {
             kind: Kind::Authority,
@@ -192,10 +193,7 @@ pub(super) fn finish(state: &mut State, now: Millis, force: bool) -> Outcome {
         });
     }
     if (started - left) * 2 <= started {
-        return Err(wrong_state(
-            &old,
-            "is what most nodes have their certificates of: without them there is no quorum",
-        ));
+        return Err(wrong_state(&old, Problem::FinishLosesQuorum));
     }
     forget_behind(state, new);
     revoke(state, now, &old);
@@ -241,10 +239,7 @@ pub(super) fn check(state: &State, authority: &Fingerprint) -> Result<(), Reject
     };
     let is_old = *authority == replacement.old.fingerprint;
     match is_old && (replacement.is_compromised || !replacement.is_open()) {
-        true => Err(wrong_state(
-            authority,
-            "is trusted no more: it is being replaced, and the node that was asked does not have the new one yet",
-        )),
+        true => Err(wrong_state(authority, Problem::AuthorityDistrusted)),
         false => Ok(()),
     }
 }

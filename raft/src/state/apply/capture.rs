@@ -8,22 +8,24 @@ use super::{
     replicas, reset, snapshot,
 };
 use crate::state::{
-    command::Command,
+    command::CreateSnapshot,
     ids::OperationId,
+    kind::Kind,
     model::{Life, Millis, OperationKind, Phase, Power, Snapshot, Source, State, Vm},
     names,
     owners::{Actor, Captured, Ownership},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection},
+    response::{Outcome, Rejection},
 };
 
 pub(super) fn create_snapshot(
     state: &mut State,
     by: &Actor,
     now: Millis,
-    command: &Command,
+    command: &CreateSnapshot,
 ) -> Outcome {
-    let Command::CreateSnapshot {
+    let CreateSnapshot {
         operation,
         vm,
         name,
@@ -32,10 +34,7 @@ pub(super) fn create_snapshot(
         replicas,
         candidates,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     new_operation::check_id(state, *operation, 0)?;
     names::check_owner("owner", &by.owner)?;
     life::check(state, by, &by.owner, now, *lifetime)?;
@@ -72,25 +71,19 @@ pub(super) fn create_snapshot(
 pub(super) fn check_capturable(state: &State, vm: &Vm) -> Result<(), Rejection> {
     reset::check_free(state, vm)?;
     let problem = match (vm.power, vm.phase) {
-        (Power::Suspended, _) | (_, Phase::Suspended) => "is suspended: resume it first",
-        (Power::Stopped { .. }, _) => {
-            "is stopped or being stopped: only a running VM can be captured"
-        }
+        (Power::Suspended, _) | (_, Phase::Suspended) => Problem::Suspended,
+        (Power::Stopped { .. }, _) => Problem::StoppedNotCapturable,
         (Power::Running | Power::Paused, Phase::Running | Phase::Paused) => return Ok(()),
-        (Power::Running | Power::Paused, Phase::Pending) => {
-            "is not up yet: wait until it is running"
-        }
-        (Power::Running | Power::Paused, Phase::Restarting) => {
-            "is being started again: wait until it is running"
-        }
+        (Power::Running | Power::Paused, Phase::Pending) => Problem::Pending,
+        (Power::Running | Power::Paused, Phase::Restarting) => Problem::Restarting,
         (Power::Running | Power::Paused, Phase::Stopped | Phase::Failed) => {
-            "is not running: start it first"
+            Problem::NotRunningNotCapturable
         }
     };
     Err(Rejection::WrongState {
         kind: Kind::Vm,
         name: vm.name.clone(),
-        problem: problem.to_owned(),
+        problem,
     })
 }
 

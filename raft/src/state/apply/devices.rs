@@ -7,12 +7,14 @@ use crate::state::{
     command::Attach,
     devices::take,
     ids::{NodeId, VmId},
+    kind::Kind,
     model::{
-        DeviceRequest, HostDevice, MAX_DEVICES, Machine, OperationState, Power, Released, Source,
-        State, Vm, VmSpec,
+        DeviceRequest, HostDevice, MAX_DEVICES, Machine, Node, OperationState, Power, Released,
+        Source, State, Vm, VmSpec,
     },
     names,
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Maximum length of a word that selects devices.
@@ -24,7 +26,7 @@ pub(super) fn check(attach: &Attach) -> Result<(), Rejection> {
     if wanted.len() > MAX_DEVICES {
         return Err(invalid(
             "device",
-            format!("a VM can have at most {MAX_DEVICES}"),
+            Problem::TooManyDevices { max: MAX_DEVICES },
         ));
     }
     wanted.iter().try_for_each(|word| check_word(word))
@@ -37,10 +39,7 @@ fn check_word(word: &str) -> Result<(), Rejection> {
     if is_plain && word.len() <= MAX_WORD && word.starts_with(char::is_alphanumeric) {
         return Ok(());
     }
-    Err(invalid(
-        "device",
-        "must be a kind, VENDOR:DEVICE, a name or an address, as in `fpagent device ls`",
-    ))
+    Err(invalid("device", Problem::BadDeviceWord))
 }
 
 /// Sets the devices of a new VM. A fork that names none needs the same as its source.
@@ -50,10 +49,7 @@ pub(super) fn request(spec: &mut VmSpec, attach: &Attach) -> Result<(), Rejectio
         .as_ref()
         .unwrap_or(&spec.attachments.devices.wanted);
     if !wanted.is_empty() && spec.machine != Machine::Q35 {
-        return Err(invalid(
-            "device",
-            "a microvm has no PCI bus: create the VM with --machine q35",
-        ));
+        return Err(invalid("device", Problem::NoPciBus));
     }
     spec.attachments.devices = DeviceRequest {
         wanted: wanted.clone(),
@@ -69,10 +65,8 @@ pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
     if *waits || vm.may_run() || take(&mut state.free_on(vm.node), wanted).is_some() {
         return Ok(());
     }
-    let (wanted, node) = (wanted.join(", "), state.node_name(vm.node));
-    let problem = format!(
-        "needs devices ({wanted}) that are not free on {node}: see `fpagent device ls`, or move it"
-    );
+    let (wanted, node) = (wanted.clone(), state.node_name(vm.node));
+    let problem = Problem::DevicesNotFree { wanted, node };
     Err(reset::wrong_state(vm, problem))
 }
 
@@ -95,17 +89,26 @@ pub(super) fn report(state: &mut State, node: NodeId, devices: &[HostDevice]) ->
         }
         put(state, node, released);
     }
-    state.devices.insert(node, Arc::new(devices.to_vec()));
+    change(state, node, |node| {
+        node.devices = Some(Arc::new(devices.to_vec()))
+    });
     Ok(Response::Done)
 }
 
 fn put(state: &mut State, node: NodeId, released: Released) {
-    state
-        .released
-        .insert((node, released.device.address.clone()), Arc::new(released));
+    change(state, node, |node| {
+        let address = released.device.address.clone();
+        node.released.insert(address, Arc::new(released));
+    });
 }
 
-fn wrong_state(address: &str, problem: String) -> Rejection {
+fn change(state: &mut State, node: NodeId, change: impl FnOnce(&mut Node)) {
+    if let Some(node) = state.nodes.get_mut(&node) {
+        change(Arc::make_mut(node));
+    }
+}
+
+fn wrong_state(address: &str, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Device,
         name: address.to_owned(),
@@ -120,20 +123,13 @@ pub fn find_device<'a>(
     address: &str,
 ) -> Result<(NodeId, &'a HostDevice), Rejection> {
     check_word(address)?;
-    let node = names::node(state, node)?.id;
-    let present = state
-        .devices
-        .get(&node)
-        .into_iter()
-        .flat_map(|all| all.iter());
-    let mut all = state
-        .released_on(node)
-        .map(|one| &one.device)
-        .chain(present);
+    let node = names::node(state, node)?;
+    let present = node.devices.iter().flat_map(|all| all.iter());
+    let mut all = node.released.values().map(|one| &one.device).chain(present);
     let short = |address: &str| address.trim_start_matches("0000:").to_ascii_lowercase();
     let found = all.find(|device| short(&device.address) == short(address));
     Ok((
-        node,
+        node.id,
         found.ok_or_else(|| names::not_found(Kind::Device, address))?,
     ))
 }
@@ -151,7 +147,9 @@ pub(super) fn release(state: &mut State, node: &str, address: &str, name: &str) 
     if !device.problem.is_empty() {
         return Err(wrong_state(
             address,
-            format!("cannot be used: {}", device.problem),
+            Problem::DeviceUnusable {
+                reason: device.problem.clone(),
+            },
         ));
     }
     for other in state
@@ -159,10 +157,9 @@ pub(super) fn release(state: &mut State, node: &str, address: &str, name: &str) 
         .filter(|other| other.device.group == device.group)
     {
         if !other.device.is_same(device) {
-            let problem = format!(
-                "is in the IOMMU group of {}, which is released already",
-                other.device.address
-            );
+            let problem = Problem::IommuGroupReleased {
+                other: other.device.address.clone(),
+            };
             return Err(wrong_state(address, problem));
         }
         released.vm = other.vm;
@@ -173,45 +170,39 @@ pub(super) fn release(state: &mut State, node: &str, address: &str, name: &str) 
 
 pub(super) fn reclaim(state: &mut State, node: &str, address: &str) -> Outcome {
     let (node, device) = find_device(state, node, address)?;
-    let key = (node, device.address.clone());
-    if let Some(vm) = state
-        .released
-        .get(&key)
-        .and_then(|one| state.vms.get(&one.vm?))
-    {
+    let key = device.address.clone();
+    let released = state
+        .nodes
+        .get(&node)
+        .and_then(|node| node.released.get(&key));
+    if let Some(vm) = released.and_then(|one| state.vms.get(&one.vm?)) {
         return Err(wrong_state(
             address,
-            format!("is used by VM {}: stop it first", vm.name),
+            Problem::DeviceInUse {
+                vm: vm.name.clone(),
+            },
         ));
     }
-    state.released.remove(&key);
+    change(state, node, |node| drop(node.released.remove(&key)));
     Ok(Response::Node(node))
-}
-
-/// Forgets the devices of a removed node.
-pub(super) fn forget(state: &mut State, node: NodeId) {
-    state.devices.remove(&node);
-    for released in state.released_on(node).cloned().collect::<Vec<_>>() {
-        state.released.remove(&(node, released.device.address));
-    }
 }
 
 /// Takes devices from VMs that no longer need them, and gives free ones to VMs that lack them, oldest first. Runs after
 /// every command, so that no way in which a VM starts, moves or ends needs code of its own.
 pub(super) fn assign(state: &mut State) {
-    if state.released.is_empty() {
+    if state.all_released().next().is_none() {
         return;
     }
     let needs = needs(state);
     let (mut served, mut returned) = (BTreeSet::new(), Vec::new());
-    for ((node, _), released) in &state.released {
+    for (node, released) in state.all_released() {
         match released.vm {
-            Some(vm) if needs.contains(&(vm, *node)) => drop(served.insert((vm, *node))),
+            Some(vm) if needs.contains(&(vm, node)) => drop(served.insert((vm, node))),
             Some(_) => returned.push((
-                *node,
+                node,
                 Released {
                     vm: None,
-                    ..(**released).clone()
+                    ..released.clone()
                 },
             )),
             None => {}

@@ -3,21 +3,23 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::state::{
+    command::DrainNode,
     ids::NodeId,
+    kind::Kind,
     model::{Drain, DrainHow, Millis, Node, State},
     names,
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
-/// Starts to drain a node. The pair contains the Raft voters, and those of them that the proposer knows to be offline.
-pub(super) fn drain_node(
-    state: &mut State,
-    now: Millis,
-    node: &str,
-    (voters, silent): (&[NodeId], &[NodeId]),
-    force: bool,
-    rest: bool,
-) -> Outcome {
+pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) -> Outcome {
+    let &DrainNode {
+        ref node,
+        ref voters,
+        ref silent,
+        force,
+        rest,
+    } = command;
     let node = names::node(state, node)?;
     let id = node.id;
     if !force {
@@ -81,38 +83,26 @@ impl State {
         if !voters.contains(&node.id) || node.drain.is_some() {
             return Ok(());
         }
-        let why_away = |other: &Node| match (silent.contains(&other.id), &other.drain) {
-            (true, _) => Some("is offline"),
-            (false, Some(_)) => Some("is drained"),
-            (false, None) => None,
-        };
         let others = voters.iter().filter(|other| **other != node.id);
         let others = others.filter_map(|other| self.nodes.get(other));
-        let away: Vec<(&str, &str)> = others
-            .filter_map(|other| Some((other.name.as_str(), why_away(other)?)))
+        let away: Vec<(String, bool)> = others
+            .filter(|other| silent.contains(&other.id) || other.drain.is_some())
+            .map(|other| (other.name.clone(), silent.contains(&other.id)))
             .collect();
         let (all, gone) = (voters.len(), away.len() + 1);
         let needed = all / 2 + 1;
         if all - gone >= needed {
             return Ok(());
         }
-        let named = away.iter().map(|(name, why)| format!("{name} {why}"));
-        let named: Vec<String> = named.collect();
-        let advice = match away.first() {
-            None => "join more nodes first, or use --force".to_owned(),
-            Some((name, "is drained")) => {
-                format!("`fpagent node uncordon {name}` first, or use --force")
-            }
-            Some((name, _)) => format!("bring {name} back first, or use --force"),
-        };
-        let and = if named.is_empty() { "" } else { ": " };
+
         Err(Rejection::WrongState {
             kind: Kind::Node,
             name: node.name.clone(),
-            problem: format!(
-                "cannot be drained: without it {gone} of {all} voters would be away, and {needed} must be there{and}{}; {advice}",
-                named.join(", ")
-            ),
+            problem: Problem::DrainLosesQuorum {
+                voters: all,
+                needed,
+                away,
+            },
         })
     }
 }

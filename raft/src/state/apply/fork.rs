@@ -11,17 +11,19 @@ use super::{
 };
 use crate::state::{
     MAX_CHILDREN,
-    command::{Command, ForkSource, Placing},
+    command::{Fork, ForkSource, Placing},
     ids::{NodeId, OperationId},
+    kind::Kind,
     model::{Content, Millis, OperationKind, Place, Power, State, Vm},
     names,
     owners::Actor,
-    response::{Kind, Outcome, Rejection},
+    problem::Problem,
+    response::{Outcome, Rejection},
 };
 use crate::version::SECOND;
 
-pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::Fork {
+pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -> Outcome {
+    let Fork {
         operation,
         source,
         count,
@@ -33,17 +35,21 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         by_guest,
         has_secrets,
         attach,
+        serving,
         placing,
         constraints,
         candidates,
         life: lifetime,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     if !(1..=MAX_CHILDREN).contains(count) {
-        return Err(invalid("count", format!("must be 1 to {MAX_CHILDREN}")));
+        return Err(invalid(
+            "count",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CHILDREN,
+            },
+        ));
     }
     new_operation::check_id(state, *operation, *count)?;
     check_labels(labels)?;
@@ -75,7 +81,8 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
     let places = placement::of_forks(state, &moment, placing, &wanted)?;
     let names = child_names(state, &owner, name.as_deref(), &origin.prefix, *count)?;
 
-    let template = Vm {
+    let mut template = Vm {
+        serving: Arc::clone(serving),
         labels: labels.clone(),
         power: if *paused {
             Power::Paused
@@ -89,7 +96,8 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         own_bytes: moment.own_bytes(),
         ..origin.first_child(*operation, &owner, now)
     };
-    serving::check(&attach.serving, &template)?;
+    serving::check(serving, &template)?;
+    serving::begin(&mut template, now);
     state.check_quota(&owner, origin.usage(*count))?;
     let children = names.into_iter().zip(places);
     let children = children.map(|(name, node)| Vm {
@@ -107,23 +115,19 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         expires_at: *expires_at,
         group: None,
     };
-    let begun = create_children(state, now, *operation, &origin, children.collect(), new)?;
-    for index in 0..*count {
-        serving::begin(state, now, operation.child(index), &attach.serving);
-    }
-    Ok(begun)
+    create_children(state, now, *operation, &origin, children.collect(), new)
 }
 
 /// Refuses a fork requested by a guest unless it forks its own VM, is allowed to, and stays within the family's limit.
 fn check_guest_may_fork(state: &State, origin: &Origin, count: u32) -> Result<(), Rejection> {
     let Some(vm) = &origin.captured else {
-        return Err(invalid("source", "a guest can fork its own VM only"));
+        return Err(invalid("source", Problem::NotOwnVm));
     };
     let Some(family) = vm.family else {
         return Err(Rejection::WrongState {
             kind: Kind::Vm,
             name: vm.name.clone(),
-            problem: "may not fork itself: it was made without --allow-self-fork".to_owned(),
+            problem: Problem::SelfForkForbidden,
         });
     };
     let alive = state
@@ -137,10 +141,12 @@ fn check_guest_may_fork(state: &State, origin: &Origin, count: u32) -> Result<()
         return Err(Rejection::NoCapacity {
             short: count - (room as u32).min(count),
             wanted: count,
-            reasons: vec![format!(
-                "guests of the family of VM {:?} may make {most} VMs, {alive} of theirs are alive, and {count} more are wanted",
-                vm.name
-            )],
+            reasons: vec![Problem::FamilyFull {
+                vm: vm.name.clone(),
+                max: most,
+                alive,
+                count,
+            }],
         });
     }
     Ok(())
@@ -226,10 +232,10 @@ fn shorten(parent: &str) -> &str {
 /// Refuses generated names that are too long.
 pub(super) fn check_names(all: &[String]) -> Result<(), Rejection> {
     if let Some(name) = all.iter().find(|name| !names::is_valid(name)) {
-        let problem = format!(
-            "the name {name:?} would be longer than {} letters",
-            names::MAX_NAME
-        );
+        let problem = Problem::GeneratedNameTooLong {
+            name: name.clone(),
+            max: names::MAX_NAME,
+        };
         return Err(invalid("name", problem));
     }
     Ok(())

@@ -16,15 +16,17 @@ use super::{
 };
 use crate::state::{
     MAX_CHILDREN, MAX_MEMBERS,
-    command::{Command, Constraints, Placing},
+    command::{Constraints, ForkGroup, Placing},
     ids::{NodeId, OperationId, VmId},
+    kind::Kind,
     model::{
         ChildResult, Content, Image, InGroup, Labels, Millis, OperationKind, Phase, Power, State,
         Vm, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// The membership of a new VM.
@@ -42,7 +44,7 @@ pub(super) fn join(state: &State, by: &Actor, name: &str, vm: VmId) -> Result<Jo
     let number = free.ok_or_else(|| Rejection::WrongState {
         kind: Kind::Group,
         name: name.to_owned(),
-        problem: format!("has {MAX_MEMBERS} members, and may not have more"),
+        problem: Problem::GroupFull { max: MAX_MEMBERS },
     })?;
     let first = members.first();
     Ok(Joined {
@@ -76,8 +78,7 @@ pub(super) fn beside(
     if let Some(asked) = asked
         && names::node(state, asked)?.id != with
     {
-        let problem =
-            format!("the group's members are on node {name}, and all of them live together");
+        let problem = Problem::GroupOnOtherNode { node: name };
         return Err(invalid("node", problem));
     }
     placement::of_vm(state, wanted, Some(&name), spec, image)
@@ -95,8 +96,8 @@ pub(super) fn check_alone(vm: &Vm) -> Result<(), Rejection> {
     }
 }
 
-pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::ForkGroup {
+pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGroup) -> Outcome {
+    let ForkGroup {
         operation,
         group,
         count,
@@ -105,12 +106,15 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Command
         life: how_long,
         candidates,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     if !(1..=MAX_CHILDREN).contains(count) {
-        return Err(invalid("count", format!("must be 1 to {MAX_CHILDREN}")));
+        return Err(invalid(
+            "count",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CHILDREN,
+            },
+        ));
     }
     if let Some(name) = name {
         names::check_name("name", name)?;
@@ -257,7 +261,9 @@ fn copies(
     all.sort();
     // Different copies can lead to the same member name, for example if a member's name already ends with a number.
     if let Some(twice) = all.windows(2).find(|pair| pair[0] == pair[1]) {
-        let problem = format!("two members of the copies would be called {:?}", twice[0]);
+        let problem = Problem::MemberNameTwice {
+            name: twice[0].clone(),
+        };
         return Err(invalid("name", problem));
     }
     all.extend(copies.iter().map(|copy| copy.name.clone()));
@@ -291,13 +297,13 @@ pub(super) fn captured(
     captured: &[(OperationId, Content)],
 ) -> Outcome {
     let Some((first, _)) = captured.first() else {
-        return Err(invalid("captured", "must name operations"));
+        return Err(invalid("captured", Problem::NoCaptures));
     };
     let mut expected = others(state, *first);
     expected.push(*first);
     let told: BTreeSet<OperationId> = captured.iter().map(|(id, _)| *id).collect();
     if told != expected.into_iter().collect() || told.len() != captured.len() {
-        return Err(invalid("captured", "must be of all members of one group"));
+        return Err(invalid("captured", Problem::NotOneGroup));
     }
     let mut next = state.clone();
     for (id, content) in captured {
@@ -337,10 +343,9 @@ pub(super) fn delete(
             return Err(Rejection::WrongState {
                 kind: Kind::Group,
                 name: group.to_owned(),
-                problem: format!(
-                    "has a member that is running, {}: stop it first, or use --force",
-                    member.name
-                ),
+                problem: Problem::MemberRunning {
+                    vm: member.name.clone(),
+                },
             });
         }
     }

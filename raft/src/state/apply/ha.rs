@@ -2,13 +2,13 @@
 //!
 //! The state cannot ensure that such a VM no longer runs on the lost node. The nodes do: they run these VMs only under
 //! a watchdog, which stops them when the node has had no contact with a leader for some time. The leader proposes
-//! [`Command::RestoreVms`] only after that time.
+//! `RestoreVms` only after that time.
 
 use std::sync::Arc;
 
 use super::{fork, invalid, moving, operation, placement::Wanted, removal, reset, schedule};
 use crate::state::{
-    command::{Candidate, Command, Constraints, Placing, ScheduleChange},
+    command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -16,23 +16,21 @@ use crate::state::{
     },
     names,
     owners::{Actor, Owned as _},
+    problem::Problem,
     response::{Outcome, Rejection, Response},
 };
 
-pub(super) fn protect(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::ProtectVm {
+pub(super) fn protect(state: &mut State, by: &Actor, now: Millis, command: &ProtectVm) -> Outcome {
+    let ProtectVm {
         vm,
         snapshots,
         ha,
         candidates,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     if snapshots.is_none() && ha.is_none() {
-        let problem = "nothing is to be changed: say which snapshots are taken, or what becomes of it when its node is lost";
+        let problem = Problem::NothingToProtect;
         return Err(invalid("snapshots", problem));
     }
     if *ha == Some(true) {
@@ -220,7 +218,7 @@ fn end_work_on(state: &mut State, now: Millis, vm: &Vm) {
 }
 
 impl State {
-    /// True if [`Command::RestoreVms`] would restore at least one VM of the node.
+    /// True if `RestoreVms` would restore at least one VM of the node.
     pub fn would_restore(&self, node: NodeId, candidates: &[Candidate]) -> bool {
         lost_with(self, node).any(|vm| point_of(self, vm, candidates).is_some())
     }

@@ -4,20 +4,22 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{check_line, invalid, removal};
 use crate::state::{
-    command::Command,
+    command::ImportImage,
     ids::{ImageId, NodeId},
+    kind::Kind,
     model::{Image, Millis, ObjectId, State},
     names,
     owners::{Actor, Owned as _, Ownership},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection, Response},
+    response::{Outcome, Rejection, Response},
 };
 
 /// Maximum boot timeout in milliseconds.
 const MAX_BOOT_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
 
-pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::ImportImage {
+pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &ImportImage) -> Outcome {
+    let ImportImage {
         id,
         name,
         kernel,
@@ -30,36 +32,33 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Comma
         firmware,
         is_layer,
         node,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
     if kernel.is_none() && disk.is_none() {
-        return Err(invalid("image", "has neither a kernel nor a disk"));
+        return Err(invalid("image", Problem::NoKernelOrDisk));
     }
     if initrd.is_some() && kernel.is_none() {
-        return Err(invalid("initrd", "needs a kernel"));
+        return Err(invalid("initrd", Problem::InitrdWithoutKernel));
     }
     if disk.as_ref().is_some_and(|disk| disk.virtual_bytes == 0) {
-        return Err(invalid("disk", "is empty"));
+        return Err(invalid("disk", Problem::EmptyDisk));
     }
     check_line("cmdline", cmdline)?;
     if let Some(line) = ready_line {
         check_line("readyLine", line)?;
         if line.is_empty() {
-            return Err(invalid("readyLine", "must not be empty"));
+            return Err(invalid("readyLine", Problem::Empty));
         }
     }
     if *boot_timeout_ms > MAX_BOOT_TIMEOUT_MS {
-        return Err(invalid("bootTimeout", "must be at most a day"));
+        return Err(invalid("bootTimeout", Problem::BootTimeoutTooLong));
     }
     let node = names::node(state, &node.to_string())?.id;
     let is_taken = |image: &Arc<Image>| image.name == *name && image.ownership.owner == by.owner;
     if let Some(other) = state.images.values().find(|image| is_taken(image)) {
         return Err(Rejection::NameTaken {
-            kind: kind_of(state, other.id),
+            kind: kind_of(other),
             name: name.clone(),
         });
     }
@@ -80,19 +79,16 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Comma
         guest_agent: *guest_agent,
         nodes: BTreeSet::from([node]),
         created_at: now,
+        firmware: firmware.filter(|_| kernel.is_none()),
+        is_layer: *is_layer,
     };
     state.images.insert(*id, Arc::new(image));
-    if let (None, Some(firmware)) = (kernel, firmware) {
-        state.firmware.insert(*id, *firmware);
-    }
-    if *is_layer {
-        state.layers.insert(*id, ());
-    }
+
     Ok(Response::Image(*id))
 }
 
-fn kind_of(state: &State, image: ImageId) -> Kind {
-    match state.is_layer(image) {
+fn kind_of(image: &Image) -> Kind {
+    match image.is_layer {
         true => Kind::Layer,
         false => Kind::Image,
     }
@@ -116,10 +112,9 @@ pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, image: &str) ->
     let image = Arc::clone(names::image(state, by, image)?);
     image.check_ruled_by(by)?;
     let dependents = removal::dependents_of_image(state, by, image.id);
-    removal::refuse_dependents(kind_of(state, image.id), &image.name, dependents)?;
+    removal::refuse_dependents(kind_of(&image), &image.name, dependents)?;
     state.images.remove(&image.id);
-    state.firmware.remove(&image.id);
-    state.layers.remove(&image.id);
+
     removal::bury(
         state,
         now,
@@ -139,7 +134,7 @@ pub(super) fn set_boot_timeout(
     let image = names::image(state, by, image)?;
     image.check_ruled_by(by)?;
     if boot_timeout_ms == 0 {
-        return Err(invalid("bootTimeoutMs", "must be more than 0"));
+        return Err(invalid("bootTimeoutMs", Problem::Zero));
     }
     let id = image.id;
     if let Some(image) = state.images.get_mut(&id) {

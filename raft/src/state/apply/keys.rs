@@ -2,26 +2,23 @@
 
 use super::{invalid, membership};
 use crate::state::{
-    command::Command,
+    command::{CreateKey, IssueCertificate},
     ids::CertificateId,
-    model::{Certificate, Millis, State},
+    model::{Millis, State},
+    problem::Problem,
     response::Outcome,
 };
 
-pub(super) fn create(
-    state: &mut State,
-    now: Millis,
-    id: CertificateId,
-    record: &Certificate,
-    hash: [u8; 32],
-) -> Outcome {
+pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Outcome {
+    let &CreateKey {
+        id,
+        ref record,
+        hash,
+    } = command;
     if state.key(&hash).is_some() {
-        return Err(invalid(
-            "sha256",
-            "belongs to another key: choose a new key",
-        ));
+        return Err(invalid("sha256", Problem::KeyTaken));
     }
-    let issue = Command::IssueCertificate {
+    let issue = IssueCertificate {
         id,
         name: record.name.clone(),
         owner: record.owner.clone(),
@@ -31,25 +28,16 @@ pub(super) fn create(
         replace: false,
     };
     let issued = membership::issue_certificate(state, now, &issue)?;
-    state.keys.insert(id, hash);
-    Ok(issued)
-}
-
-/// Deletes the hashes of keys whose records were deleted.
-pub(super) fn forget_expired(state: &mut State) {
-    let all = state.keys.keys().copied();
-    let gone: Vec<_> = all
-        .filter(|id| !state.certificates.contains_key(id))
-        .collect();
-    for id in gone {
-        state.keys.remove(&id);
+    if let Some(record) = state.certificates.get_mut(&id) {
+        record.key_hash = Some(hash);
     }
+    Ok(issued)
 }
 
 impl State {
     /// Finds an API key by its SHA-256. The key may have expired or been revoked.
     pub fn key(&self, hash: &[u8; 32]) -> Option<CertificateId> {
-        let mut all = self.keys.iter();
-        all.find_map(|(id, known)| (known == hash).then_some(*id))
+        let mut all = self.certificates.iter();
+        all.find_map(|(id, one)| (one.key_hash.as_ref() == Some(hash)).then_some(*id))
     }
 }

@@ -2,12 +2,14 @@
 
 use super::{check_line, invalid, reset, resize};
 use crate::state::{
-    command::{LayersReport, MountRequest},
+    command::{MountRequest, ReportLayers},
     ids::ImageId,
+    kind::Kind,
     model::{GuestAgent, Layers, MAX_LAYERS, Mount, Phase, State, VmSpec},
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Maximum number of paths with layers in one VM. They are part of the greeting of its guest, whose size is limited.
@@ -23,14 +25,16 @@ pub(super) fn check(requests: &[MountRequest]) -> Result<(), Rejection> {
         check_line("layer", path)?;
         let is_plain = |rest: &str| rest.split('/').all(|name| !matches!(name, "" | "." | ".."));
         if path.len() > MAX_PATH || !path.strip_prefix('/').is_some_and(is_plain) {
-            let problem =
-                format!("needs an absolute path of at most {MAX_PATH} bytes, such as /srv/app");
+            let problem = Problem::BadLayerPath { max: MAX_PATH };
             return Err(invalid("layer", problem));
         }
         if let Some(reserved) = RESERVED.iter().find(|reserved| overlap(path, reserved)) {
             return Err(invalid(
                 "layer",
-                format!("cannot be at {path}: the guest's agent needs {reserved}"),
+                Problem::ReservedLayerPath {
+                    path: path.clone(),
+                    reserved: (*reserved).to_owned(),
+                },
             ));
         }
     }
@@ -60,7 +64,7 @@ pub(super) fn changed(
         return Err(no_agent());
     }
     if spec.disk_bytes == 0 {
-        return Err(invalid("layer", "needs a VM with a disk"));
+        return Err(invalid("layer", Problem::LayerWithoutDisk));
     }
     let mut mounts = before.mounts.clone();
     for MountRequest {
@@ -71,12 +75,18 @@ pub(super) fn changed(
     {
         let was_there = mounts.remove(path).is_some();
         if layers.is_empty() && !was_there && before.problem.is_empty() {
-            return Err(invalid("layer", format!("there is none at {path}")));
+            return Err(invalid(
+                "layer",
+                Problem::NoLayerAtPath { path: path.clone() },
+            ));
         }
         if let Some(other) = mounts.keys().find(|other| overlap(path, other)) {
             return Err(invalid(
                 "layer",
-                format!("{path} and {other} must not lie inside each other"),
+                Problem::NestedLayerPaths {
+                    path: path.clone(),
+                    other: other.clone(),
+                },
             ));
         }
         if !layers.is_empty() {
@@ -89,7 +99,7 @@ pub(super) fn changed(
         if mounts.len() > MAX_PATHS {
             return Err(invalid(
                 "layer",
-                format!("a VM can have layers at {MAX_PATHS} paths"),
+                Problem::TooManyLayerPaths { max: MAX_PATHS },
             ));
         }
     }
@@ -97,17 +107,11 @@ pub(super) fn changed(
 }
 
 pub(super) fn no_agent() -> Rejection {
-    invalid(
-        "layer",
-        "the guest agent mounts layers, and this guest has none: use an image with `fpguest`",
-    )
+    invalid("layer", Problem::LayerWithoutAgent)
 }
 
 pub(super) fn too_many() -> Rejection {
-    invalid(
-        "layer",
-        format!("a VM can have {MAX_LAYERS}, including replaced ones that its programs still use"),
-    )
+    invalid("layer", Problem::TooManyLayers { max: MAX_LAYERS })
 }
 
 /// Finds the layers of one path.
@@ -116,16 +120,13 @@ fn find(state: &State, by: &Actor, named: &[String]) -> Result<Vec<ImageId>, Rej
     for name in named {
         let layer = names::layer(state, by, name)?;
         if found.contains(&layer.id) {
-            return Err(invalid(
-                "layer",
-                format!("{name:?} is named twice for one path"),
-            ));
+            return Err(invalid("layer", Problem::LayerTwice { name: name.clone() }));
         }
         if layer.nodes.is_empty() {
             return Err(Rejection::WrongState {
                 kind: Kind::Layer,
                 name: name.clone(),
-                problem: "is lost with its only node: delete it and build it again".to_owned(),
+                problem: Problem::LayerLost,
             });
         }
         found.push(layer.id);
@@ -153,7 +154,7 @@ pub(super) fn set(state: &mut State, by: &Actor, vm: &str, requests: &[MountRequ
 }
 
 /// Never refused: the VM may be gone or restarted, or have other mounts by now.
-pub(super) fn report(state: &mut State, report: &LayersReport) -> Outcome {
+pub(super) fn report(state: &mut State, report: &ReportLayers) -> Outcome {
     state.vms.change(&report.vm, |vm| {
         let layers = &mut vm.spec.attachments.layers;
         if vm.boot == report.boot && layers.mounts == report.mounts {

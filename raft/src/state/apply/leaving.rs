@@ -9,12 +9,14 @@ use super::{map, operation, removal, replicas, vm};
 use crate::state::{
     KEPT_REMOVED,
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
     model::{
         Image, LostVm, Millis, Node, ObjectId, OperationState, RemovedNode, Snapshot, State, Vm,
     },
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 pub(super) fn delete_node(
@@ -30,7 +32,7 @@ pub(super) fn delete_node(
         return Err(Rejection::WrongState {
             kind: Kind::Node,
             name: node.name.clone(),
-            problem: "is the last node of the cluster: end its agent instead".to_owned(),
+            problem: Problem::LastNode,
         });
     }
     if !force {
@@ -42,20 +44,20 @@ pub(super) fn delete_node(
 
 /// Objects that would be lost with a node, each with its kind: its VMs, and the snapshots and images that only this
 /// node holds.
-fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<String> {
+fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
     let vms = state.vms.of(node);
     let snapshots = snapshots_of(state, node);
     let images = images_of(state, node);
-    vms.map(|vm| format!("VM {}", vm.name_for(by)))
+    vms.map(|vm| removal::dependent(vm, by))
         .chain(
             snapshots
                 .filter(|found| found.nodes.len() == 1)
-                .map(|found| format!("snapshot {}", found.name_for(by))),
+                .map(|found| removal::dependent(found, by)),
         )
         .chain(
             images
                 .filter(|found| found.nodes.len() == 1)
-                .map(|found| format!("image {}", found.name_for(by))),
+                .map(|found| removal::dependent(found, by)),
         )
         .collect()
 }
@@ -161,7 +163,7 @@ fn give_up_images(state: &mut State, node: NodeId) -> BTreeMap<ImageId, String> 
 /// Deletes a node that has no VMs, and all references to it.
 fn forget(state: &mut State, node: NodeId) {
     state.nodes.remove(&node);
-    super::devices::forget(state, node);
+
     replicas::forget_node(state, node);
     map::forget_node(state, node);
     state.tokens.retain(|_, token| token.node != Some(node));

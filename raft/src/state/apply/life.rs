@@ -6,10 +6,12 @@ use super::{invalid, operation, removal, schedule, vm};
 use crate::state::{
     command::ObjectName,
     ids::{LeaseId, SnapshotId, VmId},
+    kind::Kind,
     model::{Lease, Life, Millis, OperationKind, Overdue, State},
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Permitted durations of a lease in milliseconds. A shorter lease could expire during the election of a leader.
@@ -33,8 +35,8 @@ pub(super) fn check(
     match life {
         Life::Unbounded => Ok(()),
         Life::Until(end) if end > now && end - now <= LONGEST_TTL => Ok(()),
-        Life::Until(end) if end > now => Err(invalid("ttl", "must be at most ten years")),
-        Life::Until(_) => Err(invalid("ttl", "is over already")),
+        Life::Until(end) if end > now => Err(invalid("ttl", Problem::TtlTooLong)),
+        Life::Until(_) => Err(invalid("ttl", Problem::TtlOver)),
         Life::Leased(lease) => {
             let name = lease.to_string();
             match names::lease(state, by, &name)? {
@@ -54,7 +56,7 @@ pub(super) fn create(
 ) -> Outcome {
     names::check_owner("owner", &by.owner)?;
     if !LEASE_TTL.contains(&ttl) {
-        return Err(invalid("ttl", "must be 10 s to 24 h"));
+        return Err(invalid("ttl", Problem::BadLeaseTtl));
     }
     if state.leases.contains_key(&id) {
         return Err(removal::id_taken(Kind::Lease, id));
@@ -66,7 +68,7 @@ pub(super) fn create(
     if own.count() >= MOST_LEASES {
         return Err(Rejection::OverQuota {
             owner: by.owner.clone(),
-            exceeded: vec![format!("an owner may hold {MOST_LEASES} leases")],
+            exceeded: vec![Problem::TooManyLeases { max: MOST_LEASES }],
         });
     }
     let lease = Lease {
@@ -113,7 +115,7 @@ pub(super) fn set(
     life: Life,
 ) -> Outcome {
     match object {
-        ObjectName::Image(_) => Err(invalid("object", "an image is kept until it is deleted")),
+        ObjectName::Image(_) => Err(invalid("object", Problem::ImageHasNoLifetime)),
         ObjectName::Vm(name) => {
             let vm = names::vm(state, by, name)?;
             vm.check_ruled_by(by)?;

@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use super::{capture, life, operation, removal, replicas};
 use crate::state::{
-    command::{Candidate, Command, ForkSource},
-    ids::{LeaseId, MapId, NodeId, OperationId, SnapshotId},
+    command::{Candidate, CreateSnapshot, EndMap, ForkSource, ReportMap, StartMap, TakeMap},
+    ids::{MapId, NodeId, OperationId, SnapshotId},
+    kind::Kind,
     limits::{MAP_ITEM_OUTPUT, MAP_OUTPUT, MAP_REDUCED_OUTPUT},
     model::{CaptureMode, Lease, Life, Map, MapResult, MapState, Millis, OperationState, State},
     names,
     owners::{Actor, Owned as _, Ownership},
-    response::{Kind, MomentError, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{MomentError, Outcome, Rejection, Response},
 };
 
 /// Maximum length of a text in a result, in bytes.
@@ -29,8 +31,8 @@ const COPIES: u32 = 2;
 /// Failure reason for a capture whose map has ended.
 const ENDED: &str = "the map that it was for has ended";
 
-pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::StartMap {
+pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &StartMap) -> Outcome {
+    let StartMap {
         id,
         name,
         asker,
@@ -41,10 +43,7 @@ pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &Comman
         candidates,
         kept_for,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     names::check_owner("owner", &by.owner)?;
     if state.maps.contains_key(id) {
         return Err(removal::id_taken(Kind::Map, id));
@@ -52,20 +51,10 @@ pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &Comman
     // Checks that the source exists before checking the rest, so that a missing source is reported first.
     let there = moment(state, by, source)?;
     asked::check(state, by, name.as_deref(), job, *kept_for)?;
-    let snapshot = match there {
-        Some(snapshot) => snapshot,
-        None => {
-            capture(
-                state,
-                by,
-                now,
-                source,
-                candidates,
-                (*operation, *expires_at),
-            )?;
-            operation.snapshot()
-        }
-    };
+    if let ForkSource::Vm(vm) = source {
+        capture(state, by, now, vm, candidates, (*operation, *expires_at))?;
+    }
+    let snapshot = there.unwrap_or(operation.snapshot());
     let map = Map {
         id: *id,
         name: name.clone(),
@@ -104,7 +93,7 @@ fn moment(state: &State, by: &Actor, source: &ForkSource) -> Result<Option<Snaps
                 false => Err(Rejection::WrongState {
                     kind: Kind::Snapshot,
                     name: found.name_for(by),
-                    problem: "cannot be forked: it is being made, or was lost".to_owned(),
+                    problem: Problem::NotForkable,
                 }),
             }
         }
@@ -115,16 +104,13 @@ fn capture(
     state: &mut State,
     by: &Actor,
     now: Millis,
-    source: &ForkSource,
+    vm: &str,
     candidates: &[Candidate],
     (operation, expires_at): (OperationId, Millis),
 ) -> Result<(), Rejection> {
-    let ForkSource::Vm(vm) = source else {
-        unreachable!("a snapshot is not captured");
-    };
-    let command = Command::CreateSnapshot {
+    let command = CreateSnapshot {
         operation,
-        vm: vm.clone(),
+        vm: vm.to_owned(),
         name: None,
         mode: CaptureMode::Auto,
         life: Life::Unbounded,
@@ -196,13 +182,13 @@ pub(super) fn place(
     Ok(Response::Done)
 }
 
-pub(super) fn take(
-    state: &mut State,
-    now: Millis,
-    id: MapId,
-    (node, epoch): (NodeId, u64),
-    lease: LeaseId,
-) -> Outcome {
+pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome {
+    let &TakeMap {
+        map: id,
+        node,
+        epoch,
+        lease,
+    } = command;
     let not_found = || names::not_found(Kind::Map, &id.to_string());
     let map = state.maps.get(&id).ok_or_else(not_found)?;
     if map.is_running() && map.driver == Some(node) && map.lease == Some(lease) {
@@ -213,7 +199,7 @@ pub(super) fn take(
         return Err(Rejection::WrongState {
             kind: Kind::Map,
             name: id.to_string(),
-            problem: "has ended, or is driven by another node".to_owned(),
+            problem: Problem::OtherDriver,
         });
     }
     let (owner, ttl) = (map.ownership.owner.clone(), map.job.lease_ttl);
@@ -239,13 +225,13 @@ pub(super) fn take(
 }
 
 /// Records results. Never refused: reports of an ended drive and repeated results are ignored.
-pub(super) fn report(
-    state: &mut State,
-    id: MapId,
-    epoch: u64,
-    results: &[MapResult],
-    note: &str,
-) -> Outcome {
+pub(super) fn report(state: &mut State, command: &ReportMap) -> Outcome {
+    let &ReportMap {
+        map: id,
+        epoch,
+        ref results,
+        ref note,
+    } = command;
     let found = state.maps.get(&id);
     let is_heard = |map: &&Arc<Map>| map.is_running() && map.epoch == epoch && map.lease.is_some();
     if found.filter(is_heard).is_none() {
@@ -299,13 +285,13 @@ fn cut_text(text: &str, most: usize) -> String {
     text[..text.floor_char_boundary(most)].to_owned()
 }
 
-pub(super) fn finish(
-    state: &mut State,
-    now: Millis,
-    (id, epoch): (MapId, u64),
-    failure: Option<&str>,
-    reduced: Option<&MapResult>,
-) -> Outcome {
+pub(super) fn finish(state: &mut State, now: Millis, command: &EndMap) -> Outcome {
+    let &EndMap {
+        map: id,
+        epoch,
+        ref failure,
+        ref reduced,
+    } = command;
     let found = state.maps.get(&id);
     let Some(map) = found.filter(|map| map.is_running() && map.epoch == epoch) else {
         return Ok(Response::Done);
@@ -319,11 +305,11 @@ pub(super) fn finish(
             return Err(Rejection::WrongState {
                 kind: Kind::Map,
                 name: id.to_string(),
-                problem: "has items without a result".to_owned(),
+                problem: Problem::ResultsMissing,
             });
         }
     };
-    let reduced = reduced.filter(|_| map.job.reduce.is_some());
+    let reduced = reduced.as_ref().filter(|_| map.job.reduce.is_some());
     let reduced = reduced.map(|one| {
         let room = 2 * MAP_REDUCED_OUTPUT;
         Arc::new(bounded(one, MAP_REDUCED_OUTPUT, room))
@@ -340,7 +326,7 @@ pub(super) fn cancel(state: &mut State, by: &Actor, now: Millis, map: &str) -> O
         return Err(Rejection::WrongState {
             kind: Kind::Map,
             name: found.name_for(by),
-            problem: "has ended".to_owned(),
+            problem: Problem::Ended,
         });
     }
     end(state, now, id, MapState::Cancelled);
@@ -360,7 +346,7 @@ pub(super) fn delete(
         return Err(Rejection::WrongState {
             kind: Kind::Map,
             name: found.name_for(by),
-            problem: "is running: cancel it, or delete it with --force".to_owned(),
+            problem: Problem::MapRunning,
         });
     }
     if found.is_running() {

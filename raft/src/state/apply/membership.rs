@@ -1,16 +1,18 @@
-//! Founding of the cluster, join tokens, certificates and nodes.
+//! Founding of the cluster, join tokens, certificates, nodes and upgrades.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use super::{authority, check_address, check_labels, invalid, keys, leaving};
+use super::{authority, check_address, check_labels, invalid, leaving};
 use crate::state::{
-    authority::Fingerprint,
-    command::Command,
-    ids::{ClusterId, NodeId, TokenId},
+    command::{CreateToken, IssueCertificate, Join},
+    ids::{ClusterId, NodeId},
+    kind::Kind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
     names,
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
+use crate::version::THIRD;
 
 pub(super) fn found(
     state: &mut State,
@@ -22,7 +24,7 @@ pub(super) fn found(
     match state.cluster {
         Some(existing) if existing == cluster => return Ok(Response::Done),
         Some(existing) => {
-            let problem = format!("cannot found a cluster: it is in {existing} already");
+            let problem = Problem::AlreadyFounded { cluster: existing };
             return Err(wrong_state(name, problem));
         }
         None => {}
@@ -33,26 +35,25 @@ pub(super) fn found(
     Ok(Response::Node(add_node(state, now, name, address, None)))
 }
 
-pub(super) fn create_token(
-    state: &mut State,
-    now: Millis,
-    id: TokenId,
-    key_hash: &[u8; 32],
-    expires_at: Millis,
-    of: Fingerprint,
-) -> Outcome {
+pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken) -> Outcome {
+    let &CreateToken {
+        id,
+        ref key_hash,
+        expires_at,
+        authority: of,
+    } = command;
     if expires_at <= now {
-        return Err(invalid("ttlSeconds", "must end in the future"));
+        return Err(invalid("ttlSeconds", Problem::EndsInThePast));
     }
-    let refuse = |problem: &str| {
+    let refuse = |problem: Problem| {
         Err(Rejection::WrongState {
             kind: Kind::Token,
             name: id.to_string(),
-            problem: problem.to_owned(),
+            problem,
         })
     };
     if state.cluster.is_none() {
-        return refuse("cannot be made: the cluster is not founded yet");
+        return refuse(Problem::TokenBeforeFounding);
     }
     if state.tokens.contains_key(&id)
         || state
@@ -60,7 +61,7 @@ pub(super) fn create_token(
             .values()
             .any(|token| token.key_hash == *key_hash)
     {
-        return refuse("exists already");
+        return refuse(Problem::Exists);
     }
     authority::check(state, &of)?;
     // Expired tokens are useless. Delete them here, so that they do not accumulate.
@@ -84,8 +85,12 @@ pub(super) fn revoke_token(state: &mut State, id: &str) -> Outcome {
     Ok(Response::Done)
 }
 
-pub(super) fn issue_certificate(state: &mut State, now: Millis, command: &Command) -> Outcome {
-    let Command::IssueCertificate {
+pub(super) fn issue_certificate(
+    state: &mut State,
+    now: Millis,
+    command: &IssueCertificate,
+) -> Outcome {
+    let IssueCertificate {
         id,
         name,
         owner,
@@ -93,21 +98,18 @@ pub(super) fn issue_certificate(state: &mut State, now: Millis, command: &Comman
         expires_at,
         authority: of,
         replace,
-    } = command
-    else {
-        return Ok(Response::Done);
-    };
+    } = command;
     let (id, expires_at) = (*id, *expires_at);
     names::check_name("name", name)?;
     names::check_owner("owner", owner)?;
     if expires_at <= now {
-        return Err(invalid("ttlSeconds", "must end in the future"));
+        return Err(invalid("ttlSeconds", Problem::EndsInThePast));
     }
     if state.certificates.contains_key(&id) {
         return Err(Rejection::WrongState {
             kind: Kind::Certificate,
             name: id.to_string(),
-            problem: "exists already".to_owned(),
+            problem: Problem::Exists,
         });
     }
     let is_in_the_way =
@@ -126,7 +128,7 @@ pub(super) fn issue_certificate(state: &mut State, now: Millis, command: &Comman
     }
     // Expired certificates are rejected everywhere. Delete them here, so that they do not accumulate.
     state.certificates.retain(|_, one| one.expires_at > now);
-    keys::forget_expired(state);
+
     state.certificates.insert(
         id,
         Certificate {
@@ -137,6 +139,7 @@ pub(super) fn issue_certificate(state: &mut State, now: Millis, command: &Comman
             expires_at,
             revoked_at: None,
             authority: *of,
+            key_hash: None,
         },
     );
     Ok(Response::Certificate(id))
@@ -151,15 +154,15 @@ pub(super) fn revoke_certificate(state: &mut State, now: Millis, certificate: &s
     Ok(Response::Certificate(id))
 }
 
-pub(super) fn join(
-    state: &mut State,
-    now: Millis,
-    key_hash: &[u8; 32],
-    name: &str,
-    address: &str,
-    newest_version: u32,
-    start_by: Millis,
-) -> Outcome {
+pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
+    let &Join {
+        ref key_hash,
+        ref name,
+        ref address,
+        newest_version,
+        start_by,
+        ref features,
+    } = command;
     // Check the token first: a caller without a valid token must not learn anything from other errors.
     let (id, token) = state
         .tokens
@@ -168,13 +171,13 @@ pub(super) fn join(
         .map(|(id, token)| (*id, token.clone()))
         .ok_or(Rejection::BadToken)?;
     let before = token.node.and_then(|node| state.nodes.get(&node));
-    if before.is_some_and(|before| before.name != name) {
+    if before.is_some_and(|before| before.name != *name) {
         return Err(Rejection::BadToken);
     }
     let before = before.map(|before| before.id);
     names::check_name("name", name)?;
     check_address(address)?;
-    let is_other = |node: &Arc<Node>| node.name == name && Some(node.id) != before;
+    let is_other = |node: &Arc<Node>| node.name == *name && Some(node.id) != before;
     if state.nodes.values().any(is_other) {
         return Err(Rejection::NameTaken {
             kind: Kind::Node,
@@ -182,11 +185,18 @@ pub(super) fn join(
         });
     }
     if newest_version < state.version {
-        let problem = format!(
-            "cannot join: the cluster uses version {} of its records, and this fpagent understands {newest_version} at most",
-            state.version
-        );
+        let problem = Problem::JoinsWithOldVersion {
+            used: state.version,
+            newest: newest_version,
+        };
         return Err(wrong_state(name, problem));
+    }
+    if !features.is_superset(&state.features) {
+        let features = state.features.difference(features).cloned().collect();
+        return Err(wrong_state(
+            name,
+            Problem::JoinsWithoutFeatures { features },
+        ));
     }
     if let Some(before) = before {
         // The answer to the first attempt may have been lost. If it was not, two nodes must not share a number: the new
@@ -237,16 +247,8 @@ pub(in crate::state) fn add_node(
     state.nodes.insert(
         id,
         Arc::new(Node {
-            id,
-            name: name.to_owned(),
-            address: address.to_owned(),
-            schedulable: true,
-            labels: Labels::new(),
-            created_at: now,
-            capacity: None,
             start_by,
-            trust: None,
-            drain: None,
+            ..Node::new(id, name, address, now)
         }),
     );
     id
@@ -282,15 +284,11 @@ pub(super) fn move_node(state: &mut State, node: NodeId, address: &str) -> Outco
 
 pub(super) fn raise_version(state: &mut State, to: u32) -> Outcome {
     if state.nodes.is_empty() {
-        return Err(invalid(
-            "to",
-            "nobody has said what it understands: the cluster is not founded yet",
-        ));
+        return Err(invalid("to", Problem::UpgradeBeforeFounding));
     }
     for node in state.nodes.values() {
-        let understands = node.capacity.as_ref().map(|own| own.newest_version);
-        if understands.is_none_or(|newest| newest < to) {
-            let problem = format!("does not understand version {to} of the cluster's records");
+        if node.newest_version().is_none_or(|newest| newest < to) {
+            let problem = Problem::LacksVersion { version: to };
             return Err(wrong_state(&node.name, problem));
         }
     }
@@ -298,7 +296,24 @@ pub(super) fn raise_version(state: &mut State, to: u32) -> Outcome {
     Ok(Response::Done)
 }
 
-fn wrong_state(node: &str, problem: String) -> Rejection {
+pub(super) fn enable_features(state: &mut State, features: &BTreeSet<String>) -> Outcome {
+    if state.version < THIRD {
+        return Err(invalid(
+            "features",
+            Problem::NeedsVersion { version: THIRD },
+        ));
+    }
+    for feature in features.difference(&state.features) {
+        if let Some(node) = state.holding_back(feature).first() {
+            let feature = feature.clone();
+            return Err(wrong_state(&node.name, Problem::LacksFeature { feature }));
+        }
+    }
+    state.features.extend(features.iter().cloned());
+    Ok(Response::Done)
+}
+
+fn wrong_state(node: &str, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Node,
         name: node.to_owned(),

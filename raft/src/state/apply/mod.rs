@@ -37,14 +37,16 @@ mod snapshot;
 mod vm;
 
 use super::{
-    command::{Command, GatewayCommand},
+    command::Command,
     events::Before,
     model::{Labels, Millis, State},
     owners::Actor,
+    problem::Problem,
     proposal::Proposal,
     requests::RequestRecord,
     response::{Outcome, Rejection},
 };
+use crate::version::THIRD;
 
 pub(super) use authority::revoke;
 pub use devices::find_device;
@@ -74,10 +76,7 @@ pub fn apply(state: &mut State, proposal: &Proposal) -> Outcome {
         return command(state, &proposal.by, proposal.now, &proposal.command);
     };
     if !is_request_id(&key.id) {
-        return Err(invalid(
-            "requestId",
-            "must be 1 to 64 of A-Z, a-z, 0-9, _ and -",
-        ));
+        return Err(invalid("requestId", Problem::BadRequestId));
     }
     if let Some(known) = state.requests.get(&proposal.by.owner, &key.id) {
         if known.body == key.body {
@@ -85,7 +84,12 @@ pub fn apply(state: &mut State, proposal: &Proposal) -> Outcome {
         }
         return Err(Rejection::RequestIdReused { id: key.id.clone() });
     }
-    let outcome = command(state, &proposal.by, proposal.now, &proposal.command);
+    // Versions 1 and 2 store refusals as text. A member that loads the state must get what this member has.
+    let stores_text = state.version < THIRD;
+    let mut outcome = command(state, &proposal.by, proposal.now, &proposal.command);
+    if let (Err(rejection), true) = (&mut outcome, stores_text) {
+        rejection.replace_codes_by_text();
+    }
     state.requests.insert(
         &proposal.by.owner,
         &key.id,
@@ -120,211 +124,116 @@ fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Out
 /// Dispatches a command to its module.
 fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     match command {
-        Command::Found {
-            cluster,
-            name,
-            address,
-        } => membership::found(state, now, *cluster, name, address),
-        Command::CreateToken {
-            id,
-            key_hash,
-            expires_at,
-            authority,
-        } => membership::create_token(state, now, *id, key_hash, *expires_at, *authority),
-        Command::RevokeToken { id } => membership::revoke_token(state, id),
-        Command::IssueCertificate { .. } => membership::issue_certificate(state, now, command),
-        Command::RevokeCertificate { certificate } => {
-            membership::revoke_certificate(state, now, certificate)
-        }
-        Command::ReplaceAuthority {
-            old,
-            new,
-            cross,
-            is_compromised,
-        } => authority::replace(state, now, old, new, cross, *is_compromised),
-        Command::SignWithNewAuthority { number, absent } => {
-            authority::sign_with_new(state, *number, absent)
-        }
-        Command::FinishAuthority { force } => authority::finish(state, now, *force),
-        Command::ReportTrust { node, trust } => authority::report_trust(state, *node, trust),
-        Command::Join {
-            key_hash,
-            name,
-            address,
-            newest_version,
-            start_by,
-        } => membership::join(
-            state,
-            now,
-            key_hash,
-            name,
-            address,
-            *newest_version,
-            *start_by,
-        ),
-        Command::WithdrawJoin { key_hash } => membership::withdraw_join(state, key_hash),
-        Command::ForgetNewcomers => leaving::forget_newcomers(state, now),
-        Command::ReportNode {
-            node,
-            address,
-            capacity,
-        } => membership::report_node(state, *node, address, capacity),
-        Command::RaiseVersion { to } => membership::raise_version(state, *to),
-        Command::MoveNode { node, address } => membership::move_node(state, *node, address),
-        Command::DeleteNode { node, force } => leaving::delete_node(state, by, now, node, *force),
-        Command::LabelNode { node, set, remove } => {
-            membership::label_node(state, node, set, remove)
-        }
-        Command::CordonNode { node, schedulable } => {
-            membership::cordon_node(state, node, *schedulable)
-        }
-        Command::DrainNode {
-            node,
-            voters,
-            silent,
-            force,
-            rest,
-        } => drain::drain_node(state, now, node, (voters, silent), *force, *rest),
-        Command::WakeNode { node } => drain::wake(state, *node),
-        Command::StayOnNode { node, vm, reason } => moving::stay_on_node(state, *node, *vm, reason),
+        Command::Found(c) => membership::found(state, now, c.cluster, &c.name, &c.address),
+        Command::CreateToken(c) => membership::create_token(state, now, c),
+        Command::RevokeToken(c) => membership::revoke_token(state, &c.id),
+        Command::IssueCertificate(c) => membership::issue_certificate(state, now, c),
+        Command::RevokeCertificate(c) => membership::revoke_certificate(state, now, &c.certificate),
+        Command::ReplaceAuthority(c) => authority::replace(state, now, c),
+        Command::SignWithNewAuthority(c) => authority::sign_with_new(state, c.number, &c.absent),
+        Command::FinishAuthority(c) => authority::finish(state, now, c.force),
+        Command::ReportTrust(c) => authority::report_trust(state, c.node, &c.trust),
+        Command::Join(c) => membership::join(state, now, c),
+        Command::WithdrawJoin(c) => membership::withdraw_join(state, &c.key_hash),
+        Command::ForgetNewcomers(_) => leaving::forget_newcomers(state, now),
+        Command::ReportNode(c) => membership::report_node(state, c.node, &c.address, &c.capacity),
+        Command::RaiseVersion(c) => membership::raise_version(state, c.to),
+        Command::EnableFeatures(c) => membership::enable_features(state, &c.features),
+        Command::MoveNode(c) => membership::move_node(state, c.node, &c.address),
+        Command::DeleteNode(c) => leaving::delete_node(state, by, now, &c.node, c.force),
+        Command::LabelNode(c) => membership::label_node(state, &c.node, &c.set, &c.remove),
+        Command::CordonNode(c) => membership::cordon_node(state, &c.node, c.schedulable),
+        Command::DrainNode(c) => drain::drain_node(state, now, c),
+        Command::WakeNode(c) => drain::wake(state, c.node),
+        Command::StayOnNode(c) => moving::stay_on_node(state, c.node, c.vm, &c.reason),
 
-        Command::ImportImage { .. } => image::import(state, by, now, command),
-        Command::ReportImage { image, node } => image::report(state, *image, *node),
-        Command::DeleteImage { image } => image::delete(state, by, now, image),
-        Command::SetBootTimeout {
-            image,
-            boot_timeout_ms,
-        } => image::set_boot_timeout(state, by, image, *boot_timeout_ms),
-
-        Command::CreateVm { .. } => new_vm::create(state, by, now, command),
-        Command::SetPower { vm, action } => vm::set_power(state, by, now, vm, *action),
-        Command::DeleteVm { vm, force } => vm::delete(state, by, now, vm, *force),
-        Command::ResizeVm { vm, disk_bytes } => resize::resize(state, by, vm, *disk_bytes),
-        Command::SetLayers { vm, to } => layers::set(state, by, vm, to),
-        Command::ReportLayers { report } => layers::report(state, report),
-        Command::ReportDevices { node, all } => devices::report(state, *node, all),
-        Command::ReleaseDevice {
-            node,
-            address,
-            name,
-        } => devices::release(state, node, address, name),
-        Command::ReclaimDevice { node, address } => devices::reclaim(state, node, address),
-        Command::Gateway(GatewayCommand::CreateKey { id, record, hash }) => {
-            keys::create(state, now, *id, record, *hash)
-        }
-        Command::Gateway(GatewayCommand::SetServing { vm, change }) => {
-            serving::change(state, by, now, vm, *change)
-        }
-        Command::ReportPorts { vm, ports } => published::report(state, *vm, ports),
-        Command::ReportVms { node, reports } => vm::report(state, *node, reports),
-        Command::ReportSteps { vm, boot, failed } => vm::report_steps(state, *vm, *boot, failed),
-
-        Command::CreateSnapshot { .. } => capture::create_snapshot(state, by, now, command),
-        Command::Fork { .. } => fork::fork(state, by, now, command),
-        Command::ForkGroup { .. } => group::fork(state, by, now, command),
-        Command::GroupCaptured { captured } => group::captured(state, now, captured),
-        Command::ReportGroup { results } => group::report(state, now, results),
-        Command::DeleteGroup { group, force } => group::delete(state, by, now, group, *force),
-        Command::ResetVm { .. } => reset::reset(state, by, now, command),
-        Command::SuspendVm { .. } => reset::suspend(state, by, now, command),
-        Command::MoveVm { .. } => moving::begin(state, by, now, command),
-        Command::Arrive { .. } => moving::arrive(state, now, command),
-        Command::SnapshotReady { operation, content } => {
-            operation::snapshot_ready(state, now, *operation, content)
-        }
-        Command::ReportChildren { operation, results } => {
-            operation::report_children(state, now, *operation, results)
-        }
-        Command::FailOperation {
-            operation,
-            reason,
-            cancelled,
-        } => operation::give_up(state, now, *operation, reason, *cancelled),
-        Command::CloseParts { node, reason } => operation::close_parts(state, now, *node, reason),
-        Command::CancelOperation { operation } => operation::cancel_operation(state, by, operation),
-        Command::TagSnapshot { snapshot, name } => snapshot::tag(state, by, snapshot, name),
-        Command::WarmSnapshot {
-            snapshot,
-            vm,
-            count,
-        } => snapshot::warm(state, by, snapshot, vm.as_deref(), *count),
-        Command::ReplicateSnapshot { .. } => replicas::replicate(state, by, command),
-        Command::ProtectVm { .. } => ha::protect(state, by, now, command),
-        Command::GuardVms { node, vms } => ha::guarded(state, *node, vms),
-        Command::RestoreVms {
-            node,
-            silent_for,
-            candidates,
-        } => ha::restore(state, now, *node, *silent_for, candidates),
-        Command::TakeScheduled { .. } => schedule::take(state, now, command),
-        Command::PlaceCopies { candidates, lost } => replicas::place(state, candidates, lost),
-        Command::DeleteSnapshot { snapshot } => removal::delete_snapshot(state, by, now, snapshot),
-        Command::LostSnapshot {
-            snapshot,
-            node,
-            reason,
-        } => removal::lost_snapshot(state, now, *snapshot, *node, reason),
-        Command::HoldSnapshot { snapshot, node } => snapshot::hold(state, now, *snapshot, *node),
-        Command::SecureSnapshot {
-            snapshot,
-            node,
-            checksums,
-        } => snapshot::secure(state, now, *snapshot, *node, checksums),
-
-        Command::CreateLease { id, ttl } => life::create(state, by, now, *id, *ttl),
-        Command::RenewLease { lease } => life::renew(state, by, now, lease),
-        Command::EndLease { lease } => life::end(state, by, now, lease),
-        Command::SetLife { object, life } => life::set(state, by, now, object, *life),
-        Command::Expire => life::expire(state, now),
-
-        Command::StartMap { .. } => map::start(state, by, now, command),
-        Command::PlaceMap {
-            map,
-            epoch,
-            candidates,
-        } => map::place(state, now, *map, *epoch, candidates),
-        Command::TakeMap {
-            map,
-            node,
-            epoch,
-            lease,
-        } => map::take(state, now, *map, (*node, *epoch), *lease),
-        Command::ReportMap {
-            map,
-            epoch,
-            results,
-            note,
-        } => map::report(state, *map, *epoch, results, note),
-        Command::EndMap {
-            map,
-            epoch,
-            failure,
-            reduced,
-        } => map::finish(
-            state,
-            now,
-            (*map, *epoch),
-            failure.as_deref(),
-            reduced.as_ref(),
-        ),
-        Command::CancelMap { map } => map::cancel(state, by, now, map),
-        Command::DeleteMap { map, force } => map::delete(state, by, now, map, *force),
-
-        Command::Share { object, with, stop } => {
-            share::share(state, by, object, with.as_deref(), *stop)
+        Command::ImportImage(c) => image::import(state, by, now, c),
+        Command::ReportImage(c) => image::report(state, c.image, c.node),
+        Command::DeleteImage(c) => image::delete(state, by, now, &c.image),
+        Command::SetBootTimeout(c) => {
+            image::set_boot_timeout(state, by, &c.image, c.boot_timeout_ms)
         }
 
-        Command::SetQuota { owner, quota } => quota::set(state, owner, *quota),
-        Command::DeleteQuota { owner } => quota::delete(state, owner),
+        Command::CreateVm(c) => new_vm::create(state, by, now, c),
+        Command::SetPower(c) => vm::set_power(state, by, now, &c.vm, c.action),
+        Command::DeleteVm(c) => vm::delete(state, by, now, &c.vm, c.force),
+        Command::ResizeVm(c) => resize::resize(state, by, &c.vm, c.disk_bytes),
+        Command::SetLayers(c) => layers::set(state, by, &c.vm, &c.to),
+        Command::ReportLayers(c) => layers::report(state, c),
+        Command::ReportDevices(c) => devices::report(state, c.node, &c.all),
+        Command::ReleaseDevice(c) => devices::release(state, &c.node, &c.address, &c.name),
+        Command::ReclaimDevice(c) => devices::reclaim(state, &c.node, &c.address),
+        Command::CreateKey(c) => keys::create(state, now, c),
+        Command::SetServing(c) => serving::change(state, by, now, &c.vm, c.change),
+        Command::ReportPorts(c) => published::report(state, c.vm, &c.ports),
+        Command::ReportVms(c) => vm::report(state, c.node, &c.reports),
+        Command::ReportSteps(c) => vm::report_steps(state, c.vm, c.boot, &c.failed),
 
-        Command::Purged { node, objects } => removal::purged(state, *node, objects),
+        Command::CreateSnapshot(c) => capture::create_snapshot(state, by, now, c),
+        Command::Fork(c) => fork::fork(state, by, now, c),
+        Command::ForkGroup(c) => group::fork(state, by, now, c),
+        Command::GroupCaptured(c) => group::captured(state, now, &c.captured),
+        Command::ReportGroup(c) => group::report(state, now, &c.results),
+        Command::DeleteGroup(c) => group::delete(state, by, now, &c.group, c.force),
+        Command::ResetVm(c) => reset::reset(state, by, now, c),
+        Command::SuspendVm(c) => reset::suspend(state, by, now, c),
+        Command::MoveVm(c) => moving::begin(state, by, now, c),
+        Command::Arrive(c) => moving::arrive(state, now, c),
+        Command::SnapshotReady(c) => operation::snapshot_ready(state, now, c.operation, &c.content),
+        Command::ReportChildren(c) => {
+            operation::report_children(state, now, c.operation, &c.results)
+        }
+        Command::FailOperation(c) => {
+            operation::give_up(state, now, c.operation, &c.reason, c.cancelled)
+        }
+        Command::CloseParts(c) => operation::close_parts(state, now, c.node, &c.reason),
+        Command::CancelOperation(c) => operation::cancel_operation(state, by, &c.operation),
+        Command::TagSnapshot(c) => snapshot::tag(state, by, &c.snapshot, &c.name),
+        Command::WarmSnapshot(c) => {
+            snapshot::warm(state, by, &c.snapshot, c.vm.as_deref(), c.count)
+        }
+        Command::ReplicateSnapshot(c) => replicas::replicate(state, by, c),
+        Command::ProtectVm(c) => ha::protect(state, by, now, c),
+        Command::GuardVms(c) => ha::guarded(state, c.node, &c.vms),
+        Command::RestoreVms(c) => ha::restore(state, now, c.node, c.silent_for, &c.candidates),
+        Command::TakeScheduled(c) => schedule::take(state, now, c),
+        Command::PlaceCopies(c) => replicas::place(state, &c.candidates, &c.lost),
+        Command::DeleteSnapshot(c) => removal::delete_snapshot(state, by, now, &c.snapshot),
+        Command::LostSnapshot(c) => {
+            removal::lost_snapshot(state, now, c.snapshot, c.node, &c.reason)
+        }
+        Command::HoldSnapshot(c) => snapshot::hold(state, now, c.snapshot, c.node),
+        Command::SecureSnapshot(c) => {
+            snapshot::secure(state, now, c.snapshot, c.node, &c.checksums)
+        }
+
+        Command::CreateLease(c) => life::create(state, by, now, c.id, c.ttl),
+        Command::RenewLease(c) => life::renew(state, by, now, &c.lease),
+        Command::EndLease(c) => life::end(state, by, now, &c.lease),
+        Command::SetLife(c) => life::set(state, by, now, &c.object, c.life),
+        Command::Expire(_) => life::expire(state, now),
+
+        Command::StartMap(c) => map::start(state, by, now, c),
+        Command::PlaceMap(c) => map::place(state, now, c.map, c.epoch, &c.candidates),
+        Command::TakeMap(c) => map::take(state, now, c),
+        Command::ReportMap(c) => map::report(state, c),
+        Command::EndMap(c) => map::finish(state, now, c),
+        Command::CancelMap(c) => map::cancel(state, by, now, &c.map),
+        Command::DeleteMap(c) => map::delete(state, by, now, &c.map, c.force),
+
+        Command::Share(c) => share::share(state, by, &c.object, c.with.as_deref(), c.stop),
+
+        Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
+        Command::DeleteQuota(c) => quota::delete(state, &c.owner),
+
+        Command::Purged(c) => removal::purged(state, c.node, &c.objects),
     }
 }
 
-fn invalid(field: &str, problem: impl Into<String>) -> Rejection {
+fn invalid(field: &str, problem: Problem) -> Rejection {
     Rejection::InvalidField {
         field: field.to_owned(),
-        problem: problem.into(),
+        problem,
     }
 }
 
@@ -339,20 +248,17 @@ fn check_address(address: &str) -> Result<(), Rejection> {
     if good {
         Ok(())
     } else {
-        Err(invalid("address", "must be HOST:PORT"))
+        Err(invalid("address", Problem::BadAddress))
     }
 }
 
 /// Checks a text that becomes part of a command line: one line, of limited length.
 fn check_line(field: &str, line: &str) -> Result<(), Rejection> {
     if line.len() > MAX_LINE {
-        return Err(invalid(field, format!("must be at most {MAX_LINE} bytes")));
+        return Err(invalid(field, Problem::TooLong { max: MAX_LINE }));
     }
     if line.chars().any(char::is_control) {
-        return Err(invalid(
-            field,
-            "must not hold line breaks or other control characters",
-        ));
+        return Err(invalid(field, Problem::ControlCharacters));
     }
     Ok(())
 }
@@ -363,21 +269,15 @@ fn check_labels(labels: &Labels) -> Result<(), Rejection> {
 
 fn check_labels_in(field: &str, labels: &Labels) -> Result<(), Rejection> {
     if labels.len() > MAX_LABELS {
-        return Err(invalid(field, format!("must be at most {MAX_LABELS}")));
+        return Err(invalid(field, Problem::AtMost { max: MAX_LABELS }));
     }
     let printable = |text: &str| !text.chars().any(char::is_control);
     for (key, value) in labels {
         if key.is_empty() || key.len() > MAX_LABEL.0 || !printable(key) {
-            return Err(invalid(
-                field,
-                format!("a key must be 1 to {} printable bytes", MAX_LABEL.0),
-            ));
+            return Err(invalid(field, Problem::BadLabelKey { max: MAX_LABEL.0 }));
         }
         if value.len() > MAX_LABEL.1 || !printable(value) {
-            return Err(invalid(
-                field,
-                format!("a value must be at most {} printable bytes", MAX_LABEL.1),
-            ));
+            return Err(invalid(field, Problem::BadLabelValue { max: MAX_LABEL.1 }));
         }
     }
     Ok(())

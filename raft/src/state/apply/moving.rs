@@ -1,6 +1,6 @@
 //! Moves VMs to other nodes, one by one or for a drain.
 //!
-//! [`Command::Arrive`] is the turning point. Before it, the VM belongs to its source node, and any failure leaves it
+//! [`Arrive`] is the turning point. Before it, the VM belongs to its source node, and any failure leaves it
 //! there. After it, only the destination may run the VM.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -13,29 +13,28 @@ use super::{
     removal, reset,
 };
 use crate::state::{
-    command::{Candidate, Command, Constraints, Placing},
+    command::{Arrive, Candidate, Constraints, MoveVm, Placing},
     ids::{NodeId, OperationId, VmId},
+    kind::Kind,
     model::{
         CaptureMode, ChildResult, Content, Labels, Millis, ObjectId, Operation, OperationKind,
         OperationState, Phase, Power, Source, State, Vm,
     },
     names,
     owners::{Actor, Owned as _},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection, Response},
+    response::{Outcome, Rejection, Response},
 };
 
-pub(super) fn begin(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::MoveVm {
+pub(super) fn begin(state: &mut State, by: &Actor, now: Millis, command: &MoveVm) -> Outcome {
+    let MoveVm {
         operation,
         vm,
         node,
         candidates,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
@@ -63,10 +62,7 @@ pub(super) fn begin(state: &mut State, by: &Actor, now: Millis, command: &Comman
 fn check_made(state: &State, vm: &Vm) -> Result<(), Rejection> {
     let made = vm.operation.and_then(|id| state.operations.get(&id));
     if made.is_some_and(|made| made.state == OperationState::Open) {
-        return Err(reset::wrong_state(
-            vm,
-            "is still being made: wait until it is running",
-        ));
+        return Err(reset::wrong_state(vm, Problem::BeingForked));
     }
     Ok(())
 }
@@ -80,14 +76,10 @@ fn rests(vm: &Vm) -> Result<bool, Rejection> {
             Power::Running | Power::Paused | Power::Stopped { .. },
             Phase::Stopped | Phase::Failed,
         ) => return Ok(true),
-        (Power::Stopped { .. }, _) => "is being stopped: wait until it is stopped",
-        (Power::Suspended, _) => "is being suspended: wait until it is suspended",
-        (Power::Running | Power::Paused, Phase::Pending | Phase::Suspended) => {
-            "is not up yet: wait until it is running"
-        }
-        (Power::Running | Power::Paused, Phase::Restarting) => {
-            "is being started again: wait until it is running"
-        }
+        (Power::Stopped { .. }, _) => Problem::Stopping,
+        (Power::Suspended, _) => Problem::Suspending,
+        (Power::Running | Power::Paused, Phase::Pending | Phase::Suspended) => Problem::Pending,
+        (Power::Running | Power::Paused, Phase::Restarting) => Problem::Restarting,
     };
     Err(reset::wrong_state(vm, problem))
 }
@@ -103,7 +95,9 @@ fn place(
     if let Some(asked) = asked {
         let node = names::node(state, asked)?;
         if node.id == vm.node {
-            let problem = format!("is on node {} already", node.name);
+            let problem = Problem::AlreadyOnNode {
+                node: node.name.clone(),
+            };
             return Err(reset::wrong_state(vm, problem));
         }
     }
@@ -148,33 +142,37 @@ fn moment<'a>(state: &'a State, vm: &Vm) -> Option<&'a Content> {
     }
 }
 
-/// Corrects the reason given for the VM's own node. It is not a candidate, so the planner reports it as offline.
+/// Corrects the reason given for the VM's own node. It is not a candidate, so the planner reports it as offline or
+/// cordoned.
 fn say_where_it_is(state: &State, vm: &Vm, mut refused: Rejection) -> Rejection {
     if let (Rejection::NoCapacity { reasons, .. }, Some(node)) =
         (&mut refused, state.nodes.get(&vm.node))
     {
-        let begins = format!("{} ", node.name);
-        for reason in reasons.iter_mut().filter(|one| one.starts_with(&begins)) {
-            *reason = format!("{} is where it lives", node.name);
+        for reason in reasons {
+            if let Problem::NodeOffline { node: name } | Problem::NodeCordoned { node: name } =
+                reason
+                && *name == node.name
+            {
+                *reason = Problem::NodeIsSource {
+                    node: node.name.clone(),
+                };
+            }
         }
     }
     refused
 }
 
-pub(super) fn arrive(state: &mut State, now: Millis, command: &Command) -> Outcome {
-    let Command::Arrive {
+pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcome {
+    let Arrive {
         operation: id,
         node,
         content,
         disk,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     let operation = state.operations.get(id).map(Arc::clone);
     let operation = operation.ok_or_else(|| names::not_found(Kind::Operation, &id.to_string()))?;
     if operation.to != Some(*node) {
-        return Err(refused(&operation, "moves nothing to this node"));
+        return Err(refused(&operation, Problem::OtherDestination));
     }
     if operation.has_arrived() {
         // A repeated command: the first one took effect. The node must not take the answer for a refusal.
@@ -216,22 +214,19 @@ fn checked(
     content: Option<&Content>,
 ) -> Result<Arc<Vm>, Rejection> {
     if operation.state != OperationState::Open {
-        return Err(refused(operation, "has ended"));
+        return Err(refused(operation, Problem::Ended));
     }
     if operation.cancel_requested {
-        return Err(refused(operation, "is being given up"));
+        return Err(refused(operation, Problem::Cancelling));
     }
     let vm = operation.vm.and_then(|vm| state.vms.get(&vm));
-    let vm = vm.ok_or_else(|| refused(operation, "has no VM any more"))?;
+    let vm = vm.ok_or_else(|| refused(operation, Problem::VmGone))?;
     if rests(vm)? != content.is_none() {
-        return Err(refused(
-            operation,
-            "moves a VM with its process, or without one",
-        ));
+        return Err(refused(operation, Problem::OtherKindOfMove));
     }
     let left = state.tombstones.get(&ObjectId::Left(vm.id));
     if left.is_some_and(|left| left.nodes.contains(&node)) {
-        let problem = "moves a VM to where something of it is left from before";
+        let problem = Problem::FilesLeftAtDestination;
         return Err(refused(operation, problem));
     }
     let is_there = |id| {
@@ -239,19 +234,18 @@ fn checked(
         snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&node))
     };
     match (vm.power, vm.source) {
-        (Power::Suspended, Source::Snapshot(id)) if !is_there(id) => Err(refused(
-            operation,
-            "moves a VM whose moment is not there yet",
-        )),
+        (Power::Suspended, Source::Snapshot(id)) if !is_there(id) => {
+            Err(refused(operation, Problem::SnapshotNotArrived))
+        }
         _ => Ok(Arc::clone(vm)),
     }
 }
 
-fn refused(operation: &Operation, problem: &str) -> Rejection {
+fn refused(operation: &Operation, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Operation,
         name: operation.id.to_string(),
-        problem: problem.to_owned(),
+        problem,
     }
 }
 

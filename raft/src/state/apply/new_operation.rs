@@ -5,8 +5,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{invalid, removal};
 use crate::state::{
     ids::{DERIVED_IDS, NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
     model::{CaptureMode, Millis, ObjectId, Operation, OperationKind, OperationState, State},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Refuses an operation if its id, or an id derived from it, was used before.
@@ -14,7 +16,7 @@ pub(super) fn check_id(state: &State, operation: OperationId, count: u32) -> Res
     if !operation.0.is_multiple_of(DERIVED_IDS) {
         return Err(invalid(
             "operation",
-            format!("must be a multiple of {DERIVED_IDS}"),
+            Problem::UnalignedOperationId { unit: DERIVED_IDS },
         ));
     }
     let children = operation.child(0)..operation.child(count);

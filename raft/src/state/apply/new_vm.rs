@@ -7,16 +7,17 @@ use super::{
     published, removal, schedule as schedules, serving,
 };
 use crate::state::{
-    command::{Attach, Command},
+    command::{Attach, CreateVm},
+    kind::Kind,
     model::{
-        Attachments, Firmware, FirstBoot, GuestAgent, Ha, Image, Limits, Machine, Millis, ObjectId,
-        Source, State, Vm, VmSpec,
+        Attachments, FirstBoot, GuestAgent, Ha, Image, Limits, Machine, Millis, ObjectId, Source,
+        State, Vm, VmSpec,
     },
     names,
     owners::Actor,
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection, Response},
-    sizes::size,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Memory sizes are multiples of this, in bytes: the size of a huge page.
@@ -38,28 +39,16 @@ const MAX_FIRST_BOOT: usize = 64 << 10;
 /// Disk sizes are multiples of this, in bytes.
 pub(super) const SECTOR: u64 = 512;
 
-pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::CreateVm {
+pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateVm) -> Outcome {
+    let CreateVm {
         id,
         name,
         image,
         node,
         constraints,
         candidates,
-        cpus,
-        memory_bytes,
-        disk_bytes,
-        machine,
-        accelerator,
-        cpu_model,
-        cmdline,
-        limits,
-        restart,
+        spec,
         labels,
-        network,
-        publish,
-        self_fork,
-        unready,
         life: how_long,
         schedule,
         ha,
@@ -67,73 +56,66 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Comma
         node_ports,
         first_boot,
         attach,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+        serving,
+    } = command;
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
-    if !(1..=MAX_CPUS).contains(cpus) {
-        return Err(invalid("cpus", format!("must be 1 to {MAX_CPUS}")));
-    }
-    if *memory_bytes < MIN_MEMORY || !memory_bytes.is_multiple_of(MEMORY_UNIT) {
+    if !(1..=MAX_CPUS).contains(&spec.cpus) {
         return Err(invalid(
-            "memory",
-            "must be a multiple of 2 MiB and at least 32 MiB",
+            "cpus",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CPUS,
+            },
         ));
+    }
+    if spec.memory_bytes < MIN_MEMORY || !spec.memory_bytes.is_multiple_of(MEMORY_UNIT) {
+        return Err(invalid("memory", Problem::BadMemory));
     }
     if let Some(group) = group {
         names::check_name("group", group)?;
     }
-    check_line("cmdline", cmdline)?;
-    if let Some(model) = cpu_model {
+    check_line("cmdline", &spec.cmdline)?;
+    if let Some(model) = &spec.cpu_model {
         check_cpu_model(model)?;
     }
-    check_limits(limits)?;
+    check_limits(&spec.limits)?;
     check_labels(labels)?;
     life::check(state, by, &by.owner, now, *how_long)?;
     placement::check(constraints)?;
-    let publish = published::check(publish, *network)?;
-    if *self_fork > MAX_SELF_FORK {
+    let publish = published::check(&spec.publish, spec.network)?;
+    if spec.self_fork > MAX_SELF_FORK {
         return Err(invalid(
             "selfFork",
-            format!("must be at most {MAX_SELF_FORK}"),
+            Problem::AtMost {
+                max: MAX_SELF_FORK as usize,
+            },
         ));
     }
     check_attach(attach, group.is_some(), first_boot.as_ref())?;
     let image = names::image(state, by, image)?;
-    if state.is_layer(image.id) {
+    if image.is_layer {
         return Err(invalid(
             "image",
-            format!("{0:?} is a layer: use it with --layer PATH={0}", image.name),
+            Problem::ImageIsLayer {
+                name: image.name.clone(),
+            },
         ));
     }
-    let firmware = state.firmware.get(&image.id).copied();
-    check_start(image, firmware, *machine, first_boot.as_ref())?;
+    check_start(image, spec.machine, first_boot.as_ref())?;
     if image.nodes.is_empty() {
         return Err(Rejection::WrongState {
             kind: Kind::Image,
             name: image.name.clone(),
-            problem: "is lost: the only node that held it was removed; delete and import it again"
-                .to_owned(),
+            problem: Problem::ImageLost,
         });
     }
     let mut spec = VmSpec {
         image: image.id,
-        cpus: *cpus,
-        memory_bytes: *memory_bytes,
-        disk_bytes: disk_size(state.version, image, *disk_bytes)?,
-        machine: *machine,
-        accelerator: *accelerator,
-        cpu_model: cpu_model.clone(),
-        cmdline: cmdline.clone(),
-        limits: *limits,
-        restart: *restart,
-        network: *network,
+        disk_bytes: disk_size(image, spec.disk_bytes)?,
         publish,
-        self_fork: *self_fork,
-        unready: *unready,
         attachments: Attachments::default(),
+        ..spec.clone()
     };
     spec.attachments.layers = layers::changed(state, by, &spec, &attach.mounts)?;
     devices::request(&mut spec, attach)?;
@@ -170,29 +152,26 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Comma
     if let Some(schedule) = schedule {
         schedules::check(state, schedule, node, candidates)?;
     }
-    let vm = Vm {
+    let mut vm = Vm {
         labels: labels.clone(),
-        family: (*self_fork > 0).then_some(*id),
+        family: (spec.self_fork > 0).then_some(*id),
         life: *how_long,
         schedule: *schedule,
         // No confirmation by the node is needed: it sees the setting before it starts the VM for the first time.
         ha: if *ha { Ha::Restore } else { Ha::Off },
         group: joined.map(|joined| joined.group),
+        ports: node_ports,
+        first_boot: first_boot.clone().map(Arc::new),
+        serving: Arc::clone(serving),
         ..Vm::new(*id, name.clone(), &by.owner, node, spec, Source::Image, now)
     };
     if *ha {
         on_loss::check_alone(&vm)?;
     }
     state.check_quota(&by.owner, Usage::of_vm(&vm))?;
-    serving::check(&attach.serving, &vm)?;
+    serving::check(serving, &vm)?;
+    serving::begin(&mut vm, now);
     state.vms.insert(*id, Arc::new(vm));
-    serving::begin(state, now, *id, &attach.serving);
-    if !node_ports.is_empty() {
-        state.ports.insert(*id, node_ports);
-    }
-    if let Some(first_boot) = first_boot {
-        state.first_boots.insert(*id, Arc::new(first_boot.clone()));
-    }
     Ok(Response::Vm(*id))
 }
 
@@ -206,7 +185,7 @@ fn check_attach(
         return Err(layers::no_agent());
     }
     if is_member && attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
-        return Err(invalid("device", "members of a group cannot have devices"));
+        return Err(invalid("device", Problem::DevicesInGroup));
     }
     layers::check(&attach.mounts)?;
     devices::check(attach)
@@ -215,23 +194,17 @@ fn check_attach(
 /// Refuses VMs that could not be started.
 fn check_start(
     image: &Image,
-    firmware: Option<Firmware>,
+
     machine: Machine,
     first_boot: Option<&FirstBoot>,
 ) -> Result<(), Rejection> {
     let name = &image.name;
-    match (image.kernel.is_some(), firmware) {
+    match (image.kernel.is_some(), image.firmware) {
         (false, None) => {
-            return Err(invalid(
-                "image",
-                format!("{name:?} has no kernel, which a VM is started from"),
-            ));
+            return Err(invalid("image", Problem::NoKernel { name: name.clone() }));
         }
         (false, Some(_)) if machine == Machine::Microvm => {
-            return Err(invalid(
-                "machine",
-                format!("{name:?} boots from its disk, which needs the machine q35"),
-            ));
+            return Err(invalid("machine", Problem::NeedsQ35 { name: name.clone() }));
         }
         _ => {}
     }
@@ -241,17 +214,18 @@ fn check_start(
     let has_agent = first_boot.installs_agent && image.guest_agent == GuestAgent::ForkyPig;
     let is_script = first_boot.user_data.is_empty() || first_boot.user_data.starts_with("#!");
     if image.kernel.is_some() && !(has_agent && is_script) {
-        let problem = "settings need Forky Pig's agent, and user data must begin with #!";
         return Err(invalid(
             "firstBoot",
-            format!("{name:?} boots without cloud-init: {problem}"),
+            Problem::NoCloudInit { name: name.clone() },
         ));
     }
     let keys: usize = first_boot.ssh_keys.iter().map(String::len).sum();
     if keys + first_boot.user_data.len() + first_boot.password.len() > MAX_FIRST_BOOT {
         return Err(invalid(
             "firstBoot",
-            format!("must have at most {} KiB", MAX_FIRST_BOOT >> 10),
+            Problem::FirstBootTooLarge {
+                max: MAX_FIRST_BOOT,
+            },
         ));
     }
     for line in first_boot.ssh_keys.iter().chain([&first_boot.password]) {
@@ -268,14 +242,14 @@ fn check_limits(limits: &Limits) -> Result<(), Rejection> {
     {
         return Err(invalid(
             "limits.cpu",
-            format!("must be 1% to {MAX_CPUS} processors"),
+            Problem::BadCpuLimit { max: MAX_CPUS },
         ));
     }
     if limits
         .memory_bytes
         .is_some_and(|bytes| !(MIN_MEMORY_LIMIT..=i64::MAX as u64).contains(&bytes))
     {
-        return Err(invalid("limits.memory", "must be at least 64 MiB"));
+        return Err(invalid("limits.memory", Problem::MemoryLimitTooLow));
     }
     if limits
         .pids
@@ -283,7 +257,10 @@ fn check_limits(limits: &Limits) -> Result<(), Rejection> {
     {
         return Err(invalid(
             "limits.pids",
-            format!("must be {MIN_PIDS} to {MAX_PIDS}"),
+            Problem::OutOfRange {
+                min: MIN_PIDS,
+                max: MAX_PIDS,
+            },
         ));
     }
     Ok(())
@@ -293,16 +270,13 @@ fn check_cpu_model(model: &str) -> Result<(), Rejection> {
     check_line("cpuModel", model)?;
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.,=+-".contains(&b);
     if model.is_empty() || !model.bytes().all(allowed) {
-        return Err(invalid(
-            "cpuModel",
-            "may hold letters, digits and _.,=+- only",
-        ));
+        return Err(invalid("cpuModel", Problem::BadCpuModel));
     }
     Ok(())
 }
 
 /// The disk's size in bytes; 0 for no disk.
-fn disk_size(version: u32, image: &Image, asked: u64) -> Result<u64, Rejection> {
+fn disk_size(image: &Image, asked: u64) -> Result<u64, Rejection> {
     let least = image.disk.as_ref().map_or(0, |disk| disk.virtual_bytes);
     if asked == 0 {
         return Ok(least);
@@ -310,14 +284,11 @@ fn disk_size(version: u32, image: &Image, asked: u64) -> Result<u64, Rejection> 
     if asked < least {
         return Err(invalid(
             "disk",
-            format!("must be at least the image's {}", size(version, least)),
+            Problem::DiskSmallerThanImage { bytes: least },
         ));
     }
     if !asked.is_multiple_of(SECTOR) {
-        return Err(invalid(
-            "disk",
-            format!("must be a multiple of {SECTOR} bytes"),
-        ));
+        return Err(invalid("disk", Problem::UnalignedDisk { sector: SECTOR }));
     }
     Ok(asked)
 }

@@ -6,13 +6,15 @@ use super::{group, moving, removal, reset, schedule, vm};
 use crate::state::{
     KEPT_OPERATIONS,
     ids::{NodeId, OperationId},
+    kind::Kind,
     model::{
         ChildResult, Content, Millis, Operation, OperationKind, OperationState, Phase, Power,
         Source, State, Unready, Vm,
     },
     names,
     owners::Actor,
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 pub(super) fn snapshot_ready(
@@ -38,28 +40,26 @@ pub(super) fn ready(
         .ok_or_else(|| names::not_found(Kind::Operation, &id.to_string()))?;
     let (node, open) = (operation.node, operation.state == OperationState::Open);
     let (children, group) = (operation.count, operation.group);
-    let refuse = |problem: &str| Rejection::WrongState {
+    let refuse = |problem: Problem| Rejection::WrongState {
         kind: Kind::Operation,
         name: id.to_string(),
-        problem: problem.to_owned(),
+        problem,
     };
     if group.is_some() && !with_others {
-        return Err(refuse(
-            "is part of a group's fork: all members are captured at once",
-        ));
+        return Err(refuse(Problem::PartOfGroupFork));
     }
     if operation.vm.is_none() || operation.kind == OperationKind::Move {
-        return Err(refuse("makes no snapshot"));
+        return Err(refuse(Problem::MakesNoSnapshot));
     }
     let snapshot = state
         .snapshots
         .get_mut(&id.snapshot())
-        .ok_or_else(|| refuse("has no snapshot any more"))?;
+        .ok_or_else(|| refuse(Problem::SnapshotGone))?;
     match &snapshot.content {
         // A repeated report: the first one took effect. The node must not take the answer for a refusal.
         Some(known) if known == content => return Ok(Response::Snapshot(id.snapshot())),
-        Some(_) => return Err(refuse("has made its snapshot already")),
-        None if !open => return Err(refuse("has ended")),
+        Some(_) => return Err(refuse(Problem::SnapshotAlreadyMade)),
+        None if !open => return Err(refuse(Problem::Ended)),
         None => {}
     }
     let snapshot = Arc::make_mut(snapshot);

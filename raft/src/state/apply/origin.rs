@@ -6,11 +6,13 @@ use super::{capture, placement};
 use crate::state::{
     command::{Candidate, ForkSource},
     ids::{NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
     model::{Accelerator, Content, Machine, Millis, Source, State, Vm, VmSpec},
     names,
     owners::{Actor, Captured, Owned as _},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Rejection},
+    response::Rejection,
 };
 
 /// Name prefix for forks of an unnamed snapshot whose VM the user may not see.
@@ -157,13 +159,13 @@ pub(super) fn find(
                 Some(vm) => names::snapshot_of(state, by, snapshot, Some(vm))?,
                 None => names::snapshot(state, by, snapshot)?,
             };
-            let refuse = |problem: &str| Rejection::WrongState {
+            let refuse = |problem: Problem| Rejection::WrongState {
                 kind: Kind::Snapshot,
                 name: snapshot.shown_name(),
-                problem: problem.to_owned(),
+                problem,
             };
             let Some(content) = &snapshot.content else {
-                return Err(refuse("is not ready: its capture is under way or failed"));
+                return Err(refuse(Problem::CaptureIncomplete));
             };
             // Prefer a node that is online.
             let mut holders = snapshot.nodes.iter();
@@ -172,10 +174,9 @@ pub(super) fn find(
                 online.any(|candidate| candidate.node == **node)
             });
             let node = holder.or(snapshot.nodes.first()).ok_or_else(|| {
-                refuse(&format!(
-                    "is lost: no node holds it any more ({})",
-                    snapshot.lost
-                ))
+                refuse(Problem::SnapshotLost {
+                    reason: snapshot.lost.clone(),
+                })
             })?;
             // Use the VM's name only if the user may see the VM.
             let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {

@@ -11,12 +11,14 @@ use crate::{
         compatible,
         devices::enough_for,
         ids::{NodeId, VmId},
+        kind::Kind,
         loads::memory_of_boot,
         model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
         names,
         owners::Actor,
         placement::{Host, Order, Refusal, Request, Unfit, places},
-        response::{Kind, Rejection},
+        problem::Problem,
+        response::Rejection,
     },
     version::SECOND,
 };
@@ -50,7 +52,7 @@ pub(super) fn check(constraints: &Constraints) -> Result<(), Rejection> {
     check_labels_in("nodeLabels", &constraints.node_labels)?;
     let apart_from = &constraints.apart_from;
     if apart_from.len() > MAX_APART {
-        return Err(invalid("apartFrom", format!("must be at most {MAX_APART}")));
+        return Err(invalid("apartFrom", Problem::AtMost { max: MAX_APART }));
     }
     for what in apart_from {
         match what.split_once('=') {
@@ -59,7 +61,7 @@ pub(super) fn check(constraints: &Constraints) -> Result<(), Rejection> {
                 check_labels_in("apartFrom", &label)?;
             }
             None if what.is_empty() || what.len() > MAX_VM => {
-                return Err(invalid("apartFrom", "must name VMs, or be KEY=VALUE"));
+                return Err(invalid("apartFrom", Problem::BadApartFrom));
             }
             None => {}
         }
@@ -415,7 +417,7 @@ pub(super) fn check_schedulable(node: &Node) -> Result<(), Rejection> {
     Err(Rejection::WrongState {
         kind: Kind::Node,
         name: node.name.clone(),
-        problem: "is cordoned: new VMs are not placed there until it is uncordoned".to_owned(),
+        problem: Problem::Cordoned,
     })
 }
 

@@ -6,6 +6,7 @@ use super::invalid;
 use crate::state::{
     ids::{NodeId, VmId},
     model::{Network, NodePort, State},
+    problem::Problem,
     response::{Outcome, Rejection, Response},
 };
 
@@ -14,20 +15,20 @@ const MAX_PUBLISHED: usize = 64;
 
 /// Validates the ports and returns them sorted.
 pub(super) fn check(ports: &[u16], network: Network) -> Result<Vec<u16>, Rejection> {
-    let refuse = |problem: String| Err(invalid("publish", problem));
+    let refuse = |problem: Problem| Err(invalid("publish", problem));
     if ports.len() > MAX_PUBLISHED {
-        return refuse(format!("must be at most {MAX_PUBLISHED} ports"));
+        return refuse(Problem::TooManyPorts { max: MAX_PUBLISHED });
     }
     if ports.contains(&0) {
-        return refuse("a port must be 1 to 65535".to_owned());
+        return refuse(Problem::PortZero);
     }
     if !ports.is_empty() && network == Network::None {
-        return refuse("a VM without a network has no ports".to_owned());
+        return refuse(Problem::PortsWithoutNetwork);
     }
     let mut ports = ports.to_vec();
     ports.sort_unstable();
     if let Some(twice) = ports.windows(2).find(|pair| pair[0] == pair[1]) {
-        return refuse(format!("port {} is named twice", twice[0]));
+        return refuse(Problem::PortTwice { port: twice[0] });
     }
     Ok(ports)
 }
@@ -39,25 +40,17 @@ pub(super) fn chosen(
     publish: &[u16],
     wanted: &BTreeMap<u16, u16>,
 ) -> Result<BTreeMap<u16, NodePort>, Rejection> {
-    let refuse = |problem: String| Err(invalid("publish", problem));
+    let refuse = |problem: Problem| Err(invalid("publish", problem));
     for (guest, port) in wanted {
         if !publish.contains(guest) || *port == 0 {
-            return refuse(format!(
-                "port {port} of the node leads to no published port"
-            ));
+            return refuse(Problem::NodePortUnused { port: *port });
         }
         if wanted.values().filter(|other| *other == port).count() > 1 {
-            return refuse(format!("port {port} of the node is named twice"));
+            return refuse(Problem::NodePortTwice { port: *port });
         }
-        let has_it = |vm: &&VmId| {
-            let is_there = state.vms.get(vm).is_some_and(|vm| vm.node == node);
-            let ports = state.ports.get(vm).into_iter().flatten();
-            is_there && ports.into_iter().any(|(_, taken)| taken.port == *port)
-        };
-        if state.ports.keys().find(has_it).is_some() {
-            return refuse(format!(
-                "port {port} of the node leads to another VM: choose another port, or another node with --node"
-            ));
+        let mut taken = state.vms.of(node).flat_map(|vm| vm.ports.values());
+        if taken.any(|taken| taken.port == *port) {
+            return refuse(Problem::NodePortTaken { port: *port });
         }
     }
     let one = |(guest, port): (&u16, &u16)| {
@@ -72,22 +65,17 @@ pub(super) fn chosen(
 
 /// Records the host ports that a node assigned. Never refused: the VM may be gone.
 pub(super) fn report(state: &mut State, vm: VmId, found: &BTreeMap<u16, u16>) -> Outcome {
-    let Some(there) = state.vms.get(&vm) else {
-        return Ok(Response::Done);
-    };
-    let mut ports = state.ports.get(&vm).cloned().unwrap_or_default();
-    for (guest, port) in found {
-        let is_chosen = ports.get(guest).is_some_and(|port| port.chosen);
-        if there.spec.publish.contains(guest) && !is_chosen && *port != 0 {
-            let port = NodePort {
-                port: *port,
-                chosen: false,
-            };
-            ports.insert(*guest, port);
+    state.vms.change(&vm, |vm| {
+        for (guest, port) in found {
+            let is_chosen = vm.ports.get(guest).is_some_and(|port| port.chosen);
+            if vm.spec.publish.contains(guest) && !is_chosen && *port != 0 {
+                let port = NodePort {
+                    port: *port,
+                    chosen: false,
+                };
+                vm.ports.insert(*guest, port);
+            }
         }
-    }
-    if !ports.is_empty() {
-        state.ports.insert(vm, ports);
-    }
+    });
     Ok(Response::Done)
 }

@@ -1,10 +1,11 @@
 //! Commands for quotas.
 
 use crate::state::{
+    kind::Kind,
     model::State,
     names,
     quotas::Quota,
-    response::{Kind, Outcome, Response},
+    response::{Outcome, Response},
 };
 
 pub(super) fn set(state: &mut State, owner: &str, said: Quota) -> Outcome {

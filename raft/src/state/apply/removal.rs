@@ -7,13 +7,15 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use crate::state::{
     ids::{ImageId, NodeId, SnapshotId},
+    kind::Kind,
     model::{
         Life, Map, Millis, ObjectId, Operation, OperationKind, OperationState, Snapshot, State,
         Tombstone, Vm,
     },
     names,
     owners::{Actor, Owned},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 use crate::version::SECOND;
 
@@ -22,7 +24,7 @@ const LISTED: usize = 20;
 
 /// Objects that depend on a snapshot, each with its kind: VMs started from it, snapshots of those VMs, maps that fork
 /// it, and operations that reset a VM to it.
-pub fn dependents_of_snapshot(state: &State, by: &Actor, id: SnapshotId) -> Vec<String> {
+pub fn dependents_of_snapshot(state: &State, by: &Actor, id: SnapshotId) -> Vec<Problem> {
     dependents(state, by, id, |_| true)
 }
 
@@ -32,14 +34,15 @@ fn dependents(
     by: &Actor,
     id: SnapshotId,
     counts: impl Fn(&Vm) -> bool,
-) -> Vec<String> {
+) -> Vec<Problem> {
     let vms = state.vms.made_from(id).filter(|vm| counts(vm));
     let snapshots = state.snapshots.values();
     let snapshots = snapshots.filter(|snapshot| snapshot.parent == Some(id));
     let resets = resets_to(state, id).map(|operation| {
-        operation
-            .is_seen_by(by)
-            .then(|| format!("operation {}", operation.id))
+        operation.is_seen_by(by).then(|| Problem::Dependent {
+            kind: Kind::Operation,
+            name: operation.id.to_string(),
+        })
     });
     let all = vms.map(|vm| label(vm, by));
     known(
@@ -50,13 +53,21 @@ fn dependents(
 }
 
 /// The object's kind and name as shown to `by`. `None` if this user may not see it.
-fn label<T: Owned>(one: &Arc<T>, by: &Actor) -> Option<String> {
+fn label<T: Owned>(one: &Arc<T>, by: &Actor) -> Option<Problem> {
     let is_seen = one.ownership().is_seen_by(by);
-    is_seen.then(|| format!("{} {}", T::KIND, one.name_for(by)))
+    is_seen.then(|| dependent(one, by))
+}
+
+/// Names an object in a list of dependents.
+pub(super) fn dependent<T: Owned>(one: &Arc<T>, by: &Actor) -> Problem {
+    Problem::Dependent {
+        kind: T::KIND,
+        name: one.name_for(by),
+    }
 }
 
 /// Keeps the visible labels and adds the number of hidden ones.
-fn known(all: impl Iterator<Item = Option<String>>) -> Vec<String> {
+fn known(all: impl Iterator<Item = Option<Problem>>) -> Vec<Problem> {
     let (mut known, mut others) = (Vec::new(), 0);
     for one in all {
         match one {
@@ -65,7 +76,7 @@ fn known(all: impl Iterator<Item = Option<String>>) -> Vec<String> {
         }
     }
     if others > 0 {
-        known.push(format!("{others} of other owners"));
+        known.push(Problem::HiddenDependents { count: others });
     }
     known
 }
@@ -87,7 +98,7 @@ fn maps_of(state: &State, id: SnapshotId) -> impl Iterator<Item = &Arc<Map>> + '
 }
 
 /// VMs and snapshots that need an image or a layer, each with its kind.
-pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<String> {
+pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<Problem> {
     let vms = state
         .vms
         .values()
@@ -101,7 +112,7 @@ pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<String
 pub(super) fn refuse_dependents(
     kind: Kind,
     name: &str,
-    mut dependents: Vec<String>,
+    mut dependents: Vec<Problem>,
 ) -> Result<(), Rejection> {
     if dependents.is_empty() {
         return Ok(());
@@ -109,7 +120,7 @@ pub(super) fn refuse_dependents(
     if dependents.len() > LISTED {
         let more = dependents.len() - LISTED;
         dependents.truncate(LISTED);
-        dependents.push(format!("{more} more"));
+        dependents.push(Problem::MoreDependents { count: more });
     }
     Err(Rejection::InUse {
         kind,
@@ -122,7 +133,7 @@ pub(super) fn id_taken(kind: Kind, id: impl Display) -> Rejection {
     Rejection::WrongState {
         kind,
         name: id.to_string(),
-        problem: "exists or existed already".to_owned(),
+        problem: Problem::IdTaken,
     }
 }
 
@@ -210,10 +221,9 @@ pub(super) fn delete_snapshot(
         return Err(Rejection::WrongState {
             kind: Kind::Snapshot,
             name,
-            problem: format!(
-                "is being made: cancel operation {} instead",
-                snapshot.operation
-            ),
+            problem: Problem::SnapshotBeingMade {
+                operation: snapshot.operation,
+            },
         });
     }
     // A VM that was reset to a snapshot of its own needs it until the VM boots or is reset again. That alone does not

@@ -10,13 +10,15 @@ use std::{
 use super::invalid;
 use crate::{
     state::{
-        command::{Candidate, Command, Room},
+        command::{Candidate, ReplicateSnapshot, Room},
         compatible,
         ids::{NodeId, SnapshotId},
+        kind::Kind,
         model::{Content, Node, Snapshot, State},
         names,
         owners::{Actor, Owned as _},
-        response::{Kind, Outcome, Rejection, Response},
+        problem::Problem,
+        response::{Outcome, Rejection, Response},
     },
     version::SECOND,
 };
@@ -34,32 +36,31 @@ pub(super) struct Copied<'a> {
     pub content: Option<&'a Content>,
 }
 
-pub(super) fn replicate(state: &mut State, by: &Actor, command: &Command) -> Outcome {
-    let Command::ReplicateSnapshot {
+pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapshot) -> Outcome {
+    let ReplicateSnapshot {
         snapshot,
         vm,
         replicas,
         candidates,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     let found = Arc::clone(names::snapshot_of(state, by, snapshot, vm.as_deref())?);
     found.check_ruled_by(by)?;
-    let refuse = |problem: String| Rejection::WrongState {
+    let refuse = |problem: Problem| Rejection::WrongState {
         kind: Kind::Snapshot,
         name: found.shown_name(),
         problem,
     };
     let content = found.content.as_ref();
-    let content = content.ok_or_else(|| refuse("is not ready".to_owned()))?;
+    let content = content.ok_or_else(|| refuse(Problem::SnapshotNotReady))?;
     let rooms = rooms(candidates);
     let is_online = |node: &&NodeId| rooms.contains_key(node);
     let online: BTreeSet<NodeId> = found.nodes.iter().filter(is_online).copied().collect();
     if online.is_empty() {
         return Err(refuse(match found.nodes.is_empty() {
-            true => format!("is lost: no node holds it any more ({})", found.lost),
-            false => "is on no node that is online: wait until one is back".to_owned(),
+            true => Problem::SnapshotLost {
+                reason: found.lost.clone(),
+            },
+            false => Problem::HoldersOffline,
         }));
     }
     // Keep earlier choices that are online and hold the snapshot.
@@ -199,7 +200,7 @@ fn chosen(
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Result<BTreeSet<NodeId>, Rejection> {
     if wanted == 0 {
-        return Err(invalid("replicas", "must be 1 or more"));
+        return Err(invalid("replicas", Problem::LessThanOne));
     }
     let picked = pick(state, copied, wanted, rooms);
     if picked.chosen.len() as u64 >= u64::from(wanted) {
@@ -207,7 +208,7 @@ fn chosen(
     }
     let possible = picked.chosen.len();
     let nodes = state.nodes.len();
-    let mut reasons = vec![format!("{possible} of {nodes} nodes can hold one")];
+    let mut reasons = vec![Problem::FewHolders { possible, nodes }];
     reasons.extend(picked.unfit);
     Err(Rejection::TooFewNodes { wanted, reasons })
 }
@@ -215,7 +216,7 @@ fn chosen(
 struct Picked {
     chosen: BTreeSet<NodeId>,
     /// Why the other nodes were not chosen.
-    unfit: Vec<String>,
+    unfit: Vec<Problem>,
 }
 
 /// Chooses up to `wanted` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
@@ -231,7 +232,7 @@ fn pick(
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
         match unfit_for(node, copied.content, rooms).filter(|_| !is_there) {
-            Some(reason) => unfit.push(format!("{} {reason}", node.name)),
+            Some(reason) => unfit.push(reason),
             None => fit.push(node),
         }
     }
@@ -271,20 +272,24 @@ fn unfit_for(
     node: &Node,
     content: Option<&Content>,
     rooms: &BTreeMap<NodeId, Option<Room>>,
-) -> Option<String> {
+) -> Option<Problem> {
+    let name = || node.name.clone();
     let Some(room) = rooms.get(&node.id) else {
-        return Some("is offline".to_owned());
+        return Some(Problem::NodeOffline { node: name() });
     };
     if node.drain.is_some() {
-        return Some("is being drained".to_owned());
+        return Some(Problem::NodeDraining { node: name() });
     }
     if !node.schedulable {
-        return Some("is cordoned".to_owned());
+        return Some(Problem::NodeCordoned { node: name() });
     }
     let needed = content.map_or(0, Content::bytes) >> 20;
-    let free = room.map(|room| u64::from(room.disk_mib));
-    free.filter(|free| *free <= needed)
-        .map(|free| format!("has {free} MiB of disk left, and {} are needed", needed + 1))
+    let free_mib = u64::from(room.as_ref()?.disk_mib);
+    (free_mib <= needed).then(|| Problem::NodeLacksDiskForCopy {
+        node: name(),
+        free_mib,
+        needed_mib: needed + 1,
+    })
 }
 
 /// True if the node could run the snapshot. Other nodes may still hold copies.

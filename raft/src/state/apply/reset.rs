@@ -10,31 +10,29 @@ use super::{
     removal, serving,
 };
 use crate::state::{
-    command::Command,
+    command::{ResetVm, SuspendVm},
     ids::{OperationId, SnapshotId, VmId},
+    kind::Kind,
     model::{
         CaptureMode, DrainHow, Layers, Millis, Operation, OperationKind, OperationState, Phase,
         Power, Snapshot, Source, State, Vm, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection},
-    sizes::size,
+    response::{Outcome, Rejection},
 };
 use crate::version::SECOND;
 
-pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::ResetVm {
+pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetVm) -> Outcome {
+    let ResetVm {
         operation,
         vm,
         to,
         paused,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     // The operation has one derived child id. It names the process that replaces the VM's current one.
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
@@ -50,11 +48,11 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &Comman
             let found = state.snapshots.get(&id);
             Arc::clone(found.ok_or_else(|| names::not_found(Kind::Snapshot, &id.to_string()))?)
         }
-        (None, _, _) => return Err(wrong_state(&vm, "is not suspended")),
+        (None, _, _) => return Err(wrong_state(&vm, Problem::NotSuspended)),
     };
     check_held(state, &vm, &snapshot)?;
     if vm.phase == Phase::Pending {
-        return Err(wrong_state(&vm, "is not up yet: wait until it is running"));
+        return Err(wrong_state(&vm, Problem::Pending));
     }
     check_not_captured(state, &vm, by)?;
     devices::check_free(state, &vm)?;
@@ -118,16 +116,13 @@ impl State {
     }
 }
 
-pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
-    let Command::SuspendVm {
+pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &SuspendVm) -> Outcome {
+    let SuspendVm {
         operation,
         vm,
         mode,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
@@ -166,15 +161,12 @@ pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
     match open_of(state, vm.id, exclusive) {
         None => Ok(()),
         // The message may contain the operation's id: the id reveals nothing to users who only share the VM.
-        Some(operation) => {
-            let what = match operation.kind {
-                OperationKind::Move => "moved",
-                _ => "reset, suspended or resumed",
+        Some(open) => {
+            let operation = open.id;
+            let problem = match open.kind {
+                OperationKind::Move => Problem::BeingMoved { operation },
+                _ => Problem::BeingReset { operation },
             };
-            let problem = format!(
-                "is being {what} by operation {}: wait for its end",
-                operation.id
-            );
             Err(wrong_state(vm, problem))
         }
     }
@@ -185,11 +177,12 @@ pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(
     let Some(under_way) = open_of(state, vm.id, |_| true) else {
         return Ok(());
     };
-    let operation = match under_way.is_seen_by(by) {
-        true => format!("operation {}", under_way.id),
-        false => "another owner".to_owned(),
+    let problem = match under_way.is_seen_by(by) {
+        true => Problem::BeingCaptured {
+            operation: under_way.id,
+        },
+        false => Problem::BeingCapturedByOther,
     };
-    let problem = format!("is being captured by {operation}: wait for its end");
     Err(wrong_state(vm, problem))
 }
 
@@ -224,47 +217,47 @@ pub(super) fn check_fits(version: u32, vm: &Vm, snapshot: &Snapshot) -> Result<(
     if let Some(group) = &vm.group
         && snapshot.member != Some(group.number)
     {
-        let problem = format!(
-            "was not captured from member {} of a group, as {:?} is one of {:?}: fork it instead",
-            group.number, vm.name, group.name
-        );
+        let problem = Problem::OtherMember {
+            number: group.number,
+            vm: vm.name.clone(),
+            group: group.name.clone(),
+        };
         return Err(invalid("snapshot", problem));
     }
     if machine(&vm.spec) == machine(&snapshot.spec) {
         if snapshot.spec.disk_bytes > vm.spec.disk_bytes {
-            let problem = format!(
-                "has a larger disk than {:?}: grow the VM's disk to {} with `fpagent vm resize` first",
-                vm.name,
-                size(version, snapshot.spec.disk_bytes)
-            );
+            let problem = Problem::LargerDisk {
+                vm: vm.name.clone(),
+                bytes: snapshot.spec.disk_bytes,
+            };
             return Err(invalid("snapshot", problem));
         }
         return Ok(());
     }
     Err(invalid(
         "snapshot",
-        format!(
-            "was captured from a VM of another image, size or machine type than {:?}: fork it instead",
-            vm.name
-        ),
+        Problem::OtherMachine {
+            vm: vm.name.clone(),
+        },
     ))
 }
 
 /// Refuses a snapshot that the VM's node does not hold.
 fn check_held(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
     let problem = if snapshot.content.is_none() {
-        "is not ready: its capture is under way or failed".to_owned()
+        Problem::CaptureIncomplete
     } else if snapshot.nodes.contains(&vm.node) {
         return Ok(());
     } else if snapshot.nodes.is_empty() {
-        format!("is lost: no node holds it any more ({})", snapshot.lost)
+        Problem::SnapshotLost {
+            reason: snapshot.lost.clone(),
+        }
     } else {
         let node = state.nodes.get(&vm.node).map(|node| node.name.as_str());
-        format!(
-            "is not on node {}, where VM {:?} lives",
-            node.unwrap_or("?"),
-            vm.name
-        )
+        Problem::SnapshotElsewhere {
+            node: node.unwrap_or("?").to_owned(),
+            vm: vm.name.clone(),
+        }
     };
     Err(Rejection::WrongState {
         kind: Kind::Snapshot,
@@ -273,11 +266,11 @@ fn check_held(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejecti
     })
 }
 
-pub(super) fn wrong_state(vm: &Vm, problem: impl Into<String>) -> Rejection {
+pub(super) fn wrong_state(vm: &Vm, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Vm,
         name: vm.name.clone(),
-        problem: problem.into(),
+        problem,
     }
 }
 

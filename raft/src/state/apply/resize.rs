@@ -5,9 +5,9 @@ use crate::state::{
     model::{Phase, Power, State, Vm},
     names,
     owners::{Actor, Owned as _},
+    problem::Problem,
     quotas::Usage,
     response::{Outcome, Rejection, Response},
-    sizes::size,
 };
 
 /// Largest size to which a disk can grow, in bytes. A size that QEMU refuses would prevent all later boots.
@@ -20,20 +20,20 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
     reset::check_free(state, vm)?;
     reset::check_not_captured(state, vm, by)?;
     if vm.spec.disk_bytes == 0 {
-        return Err(reset::wrong_state(
-            vm,
-            "has no disk: create a VM with --disk",
-        ));
+        return Err(reset::wrong_state(vm, Problem::NoDisk));
     }
     check_running_or_stopped(vm)?;
     let Some(more) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
-        let current = size(state.version, vm.spec.disk_bytes);
-        let problem = format!("cannot shrink: give the new total size, at least {current}");
+        let problem = Problem::DiskShrinks {
+            bytes: vm.spec.disk_bytes,
+        };
         return Err(invalid("disk", problem));
     };
     if disk_bytes > MAX_DISK || !disk_bytes.is_multiple_of(SECTOR) {
-        let most = size(state.version, MAX_DISK);
-        let problem = format!("must be a multiple of {SECTOR} bytes, and at most {most}");
+        let problem = Problem::BadDiskSize {
+            sector: SECTOR,
+            max: MAX_DISK,
+        };
         return Err(invalid("disk", problem));
     }
     let usage = Usage {
@@ -54,12 +54,12 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
 /// Refuses a VM whose guest can learn of a change neither now nor at its next boot.
 pub(super) fn check_running_or_stopped(vm: &Vm) -> Result<(), Rejection> {
     let problem = match (vm.power, vm.phase) {
-        (Power::Suspended, _) => "is suspended: resume it first",
+        (Power::Suspended, _) => Problem::Suspended,
         (Power::Stopped { .. }, _)
         | (_, Phase::Stopped | Phase::Failed)
         | (Power::Running, Phase::Running) => return Ok(()),
-        (Power::Paused, _) | (_, Phase::Paused) => "is paused: resume it first",
-        (Power::Running, _) => "is being started: wait until it is running, or stop it",
+        (Power::Paused, _) | (_, Phase::Paused) => Problem::PausedNotChangeable,
+        (Power::Running, _) => Problem::Starting,
     };
     Err(reset::wrong_state(vm, problem))
 }

@@ -8,13 +8,14 @@ use super::{
     removal, replicas, reset,
 };
 use crate::state::{
-    command::{Candidate, Command},
+    command::{Candidate, TakeScheduled},
     ids::{NodeId, SnapshotId, VmId},
     model::{
         CaptureMode, Millis, OperationKind, OperationState, Phase, Schedule, Snapshot, State, Vm,
     },
     names,
     owners::Actor,
+    problem::Problem,
     quotas::Usage,
     response::{Outcome, Rejection},
 };
@@ -32,10 +33,16 @@ pub(super) fn check(
     candidates: &[Candidate],
 ) -> Result<(), Rejection> {
     if !EVERY.contains(&schedule.every) {
-        return Err(invalid("snapshots.every", "must be 10 s to a year"));
+        return Err(invalid("snapshots.every", Problem::BadInterval));
     }
     if !KEEP.contains(&schedule.keep) {
-        return Err(invalid("snapshots.keep", "must be 1 to 100"));
+        return Err(invalid(
+            "snapshots.keep",
+            Problem::OutOfRange {
+                min: *KEEP.start(),
+                max: *KEEP.end(),
+            },
+        ));
     }
     replicas::of_capture(state, node, schedule.replicas, candidates).map(drop)
 }
@@ -52,25 +59,22 @@ pub(super) fn set(state: &mut State, now: Millis, vm: VmId, schedule: Option<Sch
     prune(state, now, vm);
 }
 
-pub(super) fn take(state: &mut State, now: Millis, command: &Command) -> Outcome {
-    let Command::TakeScheduled {
+pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> Outcome {
+    let TakeScheduled {
         operation,
         vm,
         node,
         candidates,
         expires_at,
-    } = command
-    else {
-        unreachable!("called for this command only");
-    };
+    } = command;
     new_operation::check_id(state, *operation, 0)?;
     let cluster = Actor::cluster();
     let vm = Arc::clone(names::vm(state, &cluster, &vm.to_string())?);
     let Some(schedule) = vm.schedule.filter(|_| vm.next_snapshot <= now) else {
-        return Err(reset::wrong_state(&vm, "has no snapshot due"));
+        return Err(reset::wrong_state(&vm, Problem::NoSnapshotDue));
     };
     if vm.node != *node {
-        return Err(reset::wrong_state(&vm, "lives on another node"));
+        return Err(reset::wrong_state(&vm, Problem::OnOtherNode));
     }
     reset::check_not_captured(state, &vm, &cluster)?;
     capture::check_capturable(state, &vm)?;

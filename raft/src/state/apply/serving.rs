@@ -6,10 +6,12 @@ use super::{check_line, invalid, reset::wrong_state};
 use crate::state::{
     command::ServingChange,
     ids::VmId,
+    kind::Kind,
     model::{Life, Millis, Power, Sandbox, Serving, State, Vm},
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 /// Maximum number of public ports of a VM.
@@ -23,13 +25,13 @@ const TIMES: std::ops::RangeInclusive<Millis> = 1_000..=100 * 366 * 24 * 3_600_0
 pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
     check_time("sleepAfter", serving.sleep_after)?;
     if serving.sleep_after.is_some() && (vm.group.is_some() || !vm.spec.publish.is_empty()) {
-        let problem = "connections from a group or to published ports would not wake the VM: use its web address instead";
+        let problem = Problem::CannotWake;
         return Err(invalid("sleepAfter", problem));
     }
     if serving.exposed.len() > MAX_EXPOSED {
         return Err(invalid(
             "port",
-            format!("at most {MAX_EXPOSED} ports of a VM can be public"),
+            Problem::TooManyPublicPorts { max: MAX_EXPOSED },
         ));
     }
     let Some(sandbox) = &serving.sandbox else {
@@ -43,7 +45,7 @@ pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
         .iter()
         .map(|(key, value)| key.len() + value.len());
     match sizes.sum::<usize>() > MAX_METADATA {
-        true => Err(invalid("metadata", "must be at most 16 KiB")),
+        true => Err(invalid("metadata", Problem::MetadataTooLarge)),
         false => Ok(()),
     }
 }
@@ -51,17 +53,16 @@ pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
 fn check_time(field: &str, time: Option<Millis>) -> Result<(), Rejection> {
     match time.is_none_or(|time| TIMES.contains(&time)) {
         true => Ok(()),
-        false => Err(invalid(field, "must be 1 s to 100 years")),
+        false => Err(invalid(field, Problem::BadServingTime)),
     }
 }
 
-/// Records the checked settings of a new VM.
-pub(super) fn begin(state: &mut State, now: Millis, id: VmId, serving: &Serving) {
-    let mut serving = serving.clone();
-    if let Some(sandbox) = &mut serving.sandbox {
-        sandbox.ends_at = now.saturating_add(sandbox.timeout);
-    }
-    store(state, now, id, serving);
+/// Starts the time-out of a new VM, if it is a sandbox.
+pub(super) fn begin(vm: &mut Vm, now: Millis) {
+    change_sandbox(vm, |sandbox| {
+        sandbox.ends_at = now.saturating_add(sandbox.timeout)
+    });
+    set_life(vm, now);
 }
 
 pub(super) fn change(
@@ -73,11 +74,11 @@ pub(super) fn change(
 ) -> Outcome {
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
-    let mut serving = Arc::unwrap_or_clone(state.serving.get(&vm.id).cloned().unwrap_or_default());
+    let mut serving = Serving::clone(&vm.serving);
     let sandbox = serving
         .sandbox
         .as_mut()
-        .ok_or_else(|| wrong_state(&vm, "is not a sandbox"));
+        .ok_or_else(|| wrong_state(&vm, Problem::NotASandbox));
     match change {
         ServingChange::Expose(port) => {
             // A web address contains no owner, so the first owner keeps it.
@@ -103,60 +104,68 @@ pub(super) fn change(
         ServingChange::Retention(time) => sandbox?.retention = time,
     }
     check(&serving, &vm)?;
-    store(state, now, vm.id, serving);
+    state.vms.change(&vm.id, |vm| {
+        vm.serving = Arc::new(serving);
+        set_life(vm, now);
+    });
     Ok(Response::Vm(vm.id))
 }
 
-fn store(state: &mut State, now: Millis, id: VmId, serving: Serving) {
-    match serving == Serving::default() {
-        true => state.serving.remove(&id),
-        false => state.serving.insert(id, Arc::new(serving)),
-    };
-    follow_power(state, now, id);
+/// Updates the lifetime of a sandbox's VM after its power state has changed.
+pub(super) fn follow_power(state: &mut State, now: Millis, id: VmId) {
+    if state.sandbox(id).is_some() {
+        state.vms.change(&id, |vm| set_life(vm, now));
+    }
 }
 
 /// Sets the lifetime of a sandbox's VM. The time-out counts only while the VM runs, and starts anew when it resumes.
-pub(super) fn follow_power(state: &mut State, now: Millis, id: VmId) {
-    let runs = state
-        .vms
-        .get(&id)
-        .is_some_and(|vm| vm.power == Power::Running);
-    let serving = state.serving.get_mut(&id).map(Arc::make_mut);
-    let Some(sandbox) = serving.and_then(|serving| serving.sandbox.as_mut()) else {
-        return;
-    };
-    let end = if runs {
-        if sandbox.paused_at.take().is_some() {
-            sandbox.ends_at = now.saturating_add(sandbox.timeout);
+fn set_life(vm: &mut Vm, now: Millis) {
+    let runs = vm.power == Power::Running;
+    let end = change_sandbox(vm, |sandbox| {
+        if runs {
+            if sandbox.paused_at.take().is_some() {
+                sandbox.ends_at = now.saturating_add(sandbox.timeout);
+            }
+            // The VM's node suspends a sandbox that pauses.
+            (!sandbox.pauses).then_some(sandbox.ends_at)
+        } else {
+            let since = *sandbox.paused_at.get_or_insert(now);
+            sandbox.retention.map(|time| since.saturating_add(time))
         }
-        // The VM's node suspends a sandbox that pauses.
-        (!sandbox.pauses).then_some(sandbox.ends_at)
-    } else {
-        let since = *sandbox.paused_at.get_or_insert(now);
-        sandbox.retention.map(|time| since.saturating_add(time))
-    };
-    state
-        .vms
-        .change(&id, |vm| vm.life = end.map_or(Life::Unbounded, Life::Until));
+    });
+    if let Some(end) = end {
+        vm.life = end.map_or(Life::Unbounded, Life::Until);
+    }
+}
+
+/// Returns `None`, and copies nothing, if the VM is not a sandbox.
+fn change_sandbox<R>(vm: &mut Vm, change: impl FnOnce(&mut Sandbox) -> R) -> Option<R> {
+    vm.serving.sandbox.as_ref()?;
+    Arc::make_mut(&mut vm.serving).sandbox.as_mut().map(change)
 }
 
 impl State {
     /// True if a port of a VM was made public.
     pub fn is_exposed(&self, vm: VmId, port: u16) -> bool {
-        self.serving
+        self.vms
             .get(&vm)
-            .is_some_and(|serving| serving.exposed.contains(&port))
+            .is_some_and(|vm| vm.serving.exposed.contains(&port))
     }
 
     /// The VM of any owner that has this name and this public port.
     pub fn exposing(&self, name: &str, port: u16) -> Option<&Arc<Vm>> {
         self.vms
             .all_named(name)
-            .find(|vm| self.is_exposed(vm.id, port))
+            .find(|vm| vm.serving.exposed.contains(&port))
+    }
+
+    /// The VMs that are sandboxes, ordered by id.
+    pub fn sandboxes(&self) -> impl Iterator<Item = &Arc<Vm>> {
+        self.vms.values().filter(|vm| vm.serving.sandbox.is_some())
     }
 
     /// The sandbox that a VM is.
     pub fn sandbox(&self, vm: VmId) -> Option<&Sandbox> {
-        self.serving.get(&vm)?.sandbox.as_ref()
+        self.vms.get(&vm)?.serving.sandbox.as_ref()
     }
 }

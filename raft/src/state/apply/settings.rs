@@ -1,7 +1,7 @@
 //! Settings that a fork's guest receives.
 
 use super::{MAX_LABELS, invalid};
-use crate::state::{model::Labels, names, response::Rejection};
+use crate::state::{model::Labels, names, problem::Problem, response::Rejection};
 
 /// Maximum length of a value in bytes.
 const MAX_VALUE: usize = 4096;
@@ -11,19 +11,24 @@ const MAX_SETTINGS: usize = 16 << 10;
 /// Refuses too many or too long settings, invalid keys, and values that contain NUL bytes.
 pub(super) fn check(settings: &Labels) -> Result<(), Rejection> {
     if settings.len() > MAX_LABELS {
-        return Err(invalid("settings", format!("must be at most {MAX_LABELS}")));
+        return Err(invalid("settings", Problem::AtMost { max: MAX_LABELS }));
     }
     for (key, value) in settings {
         if !names::is_key(key) {
             return Err(invalid(
                 "settings",
-                format!("{} is not a key: {}", names::shown(key), names::KEY_RULE),
+                Problem::BadSettingKey {
+                    shown: names::shown(key),
+                },
             ));
         }
         if value.len() > MAX_VALUE || value.contains('\0') {
             return Err(invalid(
                 "settings",
-                format!("the value of {key} must be at most {MAX_VALUE} bytes, without a NUL"),
+                Problem::BadSettingValue {
+                    key: key.clone(),
+                    max: MAX_VALUE,
+                },
             ));
         }
     }
@@ -34,7 +39,10 @@ pub(super) fn check(settings: &Labels) -> Result<(), Rejection> {
     if bytes > MAX_SETTINGS {
         return Err(invalid(
             "settings",
-            format!("must be at most {MAX_SETTINGS} bytes together, and are {bytes}"),
+            Problem::SettingsTooLarge {
+                max: MAX_SETTINGS,
+                bytes,
+            },
         ));
     }
     Ok(())

@@ -7,6 +7,7 @@ use crate::state::{
     model::State,
     names,
     owners::{Actor, Owned, Ownership},
+    problem::Problem,
     response::{Outcome, Rejection, Response},
 };
 
@@ -61,7 +62,7 @@ fn ruled<'a, T: Owned>(
     if is_more && shared.len() >= MAX_SHARED {
         return Err(super::invalid(
             "with",
-            format!("it is shared with {MAX_SHARED} owners already: share it with everyone"),
+            Problem::TooManyReaders { max: MAX_SHARED },
         ));
     }
     Ok(found)

@@ -6,10 +6,12 @@ use super::{invalid, schedule};
 use crate::state::{
     MAX_CHILDREN,
     ids::{NodeId, SnapshotId},
+    kind::Kind,
     model::{Checksums, Content, Millis, Safety, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
-    response::{Kind, Outcome, Rejection, Response},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
 };
 
 pub(super) fn tag(state: &mut State, by: &Actor, snapshot: &str, name: &str) -> Outcome {
@@ -59,7 +61,13 @@ pub(super) fn warm(
     let found = names::snapshot_of(state, by, snapshot, vm)?;
     found.check_ruled_by(by)?;
     if count > MAX_CHILDREN {
-        return Err(invalid("count", format!("must be 0 to {MAX_CHILDREN}")));
+        return Err(invalid(
+            "count",
+            Problem::OutOfRange {
+                min: 0,
+                max: MAX_CHILDREN,
+            },
+        ));
     }
     if found.content.is_none() {
         return Err(not_ready(snapshot));
@@ -109,6 +117,6 @@ fn not_ready(name: &str) -> Rejection {
     Rejection::WrongState {
         kind: Kind::Snapshot,
         name: name.to_owned(),
-        problem: "is not ready".into(),
+        problem: Problem::SnapshotNotReady,
     }
 }

@@ -6,11 +6,13 @@ use super::{devices, moving, operation, removal, reset, schedule as schedules, s
 use crate::state::{
     command::{PowerAction, VmReport},
     ids::{NodeId, VmId},
+    kind::Kind,
     model::{Millis, ObjectId, Phase, Power, Source, State, Vm},
     names,
     owners::{Actor, Owned as _},
+    problem::Problem,
     quotas::Usage,
-    response::{Kind, Outcome, Rejection, Response},
+    response::{Outcome, Rejection, Response},
 };
 
 pub(super) fn set_power(
@@ -70,11 +72,11 @@ struct Wanted {
 
 fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
     let ended = matches!(vm.phase, Phase::Failed | Phase::Stopped);
-    let refuse = |problem: &str| {
+    let refuse = |problem: Problem| {
         Err(Rejection::WrongState {
             kind: Kind::Vm,
             name: vm.name.clone(),
-            problem: problem.to_owned(),
+            problem,
         })
     };
     let (power, boots) = match (action, vm.power) {
@@ -82,7 +84,7 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
             (Power::Stopped { force: true }, false)
         }
         (_, Power::Suspended) => {
-            return refuse("is suspended: resume it, or stop it first to start it from its disk");
+            return refuse(Problem::SuspendedNotStartable);
         }
         (PowerAction::Start, Power::Stopped { .. }) => (Power::Running, true),
         (PowerAction::Start, Power::Running | Power::Paused)
@@ -91,7 +93,7 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
             (Power::Running, true)
         }
         (PowerAction::Start, Power::Running) => (Power::Running, false),
-        (PowerAction::Start, Power::Paused) => return refuse("is paused: resume it"),
+        (PowerAction::Start, Power::Paused) => return refuse(Problem::Paused),
 
         (PowerAction::Stop, Power::Stopped { force }) => (Power::Stopped { force }, false),
         (PowerAction::Stop, Power::Running | Power::Paused) => {
@@ -100,16 +102,16 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
         (PowerAction::ForceStop, _) => (Power::Stopped { force: true }, false),
 
         (PowerAction::Pause | PowerAction::Resume, Power::Stopped { .. }) => {
-            return refuse("is stopped or being stopped: start it");
+            return refuse(Problem::Stopped);
         }
         (PowerAction::Pause | PowerAction::Resume, Power::Running | Power::Paused) if ended => {
-            return refuse("is not running: start it");
+            return refuse(Problem::NotRunning);
         }
         (PowerAction::Pause, Power::Running | Power::Paused) => (Power::Paused, false),
         (PowerAction::Resume, Power::Running | Power::Paused) => (Power::Running, false),
 
         (PowerAction::Restart, Power::Stopped { .. }) => {
-            return refuse("is stopped or being stopped: start it");
+            return refuse(Problem::Stopped);
         }
         (PowerAction::Restart, Power::Running | Power::Paused) => (Power::Running, true),
     };
@@ -124,7 +126,7 @@ pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, vm: &str, force
         return Err(Rejection::WrongState {
             kind: Kind::Vm,
             name: vm.name.clone(),
-            problem: "is running: stop it first, or use --force".to_owned(),
+            problem: Problem::Running,
         });
     }
     let id = vm.id;
@@ -138,9 +140,7 @@ pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
     let Some(vm) = state.vms.remove(&id) else {
         return;
     };
-    state.ports.remove(&id);
-    state.serving.remove(&id);
-    state.first_boots.remove(&id);
+
     moving::forget_stay(state, vm.node, id);
     removal::bury(
         state,
@@ -169,9 +169,6 @@ pub(super) fn report(state: &mut State, node: NodeId, reports: &[VmReport]) -> O
             continue;
         }
         state.vms.change(&report.vm, |vm| note(vm, report));
-        if report.phase == Phase::Running {
-            state.first_boots.remove(&report.vm);
-        }
     }
     Ok(Response::Done)
 }
@@ -183,6 +180,9 @@ fn note(vm: &mut Vm, report: &VmReport) {
     if matches!(report.phase, Phase::Running | Phase::Paused) {
         // The node now has its own record of the disk layers.
         vm.disk = None;
+    }
+    if report.phase == Phase::Running {
+        vm.first_boot = None;
     }
     if report.ending.is_some() {
         vm.ending.clone_from(&report.ending);

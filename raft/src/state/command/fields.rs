@@ -1,10 +1,11 @@
 //! Types of the commands' fields that are not part of the state's objects.
 
-use std::{collections::BTreeMap, sync::Arc};
-
-use crate::state::{
-    ids::{NodeId, VmId},
-    model::{Ending, Labels, Millis, Mount, Phase, Schedule, Serving},
+use crate::{
+    layout::layouts,
+    state::{
+        ids::{NodeId, VmId},
+        model::{Ending, Labels, Millis, Phase, Schedule},
+    },
 };
 
 /// A change of a VM's snapshot schedule.
@@ -126,7 +127,7 @@ pub struct VmReport {
     pub next_start: Option<Millis>,
 }
 
-/// What a user can request both for a new VM and for forks: layers, devices, and how they are served.
+/// What a user can request both for a new VM and for forks: layers and devices.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attach {
     /// Changes of the layers. A fork keeps those at other paths.
@@ -135,8 +136,6 @@ pub struct Attach {
     pub devices: Option<Vec<String>>,
     /// Whether the VM waits if the devices are not free.
     pub waits_for_devices: bool,
-    /// When the VM sleeps, and whether it is a sandbox.
-    pub serving: Arc<Serving>,
 }
 
 /// The layers that a user requests at one path.
@@ -150,17 +149,32 @@ pub struct MountRequest {
     pub is_read_only: bool,
 }
 
-/// A node's report of what a guest has mounted.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LayersReport {
-    /// The VM.
-    pub vm: VmId,
-    /// The VM's boot.
-    pub boot: u64,
-    /// What the guest was asked to mount.
-    pub mounts: BTreeMap<String, Mount>,
-    /// The slots that the guest may still read.
-    pub used: Vec<u32>,
-    /// Why mounting failed; empty on success.
-    pub problem: String,
+/// A change of how a VM is served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServingChange {
+    /// Makes a port public.
+    Expose(u16),
+    /// Requires a key for a port.
+    Hide(u16),
+    /// Sets the idle time after which the VM sleeps.
+    SleepAfter(Option<Millis>),
+    /// Lets a sandbox time out after this time.
+    Timeout(Millis),
+    /// Sets how long a paused sandbox is kept.
+    Retention(Option<Millis>),
+}
+
+layouts! {
+    enum ScheduleChange { 0: Stop, 1: Follow(schedule) }
+    enum PowerAction { 0: Start, 1: Stop, 2: ForceStop, 3: Pause, 4: Resume, 5: Restart }
+    enum ForkSource { 0: Vm(vm), 1: Snapshot { snapshot, vm } }
+    enum Placing { 0: WithSource, 1: On(node), 2: Near, 3: Spread }
+    struct Constraints { node_labels, apart_from }
+    struct Candidate { node, room }
+    struct Room { memory_mib, disk_mib }
+    enum ObjectName { 0: Image(name), 1: Vm(name), 2: Snapshot(name) }
+    struct VmReport { vm, boot, phase, reason, ending, restarts, next_start }
+    struct Attach { mounts, devices, waits_for_devices }
+    struct MountRequest { path, layers, is_read_only }
+    enum ServingChange { 0: Expose(port), 1: Hide(port), 2: SleepAfter(time), 3: Timeout(time), 4: Retention(time) }
 }

@@ -1,5 +1,6 @@
 //! Kinds of events, and the words that users filter by.
 
+use crate::layout::layouts;
 use std::fmt;
 
 macro_rules! kinds {
@@ -27,7 +28,7 @@ macro_rules! kinds {
 kinds! {
     /// The cluster was founded.
     ClusterFounded = "cluster.founded",
-    /// The cluster switched to a newer format version.
+    /// The cluster switched to a newer format version, or enabled a feature.
     ClusterUpgraded = "cluster.upgraded",
     /// The replacement of the certificate authority started: the new key is sent to all nodes.
     AuthoritySpreading = "authority.spreading",
@@ -201,5 +202,23 @@ impl EventKind {
 impl fmt::Display for EventKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(self.word())
+    }
+}
+
+layouts! {
+    enum EventKind {
+        0: ClusterFounded, 1: ClusterUpgraded, 2: AuthoritySpreading, 3: AuthorityRenewing, 4: AuthorityFinished,
+        5: AuthorityCompromised, 6: TokenCreated, 7: TokenUsed, 8: TokenEnded, 9: CertificateIssued,
+        10: CertificateRevoked, 11: CertificateEnded, 12: QuotaSet, 13: QuotaDeleted, 14: NodeJoined, 15: NodeStarted,
+        16: NodeMoved, 17: NodeLabelled, 18: NodeCordoned, 19: NodeUncordoned, 20: NodeDraining, 21: NodeDrained,
+        22: NodeChanged, 23: NodeRemoved, 24: LeaseCreated, 25: LeaseEnded, 26: ImageImported, 27: ImageHeld,
+        28: ImageShared, 29: ImageUnshared, 30: ImageChanged, 31: ImageDeleted, 32: VmCreated, 33: VmWanted,
+        34: VmStarting, 35: VmRunning, 36: VmPaused, 37: VmStopped, 38: VmFailed, 39: VmSuspended, 40: VmRestarting,
+        41: VmReset, 42: VmMoved, 43: VmRestored, 44: VmStays, 45: VmUnready, 46: VmShared, 47: VmUnshared, 48: VmKept,
+        49: VmChanged, 50: VmDeleted, 51: SnapshotBegun, 52: SnapshotReady, 53: SnapshotNamed, 54: SnapshotUnnamed,
+        55: SnapshotHeld, 56: SnapshotLost, 57: SnapshotSecured, 58: SnapshotWarmed, 59: SnapshotShared,
+        60: SnapshotUnshared, 61: SnapshotKept, 62: SnapshotChanged, 63: SnapshotDeleted, 64: OperationBegun,
+        65: OperationProgressed, 66: OperationCancelling, 67: OperationComplete, 68: OperationFailed, 69: MapStarted,
+        70: MapDriven, 71: MapFinished, 72: MapCancelled, 73: MapFailed, 74: MapDeleted,
     }
 }

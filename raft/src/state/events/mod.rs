@@ -19,6 +19,7 @@ use super::{
     response::Rejection,
     shared_map::SharedMap,
 };
+use crate::layout::{LayoutError, Reader, Stored, Writer, layouts};
 
 /// Minimum number of events that are kept.
 pub const KEPT_EVENTS: usize = 8_192;
@@ -247,5 +248,24 @@ impl State {
                 _ => None,
             });
         told.last().ok_or(refused)
+    }
+}
+
+layouts! {
+    struct Event { at, kind, subject, name, node, detail, audience, vm }
+    enum Subject {
+        0: Cluster, 1: Node(id), 2: Token(id), 3: Certificate(id), 4: Quota, 5: Lease(id), 6: Image(id), 7: Vm(id),
+        8: Snapshot(id), 9: Operation(id), 10: Map(id),
+    }
+    enum Audience { 0: Everybody, 1: Administrators, 2: Of(ownership) }
+}
+
+impl Stored for Events {
+    fn write(&self, writer: &mut Writer) {
+        self.0.write(writer);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
+        reader.read().map(Self)
     }
 }

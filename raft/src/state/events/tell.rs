@@ -36,6 +36,7 @@ const MOST_DETAIL: usize = 300;
 pub struct Before {
     cluster: Option<ClusterId>,
     version: u32,
+    features: BTreeSet<String>,
     replacement: Option<Arc<Replacement>>,
     nodes: BTreeMap<NodeId, Arc<Node>>,
     /// Nodes whose drain is complete.
@@ -62,6 +63,7 @@ impl Before {
         Self {
             cluster: state.cluster,
             version: state.version,
+            features: state.features.clone(),
             replacement: state.replacement.clone(),
             nodes: state.nodes.clone(),
             drained: drained(state),
@@ -170,6 +172,9 @@ impl Teller<'_> {
         if before.version != after.version {
             let detail = format!("version {}", after.version);
             told.push((EventKind::ClusterUpgraded, detail));
+        }
+        for feature in after.features.difference(&before.features) {
+            told.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
         }
         if let Some(now) = &after.replacement {
             let then = before.replacement.as_ref();

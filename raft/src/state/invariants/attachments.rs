@@ -15,7 +15,7 @@ pub(super) fn layers(state: &State) -> Result<(), Violation> {
             )?;
         }
         for layer in layers.slots.values() {
-            let exists = state.is_layer(*layer) && state.images.contains_key(layer);
+            let exists = state.images.get(layer).is_some_and(|image| image.is_layer);
             require(exists, layer, "a layer in a slot exists")?;
         }
     }
@@ -23,17 +23,13 @@ pub(super) fn layers(state: &State) -> Result<(), Violation> {
 }
 
 pub(super) fn devices(state: &State) -> Result<(), Violation> {
-    for (key @ (node, _), released) in &state.released {
-        require(
-            state.nodes.contains_key(node),
-            key,
-            "a device's node exists",
-        )?;
+    for (node, released) in state.all_released() {
+        let key = (node, &released.device.address);
         let Some(id) = released.vm else { continue };
         let vm = state.vms.get(&id).filter(|vm| vm.may_run());
         let wanted = vm.map(|vm| vm.spec.attachments.devices.wanted.len());
         let rule = "a device's VM may run, and has as many devices as it requests";
-        require(wanted == Some(state.devices_of(id, *node).len()), key, rule)?;
+        require(wanted == Some(state.devices_of(id, node).len()), key, rule)?;
     }
     Ok(())
 }

@@ -187,26 +187,13 @@ pub(super) fn groups(state: &State) -> Result<(), Violation> {
     Ok(())
 }
 
-pub(super) fn first_boots(state: &State) -> Result<(), Violation> {
-    for (vm, _) in &state.first_boots {
-        require(
-            state.vms.contains_key(vm),
-            vm,
-            "only existing VMs have a first boot",
-        )?;
-    }
-    Ok(())
-}
-
 pub(super) fn ports(state: &State) -> Result<(), Violation> {
-    for (vm, ports) in &state.ports {
-        let publish = state.vms.get(vm).map(|vm| &vm.spec.publish);
-        let is_published = |guest: &u16| publish.is_some_and(|publish| publish.contains(guest));
+    for vm in state.vms.values() {
         require(
-            ports
+            vm.ports
                 .iter()
-                .all(|(guest, node)| is_published(guest) && node.port != 0),
-            vm,
+                .all(|(guest, node)| vm.spec.publish.contains(guest) && node.port != 0),
+            vm.id,
             "host ports forward only to published ports",
         )?;
     }

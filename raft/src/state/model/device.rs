@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::state::ids::{NodeId, VmId};
+use crate::{
+    layout::layouts,
+    state::ids::{NodeId, VmId},
+};
 
 /// Number of devices that a VM can have.
 pub const MAX_DEVICES: usize = 4;
@@ -88,4 +91,10 @@ pub struct DeviceRequest {
     pub waits: bool,
     /// The nodes on which a new VM that waits may start.
     pub nodes: BTreeSet<NodeId>,
+}
+
+layouts! {
+    struct HostDevice { address, ids, class, description, driver, group, parent, mediated_type, problem, is_ready }
+    struct Released { device, name, vm }
+    struct DeviceRequest { wanted, waits, nodes }
 }

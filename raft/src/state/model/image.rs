@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::Millis;
-use crate::state::{
-    ids::{ImageId, NodeId},
-    owners::Ownership,
+use crate::{
+    layout::layouts,
+    state::{
+        ids::{ImageId, NodeId},
+        owners::Ownership,
+    },
 };
 
 /// An image: kernel, initrd and disk that VMs boot from.
@@ -35,6 +38,10 @@ pub struct Image {
     pub nodes: BTreeSet<NodeId>,
     /// Import time.
     pub created_at: Millis,
+    /// The firmware that starts the disk. Set only for an image without a kernel.
+    pub firmware: Option<Firmware>,
+    /// True for an application layer: its disk is a file system for guests to mount.
+    pub is_layer: bool,
 }
 
 /// The agent program in an image's guests.
@@ -74,4 +81,15 @@ pub struct DiskBlob {
     pub blob: Blob,
     /// Disk size in bytes as the guest sees it.
     pub virtual_bytes: u64,
+}
+
+layouts! {
+    struct Image {
+        id, name, ownership, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, nodes, created_at;
+        1: firmware in base, 2: is_layer in base,
+    }
+    enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
+    enum Firmware { 0: Bios, 1: Uefi }
+    struct Blob { sha256, size_bytes }
+    struct DiskBlob { blob, virtual_bytes }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::ids::ImageId;
+use crate::{layout::layouts, state::ids::ImageId};
 
 /// Number of layers that a VM can have at one time.
 pub const MAX_LAYERS: u32 = 31;
@@ -73,4 +73,9 @@ impl Layers {
             .collect();
         self.slots.retain(|slot, _| !unused.contains(slot));
     }
+}
+
+layouts! {
+    struct Layers { mounts, slots, is_changing, problem }
+    struct Mount { layers, is_read_only }
 }

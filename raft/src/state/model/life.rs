@@ -1,7 +1,10 @@
 //! How long objects are kept.
 
 use super::Millis;
-use crate::state::ids::{LeaseId, MapId, SnapshotId, VmId};
+use crate::{
+    layout::layouts,
+    state::ids::{LeaseId, MapId, SnapshotId, VmId},
+};
 
 /// How long an object is kept.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,4 +50,9 @@ impl Overdue {
         let kept = self.leases.is_empty() && self.maps.is_empty();
         kept && self.vms.is_empty() && self.snapshots.is_empty()
     }
+}
+
+layouts! {
+    enum Life { 0: Unbounded, 1: Until(at), 2: Leased(lease) }
+    struct Lease { owner, ttl, expires_at, created_at }
 }

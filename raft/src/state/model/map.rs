@@ -3,12 +3,15 @@
 use std::sync::Arc;
 
 use super::Millis;
-use crate::state::{
-    command::Constraints,
-    ids::{CertificateId, LeaseId, MapId, NodeId, OperationId, SnapshotId},
-    model::Role,
-    owners::Ownership,
-    shared_map::SharedMap,
+use crate::{
+    layout::layouts,
+    state::{
+        command::Constraints,
+        ids::{CertificateId, LeaseId, MapId, NodeId, OperationId, SnapshotId},
+        model::Role,
+        owners::Ownership,
+        shared_map::SharedMap,
+    },
 };
 
 /// A map: runs a program once for each item, each time in a separate fork of one snapshot. One node at a time drives
@@ -190,4 +193,17 @@ impl Map {
     pub fn failures(&self) -> impl Iterator<Item = &Arc<MapResult>> {
         self.results.values().filter(|one| !one.is_good())
     }
+}
+
+layouts! {
+    struct Map {
+        id, name, ownership, asker, job, snapshot, operation, driver, epoch, drives, placed_at, lease, results, done,
+        output_bytes, reduced, state, note, kept_for, created_at, ended_at,
+    }
+    enum MapState { 0: Running, 1: Finished, 2: Cancelled, 3: Failed { reason } }
+    struct MapAsker { certificate, name, role, expires_at }
+    struct MapJob {
+        source, count, inputs, argv, env, user, limit, retries, parallel, lease_ttl, node, spread, constraints, reduce,
+    }
+    struct MapResult { index, exit_code, error, stdout, stderr, truncated, vm, node, attempts, took_us }
 }

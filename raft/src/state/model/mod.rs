@@ -12,6 +12,7 @@ mod node;
 mod operation;
 mod serving;
 mod snapshot;
+mod spec;
 mod vm;
 
 pub use device::*;
@@ -23,6 +24,7 @@ pub use node::*;
 pub use operation::*;
 pub use serving::*;
 pub use snapshot::*;
+pub use spec::*;
 pub use vm::*;
 
 use std::{
@@ -43,6 +45,7 @@ use super::{
     shared_map::SharedMap,
     vms::Vms,
 };
+use crate::layout::layouts;
 
 /// A point in time by the proposer's clock: milliseconds since the Unix epoch.
 pub type Millis = u64;
@@ -92,32 +95,8 @@ pub struct State {
     pub forgotten: Option<Forgotten>,
     /// The latest replacement of the certificate authority, under way or finished. `None` if there was none.
     pub replacement: Option<Arc<Replacement>>,
-    /// For each VM, the host ports that forward to its published ports, by guest port. A VM keeps its host ports when
-    /// it is restarted or moved.
-    pub ports: SharedMap<VmId, BTreeMap<u16, NodePort>>,
-    /// The firmware that starts the disk of each image without a kernel.
-    pub firmware: SharedMap<ImageId, Firmware>,
-    /// What VMs get when they boot for the first time. Removed when the VM runs.
-    pub first_boots: SharedMap<VmId, Arc<FirstBoot>>,
-    /// The images that are application layers. Their disk is a file system for guests to mount.
-    pub layers: SharedMap<ImageId, ()>,
-    /// The PCI devices of each node.
-    pub devices: SharedMap<NodeId, Arc<Vec<HostDevice>>>,
-    /// The devices that VMs may use, by node and address.
-    pub released: SharedMap<(NodeId, String), Arc<Released>>,
-    /// The SHA-256 of each API key. Its other properties are in `certificates`.
-    pub keys: SharedMap<CertificateId, [u8; 32]>,
-    /// The VMs that have public ports, sleep, or are sandboxes.
-    pub serving: SharedMap<VmId, Arc<Serving>>,
-}
-
-/// A host port that forwards to a VM's published port.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NodePort {
-    /// The port number on the host.
-    pub port: u16,
-    /// True if a user chose the port. Such a port is never replaced by another.
-    pub chosen: bool,
+    /// The features that all members support and use: see [`crate::features`]. None is ever removed.
+    pub features: BTreeSet<String>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.
@@ -151,4 +130,15 @@ pub struct Tombstone {
     pub nodes: BTreeSet<NodeId>,
     /// When the object was deleted.
     pub created_at: Millis,
+}
+
+layouts! {
+    struct State {
+        cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
+        operations, maps, tombstones, requests, events, forgotten, replacement;
+        1: features in base,
+    }
+    struct Forgotten { from, to }
+    enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }
+    struct Tombstone { name, nodes, created_at }
 }

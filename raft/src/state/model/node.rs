@@ -1,11 +1,17 @@
 //! Nodes, and the credentials for joining and using the cluster: join tokens and certificates.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use super::{Accelerator, Labels, Millis};
-use crate::state::{
-    authority::{Fingerprint, NodeTrust},
-    ids::{ImageId, NodeId, SnapshotId, VmId},
+use super::{Accelerator, HostDevice, Labels, Millis, Released};
+use crate::{
+    layout::layouts,
+    state::{
+        authority::{Fingerprint, NodeTrust},
+        ids::{ImageId, NodeId, SnapshotId, VmId},
+    },
 };
 
 /// A member node.
@@ -31,6 +37,10 @@ pub struct Node {
     pub trust: Option<NodeTrust>,
     /// Set while the node is being drained.
     pub drain: Option<Drain>,
+    /// The host's PCI devices. `None` before the first report.
+    pub devices: Option<Arc<Vec<HostDevice>>>,
+    /// The devices that VMs may use, by address.
+    pub released: BTreeMap<String, Arc<Released>>,
 }
 
 /// What happens to the VMs of a drained node.
@@ -58,6 +68,24 @@ pub struct Drain {
 }
 
 impl Node {
+    /// Creates a node that takes VMs and has reported nothing yet.
+    pub fn new(id: NodeId, name: &str, address: &str, created_at: Millis) -> Self {
+        Self {
+            id,
+            name: name.to_owned(),
+            address: address.to_owned(),
+            schedulable: true,
+            labels: Labels::new(),
+            created_at,
+            capacity: None,
+            start_by: None,
+            trust: None,
+            drain: None,
+            devices: None,
+            released: BTreeMap::new(),
+        }
+    }
+
     /// True once the node's agent has started. Until then the node has only been admitted.
     pub fn has_started(&self) -> bool {
         self.start_by.is_none()
@@ -115,6 +143,8 @@ pub struct Capacity {
     pub newest_version: u32,
     /// Problems that limit the use of the host.
     pub problems: Vec<String>,
+    /// The features that the agent supports. Empty until the node has reported in version 3; every such agent has some.
+    pub features: BTreeSet<String>,
 }
 
 /// A join token.
@@ -161,4 +191,24 @@ pub struct Certificate {
     pub revoked_at: Option<Millis>,
     /// The authority that signed the certificate.
     pub authority: Fingerprint,
+    /// For the record of an API key, the SHA-256 of the key.
+    pub key_hash: Option<[u8; 32]>,
+}
+
+layouts! {
+    struct Node {
+        id, name, address, schedulable, labels, created_at, capacity, start_by, trust, drain;
+        1: devices in base, 2: released in base,
+    }
+    enum DrainHow { 0: Move, 1: Rest { schedulable } }
+    struct Drain { how, since, stays }
+    struct RemovedNode { name, removed_at, vms, snapshots, images }
+    struct LostVm { name, owner }
+    struct Capacity {
+        cpus, memory_bytes, qemu_version, accelerators, processor, agent_version, newest_version, problems;
+        1: features in base,
+    }
+    struct Token { key_hash, created_at, expires_at, node, authority }
+    enum Role { 0: Viewer, 1: Operator, 2: Admin }
+    struct Certificate { name, owner, role, created_at, expires_at, revoked_at, authority; 1: key_hash in base }
 }

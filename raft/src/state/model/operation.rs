@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{CaptureMode, Millis};
-use crate::state::ids::{NodeId, OperationId, SnapshotId, VmId};
+use crate::{
+    layout::layouts,
+    state::ids::{NodeId, OperationId, SnapshotId, VmId},
+};
 
 /// What an operation does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,4 +102,14 @@ pub struct ChildResult {
     pub gave_way: bool,
     /// Setup steps that failed, each with its reason.
     pub failed_steps: Vec<String>,
+}
+
+layouts! {
+    enum OperationKind { 0: Snapshot, 1: Fork, 2: Reset, 3: Suspend, 4: Move }
+    enum OperationState { 0: Open, 1: Complete, 2: Failed { reason, cancelled } }
+    struct Operation {
+        id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
+        cancel_requested, group,
+    }
+    struct ChildResult { running_us, ready_us, error, gave_way, failed_steps }
 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Millis;
+use crate::layout::layouts;
 
 /// How a VM is served. Forks do not inherit this, and resets do not change it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -45,4 +46,9 @@ pub struct Sandbox {
     pub ends_at: Millis,
     /// Since when the VM has been paused, suspended or stopped.
     pub paused_at: Option<Millis>,
+}
+
+layouts! {
+    struct Serving { sleep_after, exposed, sandbox }
+    struct Sandbox { template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at }
 }

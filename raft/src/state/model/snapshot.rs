@@ -3,9 +3,12 @@
 use std::collections::BTreeSet;
 
 use super::{Accelerator, Life, Millis, VmSpec};
-use crate::state::{
-    ids::{NodeId, OperationId, SnapshotId, VmId},
-    owners::{Captured, Ownership},
+use crate::{
+    layout::layouts,
+    state::{
+        ids::{NodeId, OperationId, SnapshotId, VmId},
+        owners::{Captured, Ownership},
+    },
 };
 
 /// A snapshot: the memory, devices and disk of a VM at one instant.
@@ -201,4 +204,22 @@ pub struct CaptureReport {
     pub live: bool,
     /// Why the pause was longer than it should be.
     pub note: String,
+}
+
+layouts! {
+    struct Snapshot {
+        id, name, ownership, vm, parent, nodes, spec, family, member, lineage, operation, content, lost, warm, replicas,
+        copies, is_scheduled, life, created_at,
+    }
+    struct Content {
+        base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,
+        stream_bytes, stream_checksum, layer_bytes, safety, report,
+    }
+    enum Safety { 0: Memory, 1: Disk(checksums) }
+    struct Checksums { base, layers }
+    enum CaptureMode { 0: Auto, 1: Paused, 2: Live }
+    struct CaptureReport {
+        pause_us, agent_pause_us, ahead_us, stop_us, disk_us, devices_us, scan_us, copy_us, cont_us, write_us, rounds,
+        ahead_bytes, paused_bytes, new_base, live, note,
+    }
 }

@@ -1,161 +1,17 @@
-//! VMs: specification, desired state and reported state.
+//! VMs: desired state and reported state.
 
-use super::{DeviceRequest, FileId, Labels, Layers, Life, Millis};
-use crate::state::{
-    ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
-    loads::{memory_of_boot, memory_of_fork},
-    owners::{Captured, Ownership},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
-/// How guest code is executed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Accelerator {
-    /// The best accelerator of the host.
-    Auto,
-    /// KVM.
-    Kvm,
-    /// TCG, QEMU's software emulation.
-    Tcg,
-}
-
-/// The QEMU machine types in use.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Machine {
-    /// `microvm`: virtio-mmio devices, direct kernel boot.
-    Microvm,
-    /// `q35`: PCI devices, direct kernel boot.
-    Q35,
-}
-
-/// A VM's specification. A fork inherits its parent's.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct VmSpec {
-    /// The image that provides the initial disk and the kernel.
-    pub image: ImageId,
-    /// Number of virtual processors.
-    pub cpus: u32,
-    /// Guest memory in bytes.
-    pub memory_bytes: u64,
-    /// Disk size in bytes; 0 for no disk.
-    pub disk_bytes: u64,
-    /// The machine type.
-    pub machine: Machine,
-    /// The accelerator.
-    pub accelerator: Accelerator,
-    /// QEMU's CPU model. `None` selects the accelerator's best model.
-    pub cpu_model: Option<String>,
-    /// Appended to the image's kernel command line.
-    pub cmdline: String,
-    /// Resource limits of the QEMU process.
-    pub limits: Limits,
-    /// Whether the VM is restarted after an unrequested end.
-    pub restart: RestartPolicy,
-    /// The VM's network.
-    pub network: Network,
-    /// Guest TCP ports that the node forwards to. Sorted, without duplicates, never 0.
-    pub publish: Vec<u16>,
-    /// How many living VMs of the family may have been forked by guests. 0 forbids guests to fork.
-    pub self_fork: u32,
-    /// What happens to a fork when one of its setup steps fails.
-    pub unready: Unready,
-    /// Layers and devices.
-    pub attachments: Attachments,
-}
-
-impl VmSpec {
-    /// The image and all layers: a node needs their files to run the VM.
-    pub fn images(&self) -> impl Iterator<Item = ImageId> {
-        let layers = self.attachments.layers.slots.values().copied();
-        std::iter::once(self.image).chain(layers)
-    }
-
-    /// True if the VM needs devices of its host.
-    pub fn has_devices(&self) -> bool {
-        !self.attachments.devices.wanted.is_empty()
-    }
-
-    /// Estimated private memory of a fork whose stream has `stream_bytes`. A device needs a copy of every page.
-    pub fn memory_of_fork(&self, stream_bytes: u64) -> u64 {
-        match self.has_devices() {
-            true => memory_of_boot(self.memory_bytes),
-            false => memory_of_fork(self.memory_bytes, stream_bytes),
-        }
-    }
-}
-
-/// The part of a specification in which a fork can differ from its parent.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Attachments {
-    /// Application layers.
-    pub layers: Layers,
-    /// Devices of the host.
-    pub devices: DeviceRequest,
-}
-
-/// What a guest gets from cloud-init when it boots for the first time.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FirstBoot {
-    /// Public SSH keys of the system's default user.
-    pub ssh_keys: Vec<String>,
-    /// Password of the default user, hashed for crypt(3). Empty for none.
-    pub password: String,
-    /// The user's own data for cloud-init. Empty for none.
-    pub user_data: String,
-    /// Whether Forky Pig's agent is installed in the guest.
-    pub installs_agent: bool,
-}
-
-/// A VM's network. Networks are never shared between VMs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Network {
-    /// No network.
-    None,
-    /// QEMU's user-mode network: one per VM, inside its process on the host.
-    User {
-        /// Whether the guest may open connections to the outside.
-        egress: bool,
+use super::{FileId, FirstBoot, Labels, Life, Millis, Serving, VmSpec};
+use crate::{
+    layout::layouts,
+    state::{
+        ids::{NodeId, OperationId, SnapshotId, VmId},
+        loads::memory_of_boot,
+        owners::{Captured, Ownership},
+        problem::Problem,
     },
-}
-
-impl Default for Network {
-    fn default() -> Self {
-        Self::User { egress: true }
-    }
-}
-
-/// What happens to a fork when one of its setup steps fails. Setup steps give a fork its own identity (hostname, clock,
-/// keys) and run its hooks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Unready {
-    /// The fork runs anyway.
-    #[default]
-    Run,
-    /// The fork is held paused.
-    Hold,
-}
-
-/// Whether a VM is restarted after an unrequested end. A reboot requested by the guest is always carried out.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum RestartPolicy {
-    /// The VM stays stopped.
-    #[default]
-    Never,
-    /// The VM boots from its disk again, unless the guest powered off.
-    OnFailure,
-    /// The VM boots from its disk again, even if the guest powered off.
-    Always,
-}
-
-/// Resource limits of a QEMU process, guest and emulation together. `None` means no limit.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Limits {
-    /// Processor time in percent of one processor.
-    pub cpu_percent: Option<u32>,
-    /// Private memory in bytes. Memory shared with the VM's lineage does not count.
-    pub memory_bytes: Option<u64>,
-    /// Number of threads.
-    pub pids: Option<u32>,
-}
+};
 
 /// Where a VM's initial state comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -321,6 +177,22 @@ pub struct Vm {
     pub restored: Option<Restored>,
     /// The VM's group. Forking this VM alone creates a VM without a group.
     pub group: Option<InGroup>,
+    /// The host ports that forward to the VM's published ports, by guest port. The VM keeps them when it is restarted or
+    /// moved.
+    pub ports: BTreeMap<u16, NodePort>,
+    /// What the guest gets when it boots for the first time. Removed when the VM runs.
+    pub first_boot: Option<Arc<FirstBoot>>,
+    /// Public ports, sleep, and what makes the VM a sandbox.
+    pub serving: Arc<Serving>,
+}
+
+/// A host port that forwards to a VM's published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodePort {
+    /// The port number on the host.
+    pub port: u16,
+    /// True if a user chose the port. Such a port is never replaced by another.
+    pub chosen: bool,
 }
 
 /// What happens to a VM when its node is lost.
@@ -391,12 +263,11 @@ pub struct Place {
 }
 
 impl InGroup {
-    /// Explains why a group member cannot be moved. Completes a sentence that starts with the VM.
-    pub fn why_it_stays(&self) -> String {
-        format!(
-            "is in group {:?}, whose members stay on one node; a fork of it alone can be moved",
-            self.name
-        )
+    /// Explains why a group member cannot be moved.
+    pub fn why_it_stays(&self) -> Problem {
+        Problem::InGroup {
+            group: self.name.clone(),
+        }
     }
 }
 
@@ -452,6 +323,9 @@ impl Vm {
             ha: Ha::Off,
             restored: None,
             group: None,
+            ports: BTreeMap::new(),
+            first_boot: None,
+            serving: Arc::default(),
         }
     }
 
@@ -479,4 +353,28 @@ impl Vm {
     pub fn takes_a_place(&self) -> bool {
         self.by_guest && !matches!(self.phase, Phase::Stopped | Phase::Failed)
     }
+}
+
+layouts! {
+    enum Source { 0: Image, 1: Snapshot(id) }
+    enum Power { 0: Running, 1: Paused, 2: Stopped { force }, 3: Suspended }
+    enum Phase { 0: Pending, 1: Running, 2: Paused, 3: Stopped, 4: Failed, 5: Suspended, 6: Restarting }
+    enum EndCause {
+        0: Stopped, 1: Poweroff, 2: Reboot, 3: Panic, 4: Crash, 5: OutOfMemory, 6: BootFailed, 7: StartFailed,
+        8: HostLost, 9: Unseen, 10: Exited,
+    }
+    struct Ending { cause, detail, at, exit_code }
+    struct Vm {
+        id, name, ownership, node, spec, source, parent, labels, power, is_going_back, generation, boot, phase, reason,
+        reported_boot, ending, restarts, next_start, operation, created_at, settings, place, family, by_guest,
+        has_secrets, failed_steps, lineage, life, own_bytes, disk, schedule, next_snapshot, rests_from, ha, restored,
+        group;
+        1: ports in base, 2: first_boot in base, 3: serving in base,
+    }
+    struct NodePort { port, chosen }
+    enum Ha { 0: Off, 1: Arming, 2: Restore }
+    struct Restored { from, snapshot, captured_at, heard_at, at }
+    struct InGroup { id, name, number }
+    struct Schedule { every, keep, replicas }
+    struct Place { index, count }
 }

@@ -1,12 +1,9 @@
 //! Rules for names of objects and owners, and for keys of settings and secrets.
 
-use crate::state::{owners::EVERYONE, response::Rejection};
+use crate::state::{owners::EVERYONE, problem::Problem, response::Rejection};
 
 /// Maximum length of a name.
 pub const MAX_NAME: usize = 63;
-
-/// The rule for keys of settings and secrets, for messages.
-pub const KEY_RULE: &str = "1 to 63 of A-Z, a-z, 0-9 and _.-, beginning with a letter or _";
 
 /// True if a name matches `[a-z0-9][a-z0-9-]{0,62}`.
 pub fn is_valid(name: &str) -> bool {
@@ -24,10 +21,7 @@ pub fn check_name(field: &str, name: &str) -> Result<(), Rejection> {
     }
     Err(Rejection::InvalidField {
         field: field.to_owned(),
-        problem: format!(
-            "{} is not a name: 1 to 63 of a-z, 0-9 and -, beginning with a letter or digit",
-            shown(name)
-        ),
+        problem: Problem::BadName { shown: shown(name) },
     })
 }
 
@@ -39,11 +33,13 @@ pub fn check_owner(field: &str, owner: &str) -> Result<(), Rejection> {
     }
     Err(Rejection::InvalidField {
         field: field.to_owned(),
-        problem: format!("{EVERYONE:?} stands for all owners"),
+        problem: Problem::ReservedOwner {
+            name: owner.to_owned(),
+        },
     })
 }
 
-/// True if the key of a setting or secret follows [`KEY_RULE`].
+/// True if the key of a setting or secret follows [`super::KEY_RULE`].
 pub fn is_key(key: &str) -> bool {
     let first = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     let bytes = key.as_bytes();

@@ -5,8 +5,9 @@ use std::{ops::RangeInclusive, sync::Arc};
 use super::rules::MAX_NAME;
 use crate::state::{
     ids::{CertificateId, ImageId, LeaseId, MapId, OperationId, SnapshotId, TokenId, VmId},
+    kind::Kind,
     owners::{Actor, Owned},
-    response::{Kind, Rejection},
+    response::Rejection,
 };
 
 /// Maximum number of matches listed for an ambiguous name.

@@ -1,9 +1,9 @@
 //! Explains why a request does not fit.
 
-use std::{cmp::Reverse, collections::BinaryHeap, fmt};
+use std::{cmp::Reverse, collections::BinaryHeap};
 
 use super::{Host, Limit, Request};
-use crate::state::{command::Room, model::Accelerator};
+use crate::state::{command::Room, model::Accelerator, problem::Problem};
 
 /// Maximum number of nodes in an explanation.
 const LISTED: usize = 12;
@@ -14,7 +14,7 @@ pub struct Refusal {
     /// Number of VMs that do not fit.
     pub short: u32,
     /// One line for each node. Nodes that lack room come first.
-    pub reasons: Vec<String>,
+    pub reasons: Vec<Problem>,
 }
 
 /// Why a node cannot take any VM of a request, regardless of room.
@@ -57,27 +57,40 @@ pub enum Unfit<'a> {
     Has(&'a str),
 }
 
-impl fmt::Display for Unfit<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Unfit<'_> {
+    fn problem(self, node: String) -> Problem {
         match self {
-            Self::Offline => write!(f, "is offline"),
-            Self::Cordoned => write!(f, "is cordoned"),
-            Self::Unreported => write!(f, "has not reported what it can do yet"),
-            Self::NoDevices => write!(f, "has too few such devices released (`fpagent device ls`)"),
-            Self::NoQemu => write!(f, "has no usable QEMU"),
-            Self::Lacks(Accelerator::Auto) => write!(f, "has no accelerator, not even emulation"),
-            Self::Lacks(Accelerator::Kvm) => write!(f, "has no usable KVM"),
-            Self::Lacks(Accelerator::Tcg) => write!(f, "has no software emulation"),
-            Self::OtherQemu { has, wanted } => {
-                write!(f, "has QEMU {has}, and QEMU {wanted} captured it")
-            }
-            Self::OtherProcessor { has, wanted } => write!(
-                f,
-                "has another processor ({has}) than it was captured on ({wanted})"
-            ),
-            Self::Unlabelled { key, value } => write!(f, "has no label {key}={value}"),
-            Self::Has(what) if what.contains('=') => write!(f, "has a VM with {what}"),
-            Self::Has(what) => write!(f, "has VM {what}"),
+            Self::Offline => Problem::NodeOffline { node },
+            Self::Cordoned => Problem::NodeCordoned { node },
+            Self::Unreported => Problem::NodeUnreported { node },
+            Self::NoDevices => Problem::NodeWithoutDevices { node },
+            Self::NoQemu => Problem::NodeWithoutQemu { node },
+            Self::Lacks(Accelerator::Auto) => Problem::NodeWithoutAccelerator { node },
+            Self::Lacks(Accelerator::Kvm) => Problem::NodeWithoutKvm { node },
+            Self::Lacks(Accelerator::Tcg) => Problem::NodeWithoutTcg { node },
+            Self::OtherQemu { has, wanted } => Problem::NodeHasOtherQemu {
+                node,
+                has: has.to_owned(),
+                wanted: wanted.to_owned(),
+            },
+            Self::OtherProcessor { has, wanted } => Problem::NodeHasOtherProcessor {
+                node,
+                has: has.to_owned(),
+                wanted: wanted.to_owned(),
+            },
+            Self::Unlabelled { key, value } => Problem::NodeWithoutLabel {
+                node,
+                key: key.to_owned(),
+                value: value.to_owned(),
+            },
+            Self::Has(what) if what.contains('=') => Problem::NodeHasLabelledVm {
+                node,
+                label: what.to_owned(),
+            },
+            Self::Has(what) => Problem::NodeHasVm {
+                node,
+                vm: what.to_owned(),
+            },
         }
     }
 }
@@ -111,48 +124,45 @@ pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
     let telling = |number: &usize| !fit(number) || lacking[*number] > 0 || !lacks(number);
     order.retain(telling);
     let more = order.len().saturating_sub(LISTED);
-    let mut reasons: Vec<String> = order
+    let mut reasons: Vec<Problem> = order
         .iter()
         .take(LISTED)
         .map(|number| reason(request, &hosts[*number], most[*number].1, lacking[*number]))
         .collect();
     if more > 0 {
-        reasons.push(format!("and {more} more nodes"));
+        reasons.push(Problem::MoreNodes { count: more });
     }
     Refusal { short, reasons }
 }
 
-fn reason(request: &Request, host: &Host<'_>, limit: Limit, lacking: u32) -> String {
-    let (name, mib) = (host.name, |bytes: u64| bytes >> 20);
-    let each = request.memory_bytes.div_ceil(1 << 20);
+fn reason(request: &Request, host: &Host<'_>, limit: Limit, short: u32) -> Problem {
+    let (node, mib) = (host.name.to_owned(), |bytes: u64| bytes >> 20);
+    let each_mib = request.memory_bytes.div_ceil(1 << 20);
     match (host.unfit, limit) {
-        (Some(unfit), _) => format!("{name} {unfit}"),
-        (None, Limit::Promised) => format!(
-            "{name} memory {lacking} short ({each} MiB each; of {} MiB {} are promised{})",
-            mib(host.memory_bytes),
-            mib(host.load.promised_bytes()),
-            match host.shared_bytes {
-                0 => String::new(),
-                shared => format!(", {} to be shared", mib(shared)),
-            }
-        ),
-        (None, Limit::Memory) => format!(
-            "{name} memory {lacking} short ({each} MiB each; {} MiB are free beyond what is kept back{})",
-            mib(host.free_bytes().unwrap_or(0)),
+        (Some(unfit), _) => unfit.problem(node),
+        (None, Limit::Promised) => Problem::NodeMemoryPromised {
+            node,
+            short,
+            each_mib,
+            total_mib: mib(host.memory_bytes),
+            promised_mib: mib(host.load.promised_bytes()),
+            shared_mib: (host.shared_bytes > 0).then(|| mib(host.shared_bytes)),
+        },
+        (None, Limit::Memory) => Problem::NodeLacksMemory {
+            node,
+            short,
+            each_mib,
+            free_mib: mib(host.free_bytes().unwrap_or(0)),
             // A node reports 0 free memory also when it is under memory pressure.
-            match host.room {
-                Some(Room { memory_mib: 0, .. }) => ", or memory is short",
-                _ => "",
-            }
-        ),
-        (None, Limit::Disk) => format!(
-            "{name} disk {lacking} short ({} MiB are free beyond what is kept back; {} MiB have to be brought)",
-            mib(host.free_disk().unwrap_or(0)),
-            mib(host.disk_bytes),
-        ),
-        (None, Limit::Devices) => format!(
-            "{name} has no free devices for {lacking} (new VMs can wait with --device-wait)"
-        ),
-        (None, Limit::One) => format!("{name} takes one"),
+            reports_none: matches!(host.room, Some(Room { memory_mib: 0, .. })),
+        },
+        (None, Limit::Disk) => Problem::NodeLacksDisk {
+            node,
+            short,
+            free_mib: mib(host.free_disk().unwrap_or(0)),
+            needed_mib: mib(host.disk_bytes),
+        },
+        (None, Limit::Devices) => Problem::NodeLacksFreeDevices { node, short },
+        (None, Limit::One) => Problem::NodeTakesOne { node },
     }
 }

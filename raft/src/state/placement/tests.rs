@@ -4,6 +4,7 @@
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use super::*;
+use crate::state::response::texts;
 
 const MIB: u64 = 1 << 20;
 
@@ -56,7 +57,7 @@ fn count(hosts: &[Host<'_>], nodes: &[NodeId]) -> Vec<u32> {
 
 fn why_not(request: &Request, hosts: &[Host<'_>]) -> String {
     let Refusal { short, reasons } = places(request, hosts).unwrap_err();
-    format!("{short}: {}", reasons.join(", "))
+    format!("{short}: {}", texts(&reasons).join(", "))
 }
 
 #[test]
@@ -106,6 +107,7 @@ fn of_many_nodes_some_are_told_of() {
     });
     let Refusal { short, reasons } = places(&forks(7, Order::Spread), &hosts).unwrap_err();
     assert_eq!((short, reasons.len()), (7, 13));
+    let reasons = texts(&reasons);
     assert!(
         reasons[0].starts_with("node1 memory 7 short"),
         "{reasons:?}"

@@ -10,8 +10,8 @@ fn certificate(byte: u8) -> AuthorityCertificate {
     }
 }
 
-fn begin(old: u8, new: u8, is_compromised: bool) -> Command {
-    Command::ReplaceAuthority {
+fn begin(old: u8, new: u8, is_compromised: bool) -> ReplaceAuthority {
+    ReplaceAuthority {
         old: certificate(old),
         new: certificate(new),
         cross: vec![old, new],
@@ -19,8 +19,8 @@ fn begin(old: u8, new: u8, is_compromised: bool) -> Command {
     }
 }
 
-fn trust(node: NodeId, authority: u8, holds: u8) -> Command {
-    Command::ReportTrust {
+fn trust(node: NodeId, authority: u8, holds: u8) -> ReportTrust {
+    ReportTrust {
         node,
         trust: NodeTrust {
             key: [node as u8; 32],
@@ -30,15 +30,15 @@ fn trust(node: NodeId, authority: u8, holds: u8) -> Command {
     }
 }
 
-fn sign(number: u64, absent: &[NodeId]) -> Command {
-    Command::SignWithNewAuthority {
+fn sign(number: u64, absent: &[NodeId]) -> SignWithNewAuthority {
+    SignWithNewAuthority {
         number,
         absent: absent.to_vec(),
     }
 }
 
-fn issue(id: u128, name: &str, authority: u8, replace: bool) -> Command {
-    Command::IssueCertificate {
+fn issue(id: u128, name: &str, authority: u8, replace: bool) -> IssueCertificate {
+    IssueCertificate {
         id: CertificateId(id),
         name: name.into(),
         owner: name.into(),
@@ -49,8 +49,8 @@ fn issue(id: u128, name: &str, authority: u8, replace: bool) -> Command {
     }
 }
 
-fn token(id: u128, authority: u8) -> Command {
-    Command::CreateToken {
+fn token(id: u128, authority: u8) -> CreateToken {
+    CreateToken {
         id: TokenId(id),
         key_hash: [id as u8; 32],
         expires_at: 9_000,
@@ -58,8 +58,8 @@ fn token(id: u128, authority: u8) -> Command {
     }
 }
 
-fn finish(force: bool) -> Command {
-    Command::FinishAuthority { force }
+fn finish(force: bool) -> FinishAuthority {
+    FinishAuthority { force }
 }
 
 fn phase(world: &World) -> ReplacementPhase {
@@ -102,7 +102,7 @@ fn it_goes_on_when_every_node_is_ready_and_ends_when_every_node_is_renewed() {
     let Rejection::InUse { dependents, .. } = world.refused(finish(false)) else {
         panic!("the refusal has another reason");
     };
-    assert_eq!(dependents, ["node n2"]);
+    assert_eq!(texts(&dependents), ["node n2"]);
     world.refused(begin(2, 3, false));
     world.ok(trust(2, 2, 2));
     world.ok(finish(false));
@@ -129,7 +129,7 @@ fn it_goes_on_when_every_node_is_ready_and_ends_when_every_node_is_renewed() {
 fn one_that_is_away_is_not_waited_for_and_is_given_up_by_force_only() {
     let mut world = world();
     let third = world.join("n3");
-    world.ok(Command::ReportNode {
+    world.ok(ReportNode {
         node: third,
         address: "h3:7000".into(),
         capacity: capacity(),
@@ -174,7 +174,7 @@ fn a_leaked_key_vouches_for_nobody_new() {
     world.refused(issue(2, "bob", 1, false));
     world.refused(token(2, 1));
     // Somebody with a stolen node certificate cannot take the node's place.
-    world.ok(Command::ReportTrust {
+    world.ok(ReportTrust {
         node: 2,
         trust: NodeTrust {
             key: [9; 32],

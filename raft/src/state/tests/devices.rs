@@ -21,11 +21,11 @@ fn world() -> World {
     let mut world = World::new();
     world.state.version = 2;
     for node in [1, 2] {
-        world.ok(Command::ReportDevices {
+        world.ok(ReportDevices {
             node,
             all: vec![gpu()],
         });
-        world.ok(Command::ReleaseDevice {
+        world.ok(ReleaseDevice {
             node: node.to_string(),
             address: "01:00.0".into(),
             name: "large".into(),
@@ -36,19 +36,14 @@ fn world() -> World {
 
 fn create(world: &mut World, name: &str, word: &str, waits: bool) -> Outcome {
     let mut command = world.vm(name);
-    if let Command::CreateVm {
-        attach, machine, ..
-    } = &mut command
-    {
-        (attach.devices, attach.waits_for_devices) = (Some(vec![word.into()]), waits);
-        *machine = Machine::Q35;
-    }
+    (command.attach.devices, command.attach.waits_for_devices) = (Some(vec![word.into()]), waits);
+    command.spec.machine = Machine::Q35;
     world.apply(command)
 }
 
 fn start_move(world: &mut World, vm: &str) -> Outcome {
     let (operation, expires_at) = (OperationId(world.id()), world.now + 60_000);
-    world.apply(Command::MoveVm {
+    world.apply(MoveVm {
         operation,
         vm: vm.into(),
         node: None,
@@ -59,7 +54,7 @@ fn start_move(world: &mut World, vm: &str) -> Outcome {
 
 /// The name of the VM that has the device of each node.
 fn holders(world: &World) -> Vec<&str> {
-    let all = world.state.released.values();
+    let all = world.state.all_released().map(|(_, released)| released);
     all.map(|one| one.vm.map_or("", |vm| &world.state.vms[&vm].name))
         .collect()
 }
@@ -94,7 +89,7 @@ fn the_oldest_waiting_vm_gets_the_next_device_on_any_node() {
             .to_string()
             .contains("not free")
     );
-    world.wrong_state(Command::ReclaimDevice {
+    world.wrong_state(ReclaimDevice {
         node: "n1".into(),
         address: gpu().address,
     });
@@ -124,7 +119,7 @@ fn forks_and_moves_take_the_device_of_another_node() {
 fn another_model_at_a_released_address_is_not_released() {
     let mut world = world();
     for node in [1, 2] {
-        world.ok(Command::ReportDevices {
+        world.ok(ReportDevices {
             node,
             all: vec![HostDevice {
                 ids: "1002:0002".into(),
@@ -133,7 +128,7 @@ fn another_model_at_a_released_address_is_not_released() {
         });
     }
     assert!(create(&mut world, "a", "gpu", false).is_err());
-    world.ok(Command::ReportDevices {
+    world.ok(ReportDevices {
         node: 2,
         all: vec![gpu()],
     });

@@ -24,7 +24,7 @@ impl World {
     }
 
     fn share_vm(&mut self, vm: &str, with: &str, stop: bool) {
-        self.ok(Command::Share {
+        self.ok(Share {
             object: ObjectName::Vm(vm.into()),
             with: Some(with.into()),
             stop,
@@ -103,14 +103,12 @@ fn a_drained_node_is_told_when_nothing_is_left_there() {
     let mut world = World::new();
     let position = world.position();
     world.drain("n2");
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n2".into(),
         schedulable: true,
     });
     let mut create = world.vm("a");
-    if let Command::CreateVm { node, .. } = &mut create {
-        *node = Some("n2".into());
-    }
+    create.node = Some("n2".into());
     world.ok(create);
     world.drain("n2");
     world.delete("a");
@@ -137,13 +135,14 @@ fn another_kind_of_drain_in_the_same_millisecond_is_told_from_version_2_on() {
             request: None,
             by: Actor::cluster(),
             now: 5_000,
-            command: Command::DrainNode {
+            command: DrainNode {
                 node: "n2".into(),
                 voters: Vec::new(),
                 silent: Vec::new(),
                 force: true,
                 rest,
-            },
+            }
+            .into(),
         };
         apply(&mut world.state, &drain(true)).unwrap();
         let position = world.position();
@@ -203,7 +202,7 @@ fn what_is_anothers_did_not_happen() {
 
 impl World {
     fn share_image(&mut self) {
-        self.ok(Command::Share {
+        self.ok(Share {
             object: ObjectName::Image("tiny".into()),
             with: None,
             stop: false,
@@ -214,7 +213,7 @@ impl World {
 #[test]
 fn the_newest_are_kept_and_a_position_before_them_is_refused() {
     let mut world = World::new();
-    let label = |number: usize| Command::LabelNode {
+    let label = |number: usize| LabelNode {
         node: "n1".into(),
         set: Labels::from([("n".into(), number.to_string())]),
         remove: Vec::new(),
@@ -224,7 +223,7 @@ fn the_newest_are_kept_and_a_position_before_them_is_refused() {
             request: None,
             by: Actor::cluster(),
             now: 1,
-            command: label(number),
+            command: label(number).into(),
         };
         apply(&mut world.state, &proposal).unwrap();
         assert!(world.state.events.is_sound());

@@ -6,10 +6,7 @@ impl World {
     /// Creates a running VM whose family may have `most` VMs made by guests.
     fn founder(&mut self, name: &str, most: u32) -> VmId {
         let mut command = self.vm(name);
-        let Command::CreateVm { self_fork, .. } = &mut command else {
-            panic!()
-        };
-        *self_fork = most;
+        command.spec.self_fork = most;
         self.ok(command);
         let id = self.find(name).id;
         self.report(id, Phase::Running);
@@ -17,12 +14,9 @@ impl World {
     }
 
     /// A guest's request to fork its own VM.
-    fn guests_fork(&mut self, vm: &str, count: u32) -> Command {
+    fn guests_fork(&mut self, vm: &str, count: u32) -> Fork {
         let mut command = self.fork_command(ForkSource::Vm(vm.into()), count, None);
-        let Command::Fork { by_guest, .. } = &mut command else {
-            panic!()
-        };
-        *by_guest = true;
+        command.by_guest = true;
         command
     }
 
@@ -39,7 +33,7 @@ impl World {
     fn no_room(&mut self, vm: &str, count: u32) -> String {
         let command = self.guests_fork(vm, count);
         match self.refused(command) {
-            Rejection::NoCapacity { reasons, .. } => reasons.join(";"),
+            Rejection::NoCapacity { reasons, .. } => texts(&reasons).join(";"),
             other => panic!("{other}"),
         }
     }
@@ -88,7 +82,7 @@ fn what_ended_or_is_gone_gives_its_place_back() {
         let operation = world.begun(command);
         // A fork that is still in progress counts.
         world.no_room("a", 1);
-        world.ok(Command::FailOperation {
+        world.ok(FailOperation {
             operation,
             reason: "x".into(),
             cancelled: false,
@@ -134,10 +128,7 @@ fn forks_of_a_members_snapshot_are_of_its_family() {
 
     // A guest may fork its running VM, but not a snapshot of it.
     let mut command = world.fork_command(source, 1, None);
-    let Command::Fork { by_guest, .. } = &mut command else {
-        panic!()
-    };
-    *by_guest = true;
+    command.by_guest = true;
     assert_eq!(world.invalid(command), "source");
 }
 
@@ -164,14 +155,11 @@ fn a_reset_vm_has_its_new_specs_family() {
     let operation = world.capture("a", Some("gold"));
     world.ready(operation);
     let mut command = world.vm("b");
-    let Command::CreateVm { node, .. } = &mut command else {
-        panic!()
-    };
-    *node = Some("n1".into());
+    command.node = Some("n1".into());
     world.ok(command);
     let id = world.find("b").id;
     world.report(id, Phase::Running);
-    let reset = Command::ResetVm {
+    let reset = ResetVm {
         operation: OperationId(world.id()),
         vm: "b".into(),
         to: Some(("gold".into(), None)),

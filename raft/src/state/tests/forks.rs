@@ -154,7 +154,7 @@ fn a_snapshot_is_forked_once_it_is_ready() {
         (None, made.snapshot(), 1)
     );
     assert_eq!(names_of(&world, operation), ["a-1", "a-2"]);
-    world.wrong_state(Command::SnapshotReady {
+    world.wrong_state(SnapshotReady {
         operation,
         content: content(operation),
     });
@@ -192,10 +192,7 @@ fn a_paused_fork_and_a_cordoned_node() {
     let mut world = World::new();
     world.running("a");
     let mut command = world.fork_command(ForkSource::Vm("a".into()), 1, None);
-    let Command::Fork { paused, .. } = &mut command else {
-        panic!()
-    };
-    *paused = true;
+    command.paused = true;
     let operation = world.begun(command);
     world.ready(operation);
     world.children(operation, &[(0, "")]);
@@ -204,7 +201,7 @@ fn a_paused_fork_and_a_cordoned_node() {
         (Power::Paused, Phase::Paused)
     );
 
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n1".into(),
         schedulable: false,
     });
@@ -241,7 +238,7 @@ fn ready_twice_is_ready_once() {
         base_bytes: 1,
         ..content(operation)
     };
-    world.wrong_state(Command::SnapshotReady {
+    world.wrong_state(SnapshotReady {
         operation,
         content: other,
     });
@@ -252,7 +249,7 @@ fn the_first_end_wins() {
     let mut world = World::new();
     world.running("a");
     let operation = world.fork("a", 1, None);
-    let fail = || Command::FailOperation {
+    let fail = || FailOperation {
         operation,
         reason: "node lost".into(),
         cancelled: false,
@@ -264,17 +261,17 @@ fn the_first_end_wins() {
     };
     assert_eq!(state_of(&world, operation), failed);
     let before = world.state.clone();
-    world.wrong_state(Command::SnapshotReady {
+    world.wrong_state(SnapshotReady {
         operation,
         content: content(operation),
     });
     world.children(operation, &[(0, "")]);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "again".into(),
         cancelled: true,
     });
-    world.ok(Command::CancelOperation {
+    world.ok(CancelOperation {
         operation: operation.to_string(),
     });
     assert_eq!(world.state, before);
@@ -282,7 +279,7 @@ fn the_first_end_wins() {
     let operation = world.fork("a", 1, None);
     world.ready(operation);
     world.children(operation, &[(0, "")]);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "late".into(),
         cancelled: false,
@@ -296,11 +293,11 @@ fn an_operation_is_cancelled_by_request() {
     let mut world = World::new();
     world.running("a");
     let operation = world.capture("a", None);
-    world.ok(Command::CancelOperation {
+    world.ok(CancelOperation {
         operation: operation.to_string(),
     });
     assert!(world.state.operations[&operation].cancel_requested);
-    let nothing = Command::CancelOperation {
+    let nothing = CancelOperation {
         operation: "01ZZZ".into(),
     };
     assert!(matches!(
@@ -331,7 +328,7 @@ fn ended_operations_are_bounded() {
     let mut ended = Vec::new();
     for _ in 0..KEPT_OPERATIONS + 5 {
         let operation = world.capture("a", None);
-        world.ok(Command::FailOperation {
+        world.ok(FailOperation {
             operation,
             reason: "x".into(),
             cancelled: false,
@@ -354,24 +351,15 @@ fn ids_of_operations() {
     world.running("a");
     let mut used = world.fork_command(ForkSource::Vm("a".into()), 2, None);
     world.ok(used.clone());
-    let Command::Fork { operation, .. } = &mut used else {
-        panic!()
-    };
-    let first = *operation;
+    let first = used.operation;
     world.wrong_state(used.clone());
-    let Command::Fork { operation, .. } = &mut used else {
-        panic!()
-    };
-    operation.0 += 1;
+    used.operation.0 += 1;
     assert_eq!(world.invalid(used.clone()), "operation");
     // The operation's record is gone, but one of its children still exists.
     world.ready(first);
     world.children(first, &[(0, ""), (1, "")]);
     world.state.operations.remove(&first);
-    let Command::Fork { operation, .. } = &mut used else {
-        panic!()
-    };
-    *operation = first;
+    used.operation = first;
     world.wrong_state(used);
 }
 
@@ -388,7 +376,7 @@ fn tagging() {
             name: "gold".into()
         }
     );
-    let tag = |id: OperationId, name: &str| Command::TagSnapshot {
+    let tag = |id: OperationId, name: &str| TagSnapshot {
         snapshot: id.snapshot().to_string(),
         name: name.into(),
     };
@@ -412,7 +400,7 @@ fn forks_of_a_snapshot_are_kept_ready() {
     let mut world = World::new();
     world.running("a");
     let operation = world.capture("a", Some("gold"));
-    let warm = |name: &str, count| Command::WarmSnapshot {
+    let warm = |name: &str, count| WarmSnapshot {
         snapshot: name.into(),
         vm: Some("a".into()),
         count,

@@ -4,19 +4,11 @@ use super::*;
 
 impl World {
     /// The command that creates a VM in a group.
-    fn of_group(&mut self, name: &str, group: &str) -> Command {
+    fn of_group(&mut self, name: &str, group: &str) -> CreateVm {
         let mut command = self.vm(name);
-        let Command::CreateVm {
-            group: of,
-            memory_bytes,
-            ..
-        } = &mut command
-        else {
-            panic!()
-        };
-        *of = Some(group.to_owned());
+        command.group = Some(group.to_owned());
         // Small enough for sixteen VMs on a node.
-        *memory_bytes = 64 * MIB;
+        command.spec.memory_bytes = 64 * MIB;
         command
     }
 
@@ -29,8 +21,8 @@ impl World {
         id
     }
 
-    fn group_fork(&mut self, group: &str, count: u32, name: Option<&str>) -> Command {
-        Command::ForkGroup {
+    fn group_fork(&mut self, group: &str, count: u32, name: Option<&str>) -> ForkGroup {
+        ForkGroup {
             operation: OperationId(self.id()),
             group: group.into(),
             count,
@@ -55,7 +47,7 @@ impl World {
 
     /// Reports the captures of all members.
     fn all_ready(&mut self, parts: &[OperationId]) {
-        self.ok(Command::GroupCaptured {
+        self.ok(GroupCaptured {
             captured: parts.iter().map(|id| (*id, content(*id))).collect(),
         });
     }
@@ -74,9 +66,7 @@ impl World {
 fn members_live_together_and_have_numbers_of_their_own() {
     let mut world = World::new();
     let mut on_second = world.of_group("db", "app");
-    if let Command::CreateVm { node, .. } = &mut on_second {
-        *node = Some("n2".into());
-    }
+    on_second.node = Some("n2".into());
     world.ok(on_second);
     // Without the group, the planner would choose node 1.
     let web = world.member("web", "app");
@@ -94,13 +84,11 @@ fn members_live_together_and_have_numbers_of_their_own() {
     );
 
     let mut elsewhere = world.of_group("x", "app");
-    if let Command::CreateVm { node, .. } = &mut elsewhere {
-        *node = Some("n1".into());
-    }
+    elsewhere.node = Some("n1".into());
     match world.refused(elsewhere) {
         Rejection::InvalidField { field, problem } => {
             assert_eq!(field, "node");
-            assert!(problem.contains("n2"), "{problem}");
+            assert!(problem.to_string().contains("n2"), "{problem}");
         }
         other => panic!("{other}"),
     }
@@ -126,7 +114,7 @@ fn a_group_has_so_many_members() {
     match world.refused(more) {
         Rejection::WrongState { kind, problem, .. } => {
             assert_eq!(kind, Kind::Group);
-            assert!(problem.contains("16"), "{problem}");
+            assert!(problem.to_string().contains("16"), "{problem}");
         }
         other => panic!("{other}"),
     }
@@ -158,14 +146,14 @@ fn a_fork_makes_whole_copies() {
     assert_eq!((db.node, web.node), (1, 1));
 
     // The capture of a single member is not accepted.
-    world.wrong_state(Command::SnapshotReady {
+    world.wrong_state(SnapshotReady {
         operation: parts[0],
         content: content(parts[0]),
     });
     let one = vec![(parts[0], content(parts[0]))];
-    world.refused(Command::GroupCaptured { captured: one });
+    world.refused(GroupCaptured { captured: one });
     world.all_ready(&parts);
-    world.ok(Command::ReportGroup {
+    world.ok(ReportGroup {
         results: vec![(parts[0], vec![(0, result("")), (1, result("no memory"))])],
     });
     assert!(
@@ -174,7 +162,7 @@ fn a_fork_makes_whole_copies() {
             .iter()
             .all(|state| *state == OperationState::Open)
     );
-    world.ok(Command::ReportGroup {
+    world.ok(ReportGroup {
         results: vec![(parts[1], vec![(0, result("")), (1, result("no memory"))])],
     });
     let complete = |state: &OperationState| *state == OperationState::Complete;
@@ -201,7 +189,7 @@ fn a_fork_fails_as_a_whole() {
     world.member("db", "app");
     let web = world.member("web", "app");
     let parts = world.fork_group("app", 2, None);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation: parts[1],
         reason: "member web could not be captured".into(),
         cancelled: false,
@@ -212,12 +200,12 @@ fn a_fork_fails_as_a_whole() {
     assert!(world.state.snapshots.is_empty());
 
     let parts = world.fork_group("app", 1, None);
-    world.ok(Command::CancelOperation {
+    world.ok(CancelOperation {
         operation: parts[1].to_string(),
     });
     let asked = |id: &OperationId| world.state.operations[id].cancel_requested;
     assert!(parts.iter().all(asked));
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation: parts[0],
         reason: "it was cancelled".into(),
         cancelled: true,
@@ -235,21 +223,19 @@ fn what_has_no_room_is_refused_as_a_whole() {
     world.member("db", "app");
     world.member("web", "app");
     let mut many = world.group_fork("app", 100, None);
-    if let Command::ForkGroup { candidates, .. } = &mut many {
-        // Enough room for the forks of one member, but not of both.
-        *candidates = vec![Candidate {
-            node: 1,
-            room: Some(Room {
-                memory_mib: 2_500,
-                disk_mib: 1_000_000,
-            }),
-        }];
-    }
+    // Enough room for the forks of one member, but not of both.
+    many.candidates = vec![Candidate {
+        node: 1,
+        room: Some(Room {
+            memory_mib: 2_500,
+            disk_mib: 1_000_000,
+        }),
+    }];
     match world.refused(many) {
         Rejection::NoCapacity { wanted, .. } => assert_eq!(wanted, 100),
         other => panic!("{other}"),
     }
-    world.ok(Command::SetQuota {
+    world.ok(SetQuota {
         owner: world.by.owner.clone(),
         quota: Quota {
             vms: Some(5),
@@ -291,7 +277,7 @@ fn what_parts_a_member_from_the_others_is_refused() {
     world.member("db", "app");
     world.member("web", "app");
     let operation = OperationId(world.id());
-    let moved = world.refused(Command::MoveVm {
+    let moved = world.refused(MoveVm {
         operation,
         vm: "db".into(),
         node: None,
@@ -302,7 +288,7 @@ fn what_parts_a_member_from_the_others_is_refused() {
 
     let captured = world.capture("web", Some("then"));
     world.ready(captured);
-    let reset = |vm: &str, operation| Command::ResetVm {
+    let reset = |vm: &str, operation| ResetVm {
         operation,
         vm: vm.into(),
         to: Some(("then".into(), None)),
@@ -335,7 +321,7 @@ fn a_group_is_its_owners() {
     assert!(not_there(world.refused(fork)));
     let fork = world.group_fork("ann/app", 1, None);
     assert!(not_there(world.refused(fork)));
-    assert!(not_there(world.refused(Command::DeleteGroup {
+    assert!(not_there(world.refused(DeleteGroup {
         group: "app".into(),
         force: true,
     })));
@@ -344,7 +330,7 @@ fn a_group_is_its_owners() {
     let parts = world.fork_group("app", 1, None);
     let copy = &world.state.vms[&parts[0].child(0)];
     assert_eq!(copy.ownership.owner, "carol");
-    world.ok(Command::DeleteGroup {
+    world.ok(DeleteGroup {
         group: "ann/app".into(),
         force: true,
     });

@@ -8,15 +8,7 @@ fn world() -> (World, VmId, OperationId) {
     world.join("n3");
     world.report_capacity(3, capacity());
     let mut create = world.vm("a");
-    if let Command::CreateVm {
-        node,
-        candidates,
-        ha,
-        ..
-    } = &mut create
-    {
-        (*node, *ha, *candidates) = (Some("n1".to_owned()), true, online(1..=3));
-    }
+    (create.node, create.ha, create.candidates) = (Some("n1".to_owned()), true, online(1..=3));
     world.ok(create);
     let id = world.find("a").id;
     world.report(id, Phase::Running);
@@ -31,17 +23,17 @@ impl World {
         let operation = self.capture("a", None);
         self.ready(operation);
         let snapshot = operation.snapshot();
-        self.ok(Command::TagSnapshot {
+        self.ok(TagSnapshot {
             snapshot: snapshot.to_string(),
             name: format!("s{}", self.now),
         });
-        self.ok(Command::HoldSnapshot { snapshot, node });
+        self.ok(HoldSnapshot { snapshot, node });
         operation
     }
 
     fn lose(&mut self, node: NodeId, rest: impl IntoIterator<Item = NodeId>) {
         self.now += 10_000;
-        self.ok(Command::RestoreVms {
+        self.ok(RestoreVms {
             node,
             silent_for: 7_000,
             candidates: online(rest),
@@ -49,7 +41,7 @@ impl World {
     }
 
     fn protect(&mut self, ha: bool) {
-        self.ok(Command::ProtectVm {
+        self.ok(ProtectVm {
             vm: "a".into(),
             snapshots: None,
             ha: Some(ha),
@@ -77,7 +69,7 @@ fn it_goes_on_where_its_newest_moment_is() {
     assert_eq!(left.nodes, [1].into());
     assert!(!world.state.would_restore(1, &online([2, 3])));
     // Reports from the old node are ignored.
-    let said = world.apply(Command::ReportVms {
+    let said = world.apply(ReportVms {
         node: 1,
         reports: vec![report(vm, before.boot, Phase::Failed)],
     });
@@ -100,7 +92,7 @@ fn it_goes_on_where_its_newest_moment_is() {
         3,
         "both other nodes still have files of the VM"
     );
-    world.ok(Command::Purged {
+    world.ok(Purged {
         node: 1,
         objects: vec![ObjectId::Left(vm)],
     });
@@ -134,7 +126,7 @@ fn only_what_is_meant_and_can_be_is_restored() {
         with(&|world| {
             rearm(world);
             let vms = vec![vm];
-            world.ok(Command::GuardVms { node, vms });
+            world.ok(GuardVms { node, vms });
         })
     };
     assert_eq!((guarded_by(1), guarded_by(2)), (2, 1));
@@ -146,7 +138,7 @@ fn only_what_is_meant_and_can_be_is_restored() {
     };
     assert_eq!(with(&stop), 1);
     let cordon = |world: &mut World| {
-        world.ok(Command::CordonNode {
+        world.ok(CordonNode {
             node: "n2".into(),
             schedulable: false,
         });
@@ -157,7 +149,7 @@ fn only_what_is_meant_and_can_be_is_restored() {
 #[test]
 fn nothing_to_change_is_no_change() {
     let (mut world, ..) = world();
-    let nothing = Command::ProtectVm {
+    let nothing = ProtectVm {
         vm: "a".into(),
         snapshots: None,
         ha: None,
@@ -201,7 +193,7 @@ fn what_it_could_be_restored_from_is_known() {
         Some(first.snapshot()),
         "only its own node holds the newer snapshot"
     );
-    world.ok(Command::HoldSnapshot {
+    world.ok(HoldSnapshot {
         snapshot: second.snapshot(),
         node: 3,
     });

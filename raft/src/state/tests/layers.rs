@@ -8,18 +8,16 @@ fn world() -> World {
     world.state.version = 2;
     for number in 0..=MAX_LAYERS {
         let mut import = world.image(&format!("v{number}"));
-        if let Command::ImportImage { is_layer, .. } = &mut import {
-            *is_layer = true;
-        }
+        import.is_layer = true;
         world.ok(import);
     }
     world.running("a");
     world
 }
 
-fn mount(path: &str, layers: &str) -> Command {
+fn mount(path: &str, layers: &str) -> SetLayers {
     let layers = layers.split_whitespace().map(str::to_owned).collect();
-    Command::SetLayers {
+    SetLayers {
         vm: "a".into(),
         to: vec![MountRequest {
             path: path.into(),
@@ -30,24 +28,22 @@ fn mount(path: &str, layers: &str) -> Command {
 }
 
 /// The report of a guest that has the VM's present mounts, and still uses these slots.
-fn mounted(world: &World, used: &[u32]) -> Command {
+fn mounted(world: &World, used: &[u32]) -> ReportLayers {
     let vm = world.find("a");
     let mounts = vm.spec.attachments.layers.mounts.clone();
-    Command::ReportLayers {
-        report: LayersReport {
-            vm: vm.id,
-            boot: vm.boot,
-            mounts,
-            used: used.into(),
-            problem: String::new(),
-        },
+    ReportLayers {
+        vm: vm.id,
+        boot: vm.boot,
+        mounts,
+        used: used.into(),
+        problem: String::new(),
     }
 }
 
 #[test]
 fn a_replaced_layer_stays_until_the_guest_has_given_it_up() {
     let mut world = world();
-    let delete = Command::DeleteImage { image: "v1".into() };
+    let delete = DeleteImage { image: "v1".into() };
     world.ok(mount("/app", "v1"));
     let outdated = mounted(&world, &[]);
     world.ok(mount("/app", "v2"));

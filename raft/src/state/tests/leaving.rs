@@ -5,18 +5,15 @@ use super::*;
 /// Creates a running VM on `node`.
 fn running_on(world: &mut World, node: &str, name: &str) -> VmId {
     let mut command = world.vm(name);
-    let Command::CreateVm { node: asked, .. } = &mut command else {
-        panic!()
-    };
-    *asked = Some(node.into());
+    command.node = Some(node.into());
     world.ok(command);
     let id = world.find(name).id;
     world.report(id, Phase::Running);
     id
 }
 
-fn delete(node: &str, force: bool) -> Command {
-    Command::DeleteNode {
+fn delete(node: &str, force: bool) -> DeleteNode {
+    DeleteNode {
         node: node.into(),
         force,
     }
@@ -24,7 +21,7 @@ fn delete(node: &str, force: bool) -> Command {
 
 fn token(world: &mut World, byte: u8, life: Millis) -> [u8; 32] {
     let (id, key_hash) = (TokenId(world.id()), [byte; 32]);
-    world.ok(Command::CreateToken {
+    world.ok(CreateToken {
         id,
         key_hash,
         expires_at: world.now + life,
@@ -33,13 +30,14 @@ fn token(world: &mut World, byte: u8, life: Millis) -> [u8; 32] {
     key_hash
 }
 
-fn join(world: &World, key_hash: [u8; 32], name: &str) -> Command {
-    Command::Join {
+fn join(world: &World, key_hash: [u8; 32], name: &str) -> Join {
+    Join {
         key_hash,
         name: name.into(),
         address: format!("{name}:7000"),
         newest_version: 1,
         start_by: world.now + 100,
+        features: Default::default(),
     }
 }
 
@@ -69,18 +67,22 @@ fn what_only_a_node_has_is_in_its_way() {
     running_on(&mut world, "n1", "a");
     let operation = world.capture("a", Some("gold"));
     world.ready(operation);
-    let in_use = |dependents: &[&str]| Rejection::InUse {
+    let in_use = |dependents: &[(Kind, &str)]| Rejection::InUse {
         kind: Kind::Node,
         name: "n1".into(),
-        dependents: dependents.iter().map(|&text| text.to_owned()).collect(),
+        dependents: dependents.iter().copied().map(dependent).collect(),
     };
-    let all = ["VM a", "snapshot gold", "image tiny"];
+    let all = [
+        (Kind::Vm, "a"),
+        (Kind::Snapshot, "gold"),
+        (Kind::Image, "tiny"),
+    ];
     assert_eq!(world.refused(delete("n1", false)), in_use(&all));
     let image = names::image(&world.state, &world.by, "tiny").unwrap().id;
-    world.ok(Command::ReportImage { image, node: 2 });
+    world.ok(ReportImage { image, node: 2 });
     assert_eq!(world.refused(delete("n1", false)), in_use(&all[..2]));
     world.delete("a");
-    world.ok(Command::DeleteSnapshot {
+    world.ok(DeleteSnapshot {
         snapshot: "gold".into(),
     });
     world.ok(delete("1", false));
@@ -101,10 +103,7 @@ fn what_is_given_up_with_a_node_is_told() {
     world.ready(fork);
     world.children(fork, &[(0, "")]);
     let mut image = world.image("other");
-    let Command::ImportImage { node, .. } = &mut image else {
-        panic!()
-    };
-    *node = 2;
+    image.node = 2;
     world.ok(image);
     world.ok(delete("n2", true));
 
@@ -171,7 +170,7 @@ fn what_others_depend_on_stays_listed() {
     let lost = world.wrong_state(command);
     assert!(lost.contains("is lost"), "{lost}");
     world.delete("b");
-    world.ok(Command::DeleteImage {
+    world.ok(DeleteImage {
         image: "tiny".into(),
     });
 }
@@ -200,7 +199,7 @@ fn a_newcomer_that_tries_again_gets_another_number_until_it_has_started() {
     assert_eq!(world.ok(again.clone()), Response::Node(4));
     assert!(!world.state.nodes.contains_key(&3));
     assert_eq!(world.state.nodes[&4].start_by, Some(world.now + 500));
-    let report = |node| Command::ReportNode {
+    let report = |node| ReportNode {
         node,
         address: "h4:1".into(),
         capacity: capacity(),
@@ -220,13 +219,13 @@ fn a_newcomer_that_never_starts_is_forgotten() {
     let key = token(&mut world, 9, 50);
     let command = join(&world, key, "n3");
     world.ok(command);
-    world.ok(Command::ForgetNewcomers);
+    world.ok(ForgetNewcomers);
     assert!(
         world.state.nodes.contains_key(&3),
         "its deadline has not passed"
     );
     world.now += 100;
-    world.ok(Command::ForgetNewcomers);
+    world.ok(ForgetNewcomers);
     assert!(!world.state.nodes.contains_key(&3));
     assert_eq!(world.join("n3"), 4, "its name is free");
     assert!(
@@ -236,7 +235,7 @@ fn a_newcomer_that_never_starts_is_forgotten() {
 
     // Nodes that have started have no deadline.
     world.now += 1_000_000;
-    world.ok(Command::ForgetNewcomers);
+    world.ok(ForgetNewcomers);
     assert_eq!(world.state.nodes.keys().collect::<Vec<_>>(), [&1, &2]);
 }
 
@@ -244,10 +243,10 @@ fn a_newcomer_that_never_starts_is_forgotten() {
 fn a_join_that_is_withdrawn_gives_the_token_back() {
     let mut world = World::new();
     let key = token(&mut world, 9, 500);
-    world.ok(Command::WithdrawJoin { key_hash: key });
+    world.ok(WithdrawJoin { key_hash: key });
     let command = join(&world, key, "n3");
     world.ok(command);
-    world.ok(Command::WithdrawJoin { key_hash: key });
+    world.ok(WithdrawJoin { key_hash: key });
     assert_eq!(world.state.nodes.len(), 2);
     let other = join(&world, key, "n4");
     assert_eq!(
@@ -267,7 +266,7 @@ fn a_join_that_is_withdrawn_gives_the_token_back() {
 #[test]
 fn a_node_says_where_it_is() {
     let mut world = World::new();
-    let at = |node, address: &str| Command::MoveNode {
+    let at = |node, address: &str| MoveNode {
         node,
         address: address.into(),
     };

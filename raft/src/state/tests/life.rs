@@ -5,7 +5,7 @@ use super::*;
 impl World {
     fn lease(&mut self, ttl: Millis) -> LeaseId {
         let id = LeaseId(self.id());
-        match self.ok(Command::CreateLease { id, ttl }) {
+        match self.ok(CreateLease { id, ttl }) {
             Response::Lease(id) => id,
             other => panic!("{other:?}"),
         }
@@ -14,11 +14,8 @@ impl World {
     /// Creates a VM with this lifetime.
     fn kept(&mut self, name: &str, how_long: Life) -> VmId {
         let mut command = self.vm(name);
-        let Command::CreateVm { id, life, .. } = &mut command else {
-            unreachable!("it is a VM")
-        };
-        *life = how_long;
-        let id = *id;
+        command.life = how_long;
+        let id = command.id;
         self.ok(command);
         id
     }
@@ -26,17 +23,14 @@ impl World {
     /// Takes a snapshot with this lifetime.
     fn kept_snapshot(&mut self, vm: &str, name: Option<&str>, how_long: Life) -> OperationId {
         let mut command = self.capture_command(vm, name);
-        let Command::CreateSnapshot { life, .. } = &mut command else {
-            unreachable!("it is a capture")
-        };
-        *life = how_long;
+        command.life = how_long;
         self.begun(command)
     }
 
     /// Advances the time and deletes expired objects.
     fn pass(&mut self, time: Millis) {
         self.now += time;
-        self.ok(Command::Expire);
+        self.ok(Expire);
         assert!(self.state.overdue(self.now).is_empty());
     }
 
@@ -58,7 +52,7 @@ fn what_has_a_time_ends_with_it() {
     assert_eq!(world.buried(), ["a"], "its node must delete the files");
     assert!(!world.state.vms.contains_key(&a));
     // A lifetime can be set and removed later.
-    let set = |end| Command::SetLife {
+    let set = |end| SetLife {
         object: ObjectName::Vm("b".into()),
         life: end,
     };
@@ -69,7 +63,7 @@ fn what_has_a_time_ends_with_it() {
     world.ok(set(Life::Unbounded));
     world.pass(10_000);
     assert_eq!(world.names(), ["b"]);
-    let image = Command::SetLife {
+    let image = SetLife {
         object: ObjectName::Image("tiny".into()),
         life: Life::Unbounded,
     };
@@ -89,13 +83,11 @@ fn a_lease_keeps_things_while_it_is_renewed() {
         vm: None,
     };
     let mut fork = world.fork_command(snapshot, 2, Some("f"));
-    if let Command::Fork { life: kept, .. } = &mut fork {
-        *kept = life;
-    }
+    fork.life = life;
     let forked = world.begun(fork);
     world.children(forked, &[(0, ""), (1, "")]);
     world.pass(9_000);
-    let renew = Command::RenewLease {
+    let renew = RenewLease {
         lease: lease.to_string(),
     };
     world.ok(renew.clone());
@@ -120,9 +112,7 @@ fn a_lease_keeps_things_while_it_is_renewed() {
     ));
     // A VM cannot be bound to a lease that has ended.
     let mut late = world.vm("late");
-    if let Command::CreateVm { life: kept, .. } = &mut late {
-        *kept = life;
-    }
+    late.life = life;
     assert!(matches!(world.refused(late), Rejection::NotFound { .. }));
 }
 
@@ -131,11 +121,11 @@ fn a_lease_is_ended_at_once_and_is_its_owners() {
     let mut world = World::new();
     for ttl in [9_999, 24 * 3_600_000 + 1] {
         let id = LeaseId(world.id());
-        assert_eq!(world.invalid(Command::CreateLease { id, ttl }), "ttl");
+        assert_eq!(world.invalid(CreateLease { id, ttl }), "ttl");
     }
     let lease = world.lease(10_000);
     world.kept("a", Life::Leased(lease));
-    let end = Command::EndLease {
+    let end = EndLease {
         lease: lease.to_string(),
     };
     let admin = std::mem::replace(&mut world.by, Actor::user("bob"));
@@ -144,7 +134,7 @@ fn a_lease_is_ended_at_once_and_is_its_owners() {
     // An administrator can see Bob's lease but cannot bind other owners' objects to it.
     let bobs = world.lease(10_000);
     world.by = admin;
-    let theirs = Command::SetLife {
+    let theirs = SetLife {
         object: ObjectName::Vm("a".into()),
         life: Life::Leased(bobs),
     };
@@ -188,14 +178,12 @@ fn a_snapshot_whose_time_is_over_goes_with_the_last_that_needs_it() {
 fn what_waits_for_a_node_that_is_gone_goes_on_without_it() {
     let mut world = World::new();
     world.running("a");
-    let close = |node| Command::CloseParts {
+    let close = |node| CloseParts {
         node,
         reason: "node n2 is silent".into(),
     };
     let mut spread = world.fork_command(ForkSource::Vm("a".into()), 2, Some("f"));
-    if let Command::Fork { placing, .. } = &mut spread {
-        *placing = Placing::Spread;
-    }
+    spread.placing = Placing::Spread;
     let forked = world.begun(spread);
     world.ready(forked);
     world.children(forked, &[(0, "")]);

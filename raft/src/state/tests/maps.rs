@@ -4,12 +4,12 @@ use super::*;
 
 impl World {
     /// The command that starts a map of `source`.
-    pub(super) fn map_of(&mut self, source: ForkSource) -> Command {
+    pub(super) fn map_of(&mut self, source: ForkSource) -> StartMap {
         self.map_command(source, map_job())
     }
 
-    fn map_command(&mut self, source: ForkSource, job: MapJob) -> Command {
-        Command::StartMap {
+    fn map_command(&mut self, source: ForkSource, job: MapJob) -> StartMap {
+        StartMap {
             id: MapId(self.id()),
             name: None,
             asker: None,
@@ -32,7 +32,7 @@ impl World {
         id
     }
 
-    fn started(&mut self, command: Command) -> MapId {
+    fn started(&mut self, command: impl Into<Command>) -> MapId {
         match self.ok(command) {
             Response::Map(id) => id,
             other => panic!("{other:?}"),
@@ -44,7 +44,7 @@ impl World {
         let found = Arc::clone(&self.state.maps[&map]);
         let (node, epoch) = (found.driver.unwrap(), found.epoch);
         let lease = LeaseId(self.id());
-        self.ok(Command::TakeMap {
+        self.ok(TakeMap {
             map,
             node,
             epoch,
@@ -54,7 +54,7 @@ impl World {
     }
 
     fn tell(&mut self, map: MapId, epoch: u64, results: Vec<MapResult>) {
-        self.ok(Command::ReportMap {
+        self.ok(ReportMap {
             map,
             epoch,
             results,
@@ -63,7 +63,7 @@ impl World {
     }
 
     fn finish(&mut self, map: MapId, epoch: u64) -> Outcome {
-        self.apply(Command::EndMap {
+        self.apply(EndMap {
             map,
             epoch,
             failure: None,
@@ -79,10 +79,7 @@ impl World {
             vm: None,
         };
         let mut command = self.fork_command(source, 1, None);
-        let Command::Fork { life, .. } = &mut command else {
-            unreachable!("it is a fork")
-        };
-        *life = Life::Leased(found.lease.unwrap());
+        command.life = Life::Leased(found.lease.unwrap());
         let operation = self.begun(command);
         self.children(operation, &[(0, "")]);
         operation.child(0)
@@ -112,7 +109,7 @@ fn each_item_has_one_result_and_nothing_is_left() {
     let epoch = world.take(map);
     let child = world.fork_for(map);
     let moment = world.state.maps[&map].snapshot;
-    let refused = world.refused(Command::DeleteSnapshot {
+    let refused = world.refused(DeleteSnapshot {
         snapshot: moment.to_string(),
     });
     assert!(refused.to_string().contains("map"), "{refused}");
@@ -134,10 +131,10 @@ fn each_item_has_one_result_and_nothing_is_left() {
     assert!(!world.state.snapshots.contains_key(&moment));
     // An ended map is kept for its retention time.
     world.now += 4_999;
-    world.ok(Command::Expire);
+    world.ok(Expire);
     assert!(world.state.maps.contains_key(&map));
     world.now += 1;
-    world.ok(Command::Expire);
+    world.ok(Expire);
     assert!(world.state.maps.is_empty());
 }
 
@@ -154,7 +151,7 @@ fn who_does_not_drive_is_not_heard() {
     let left = world.state.maps_to_place(now, &candidates, lost);
     assert_eq!(left, [(map, first)]);
     assert!(world.state.maps_to_place(now, &online([]), lost).is_empty());
-    world.ok(Command::PlaceMap {
+    world.ok(PlaceMap {
         map,
         epoch: first,
         candidates,
@@ -190,20 +187,20 @@ fn one_whose_driver_let_go_is_driven_by_another() {
     let epoch = world.take(map);
     assert!(left(&world).is_empty());
     world.now += 10_000;
-    world.ok(Command::Expire);
+    world.ok(Expire);
     assert_eq!(left(&world), [(map, epoch)], "the driver's lease has ended");
     // A restarted agent takes the map again, with a new epoch.
     let again = world.take(map);
     assert!(again > epoch && left(&world).is_empty());
     world.drain("n2");
     assert_eq!(left(&world), [(map, again)]);
-    world.ok(Command::PlaceMap {
+    world.ok(PlaceMap {
         map,
         epoch: again,
         candidates: online([1, 2]),
     });
     assert_eq!(world.state.maps[&map].driver, Some(1));
-    world.ok(Command::DeleteNode {
+    world.ok(DeleteNode {
         node: "n2".into(),
         force: true,
     });
@@ -218,23 +215,23 @@ fn what_ends_a_map_ends_all_of_it() {
     // The capture is still in progress.
     let map = world.started(command);
     let id = map.to_string();
-    let delete = |force| Command::DeleteMap {
+    let delete = |force| DeleteMap {
         map: id.clone(),
         force,
     };
     let problem = world.wrong_state(delete(false));
     assert!(problem.contains("running"), "{problem}");
-    world.ok(Command::CancelMap { map: id.clone() });
+    world.ok(CancelMap { map: id.clone() });
     assert_eq!(world.state.maps[&map].state, MapState::Cancelled);
     assert!(world.state.snapshots.is_empty() && world.state.leases.is_empty());
-    let problem = world.wrong_state(Command::CancelMap { map: id.clone() });
+    let problem = world.wrong_state(CancelMap { map: id.clone() });
     assert_eq!(problem, "has ended");
     world.ok(delete(false));
 
     let map = world.map("a", map_job());
     let epoch = world.take(map);
     let child = world.fork_for(map);
-    world.ok(Command::EndMap {
+    world.ok(EndMap {
         map,
         epoch,
         failure: Some("no room".into()),
@@ -256,7 +253,7 @@ fn what_ends_a_map_ends_all_of_it() {
     let command = world.map_command(source, map_job());
     let map = world.started(command);
     world.take(map);
-    world.ok(Command::DeleteMap {
+    world.ok(DeleteMap {
         map: map.to_string(),
         force: true,
     });
@@ -366,7 +363,7 @@ fn what_is_too_much_is_refused() {
     assert_eq!(world.state.maps.len(), 7);
     let all: Vec<MapId> = world.state.maps.keys().copied().collect();
     for map in all {
-        world.ok(Command::CancelMap {
+        world.ok(CancelMap {
             map: map.to_string(),
         });
     }
@@ -380,10 +377,7 @@ fn names_are_an_owners_own() {
     world.running("a");
     let named = |world: &mut World| {
         let mut command = world.map_command(ForkSource::Vm("a".into()), map_job());
-        let Command::StartMap { name, .. } = &mut command else {
-            unreachable!("it is a map")
-        };
-        *name = Some("nightly".into());
+        command.name = Some("nightly".into());
         command
     };
     let command = named(&mut world);

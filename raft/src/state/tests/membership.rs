@@ -5,7 +5,7 @@ use super::*;
 #[test]
 fn a_cluster_is_founded_once() {
     let mut world = World::new();
-    let found = |cluster| Command::Found {
+    let found = |cluster| Found {
         cluster,
         name: "x".into(),
         address: "h:1".into(),
@@ -19,14 +19,15 @@ fn a_cluster_is_founded_once() {
 #[test]
 fn a_token_lets_one_node_in_until_it_ends() {
     let mut world = World::new();
-    let join = |token: u8, name: &str| Command::Join {
+    let join = |token: u8, name: &str| Join {
         key_hash: [token; 32],
         name: name.into(),
         address: "h3:1".into(),
         newest_version: 1,
         start_by: 0,
+        features: Default::default(),
     };
-    let token = |id: u8, expires_at| Command::CreateToken {
+    let token = |id: u8, expires_at| CreateToken {
         id: TokenId(id.into()),
         key_hash: [id; 32],
         expires_at,
@@ -60,7 +61,7 @@ fn a_token_lets_one_node_in_until_it_ends() {
 
     world.ok(token(10, world.now + 10));
     assert_eq!(world.state.tokens.len(), 1, "expired tokens are deleted");
-    world.ok(Command::RevokeToken {
+    world.ok(RevokeToken {
         id: TokenId(10).to_string(),
     });
     assert!(world.state.tokens.is_empty());
@@ -69,7 +70,7 @@ fn a_token_lets_one_node_in_until_it_ends() {
 #[test]
 fn a_certificate_has_a_name_to_itself_until_it_is_revoked_or_ends() {
     let mut world = World::new();
-    let issue = |id, name: &str, expires_at| Command::IssueCertificate {
+    let issue = |id, name: &str, expires_at| IssueCertificate {
         id: CertificateId(id),
         name: name.into(),
         owner: "team".into(),
@@ -78,7 +79,7 @@ fn a_certificate_has_a_name_to_itself_until_it_is_revoked_or_ends() {
         authority: [1; 32],
         replace: false,
     };
-    let revoke = |certificate: &str| Command::RevokeCertificate {
+    let revoke = |certificate: &str| RevokeCertificate {
         certificate: certificate.into(),
     };
     let end = world.now + 10;
@@ -122,7 +123,7 @@ fn a_certificate_has_a_name_to_itself_until_it_is_revoked_or_ends() {
 #[test]
 fn nobody_joins_before_the_founding() {
     let mut state = State::new();
-    let command = Command::CreateToken {
+    let command = CreateToken {
         id: TokenId(7),
         key_hash: [9; 32],
         expires_at: 99,
@@ -134,7 +135,7 @@ fn nobody_joins_before_the_founding() {
             request: None,
             by: Actor::cluster(),
             now: 1,
-            command,
+            command: command.into(),
         },
     );
     assert!(matches!(
@@ -150,28 +151,30 @@ fn nobody_joins_before_the_founding() {
 #[test]
 fn addresses_are_hosts_with_ports() {
     let mut world = World::new();
-    world.ok(Command::CreateToken {
+    world.ok(CreateToken {
         id: TokenId(7),
         key_hash: [9; 32],
         expires_at: world.now + 10,
         authority: [1; 32],
     });
     for address in ["", "host", "host:", ":1", "host:0", "host:70000", "a b:1"] {
-        let join = Command::Join {
+        let join = Join {
             key_hash: [9; 32],
             name: "n3".into(),
             address: address.into(),
             newest_version: 1,
             start_by: 0,
+            features: Default::default(),
         };
         assert_eq!(world.invalid(join), "address", "{address}");
     }
-    world.ok(Command::Join {
+    world.ok(Join {
         key_hash: [9; 32],
         name: "n3".into(),
         address: "[::1]:7000".into(),
         newest_version: 1,
         start_by: 0,
+        features: Default::default(),
     });
 }
 
@@ -182,37 +185,43 @@ fn reports_about_what_is_gone_do_nothing() {
     let (vm, snapshot, operation) = (VmId(5), SnapshotId(6), OperationId(DERIVED_IDS));
     let report = report(vm, 1, Phase::Running);
     for command in [
-        Command::ReportNode {
+        Command::from(ReportNode {
             node: 9,
             address: "h:1".into(),
             capacity: capacity(),
-        },
-        Command::ReportImage {
+        }),
+        ReportImage {
             image: ImageId(4),
             node: 1,
-        },
-        Command::ReportVms {
+        }
+        .into(),
+        ReportVms {
             node: 1,
             reports: vec![report],
-        },
-        Command::ReportChildren {
+        }
+        .into(),
+        ReportChildren {
             operation,
             results: Vec::new(),
-        },
-        Command::FailOperation {
+        }
+        .into(),
+        FailOperation {
             operation,
             reason: "x".into(),
             cancelled: false,
-        },
-        Command::LostSnapshot {
+        }
+        .into(),
+        LostSnapshot {
             snapshot,
             node: 1,
             reason: String::new(),
-        },
-        Command::Purged {
+        }
+        .into(),
+        Purged {
             node: 1,
             objects: vec![ObjectId::Vm(vm), ObjectId::Snapshot(snapshot)],
-        },
+        }
+        .into(),
     ] {
         assert_eq!(world.ok(command), Response::Done);
     }
@@ -223,18 +232,18 @@ fn reports_about_what_is_gone_do_nothing() {
 fn nodes_are_labelled_and_cordoned() {
     let mut world = World::new();
     let set = |key: &str| Labels::from([(key.to_owned(), "1".to_owned())]);
-    world.ok(Command::LabelNode {
+    world.ok(LabelNode {
         node: "n1".into(),
         set: set("a"),
         remove: vec![],
     });
-    world.ok(Command::LabelNode {
+    world.ok(LabelNode {
         node: "1".into(),
         set: set("b"),
         remove: vec!["a".into()],
     });
     assert_eq!(world.state.nodes[&1].labels, set("b"));
-    let label = |set| Command::LabelNode {
+    let label = |set| LabelNode {
         node: "n1".into(),
         set,
         remove: vec![],
@@ -244,7 +253,7 @@ fn nodes_are_labelled_and_cordoned() {
     let many = (0..65).map(|i| (format!("k{i}"), String::new())).collect();
     assert_eq!(world.invalid(label(many)), "labels");
 
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n1".into(),
         schedulable: false,
     });
@@ -255,26 +264,26 @@ fn nodes_are_labelled_and_cordoned() {
 fn an_image_in_use_stays() {
     let mut world = World::new();
     world.running("a");
-    let delete = || Command::DeleteImage {
+    let delete = || DeleteImage {
         image: "tiny".into(),
     };
     let used = Rejection::InUse {
         kind: Kind::Image,
         name: "tiny".into(),
-        dependents: vec!["VM a".into()],
+        dependents: vec![dependent((Kind::Vm, "a"))],
     };
     assert_eq!(world.refused(delete()), used);
     world.delete("a");
     let image = names::image(&world.state, &world.by, "tiny").unwrap().id;
-    world.ok(Command::ReportImage { image, node: 2 });
+    world.ok(ReportImage { image, node: 2 });
     world.ok(delete());
     let object = ObjectId::Image(image);
     assert_eq!(world.state.tombstones[&object].nodes, [1, 2].into());
-    world.ok(Command::Purged {
+    world.ok(Purged {
         node: 1,
         objects: vec![object],
     });
-    world.ok(Command::Purged {
+    world.ok(Purged {
         node: 2,
         objects: vec![object],
     });
@@ -285,10 +294,10 @@ fn an_image_in_use_stays() {
 fn an_image_fetched_while_it_is_deleted_is_deleted_there_too() {
     let mut world = World::new();
     let image = names::image(&world.state, &world.by, "tiny").unwrap().id;
-    world.ok(Command::DeleteImage {
+    world.ok(DeleteImage {
         image: "tiny".into(),
     });
-    world.ok(Command::ReportImage { image, node: 2 });
+    world.ok(ReportImage { image, node: 2 });
     assert_eq!(
         world.state.tombstones[&ObjectId::Image(image)].nodes,
         [1, 2].into()
@@ -298,7 +307,7 @@ fn an_image_fetched_while_it_is_deleted_is_deleted_there_too() {
 #[test]
 fn bad_images_are_refused() {
     let mut world = World::new();
-    let mut alter = |change: fn(&mut Command)| {
+    let mut alter = |change: fn(&mut ImportImage)| {
         let mut command = world.image("other");
         change(&mut command);
         world.refused(command)
@@ -306,8 +315,7 @@ fn bad_images_are_refused() {
     macro_rules! field {
         ($($field:ident = $value:expr),*) => {
             alter(|command| {
-                let Command::ImportImage { $($field),*, .. } = command else { panic!() };
-                $(*$field = $value;)*
+                $(command.$field = $value;)*
             })
         };
     }
@@ -339,8 +347,8 @@ fn bad_images_are_refused() {
 #[test]
 fn the_oldest_agent_says_what_is_used() {
     let mut world = World::new();
-    let raise = |to| Command::RaiseVersion { to };
-    let report = |node, newest_version| Command::ReportNode {
+    let raise = |to| RaiseVersion { to };
+    let report = |node, newest_version| ReportNode {
         node,
         address: "h:1".into(),
         capacity: Capacity {
@@ -353,7 +361,7 @@ fn the_oldest_agent_says_what_is_used() {
         request: None,
         by: Actor::cluster(),
         now: 0,
-        command: raise(2),
+        command: raise(2).into(),
     };
     apply(&mut State::new(), &nobody).unwrap_err();
     world.ok(report(1, 3));
@@ -368,14 +376,15 @@ fn the_oldest_agent_says_what_is_used() {
     assert_eq!(world.state.version, 2);
 
     // An older agent cannot join, and the attempt does not use up the token.
-    let join = |newest_version| Command::Join {
+    let join = |newest_version| Join {
         key_hash: [9; 32],
         name: "n3".into(),
         address: "h3:1".into(),
         newest_version,
         start_by: 0,
+        features: Default::default(),
     };
-    world.ok(Command::CreateToken {
+    world.ok(CreateToken {
         id: TokenId(7),
         key_hash: [9; 32],
         expires_at: world.now + 10,

@@ -28,16 +28,17 @@ mod samples;
 mod schedule;
 mod serving;
 mod told;
+mod upgrades;
 mod vms;
 mod world;
 
 use std::sync::Arc;
 
 use self::{
-    samples::{capacity, content, large, map_job, online, report, result},
+    samples::{capacity, content, dependent, large, map_job, online, report, result},
     world::World,
 };
-use super::*;
+use super::{response::texts, *};
 use crate::codec::digest;
 
 const MIB: u64 = 1 << 20;

@@ -3,8 +3,8 @@
 use super::*;
 
 impl World {
-    fn move_command(&mut self, vm: &str, node: Option<&str>) -> Command {
-        Command::MoveVm {
+    fn move_command(&mut self, vm: &str, node: Option<&str>) -> MoveVm {
+        MoveVm {
             operation: OperationId(self.id()),
             vm: vm.into(),
             node: node.map(Into::into),
@@ -18,8 +18,8 @@ impl World {
         self.begun(command)
     }
 
-    fn arrive_command(operation: OperationId, node: NodeId, runs: bool) -> Command {
-        Command::Arrive {
+    fn arrive_command(operation: OperationId, node: NodeId, runs: bool) -> Arrive {
+        Arrive {
             operation,
             node,
             content: runs.then(|| content(operation)),
@@ -41,7 +41,7 @@ impl World {
     }
 
     fn cleared(&mut self, vm: VmId, node: NodeId) {
-        self.ok(Command::Purged {
+        self.ok(Purged {
             node,
             objects: vec![ObjectId::Left(vm)],
         });
@@ -61,12 +61,13 @@ fn a_moved_vm_is_the_same_one_elsewhere() {
         world.capture_command("a", None),
     );
     for refused in [
-        again,
-        captured,
-        Command::SetPower {
+        Command::from(again),
+        captured.into(),
+        SetPower {
             vm: "a".into(),
             action: PowerAction::Stop,
-        },
+        }
+        .into(),
     ] {
         let problem = world.wrong_state(refused);
         assert!(problem.contains("moved by operation"), "{problem}");
@@ -92,10 +93,10 @@ fn a_moved_vm_is_the_same_one_elsewhere() {
             .has_part(&world.state.operations[&operation], before.node)
     );
     // After the arrival the move cannot be cancelled.
-    world.ok(Command::CancelOperation {
+    world.ok(CancelOperation {
         operation: operation.to_string(),
     });
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "too late".into(),
         cancelled: true,
@@ -135,13 +136,13 @@ fn a_move_that_fails_leaves_the_vm_where_it_was() {
     for cancelled in [true, false] {
         let operation = world.moving("a", None);
         if cancelled {
-            world.ok(Command::CancelOperation {
+            world.ok(CancelOperation {
                 operation: operation.to_string(),
             });
             let late = World::arrive_command(operation, to, true);
             assert!(world.wrong_state(late).contains("given up"));
         }
-        world.ok(Command::FailOperation {
+        world.ok(FailOperation {
             operation,
             reason: "no room".into(),
             cancelled,
@@ -197,7 +198,7 @@ fn what_has_no_process_moves_as_a_disk() {
 fn a_suspended_vm_moves_when_its_moment_is_there() {
     let mut world = World::new();
     let id = world.running("a");
-    let suspend = Command::SuspendVm {
+    let suspend = SuspendVm {
         operation: OperationId(world.id()),
         vm: "a".into(),
         mode: CaptureMode::Auto,
@@ -210,7 +211,7 @@ fn a_suspended_vm_moves_when_its_moment_is_there() {
     let to = world.state.operations[&operation].to.unwrap();
     let early = World::arrive_command(operation, to, false);
     assert!(world.wrong_state(early).contains("not there yet"));
-    world.ok(Command::HoldSnapshot {
+    world.ok(HoldSnapshot {
         snapshot: suspended.snapshot(),
         node: to,
     });
@@ -228,7 +229,7 @@ fn a_vm_is_moved_only_where_it_can_go_on() {
     let (there, other) = (world.state.nodes[&here].name.clone(), 3 - here);
     let refused = world.move_command("a", Some(&there));
     assert!(world.wrong_state(refused).contains("already"));
-    world.ok(Command::ReportNode {
+    world.ok(ReportNode {
         node: other,
         address: "h:1".into(),
         capacity: Capacity {
@@ -240,7 +241,7 @@ fn a_vm_is_moved_only_where_it_can_go_on() {
     let Rejection::NoCapacity { reasons, .. } = world.refused(refused) else {
         panic!("refused for another reason");
     };
-    let all = reasons.join("; ");
+    let all = texts(&reasons).join("; ");
     assert!(
         all.contains("9.2.0") && all.contains("is where it lives"),
         "{all}"
@@ -260,7 +261,7 @@ fn a_drained_node_takes_nothing_and_tells_what_stays() {
     };
     assert!(!world.state.nodes[&node].schedulable);
     for (of, known) in [(3 - node, 0), (node, 1)] {
-        world.ok(Command::StayOnNode {
+        world.ok(StayOnNode {
             node: of,
             vm: id,
             reason: "no room".into(),
@@ -270,7 +271,7 @@ fn a_drained_node_takes_nothing_and_tells_what_stays() {
     // A repeated drain retries all VMs.
     world.drain(&name);
     assert_eq!(stays(&world), Some(0));
-    world.ok(Command::StayOnNode {
+    world.ok(StayOnNode {
         node,
         vm: id,
         reason: "no room".into(),
@@ -278,7 +279,7 @@ fn a_drained_node_takes_nothing_and_tells_what_stays() {
     let operation = world.moving("a", None);
     world.arrive(operation, 3 - node, true);
     assert_eq!(stays(&world), Some(0));
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: name,
         schedulable: true,
     });
@@ -292,7 +293,7 @@ fn a_node_that_is_removed_ends_moves_to_it() {
     let from = world.find("a").node;
     let operation = world.moving("a", None);
     let to = world.state.nodes[&(3 - from)].name.clone();
-    world.ok(Command::DeleteNode {
+    world.ok(DeleteNode {
         node: to,
         force: true,
     });
@@ -307,7 +308,7 @@ fn a_drain_leaves_a_majority_of_the_voters() {
         let node = world.join(name);
         world.report_capacity(node, capacity());
     }
-    let drain = |node: &str, voters: &[NodeId], silent: &[NodeId], force| Command::DrainNode {
+    let drain = |node: &str, voters: &[NodeId], silent: &[NodeId], force| DrainNode {
         node: node.into(),
         voters: voters.to_vec(),
         silent: silent.to_vec(),

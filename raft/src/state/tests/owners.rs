@@ -12,7 +12,7 @@ impl World {
     }
 
     fn share(&mut self, object: ObjectName, with: Option<&str>, stop: bool) -> Outcome {
-        self.apply(Command::Share {
+        self.apply(Share {
             object,
             with: with.map(Into::into),
             stop,
@@ -53,10 +53,7 @@ fn naming(
     let named = |text: &str| text.to_owned();
     let of_vm = |vm| ObjectName::Vm(vm);
     let mut create = world.vm("made");
-    let Command::CreateVm { image: from, .. } = &mut create else {
-        panic!()
-    };
-    *from = named(image);
+    create.image = named(image);
     let actions = [
         PowerAction::Start,
         PowerAction::Stop,
@@ -66,20 +63,22 @@ fn naming(
         PowerAction::Restart,
     ];
     let mut commands: Vec<Command> = actions
-        .map(|action| Command::SetPower {
-            vm: named(vm),
-            action,
+        .map(|action| {
+            SetPower {
+                vm: named(vm),
+                action,
+            }
+            .into()
         })
         .into();
-    let reset =
-        |world: &mut World, vm: &str, to: Option<(String, Option<String>)>| Command::ResetVm {
-            operation: OperationId(world.id()),
-            vm: vm.to_owned(),
-            to,
-            paused: false,
-            expires_at: 90_000,
-        };
-    let share = |object| Command::Share {
+    let reset = |world: &mut World, vm: &str, to: Option<(String, Option<String>)>| ResetVm {
+        operation: OperationId(world.id()),
+        vm: vm.to_owned(),
+        to,
+        paused: false,
+        expires_at: 90_000,
+    };
+    let share = |object| Share {
         object,
         with: None,
         stop: false,
@@ -89,68 +88,81 @@ fn naming(
         vm: vm.map(named),
     };
     commands.extend([
-        create,
-        Command::DeleteVm {
+        Command::from(create),
+        DeleteVm {
             vm: named(vm),
             force: true,
-        },
-        Command::SuspendVm {
+        }
+        .into(),
+        SuspendVm {
             operation: OperationId(world.id()),
             vm: named(vm),
             mode: CaptureMode::Auto,
             expires_at: 90_000,
-        },
-        reset(world, vm, None),
-        reset(world, vm, Some((named(snapshot), None))),
-        reset(world, "mine", Some((named(snapshot), None))),
-        reset(world, "mine", Some((named(snapshot), Some(named(vm))))),
-        world.capture_command(vm, Some("mine")),
-        world.fork_command(ForkSource::Vm(named(vm)), 1, None),
-        world.fork_command(source(None), 1, None),
-        world.fork_command(source(Some(vm)), 1, None),
-        Command::TagSnapshot {
+        }
+        .into(),
+        reset(world, vm, None).into(),
+        reset(world, vm, Some((named(snapshot), None))).into(),
+        reset(world, "mine", Some((named(snapshot), None))).into(),
+        reset(world, "mine", Some((named(snapshot), Some(named(vm))))).into(),
+        world.capture_command(vm, Some("mine")).into(),
+        world
+            .fork_command(ForkSource::Vm(named(vm)), 1, None)
+            .into(),
+        world.fork_command(source(None), 1, None).into(),
+        world.fork_command(source(Some(vm)), 1, None).into(),
+        TagSnapshot {
             snapshot: named(snapshot),
             name: "mine".into(),
-        },
-        Command::WarmSnapshot {
+        }
+        .into(),
+        WarmSnapshot {
             snapshot: named(snapshot),
             vm: None,
             count: 1,
-        },
-        Command::ReplicateSnapshot {
+        }
+        .into(),
+        ReplicateSnapshot {
             snapshot: named(snapshot),
             vm: None,
             replicas: 1,
             candidates: online([1, 2]),
-        },
-        Command::ProtectVm {
+        }
+        .into(),
+        ProtectVm {
             vm: named(vm),
             snapshots: Some(ScheduleChange::Stop),
             ha: None,
             candidates: Vec::new(),
-        },
-        Command::DeleteSnapshot {
+        }
+        .into(),
+        DeleteSnapshot {
             snapshot: named(snapshot),
-        },
-        Command::DeleteImage {
+        }
+        .into(),
+        DeleteImage {
             image: named(image),
-        },
-        Command::CancelOperation {
+        }
+        .into(),
+        CancelOperation {
             operation: named(operation),
-        },
-        Command::CancelMap {
+        }
+        .into(),
+        CancelMap {
             map: named(operation),
-        },
-        Command::DeleteMap {
+        }
+        .into(),
+        DeleteMap {
             map: named(operation),
             force: true,
-        },
-        world.map_of(ForkSource::Vm(named(vm))),
-        world.map_of(source(None)),
-        world.map_of(source(Some(vm))),
-        share(of_vm(named(vm))),
-        share(ObjectName::Snapshot(named(snapshot))),
-        share(ObjectName::Image(named(image))),
+        }
+        .into(),
+        world.map_of(ForkSource::Vm(named(vm))).into(),
+        world.map_of(source(None)).into(),
+        world.map_of(source(Some(vm))).into(),
+        share(of_vm(named(vm))).into(),
+        share(ObjectName::Snapshot(named(snapshot))).into(),
+        share(ObjectName::Image(named(image))).into(),
     ]);
     commands
 }
@@ -284,10 +296,7 @@ fn who_it_is_shared_with_uses_it_and_no_more() {
     world.by(bob(), |world| {
         // The VM must be on the node that holds the snapshot.
         let mut mine = world.vm("mine");
-        let Command::CreateVm { node, .. } = &mut mine else {
-            panic!()
-        };
-        *node = Some("n1".into());
+        mine.node = Some("n1".into());
         world.ok(mine);
         let id = world.find("mine").id;
         world.report(id, Phase::Running);
@@ -306,15 +315,15 @@ fn who_it_is_shared_with_uses_it_and_no_more() {
         let shown = format!("{command:?}");
         let uses = matches!(
             command,
-            Command::CreateVm { .. }
-                | Command::CreateSnapshot { .. }
-                | Command::Fork { .. }
-                | Command::StartMap { .. }
-        ) || matches!(&command, Command::ResetVm { vm, .. } if vm == "mine");
+            Command::CreateVm(_)
+                | Command::CreateSnapshot(_)
+                | Command::Fork(_)
+                | Command::StartMap(_)
+        ) || matches!(&command, Command::ResetVm(ResetVm { vm, .. }) if vm == "mine");
         // These objects cannot be shared.
         let is_operation = matches!(
             command,
-            Command::CancelOperation { .. } | Command::CancelMap { .. } | Command::DeleteMap { .. }
+            Command::CancelOperation(_) | Command::CancelMap(_) | Command::DeleteMap(_)
         );
         let before = world.state.clone();
         let outcome = world.by(bob(), |world| world.apply(command));
@@ -348,8 +357,13 @@ fn who_it_is_shared_with_uses_it_and_no_more() {
         "bob"
     );
     assert!(names::operation(&world.state, &ann(), &children.to_string()).is_err());
-    let shown =
-        |world: &World, by: &Actor| dependents_of_snapshot(&world.state, by, children.snapshot());
+    let shown = |world: &World, by: &Actor| {
+        texts(&dependents_of_snapshot(
+            &world.state,
+            by,
+            children.snapshot(),
+        ))
+    };
     assert_eq!(shown(&world, &bob()), ["VM fork-1", "VM fork-2"]);
     assert_eq!(shown(&world, &ann()), ["2 of other owners"]);
     let parent = world.state.vms[&children.child(0)].parent.clone().unwrap();
@@ -398,7 +412,7 @@ fn forks_of_a_shared_snapshot_are_not_called_as_a_vm_that_is_hidden() {
 fn what_a_node_was_removed_with_is_told_its_owner() {
     let (mut world, vm, _) = world();
     let node = world.state.vms[&vm].node;
-    world.ok(Command::DeleteNode {
+    world.ok(DeleteNode {
         node: node.to_string(),
         force: true,
     });
@@ -424,7 +438,7 @@ fn request_ids_are_each_owners_own() {
             }),
             by,
             now: 1,
-            command: world.vm(name),
+            command: world.vm(name).into(),
         };
         apply(&mut world.state, &proposal)
     };
@@ -441,10 +455,7 @@ fn what_others_guests_may_is_not_inherited() {
     let (mut world, _, _) = world();
     let (root, child) = world.by(ann(), |world| {
         let mut command = world.vm("self");
-        let Command::CreateVm { self_fork, .. } = &mut command else {
-            panic!()
-        };
-        *self_fork = 2;
+        command.spec.self_fork = 2;
         world.ok(command);
         let root = world.find("self").id;
         world.report(root, Phase::Running);
@@ -469,7 +480,7 @@ fn no_owner_is_called_as_all_are() {
     let create = world.vm("mine");
     world.by = Actor::admin(EVERYONE);
     assert_eq!(world.invalid(create), "owner");
-    let certificate = Command::IssueCertificate {
+    let certificate = IssueCertificate {
         id: CertificateId(1),
         name: EVERYONE.into(),
         owner: EVERYONE.into(),

@@ -12,12 +12,9 @@ fn world() -> (World, NodeId) {
 }
 
 /// A fork with `count` children and this placement.
-fn placed(world: &mut World, source: ForkSource, count: u32, on: Placing) -> Command {
+fn placed(world: &mut World, source: ForkSource, count: u32, on: Placing) -> Fork {
     let mut command = world.fork_command(source, count, None);
-    let Command::Fork { placing, .. } = &mut command else {
-        unreachable!("it is a fork")
-    };
-    *placing = on;
+    command.placing = on;
     command
 }
 
@@ -44,7 +41,7 @@ fn nodes_of(world: &World, operation: OperationId) -> Vec<NodeId> {
 
 fn reasons(rejection: Rejection) -> String {
     match rejection {
-        Rejection::NoCapacity { reasons, .. } => reasons.join("; "),
+        Rejection::NoCapacity { reasons, .. } => texts(&reasons).join("; "),
         other => panic!("{other}"),
     }
 }
@@ -88,7 +85,7 @@ fn a_node_that_cannot_restore_it_is_no_choice() {
     let operation = world.begun(command);
     assert_eq!(nodes_of(&world, operation), [1, third, 1, third]);
 
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n3".into(),
         schedulable: false,
     });
@@ -97,15 +94,8 @@ fn a_node_that_cannot_restore_it_is_no_choice() {
     let mut command = placed(&mut world, vm(), 2, Placing::Spread);
     let operation = world.begun(command.clone());
     assert_eq!(nodes_of(&world, operation), [1, 1]);
-    let Command::Fork {
-        candidates,
-        operation,
-        ..
-    } = &mut command
-    else {
-        unreachable!("it is a fork")
-    };
-    (*candidates, *operation) = (online([2, 3]), OperationId(world.last_id + DERIVED_IDS));
+    (command.candidates, command.operation) =
+        (online([2, 3]), OperationId(world.last_id + DERIVED_IDS));
     let said = reasons(world.refused(command));
     assert!(
         said.contains("n1 is offline") && said.contains("n3 is cordoned"),
@@ -175,7 +165,7 @@ fn a_snapshot_is_forked_from_who_holds_it_and_is_there() {
     let operation = world.capture("a", Some("s"));
     // A node cannot hold a snapshot that is not ready.
     let id = operation.snapshot();
-    let hold = |node| Command::HoldSnapshot { snapshot: id, node };
+    let hold = |node| HoldSnapshot { snapshot: id, node };
     world.ok(hold(2));
     world.ready(operation);
     assert_eq!(world.state.snapshots[&id].nodes, [1].into());
@@ -183,17 +173,14 @@ fn a_snapshot_is_forked_from_who_holds_it_and_is_there() {
     world.ok(hold(99));
     assert_eq!(world.state.snapshots[&id].nodes, [1, third].into());
     let mut command = placed(&mut world, snapshot("s"), 1, Placing::WithSource);
-    let Command::Fork { candidates, .. } = &mut command else {
-        unreachable!("it is a fork")
-    };
-    *candidates = online([2, third]);
+    command.candidates = online([2, third]);
     let operation = world.begun(command);
     assert_eq!(nodes_of(&world, operation), [third]);
     // A fork has its parent's lineage on every node.
     let child = &world.state.vms[&operation.child(0)];
     assert_eq!(child.lineage, world.find("a").id);
     // After a node has lost its copy, other nodes still hold the snapshot.
-    world.ok(Command::LostSnapshot {
+    world.ok(LostSnapshot {
         snapshot: id,
         node: 1,
         reason: "gone".into(),
@@ -204,19 +191,16 @@ fn a_snapshot_is_forked_from_who_holds_it_and_is_there() {
 }
 
 /// A fork with constraints.
-fn constrained(world: &mut World, on: Placing, labels: &[&str], apart: &[&str]) -> Command {
+fn constrained(world: &mut World, on: Placing, labels: &[&str], apart: &[&str]) -> Fork {
     let mut command = placed(world, vm(), 3, on);
-    let Command::Fork { constraints, .. } = &mut command else {
-        unreachable!("it is a fork")
-    };
     let label = |text: &&str| text.split_once('=').map(|(k, v)| (k.into(), v.into()));
-    constraints.node_labels = labels.iter().filter_map(label).collect();
-    constraints.apart_from = apart.iter().map(|what| (*what).to_owned()).collect();
+    command.constraints.node_labels = labels.iter().filter_map(label).collect();
+    command.constraints.apart_from = apart.iter().map(|what| (*what).to_owned()).collect();
     command
 }
 
 fn label_node(world: &mut World, node: &str, key: &str, value: &str) {
-    world.ok(Command::LabelNode {
+    world.ok(LabelNode {
         node: node.into(),
         set: Labels::from([(key.into(), value.into())]),
         remove: Vec::new(),
@@ -257,16 +241,8 @@ fn vms_with_a_label_are_kept_apart() {
     let (mut world, _) = world();
     let mut labelled = |count: u32, apart: &str| {
         let mut command = constrained(&mut world, Placing::Spread, &[], &[apart]);
-        let Command::Fork {
-            labels,
-            count: number,
-            ..
-        } = &mut command
-        else {
-            unreachable!("it is a fork")
-        };
-        labels.insert("app".into(), "web".into());
-        *number = count;
+        command.labels.insert("app".into(), "web".into());
+        command.count = count;
         world.apply(command)
     };
     let said = labelled(4, "app=web").unwrap_err().to_string();
@@ -301,12 +277,9 @@ fn vms_with_a_label_are_kept_apart() {
 fn nobody_finds_out_by_being_apart_where_others_vms_are() {
     let (mut world, third) = world();
     let mut command = constrained(&mut world, Placing::Spread, &[], &[]);
-    let Command::Fork { labels, .. } = &mut command else {
-        unreachable!("it is a fork")
-    };
-    labels.insert("app".into(), "web".into());
+    command.labels.insert("app".into(), "web".into());
     world.begun(command);
-    world.ok(Command::Share {
+    world.ok(Share {
         object: ObjectName::Vm("a".into()),
         with: Some("ann".into()),
         stop: false,
@@ -314,11 +287,8 @@ fn nobody_finds_out_by_being_apart_where_others_vms_are() {
     world.by = Actor::user("ann");
     let spread = |world: &mut World, apart: &str| {
         let mut command = constrained(world, Placing::Spread, &[], &[apart]);
-        let Command::Fork { source, .. } = &mut command else {
-            unreachable!("it is a fork")
-        };
         let of = Actor::cluster().owner;
-        *source = ForkSource::Vm(format!("{of}/a"));
+        command.source = ForkSource::Vm(format!("{of}/a"));
         world.apply(command)
     };
     assert!(matches!(
@@ -344,11 +314,8 @@ fn what_was_promised_and_not_seen_leaves_no_room_twice() {
     };
     let fork = |world: &mut World, count, on| {
         let mut command = placed(world, vm(), count, on);
-        let Command::Fork { candidates, .. } = &mut command else {
-            unreachable!("it is a fork")
-        };
         let of = |node, room| Candidate { node, room };
-        *candidates = vec![of(1, room(320)), of(2, room(160))];
+        command.candidates = vec![of(1, room(320)), of(2, room(160))];
         world.apply(command)
     };
     let Ok(Response::Operation(first)) = fork(&mut world, 18, Placing::Spread) else {
@@ -374,10 +341,7 @@ fn what_was_promised_and_not_seen_leaves_no_room_twice() {
     assert!(fork(&mut world, 30, Placing::Spread).is_ok());
     // With `WithSource`, an offline node is accepted. It carries out the fork when it returns.
     let mut command = placed(&mut world, vm(), 100, Placing::WithSource);
-    let Command::Fork { candidates, .. } = &mut command else {
-        unreachable!("it is a fork")
-    };
-    candidates.clear();
+    command.candidates.clear();
     world.begun(command);
 }
 
@@ -402,7 +366,7 @@ fn what_a_vm_takes_follows_how_it_began() {
     );
     // The stream adds 20 MiB to each fork: 4 of its 24 MiB are in the basic estimate.
     let stream_bytes = 24 * MIB;
-    world.ok(Command::SnapshotReady {
+    world.ok(SnapshotReady {
         operation,
         content: Content {
             stream_bytes,

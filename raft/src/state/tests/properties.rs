@@ -21,24 +21,25 @@ use self::{
     vms::{create_vm, import_image, lost_hosts, moves, power_action, reports, schedules},
 };
 use super::*;
+use crate::version::{SECOND, THIRD};
 
 /// Commands that often succeed or change much have a higher weight.
 fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         1 => membership(),
         1 => import_image(),
-        1 => (1..4u128, 1..4u64).prop_map(|(id, node)| Command::ReportImage { image: ImageId(id), node }),
-        1 => image_name().prop_map(|image| Command::DeleteImage { image }),
+        1 => (1..4u128, 1..4u64).prop_map(|(id, node)| ReportImage { image: ImageId(id), node }.into()),
+        1 => image_name().prop_map(|image| DeleteImage { image }.into()),
         3 => create_vm(),
-        2 => (vm(), power_action()).prop_map(|(vm, action)| Command::SetPower { vm, action }),
-        2 => (vm(), any::<bool>()).prop_map(|(vm, force)| Command::DeleteVm { vm, force }),
+        2 => (vm(), power_action()).prop_map(|(vm, action)| SetPower { vm, action }.into()),
+        2 => (vm(), any::<bool>()).prop_map(|(vm, force)| DeleteVm { vm, force }.into()),
         4 => reports(),
-        1 => (vm_id(), 1..4u64, any::<bool>()).prop_map(|(vm, boot, failed)| Command::ReportSteps {
+        1 => (vm_id(), 1..4u64, any::<bool>()).prop_map(|(vm, boot, failed)| ReportSteps {
             vm,
             boot,
             failed: failed.then(|| "hook".to_owned()).into_iter().collect(),
-        }),
-        2 => (operation(), vm(), option::of(name()), life(), 0..3u32).prop_map(|(operation, vm, name, life, replicas)| Command::CreateSnapshot {
+        }.into()),
+        2 => (operation(), vm(), option::of(name()), life(), 0..3u32).prop_map(|(operation, vm, name, life, replicas)| CreateSnapshot {
             operation,
             vm,
             name,
@@ -47,42 +48,42 @@ fn command() -> impl Strategy<Value = Command> {
             replicas,
             candidates: online([1, 2]),
             expires_at: 9,
-        }),
+        }.into()),
         4 => fork(),
         6 => groups(),
         2 => reset_vm(),
-        2 => (operation(), vm()).prop_map(|(operation, vm)| Command::SuspendVm {
+        2 => (operation(), vm()).prop_map(|(operation, vm)| SuspendVm {
             operation,
             vm,
             mode: CaptureMode::Auto,
             expires_at: 9,
-        }),
+        }.into()),
         3 => moves(),
-        4 => operation().prop_map(|id| Command::SnapshotReady { operation: id, content: content(id) }),
+        4 => operation().prop_map(|id| SnapshotReady { operation: id, content: content(id) }.into()),
         4 => child_results(),
-        1 => (operation(), any::<bool>()).prop_map(|(operation, cancelled)| Command::FailOperation {
+        1 => (operation(), any::<bool>()).prop_map(|(operation, cancelled)| FailOperation {
             operation,
             reason: "x".into(),
             cancelled,
-        }),
-        1 => (1..3u64).prop_map(|node| Command::CloseParts { node, reason: "silent".into() }),
-        1 => operation().prop_map(|id| Command::CancelOperation { operation: id.to_string() }),
-        1 => (snapshot(), name()).prop_map(|(snapshot, name)| Command::TagSnapshot { snapshot, name }),
-        1 => (snapshot(), 0..5_u32).prop_map(|(snapshot, count)| Command::WarmSnapshot { snapshot, vm: None, count }),
-        2 => (snapshot(), 0..4u32, 1..4u64).prop_map(|(snapshot, replicas, last)| Command::ReplicateSnapshot {
+        }.into()),
+        1 => (1..3u64).prop_map(|node| CloseParts { node, reason: "silent".into() }.into()),
+        1 => operation().prop_map(|id| CancelOperation { operation: id.to_string() }.into()),
+        1 => (snapshot(), name()).prop_map(|(snapshot, name)| TagSnapshot { snapshot, name }.into()),
+        1 => (snapshot(), 0..5_u32).prop_map(|(snapshot, count)| WarmSnapshot { snapshot, vm: None, count }.into()),
+        2 => (snapshot(), 0..4u32, 1..4u64).prop_map(|(snapshot, replicas, last)| ReplicateSnapshot {
             snapshot,
             vm: None,
             replicas,
             candidates: online(1..=last),
-        }),
+        }.into()),
         3 => schedules(),
         6 => maps(),
         3 => lost_hosts(),
-        2 => (1..4u64, 1..4u64).prop_map(|(lost, last)| Command::PlaceCopies { candidates: online(1..=last), lost: vec![lost] }),
-        1 => snapshot().prop_map(|snapshot| Command::DeleteSnapshot { snapshot }),
-        1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| Command::LostSnapshot { snapshot, node, reason: String::new() }),
-        1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| Command::HoldSnapshot { snapshot, node }),
-        2 => (snapshot_id(), 1..3u64, any::<u32>(), vec(any::<u32>(), 0..3)).prop_map(|(snapshot, node, base, layers)| Command::SecureSnapshot { snapshot, node, checksums: Checksums { base, layers } }),
+        2 => (1..4u64, 1..4u64).prop_map(|(lost, last)| PlaceCopies { candidates: online(1..=last), lost: vec![lost] }.into()),
+        1 => snapshot().prop_map(|snapshot| DeleteSnapshot { snapshot }.into()),
+        1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| LostSnapshot { snapshot, node, reason: String::new() }.into()),
+        1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| HoldSnapshot { snapshot, node }.into()),
+        2 => (snapshot_id(), 1..3u64, any::<u32>(), vec(any::<u32>(), 0..3)).prop_map(|(snapshot, node, base, layers)| SecureSnapshot { snapshot, node, checksums: Checksums { base, layers } }.into()),
         1 => purged(),
         2 => sharing(),
         1 => quotas(),
@@ -120,18 +121,9 @@ fn start() -> State {
     let mut world = World::new();
     for (id, name) in [(1, "a"), (2, "b"), (6, "c")] {
         let mut command = world.vm(name);
-        let Command::CreateVm {
-            id: vm,
-            self_fork,
-            group,
-            ..
-        } = &mut command
-        else {
-            panic!()
-        };
-        *group = (id > 1).then(|| "a".to_owned());
+        command.group = (id > 1).then(|| "a".to_owned());
         // The guest of the first VM may fork it.
-        (*vm, *self_fork) = (VmId(id), if id == 1 { 3 } else { 0 });
+        (command.id, command.spec.self_fork) = (VmId(id), if id == 1 { 3 } else { 0 });
         world.ok(command);
         world.report(VmId(id), Phase::Running);
     }
@@ -142,13 +134,15 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn any_commands_keep_the_invariants(from_nothing: bool, proposals in vec(proposal(), 1..80)) {
-        let first = if from_nothing { State::new() } else { start() };
+    fn any_commands_keep_the_invariants(from_nothing: bool, version in select(vec![FIRST, SECOND, THIRD]), proposals in vec(proposal(), 1..80)) {
+        let first = State { version, ..if from_nothing { State::new() } else { start() } };
         let mut state = first.clone();
         for proposal in &proposals {
             let before = state.clone();
             let outcome = apply(&mut state, proposal);
-            if outcome.is_err() {
+            if let Err(mut rejection) = outcome.clone() {
+                let has_text = rejection.problems_mut().iter().any(|one| matches!(one, Problem::Text { .. }));
+                prop_assert!(!has_text || version < THIRD, "no code: {:?}", rejection);
                 prop_assert_eq!(without_requests(&state), without_requests(&before), "{:?}", proposal);
             }
             if !proposal.by.is_admin && is_user_command(&proposal.command) {
@@ -177,10 +171,10 @@ proptest! {
                 prop_assert_eq!(without_requests(&state), after, "the repetition had an effect: {:?}", proposal);
                 // A snapshot without dependents is deleted as soon as it is ready: see `is_repeatable`.
                 let gone = match &proposal.command {
-                    Command::SnapshotReady { operation, .. } => {
+                    Command::SnapshotReady(SnapshotReady { operation, .. }) => {
                         !state.snapshots.contains_key(&operation.snapshot())
                     }
-                    Command::GroupCaptured { captured } => {
+                    Command::GroupCaptured(GroupCaptured { captured }) => {
                         let mut ids = captured.iter().map(|(id, _)| id.snapshot());
                         ids.any(|id| !state.snapshots.contains_key(&id))
                     }
@@ -192,7 +186,7 @@ proptest! {
         // A second member applies the encoded proposals.
         let mut other = first;
         for proposal in &proposals {
-            let record = crate::codec::encode_proposal(proposal, 1);
+            let record = crate::codec::encode_proposal(proposal, other.version);
             // The first member applied each proposal twice. The repetition must have had no effect.
             let _ = apply(&mut other, &crate::codec::decode_proposal(&record).unwrap());
         }

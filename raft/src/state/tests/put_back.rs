@@ -11,7 +11,7 @@ fn made(at: Millis) -> u128 {
 #[test]
 fn a_state_that_was_put_back_lets_nobody_in_by_what_it_may_have_forgotten() {
     let mut world = World::new();
-    let certificate = |id, name: &str| Command::IssueCertificate {
+    let certificate = |id, name: &str| IssueCertificate {
         id: CertificateId(id),
         name: name.into(),
         owner: name.into(),
@@ -22,10 +22,10 @@ fn a_state_that_was_put_back_lets_nobody_in_by_what_it_may_have_forgotten() {
     };
     world.ok(certificate(1, "ann"));
     world.ok(certificate(2, "bob"));
-    world.ok(Command::RevokeCertificate {
+    world.ok(RevokeCertificate {
         certificate: "bob".into(),
     });
-    world.ok(Command::CreateToken {
+    world.ok(CreateToken {
         id: TokenId(3),
         key_hash: [3; 32],
         expires_at: 100 * HOUR,

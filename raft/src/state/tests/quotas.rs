@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn of(owner: &str, quota: Quota) -> Command {
-    Command::SetQuota {
+fn of(owner: &str, quota: Quota) -> SetQuota {
+    SetQuota {
         owner: owner.into(),
         quota,
     }
@@ -12,7 +12,7 @@ fn of(owner: &str, quota: Quota) -> Command {
 /// A cluster in which Ann has this quota.
 fn world(quota: Quota) -> World {
     let mut world = World::new();
-    world.ok(Command::Share {
+    world.ok(Share {
         object: ObjectName::Image("tiny".into()),
         with: None,
         stop: false,
@@ -23,11 +23,11 @@ fn world(quota: Quota) -> World {
 }
 
 impl World {
-    fn over(&mut self, command: Command) -> Vec<String> {
+    fn over(&mut self, command: impl Into<Command>) -> Vec<String> {
         match self.refused(command) {
             Rejection::OverQuota { owner, exceeded } => {
                 assert_eq!(owner, "ann");
-                exceeded
+                texts(&exceeded)
             }
             other => panic!("{other}"),
         }
@@ -65,7 +65,7 @@ fn what_is_made_is_counted_and_what_is_too_much_refused() {
     world.ok(another.clone());
     world.by = by;
     // Failed forks and deleted VMs no longer count.
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation: forked,
         reason: "no memory".into(),
         cancelled: false,
@@ -89,7 +89,7 @@ fn what_runs_counts_for_processors_and_memory_and_what_is_stopped_for_its_disk()
         (0, 64 * MIB)
     );
     world.running("b");
-    let start = Command::SetPower {
+    let start = SetPower {
         vm: "a".into(),
         action: PowerAction::Start,
     };
@@ -113,7 +113,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
     });
     for name in ["a", "b"] {
         world.running(name);
-        let suspend = Command::SuspendVm {
+        let suspend = SuspendVm {
             operation: OperationId(world.id()),
             vm: name.into(),
             mode: CaptureMode::Auto,
@@ -134,7 +134,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
         },
     ));
     world.by = Actor::user("ann");
-    let resume = |world: &mut World, vm: &str| Command::ResetVm {
+    let resume = |world: &mut World, vm: &str| ResetVm {
         operation: OperationId(world.id()),
         vm: vm.into(),
         to: None,
@@ -146,7 +146,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
     assert_eq!(world.used().memory_bytes, 256 * MIB);
     assert_eq!(world.over(second.clone()).len(), 1);
     // The resume failed, so its share is free again.
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "x".into(),
         cancelled: false,
@@ -169,14 +169,17 @@ fn snapshots_and_images_count() {
     let capture = world.capture("a", Some("gold"));
     world.ready(capture);
     let more = [
-        world.capture_command("a", None),
-        world.fork_command(ForkSource::Vm("a".into()), 1, None),
-        Command::SuspendVm {
+        Command::from(world.capture_command("a", None)),
+        world
+            .fork_command(ForkSource::Vm("a".into()), 1, None)
+            .into(),
+        SuspendVm {
             operation: OperationId(world.id()),
             vm: "a".into(),
             mode: CaptureMode::Auto,
             expires_at: 90_000,
-        },
+        }
+        .into(),
     ];
     for command in more {
         assert_eq!(world.over(command).len(), 1);
@@ -207,7 +210,7 @@ fn a_quota_is_said_piece_by_piece_and_taken_back() {
     let quota = world.state.quotas["ann"];
     assert_eq!((quota.vms, quota.cpus), (Some(1), Some(7)));
     assert_eq!(world.invalid(of("A b", Quota::default())), "owner");
-    let delete = Command::DeleteQuota {
+    let delete = DeleteQuota {
         owner: "ann".into(),
     };
     world.ok(delete.clone());

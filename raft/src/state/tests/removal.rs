@@ -21,10 +21,10 @@ fn a_forks_snapshot_goes_with_its_last_child() {
     let in_use = Rejection::InUse {
         kind: Kind::Snapshot,
         name: snapshot.to_string(),
-        dependents: vec!["VM c-1".into(), "VM c-2".into()],
+        dependents: vec![dependent((Kind::Vm, "c-1")), dependent((Kind::Vm, "c-2"))],
     };
     assert_eq!(
-        world.refused(Command::DeleteSnapshot {
+        world.refused(DeleteSnapshot {
             snapshot: snapshot.to_string()
         }),
         in_use
@@ -45,13 +45,13 @@ fn a_named_snapshot_stays() {
     let mut world = World::new();
     world.running("a");
     let operation = forked(&mut world, "a", "b");
-    world.ok(Command::TagSnapshot {
+    world.ok(TagSnapshot {
         snapshot: operation.snapshot().to_string(),
         name: "gold".into(),
     });
     world.delete("b");
     assert!(world.state.snapshots.contains_key(&operation.snapshot()));
-    let deleted = world.ok(Command::DeleteSnapshot {
+    let deleted = world.ok(DeleteSnapshot {
         snapshot: "gold".into(),
     });
     assert_eq!(deleted, Response::DeletedSnapshot(operation.snapshot()));
@@ -73,19 +73,19 @@ fn a_chain_goes_from_its_end() {
         3,
         "each snapshot is needed by the next"
     );
-    let in_use = world.refused(Command::DeleteSnapshot {
+    let in_use = world.refused(DeleteSnapshot {
         snapshot: second.snapshot().to_string(),
     });
     assert!(
-        matches!(in_use, Rejection::InUse { dependents, .. } if dependents == ["snapshot deep"])
+        matches!(in_use, Rejection::InUse { dependents, .. } if texts(&dependents) == ["snapshot deep"])
     );
-    world.ok(Command::DeleteSnapshot {
+    world.ok(DeleteSnapshot {
         snapshot: "deep".into(),
     });
     assert!(world.state.snapshots.is_empty());
     let objects: Vec<ObjectId> = world.state.tombstones.keys().copied().collect();
     assert!(objects.contains(&ObjectId::Snapshot(first.snapshot())));
-    world.ok(Command::Purged { node: 1, objects });
+    world.ok(Purged { node: 1, objects });
     assert_eq!(world.buried(), [""; 0]);
 }
 
@@ -94,11 +94,11 @@ fn a_failed_capture_leaves_nothing_but_tombstones() {
     let mut world = World::new();
     world.running("a");
     let operation = world.capture("a", Some("gold"));
-    let delete = Command::DeleteSnapshot {
+    let delete = DeleteSnapshot {
         snapshot: "gold".into(),
     };
     assert!(world.wrong_state(delete).contains("cancel"));
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "disk full".into(),
         cancelled: false,
@@ -119,7 +119,7 @@ fn a_failed_fork_keeps_the_children_that_run() {
     let operation = world.fork("a", 3, Some("c"));
     world.ready(operation);
     world.children(operation, &[(0, ""), (1, "no memory")]);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "node lost".into(),
         cancelled: true,
@@ -140,7 +140,7 @@ fn a_failed_fork_with_nothing_running_leaves_nothing() {
     world.running("a");
     let operation = world.fork("a", 2, Some("c"));
     world.ready(operation);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "node lost".into(),
         cancelled: false,
@@ -158,7 +158,7 @@ fn a_failed_fork_with_nothing_running_leaves_nothing() {
     };
     let command = world.fork_command(source, 2, None);
     let operation = world.begun(command);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "x".into(),
         cancelled: false,
@@ -172,7 +172,7 @@ fn a_child_that_ran_before_its_snapshot_was_known_keeps_it_when_the_fork_fails()
     world.running("a");
     let operation = world.fork("a", 1, Some("c"));
     world.children(operation, &[(0, "")]);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "x".into(),
         cancelled: false,
@@ -209,7 +209,7 @@ fn a_lost_snapshot_stays_for_its_dependents() {
     let mut world = World::new();
     world.running("a");
     let operation = forked(&mut world, "a", "b");
-    let lost = |node| Command::LostSnapshot {
+    let lost = |node| LostSnapshot {
         snapshot: operation.snapshot(),
         node,
         reason: "its host was restarted".into(),
@@ -241,7 +241,7 @@ fn a_lost_snapshot_stays_for_its_dependents() {
 
     let made = world.capture("a", None);
     world.ready(made);
-    world.ok(Command::LostSnapshot {
+    world.ok(LostSnapshot {
         snapshot: made.snapshot(),
         node: 1,
         reason: String::new(),
@@ -252,7 +252,7 @@ fn a_lost_snapshot_stays_for_its_dependents() {
     );
     let made = world.capture("a", Some("gold"));
     world.ready(made);
-    world.ok(Command::LostSnapshot {
+    world.ok(LostSnapshot {
         snapshot: made.snapshot(),
         node: 1,
         reason: String::new(),
@@ -268,7 +268,7 @@ fn a_snapshot_that_is_on_disk_says_so() {
     let mut world = World::new();
     world.running("a");
     let made = world.capture("a", Some("gold"));
-    let secure = |node, layers: Vec<u32>| Command::SecureSnapshot {
+    let secure = |node, layers: Vec<u32>| SecureSnapshot {
         snapshot: made.snapshot(),
         node,
         checksums: Checksums { base: 5, layers },
@@ -294,7 +294,7 @@ fn a_snapshot_that_is_on_disk_says_so() {
     });
     assert_eq!(safety(&world), Some(secured));
     world.delete("a");
-    world.ok(Command::DeleteSnapshot {
+    world.ok(DeleteSnapshot {
         snapshot: "gold".into(),
     });
     world.ok(secure(1, vec![6]));

@@ -20,19 +20,14 @@ fn world(nodes: u64) -> (World, OperationId) {
     (world, operation)
 }
 
-fn with_node(mut command: Command, wanted: &str) -> Command {
-    if let Command::CreateVm {
-        node, candidates, ..
-    } = &mut command
-    {
-        *node = Some(wanted.to_owned());
-        *candidates = online(1..=4);
-    }
+fn with_node(mut command: CreateVm, wanted: &str) -> CreateVm {
+    command.node = Some(wanted.to_owned());
+    command.candidates = online(1..=4);
     command
 }
 
-fn replicate(replicas: u32, online_nodes: impl IntoIterator<Item = NodeId>) -> Command {
-    Command::ReplicateSnapshot {
+fn replicate(replicas: u32, online_nodes: impl IntoIterator<Item = NodeId>) -> ReplicateSnapshot {
+    ReplicateSnapshot {
         snapshot: "gold".into(),
         vm: None,
         replicas,
@@ -41,7 +36,7 @@ fn replicate(replicas: u32, online_nodes: impl IntoIterator<Item = NodeId>) -> C
 }
 
 fn label(world: &mut World, node: &str, zone: &str) {
-    world.ok(Command::LabelNode {
+    world.ok(LabelNode {
         node: node.into(),
         set: Labels::from([(ZONE.to_owned(), zone.to_owned())]),
         remove: Vec::new(),
@@ -55,10 +50,10 @@ impl World {
 
     fn hold(&mut self, operation: OperationId, node: NodeId) {
         let snapshot = operation.snapshot();
-        self.ok(Command::HoldSnapshot { snapshot, node });
+        self.ok(HoldSnapshot { snapshot, node });
     }
 
-    fn too_few(&mut self, command: Command) -> String {
+    fn too_few(&mut self, command: impl Into<Command>) -> String {
         match self.refused(command) {
             refused @ Rejection::TooFewNodes { .. } => refused.to_string(),
             other => panic!("{other:?}"),
@@ -77,7 +72,7 @@ fn it_is_replicated_once_two_disks_and_as_many_as_were_asked_for_have_it() {
         (snapshot.copies_on_disk(), snapshot.is_replicated())
     };
     assert_eq!(so_far(&world), (0, false), "nothing is on disk yet");
-    world.ok(Command::SecureSnapshot {
+    world.ok(SecureSnapshot {
         snapshot: id,
         node: 1,
         checksums: Checksums {
@@ -129,7 +124,7 @@ fn other_zones_come_first_then_the_least_load() {
 #[test]
 fn what_cannot_be_met_is_refused_with_the_reasons() {
     let (mut world, _) = world(3);
-    let cordon = |node: &str, schedulable| Command::CordonNode {
+    let cordon = |node: &str, schedulable| CordonNode {
         node: node.into(),
         schedulable,
     };
@@ -152,28 +147,17 @@ fn what_cannot_be_met_is_refused_with_the_reasons() {
     world.wrong_state(replicate(2, [2, 3]));
     world.ok(cordon("n2", true));
     let mut full = replicate(3, [1, 2, 3]);
-    if let Command::ReplicateSnapshot { candidates, .. } = &mut full {
-        candidates[1].room = Some(Room {
-            memory_mib: 1,
-            disk_mib: 0,
-        });
-    }
+    full.candidates[1].room = Some(Room {
+        memory_mib: 1,
+        disk_mib: 0,
+    });
     let said = world.too_few(full);
     assert!(said.contains("n2 has 0 MiB of disk left"), "{said}");
     // The same checks apply before a capture, and nothing is started.
     let mut capture = world.capture_command("a", Some("silver"));
-    if let Command::CreateSnapshot {
-        replicas,
-        candidates,
-        ..
-    } = &mut capture
-    {
-        (*replicas, *candidates) = (3, online([1, 2]));
-    }
+    (capture.replicas, capture.candidates) = (3, online([1, 2]));
     assert!(world.too_few(capture.clone()).ends_with("n3 is offline"));
-    if let Command::CreateSnapshot { candidates, .. } = &mut capture {
-        *candidates = online([1, 2, 3]);
-    }
+    capture.candidates = online([1, 2, 3]);
     let begun = world.begun(capture);
     assert_eq!(world.copies(begun), BTreeSet::from([1, 2, 3]));
 }
@@ -183,7 +167,7 @@ fn a_lost_copy_is_replaced_and_what_comes_back_changes_nothing() {
     let (mut world, operation) = world(4);
     world.ok(replicate(2, [1, 2]));
     world.hold(operation, 2);
-    let place = |candidates: &[NodeId], lost: &[NodeId]| Command::PlaceCopies {
+    let place = |candidates: &[NodeId], lost: &[NodeId]| PlaceCopies {
         candidates: online(candidates.iter().copied()),
         lost: lost.to_vec(),
     };
@@ -203,7 +187,7 @@ fn a_lost_copy_is_replaced_and_what_comes_back_changes_nothing() {
     world.ok(place(&[1, 2, 3, 4], &[]));
     assert_eq!(world.state, settled);
     // Another node takes the place of a removed one. Nodes that hold the snapshot come first.
-    world.ok(Command::DeleteNode {
+    world.ok(DeleteNode {
         node: "n3".into(),
         force: true,
     });

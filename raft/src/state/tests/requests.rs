@@ -15,7 +15,7 @@ fn a_repeated_request_has_no_further_effect() {
         request: request("r-1", 1),
         by: Actor::cluster(),
         now: 1,
-        command: world.vm("a"),
+        command: world.vm("a").into(),
     };
     let outcome = apply(&mut world.state, &first);
     assert!(matches!(outcome, Ok(Response::Vm(_))));
@@ -26,7 +26,7 @@ fn a_repeated_request_has_no_further_effect() {
         request: request("r-1", 1),
         by: Actor::cluster(),
         now: 2,
-        command: world.vm("a"),
+        command: world.vm("a").into(),
     };
     assert_eq!(apply(&mut world.state, &again), outcome);
     assert_eq!(world.state, after);
@@ -35,7 +35,7 @@ fn a_repeated_request_has_no_further_effect() {
         request: request("r-1", 2),
         by: Actor::cluster(),
         now: 2,
-        command: world.vm("b"),
+        command: world.vm("b").into(),
     };
     assert_eq!(
         apply(&mut world.state, &other_body),
@@ -47,7 +47,7 @@ fn a_repeated_request_has_no_further_effect() {
 #[test]
 fn a_refused_request_stays_refused() {
     let mut world = World::new();
-    let stop = Command::SetPower {
+    let stop = SetPower {
         vm: "a".into(),
         action: PowerAction::Stop,
     };
@@ -58,7 +58,7 @@ fn a_refused_request_stays_refused() {
         }),
         by: Actor::cluster(),
         now: 1,
-        command: stop,
+        command: stop.into(),
     };
     let outcome = apply(&mut world.state, &proposal);
     assert!(matches!(
@@ -82,7 +82,7 @@ fn malformed_request_ids_are_refused() {
             request,
             by: Actor::cluster(),
             now: 1,
-            command: world.vm("a"),
+            command: world.vm("a").into(),
         };
         let before = world.state.clone();
         let outcome = apply(&mut world.state, &proposal);

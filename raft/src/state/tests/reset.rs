@@ -3,8 +3,8 @@
 use super::*;
 
 impl World {
-    pub(super) fn reset_command(&mut self, vm: &str, to: Option<&str>) -> Command {
-        Command::ResetVm {
+    pub(super) fn reset_command(&mut self, vm: &str, to: Option<&str>) -> ResetVm {
+        ResetVm {
             operation: OperationId(self.id()),
             vm: vm.into(),
             to: to.map(|name| (name.into(), None)),
@@ -13,8 +13,8 @@ impl World {
         }
     }
 
-    fn suspend_command(&mut self, vm: &str) -> Command {
-        Command::SuspendVm {
+    fn suspend_command(&mut self, vm: &str) -> SuspendVm {
+        SuspendVm {
             operation: OperationId(self.id()),
             vm: vm.into(),
             mode: CaptureMode::Auto,
@@ -54,20 +54,21 @@ fn a_reset_vm_is_the_same_one_at_another_moment() {
         world.suspend_command("a"),
     );
     for refused in [
-        again,
-        captured,
-        suspended,
-        forked,
-        Command::SetPower {
+        Command::from(again),
+        captured.into(),
+        suspended.into(),
+        forked.into(),
+        SetPower {
             vm: "a".into(),
             action: PowerAction::Stop,
-        },
+        }
+        .into(),
     ] {
         let problem = world.wrong_state(refused);
         assert!(problem.contains(&operation.to_string()), "{problem}");
     }
     // The snapshot cannot be deleted during the reset.
-    let refused = world.refused(Command::DeleteSnapshot {
+    let refused = world.refused(DeleteSnapshot {
         snapshot: "s".into(),
     });
     assert!(matches!(refused, Rejection::InUse { .. }), "{refused}");
@@ -83,7 +84,7 @@ fn a_reset_vm_is_the_same_one_at_another_moment() {
         OperationState::Complete
     );
     assert_eq!(
-        dependents_of_snapshot(&world.state, &world.by, snapshot),
+        texts(&dependents_of_snapshot(&world.state, &world.by, snapshot)),
         ["VM a"]
     );
 }
@@ -103,7 +104,7 @@ fn a_reset_that_fails_leaves_the_vm_as_it_was_unless_it_had_given_way() {
         gave_way: true,
         ..result("it died")
     };
-    world.ok(Command::ReportChildren {
+    world.ok(ReportChildren {
         operation,
         results: vec![(0, result)],
     });
@@ -134,9 +135,7 @@ fn a_fork_that_is_reset_leaves_the_snapshot_it_came_from() {
 fn only_a_moment_of_such_a_machine_on_the_same_node_is_gone_back_to() {
     let (mut world, _, _) = World::with_snapshot();
     let mut other = world.vm("b");
-    if let Command::CreateVm { cpus, node, .. } = &mut other {
-        (*cpus, *node) = (2, Some("n1".into()));
-    }
+    (other.spec.cpus, other.node) = (2, Some("n1".into()));
     world.ok(other);
     let id = world.find("b").id;
     world.report(id, Phase::Running);
@@ -146,9 +145,7 @@ fn only_a_moment_of_such_a_machine_on_the_same_node_is_gone_back_to() {
     let lives = world.find("a").node;
     let elsewhere = if lives == 1 { "n2" } else { "n1" };
     let mut away = world.vm("c");
-    if let Command::CreateVm { node, .. } = &mut away {
-        *node = Some(elsewhere.into());
-    }
+    away.node = Some(elsewhere.into());
     world.ok(away);
     let id = world.find("c").id;
     world.report(id, Phase::Running);
@@ -216,7 +213,7 @@ fn a_suspension_that_fails_leaves_nothing() {
 
     let command = world.suspend_command("a");
     let operation = world.begun(command);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "x".into(),
         cancelled: true,

@@ -3,8 +3,8 @@
 use super::*;
 use crate::version::SECOND;
 
-fn resize(disk_bytes: u64) -> Command {
-    Command::ResizeVm {
+fn resize(disk_bytes: u64) -> ResizeVm {
+    ResizeVm {
         vm: "a".into(),
         disk_bytes,
     }
@@ -15,7 +15,7 @@ fn a_disk_only_grows_and_only_within_the_quota() {
     let mut world = World::new();
     world.by = Actor::admin("ann");
     world.running("a");
-    world.ok(Command::SetQuota {
+    world.ok(SetQuota {
         owner: "ann".into(),
         quota: Quota {
             disk_bytes: Some(128 * MIB),
@@ -60,7 +60,7 @@ fn a_reset_restores_a_smaller_disk_but_no_larger_one() {
             },
         );
     }
-    world.ok(Command::RaiseVersion { to: SECOND });
+    world.ok(RaiseVersion { to: SECOND });
     world.ok(resize(128 * MIB));
     let operation = world.capture("a", Some("large"));
     world.ready(operation);

@@ -4,7 +4,7 @@ use super::*;
 
 impl World {
     fn rest(&mut self, node: &str) {
-        self.ok(Command::DrainNode {
+        self.ok(DrainNode {
             node: node.into(),
             voters: vec![1, 2, 3],
             silent: Vec::new(),
@@ -15,7 +15,7 @@ impl World {
 
     fn suspend(&mut self, vm: &str) {
         let operation = OperationId(self.id());
-        self.ok(Command::SuspendVm {
+        self.ok(SuspendVm {
             operation,
             vm: vm.into(),
             mode: CaptureMode::Auto,
@@ -32,7 +32,7 @@ impl World {
 
 fn world() -> World {
     let mut world = World::new();
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n2".into(),
         schedulable: false,
     });
@@ -59,13 +59,13 @@ fn what_is_suspended_for_that_is_known_until_it_goes_on() {
     let (running, paused) = (Some(Power::Running), Some(Power::Paused));
     assert_eq!(from(&world), [running, paused, None]);
 
-    world.ok(Command::WakeNode { node: 1 });
+    world.ok(WakeNode { node: 1 });
     assert!(world.state.nodes[&1].schedulable && world.state.nodes[&1].drain.is_none());
     assert_eq!(from(&world), [running, paused, None]);
     // A user acts before the node resumes its VMs.
     world.power("b", PowerAction::Stop).unwrap();
     let operation = OperationId(world.id());
-    world.ok(Command::ResetVm {
+    world.ok(ResetVm {
         operation,
         vm: "a".into(),
         to: None,
@@ -79,11 +79,11 @@ fn what_is_suspended_for_that_is_known_until_it_goes_on() {
 #[test]
 fn it_is_as_it_was_before_and_a_drain_is_not_woken() {
     let mut world = world();
-    let cordon = |schedulable| Command::CordonNode {
+    let cordon = |schedulable| CordonNode {
         node: "n1".into(),
         schedulable,
     };
-    let wake = Command::WakeNode { node: 1 };
+    let wake = WakeNode { node: 1 };
     world.ok(cordon(false));
     world.rest("n1");
     world.rest("n1");

@@ -42,6 +42,7 @@ pub(super) fn capacity() -> Capacity {
         agent_version: "0.1.0".into(),
         newest_version: 1,
         problems: Vec::new(),
+        features: Default::default(),
     }
 }
 
@@ -109,4 +110,10 @@ pub(super) fn map_job() -> MapJob {
         constraints: Constraints::default(),
         reduce: None,
     }
+}
+
+/// Names an object that depends on another one.
+pub(super) fn dependent((kind, name): (Kind, &str)) -> Problem {
+    let name = name.to_owned();
+    Problem::Dependent { kind, name }
 }

@@ -12,8 +12,8 @@ fn world(keep: u32, replicas: u32) -> (World, VmId) {
     (world, id)
 }
 
-fn protect(keep: u32, replicas: u32) -> Command {
-    Command::ProtectVm {
+fn protect(keep: u32, replicas: u32) -> ProtectVm {
+    ProtectVm {
         vm: "a".into(),
         ha: None,
         snapshots: Some(ScheduleChange::Follow(Schedule {
@@ -26,8 +26,8 @@ fn protect(keep: u32, replicas: u32) -> Command {
 }
 
 impl World {
-    fn take_command(&mut self, vm: VmId) -> Command {
-        Command::TakeScheduled {
+    fn take_command(&mut self, vm: VmId) -> TakeScheduled {
+        TakeScheduled {
             operation: OperationId(self.id()),
             vm,
             node: self.state.vms[&vm].node,
@@ -45,7 +45,7 @@ impl World {
         let node = self.state.vms[&vm].node;
         let content = self.state.snapshots[&snapshot].content.as_ref();
         let layers = content.map_or(0, |content| content.layers.len());
-        self.ok(Command::SecureSnapshot {
+        self.ok(SecureSnapshot {
             snapshot,
             node,
             checksums: Checksums {
@@ -59,7 +59,7 @@ impl World {
 
     fn copied(&mut self, snapshot: SnapshotId) {
         for node in [1, 2] {
-            self.ok(Command::HoldSnapshot { snapshot, node });
+            self.ok(HoldSnapshot { snapshot, node });
         }
     }
 
@@ -101,7 +101,7 @@ fn one_is_taken_at_a_time_and_what_was_missed_is_not_made_up_for() {
     // A failed snapshot leaves nothing behind and is not retried before the next one is due.
     let take = world.take_command(vm);
     let operation = world.begun(take);
-    world.ok(Command::FailOperation {
+    world.ok(FailOperation {
         operation,
         reason: "no".into(),
         cancelled: false,
@@ -110,7 +110,7 @@ fn one_is_taken_at_a_time_and_what_was_missed_is_not_made_up_for() {
     world.now += EVERY;
     world.report(vm, Phase::Failed);
     assert_eq!(world.due(vm), []);
-    world.ok(Command::ProtectVm {
+    world.ok(ProtectVm {
         vm: "a".into(),
         snapshots: Some(ScheduleChange::Stop),
         ha: None,
@@ -134,7 +134,7 @@ fn older_ones_go_once_newer_ones_are_held_as_often_as_asked() {
     world.copied(later[2]);
     assert_eq!(world.snapshots_there(), [later[2], later[3]]);
     // A named snapshot belongs to the user, and a forked one is deleted with its fork.
-    world.ok(Command::TagSnapshot {
+    world.ok(TagSnapshot {
         snapshot: later[2].to_string(),
         name: "gold".into(),
     });
@@ -160,7 +160,7 @@ fn they_outlive_the_node_that_their_vm_was_lost_with() {
     let taken = world.taken(vm);
     world.copied(taken);
     let node = world.state.vms[&vm].node;
-    world.ok(Command::DeleteNode {
+    world.ok(DeleteNode {
         node: format!("n{node}"),
         force: true,
     });
@@ -170,7 +170,7 @@ fn they_outlive_the_node_that_their_vm_was_lost_with() {
 #[test]
 fn what_cannot_be_is_refused() {
     let (mut world, vm) = world(2, 1);
-    let with = |every, keep, replicas| Command::ProtectVm {
+    let with = |every, keep, replicas| ProtectVm {
         vm: "a".into(),
         ha: None,
         snapshots: Some(ScheduleChange::Follow(Schedule {
@@ -186,13 +186,11 @@ fn what_cannot_be_is_refused() {
     let refused = world.refused(with(EVERY, 3, 3));
     assert!(matches!(refused, Rejection::TooFewNodes { .. }));
     let mut create = world.vm("b");
-    if let Command::CreateVm { schedule, .. } = &mut create {
-        *schedule = Some(Schedule {
-            every: EVERY,
-            keep: 3,
-            replicas: 3,
-        });
-    }
+    create.schedule = Some(Schedule {
+        every: EVERY,
+        keep: 3,
+        replicas: 3,
+    });
     let refused = world.refused(create.clone());
     assert!(matches!(refused, Rejection::TooFewNodes { .. }));
     // A shorter interval takes effect at once.
@@ -202,8 +200,6 @@ fn what_cannot_be_is_refused() {
     world.now += 20_000;
     assert_eq!(world.due(vm), [vm]);
     let mut elsewhere = world.take_command(vm);
-    if let Command::TakeScheduled { node, .. } = &mut elsewhere {
-        *node = 3 - *node;
-    }
+    elsewhere.node = 3 - elsewhere.node;
     world.wrong_state(elsewhere);
 }

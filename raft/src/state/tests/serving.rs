@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn set(vm: &str, change: ServingChange) -> Command {
-    Command::Gateway(GatewayCommand::SetServing {
+fn set(vm: &str, change: ServingChange) -> SetServing {
+    SetServing {
         vm: vm.into(),
         change,
-    })
+    }
 }
 
 impl World {
@@ -33,12 +33,10 @@ fn a_vm_that_sleeps_often_keeps_one_suspension_and_its_named_snapshots() {
 fn the_timeout_of_a_sandbox_counts_only_while_it_runs() {
     let mut world = World::new();
     let mut command = world.vm("a");
-    if let Command::CreateVm { attach, .. } = &mut command {
-        Arc::make_mut(&mut attach.serving).sandbox = Some(Sandbox {
-            timeout: 60_000,
-            ..Sandbox::default()
-        });
-    }
+    Arc::make_mut(&mut command.serving).sandbox = Some(Sandbox {
+        timeout: 60_000,
+        ..Sandbox::default()
+    });
     world.ok(command);
     assert_eq!(world.find("a").life, Life::Until(world.now + 60_000));
     world.report(world.find("a").id, Phase::Running);
@@ -53,8 +51,8 @@ fn the_timeout_of_a_sandbox_counts_only_while_it_runs() {
     world.resumed("a");
     assert_eq!(world.find("a").life, Life::Until(world.now + 60_000));
     world.now += 60_000;
-    world.ok(Command::Expire);
-    assert!(world.state.vms.is_empty() && world.state.serving.is_empty());
+    world.ok(Expire);
+    assert!(world.state.vms.is_empty());
 }
 
 #[test]
@@ -65,7 +63,7 @@ fn forks_do_not_inherit_public_ports() {
     let child = world.fork("a", 1, None).child(0);
     assert!(world.state.is_exposed(parent, 80) && !world.state.is_exposed(child, 80));
     world.ok(set("a", ServingChange::Hide(80)));
-    assert!(world.state.serving.is_empty());
+    assert_eq!(*world.state.vms[&parent].serving, Serving::default());
     world.wrong_state(set("a", ServingChange::Timeout(1_000)));
     world.invalid(set("a", ServingChange::SleepAfter(Some(1))));
 }

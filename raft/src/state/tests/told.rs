@@ -6,28 +6,17 @@ use super::*;
 fn altered(
     world: &mut World,
     change: impl FnOnce(&mut Network, &mut Vec<u16>, &mut u32),
-) -> Command {
+) -> CreateVm {
     let mut command = world.vm("b");
-    let Command::CreateVm {
-        network,
-        publish,
-        self_fork,
-        ..
-    } = &mut command
-    else {
-        panic!()
-    };
-    change(network, publish, self_fork);
+    let spec = &mut command.spec;
+    change(&mut spec.network, &mut spec.publish, &mut spec.self_fork);
     command
 }
 
 /// A fork of `a` with these settings.
-fn told(world: &mut World, given: Labels) -> Command {
+fn told(world: &mut World, given: Labels) -> Fork {
     let mut command = world.fork_command(ForkSource::Vm("a".into()), 2, None);
-    let Command::Fork { settings, .. } = &mut command else {
-        panic!()
-    };
-    *settings = given;
+    command.settings = given;
     command
 }
 
@@ -137,7 +126,7 @@ fn failed_steps_are_of_one_boot() {
         failed_steps: vec!["clock: refused".into()],
         ..result("")
     };
-    world.ok(Command::ReportChildren {
+    world.ok(ReportChildren {
         operation,
         results: vec![(0, failed_one)],
     });
@@ -151,7 +140,7 @@ fn failed_steps_are_of_one_boot() {
     );
 
     let tell = |world: &mut World, boot, failed: &[&str]| {
-        world.ok(Command::ReportSteps {
+        world.ok(ReportSteps {
             vm: id,
             boot,
             failed: failed.iter().map(|step| (*step).into()).collect(),
@@ -209,10 +198,7 @@ fn a_guests_exit_code_is_kept() {
 fn an_image_says_what_its_guests_answer_with() {
     let mut world = World::new();
     let mut image = world.image("debian");
-    let Command::ImportImage { guest_agent, .. } = &mut image else {
-        panic!()
-    };
-    *guest_agent = GuestAgent::Qemu;
+    image.guest_agent = GuestAgent::Qemu;
     world.ok(image);
     let found = names::image(&world.state, &world.by, "debian").unwrap();
     assert_eq!(found.guest_agent, GuestAgent::Qemu);

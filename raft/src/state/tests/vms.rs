@@ -2,17 +2,13 @@
 
 use super::*;
 
+/// Returns a command with some fields changed.
 macro_rules! with {
-    ($command:expr, $field:ident = $value:expr $(, $($rest:tt)*)?) => {{
+    ($command:expr, $($($field:ident).+ = $value:expr),+ $(,)?) => {{
         let mut command = $command;
-        let value = $value;
-        let Command::CreateVm { $field: place, .. } = &mut command else { panic!() };
-        *place = value;
-        with!(command $(, $($rest)*)?)
+        $(command.$($field).+ = $value;)+
+        command
     }};
-    ($command:expr) => {
-        $command
-    };
 }
 
 #[test]
@@ -34,7 +30,7 @@ fn vms_are_spread_over_nodes() {
 #[test]
 fn a_vm_goes_where_it_fits() {
     let mut world = World::new();
-    world.ok(Command::CordonNode {
+    world.ok(CordonNode {
         node: "n1".into(),
         schedulable: false,
     });
@@ -45,7 +41,7 @@ fn a_vm_goes_where_it_fits() {
     let command = with!(world.vm("b"), node = Some("n1".into()));
     assert!(world.wrong_state(command).contains("cordoned"));
     let reasons = |rejection| match rejection {
-        Rejection::NoCapacity { reasons, .. } => reasons,
+        Rejection::NoCapacity { reasons, .. } => texts(&reasons),
         other => panic!("{other}"),
     };
     let command = with!(
@@ -54,13 +50,13 @@ fn a_vm_goes_where_it_fits() {
         candidates = online([1])
     );
     assert_eq!(reasons(world.refused(command)), ["n2 is offline"]);
-    let command = with!(world.vm("b"), memory_bytes = 8192 * MIB);
+    let command = with!(world.vm("b"), spec.memory_bytes = 8192 * MIB);
     let said = reasons(world.refused(command));
     assert_eq!(said.len(), 2, "one reason for each node: {said:?}");
     // Node n1 is cordoned.
     let short = "n2 memory 1 short (8256 MiB each; of 4096 MiB 320 are promised)";
     assert_eq!(said, [short, "n1 is cordoned"]);
-    let command = with!(world.vm("b"), accelerator = Accelerator::Kvm);
+    let command = with!(world.vm("b"), spec.accelerator = Accelerator::Kvm);
     assert!(reasons(world.refused(command))[1].contains("KVM"));
     let command = with!(world.vm("b"), node = Some("n9".into()));
     assert!(matches!(
@@ -75,7 +71,7 @@ fn a_vm_goes_where_it_fits() {
         qemu_version: String::new(),
         ..capacity()
     };
-    world.ok(Command::ReportNode {
+    world.ok(ReportNode {
         node: 2,
         address: "h2:7000".into(),
         capacity: no_qemu,
@@ -111,26 +107,33 @@ fn bad_vms_are_refused() {
             ..
         }
     ));
-    let mut field = |expected: &str, command: Command| assert_eq!(world.invalid(command), expected);
+    let mut field =
+        |expected: &str, command: CreateVm| assert_eq!(world.invalid(command), expected);
     let mut make = World::new();
     let mut vm = || make.vm("b");
     for name in ["", "../x", "a,b", "a\nb", &"x".repeat(5_000)] {
         field("name", with!(vm(), name = name.to_owned()));
     }
-    field("cpus", with!(vm(), cpus = 0));
-    field("cpus", with!(vm(), cpus = 256));
-    field("memory", with!(vm(), memory_bytes = 0));
-    field("memory", with!(vm(), memory_bytes = 30 * MIB));
-    field("memory", with!(vm(), memory_bytes = 255 * MIB));
-    field("disk", with!(vm(), disk_bytes = 32 * MIB));
-    field("disk", with!(vm(), disk_bytes = 64 * MIB + 1));
-    field("cmdline", with!(vm(), cmdline = "a\0".into()));
-    field("cpuModel", with!(vm(), cpu_model = Some("max;x".into())));
-    field("cpuModel", with!(vm(), cpu_model = Some(String::new())));
+    field("cpus", with!(vm(), spec.cpus = 0));
+    field("cpus", with!(vm(), spec.cpus = 256));
+    field("memory", with!(vm(), spec.memory_bytes = 0));
+    field("memory", with!(vm(), spec.memory_bytes = 30 * MIB));
+    field("memory", with!(vm(), spec.memory_bytes = 255 * MIB));
+    field("disk", with!(vm(), spec.disk_bytes = 32 * MIB));
+    field("disk", with!(vm(), spec.disk_bytes = 64 * MIB + 1));
+    field("cmdline", with!(vm(), spec.cmdline = "a\0".into()));
+    field(
+        "cpuModel",
+        with!(vm(), spec.cpu_model = Some("max;x".into())),
+    );
+    field(
+        "cpuModel",
+        with!(vm(), spec.cpu_model = Some(String::new())),
+    );
     let mut limit = |field: &str, change: fn(&mut Limits)| {
         let mut limits = Limits::default();
         change(&mut limits);
-        let command = with!(make.vm("b"), limits = limits);
+        let command = with!(make.vm("b"), spec.limits = limits);
         assert_eq!(world.invalid(command), field);
     };
     limit("limits.cpu", |limits| limits.cpu_percent = Some(0));
@@ -143,7 +146,8 @@ fn bad_vms_are_refused() {
     });
     limit("limits.pids", |limits| limits.pids = Some(15));
     limit("limits.pids", |limits| limits.pids = Some(u32::MAX));
-    let mut field = |expected: &str, command: Command| assert_eq!(world.invalid(command), expected);
+    let mut field =
+        |expected: &str, command: CreateVm| assert_eq!(world.invalid(command), expected);
     let mut vm = || make.vm("b");
     field(
         "labels",
@@ -155,10 +159,7 @@ fn bad_vms_are_refused() {
 fn a_vm_needs_a_kernel() {
     let mut world = World::new();
     let mut image = world.image("disk-only");
-    let Command::ImportImage { kernel, .. } = &mut image else {
-        panic!()
-    };
-    *kernel = None;
+    image.kernel = None;
     world.ok(image);
     let command = with!(world.vm("a"), image = "disk-only".into());
     assert_eq!(world.invalid(command), "image");
@@ -168,13 +169,7 @@ fn a_vm_needs_a_kernel() {
 fn an_image_without_a_kernel_boots_from_its_disk() {
     let mut world = World::new();
     let mut image = world.image("cloud");
-    let Command::ImportImage {
-        kernel, firmware, ..
-    } = &mut image
-    else {
-        panic!()
-    };
-    (*kernel, *firmware) = (None, Some(Firmware::Uefi));
+    (image.kernel, image.firmware) = (None, Some(Firmware::Uefi));
     world.ok(image);
     let settings = |password: &str| {
         Some(FirstBoot {
@@ -186,11 +181,11 @@ fn an_image_without_a_kernel_boots_from_its_disk() {
         with!(
             world.vm("a"),
             image = "cloud".into(),
-            machine = Machine::Q35,
+            spec.machine = Machine::Q35,
             first_boot = settings("$6$a$b")
         )
     };
-    let command = with!(cloud(&mut world), machine = Machine::Microvm);
+    let command = with!(cloud(&mut world), spec.machine = Machine::Microvm);
     assert_eq!(world.invalid(command), "machine");
     let command = with!(
         cloud(&mut world),
@@ -205,16 +200,15 @@ fn an_image_without_a_kernel_boots_from_its_disk() {
     let id = world.find("a").id;
     world.report(id, Phase::Failed);
     assert!(
-        world.state.first_boots.contains_key(&id),
+        world.state.vms[&id].first_boot.is_some(),
         "the next boot needs it"
     );
     world.report(id, Phase::Running);
-    assert!(!world.state.first_boots.contains_key(&id));
+    assert!(world.state.vms[&id].first_boot.is_none());
     world.delete("a");
-    world.ok(Command::DeleteImage {
+    world.ok(DeleteImage {
         image: "cloud".into(),
     });
-    assert_eq!(world.state.firmware.len(), 0);
 }
 
 #[test]
@@ -306,7 +300,7 @@ fn reports_of_older_boots_and_other_nodes_are_ignored() {
     world.power("a", PowerAction::Restart).unwrap();
     let before = world.state.clone();
     for (node, boot) in [(1, 1), (1, 3), (2, 2)] {
-        world.ok(Command::ReportVms {
+        world.ok(ReportVms {
             node,
             reports: vec![VmReport {
                 reason: "old".into(),
@@ -335,7 +329,7 @@ fn a_guest_that_powers_off_stays_off() {
 
 /// A VM whose guest has panicked for the third time and that waits for its restart.
 fn waiting(world: &mut World) -> VmId {
-    let command = with!(world.vm("a"), restart = RestartPolicy::OnFailure);
+    let command = with!(world.vm("a"), spec.restart = RestartPolicy::OnFailure);
     world.ok(command);
     let id = world.find("a").id;
     world.report_all(VmReport {
@@ -413,7 +407,7 @@ fn a_vm_that_waits_to_be_started_again_can_be_stopped() {
 #[test]
 fn a_fork_has_its_parents_restart_policy() {
     let mut world = World::new();
-    let command = with!(world.vm("a"), restart = RestartPolicy::Always);
+    let command = with!(world.vm("a"), spec.restart = RestartPolicy::Always);
     world.ok(command);
     let id = world.find("a").id;
     world.report(id, Phase::Running);
@@ -425,7 +419,7 @@ fn a_fork_has_its_parents_restart_policy() {
 fn a_running_vm_is_deleted_only_by_force() {
     let mut world = World::new();
     let id = world.running("a");
-    let delete = |force| Command::DeleteVm {
+    let delete = |force| DeleteVm {
         vm: "a".into(),
         force,
     };

@@ -21,7 +21,7 @@ impl World {
             now: 1_000,
             last_id: 1 << 40,
         };
-        world.ok(Command::Found {
+        world.ok(Found {
             cluster: ClusterId(1),
             name: "n1".into(),
             address: "h1:7000".into(),
@@ -29,7 +29,7 @@ impl World {
         world.join("n2");
         for node in [1, 2] {
             let address = format!("h{node}:7000");
-            world.ok(Command::ReportNode {
+            world.ok(ReportNode {
                 node,
                 address,
                 capacity: capacity(),
@@ -50,18 +50,19 @@ impl World {
     pub(super) fn join(&mut self, name: &str) -> NodeId {
         let key_hash = [self.id() as u8; 32];
         let id = TokenId(self.id());
-        self.ok(Command::CreateToken {
+        self.ok(CreateToken {
             id,
             key_hash,
             expires_at: self.now + 1_000,
             authority: [1; 32],
         });
-        match self.ok(Command::Join {
+        match self.ok(Join {
             key_hash,
             name: name.into(),
             address: format!("{name}:7000"),
             newest_version: 1,
             start_by: self.now + 1_000,
+            features: Default::default(),
         }) {
             Response::Node(node) => node,
             other => panic!("{other:?}"),
@@ -69,8 +70,8 @@ impl World {
     }
 
     /// The command that imports an image.
-    pub(super) fn image(&mut self, name: &str) -> Command {
-        Command::ImportImage {
+    pub(super) fn image(&mut self, name: &str) -> ImportImage {
+        ImportImage {
             id: ImageId(self.id()),
             name: name.into(),
             kernel: Some(Blob {
@@ -96,40 +97,19 @@ impl World {
     }
 
     /// The command that creates a VM. Tests may change it.
-    pub(super) fn vm(&mut self, name: &str) -> Command {
-        Command::CreateVm {
-            id: VmId(self.id()),
-            name: name.into(),
-            image: "tiny".into(),
-            node: None,
-            constraints: Constraints::default(),
+    pub(super) fn vm(&mut self, name: &str) -> CreateVm {
+        CreateVm {
             candidates: online([1, 2]),
-            cpus: 1,
-            memory_bytes: 256 * MIB,
-            disk_bytes: 0,
-            machine: Machine::Microvm,
-            accelerator: Accelerator::Auto,
-            cpu_model: None,
-            cmdline: String::new(),
-            limits: Limits::default(),
-            restart: RestartPolicy::default(),
-            labels: Labels::new(),
-            network: Network::default(),
-            publish: Vec::new(),
-            self_fork: 0,
-            unready: Unready::default(),
-            life: Life::Unbounded,
-            schedule: None,
-            ha: false,
-            group: None,
-            node_ports: Default::default(),
-            first_boot: None,
-            attach: Default::default(),
+            spec: VmSpec {
+                memory_bytes: 256 * MIB,
+                ..VmSpec::default()
+            },
+            ..CreateVm::new(VmId(self.id()), name, "tiny")
         }
     }
 
     pub(super) fn report_capacity(&mut self, node: NodeId, capacity: Capacity) {
-        self.ok(Command::ReportNode {
+        self.ok(ReportNode {
             node,
             address: format!("h{node}:7000"),
             capacity,
@@ -157,14 +137,14 @@ impl World {
 
     pub(super) fn report_all(&mut self, report: VmReport) {
         let vm = Arc::clone(&self.state.vms[&report.vm]);
-        self.ok(Command::ReportVms {
+        self.ok(ReportVms {
             node: vm.node,
             reports: vec![report],
         });
     }
 
     pub(super) fn power(&mut self, vm: &str, action: PowerAction) -> Outcome {
-        self.apply(Command::SetPower {
+        self.apply(SetPower {
             vm: vm.into(),
             action,
         })
@@ -176,8 +156,8 @@ impl World {
         source: ForkSource,
         count: u32,
         name: Option<&str>,
-    ) -> Command {
-        Command::Fork {
+    ) -> Fork {
+        Fork {
             operation: OperationId(self.id()),
             source,
             count,
@@ -194,6 +174,7 @@ impl World {
             candidates: online(self.state.nodes.keys().copied()),
             expires_at: self.now + 60_000,
             attach: Default::default(),
+            serving: Default::default(),
         }
     }
 
@@ -210,8 +191,8 @@ impl World {
     }
 
     /// The command that captures a VM.
-    pub(super) fn capture_command(&mut self, vm: &str, name: Option<&str>) -> Command {
-        Command::CreateSnapshot {
+    pub(super) fn capture_command(&mut self, vm: &str, name: Option<&str>) -> CreateSnapshot {
+        CreateSnapshot {
             operation: OperationId(self.id()),
             vm: vm.into(),
             name: name.map(Into::into),
@@ -224,7 +205,7 @@ impl World {
     }
 
     /// Sends a command that starts an operation.
-    pub(super) fn begun(&mut self, command: Command) -> OperationId {
+    pub(super) fn begun(&mut self, command: impl Into<Command>) -> OperationId {
         match self.ok(command) {
             Response::Operation(operation) => operation,
             other => panic!("{other:?}"),
@@ -233,7 +214,7 @@ impl World {
 
     /// Drains a node regardless of the quorum.
     pub(super) fn drain(&mut self, node: &str) {
-        self.ok(Command::DrainNode {
+        self.ok(DrainNode {
             node: node.into(),
             voters: vec![1, 2, 3],
             silent: Vec::new(),
@@ -244,7 +225,7 @@ impl World {
 
     /// Completes a capture.
     pub(super) fn ready(&mut self, operation: OperationId) {
-        self.ok(Command::SnapshotReady {
+        self.ok(SnapshotReady {
             operation,
             content: content(operation),
         });
@@ -253,7 +234,7 @@ impl World {
     /// Reports the results of children.
     pub(super) fn children(&mut self, operation: OperationId, results: &[(u32, &str)]) {
         let result = |(index, error): &(u32, &str)| (*index, result(error));
-        self.ok(Command::ReportChildren {
+        self.ok(ReportChildren {
             operation,
             results: results.iter().map(result).collect(),
         });
@@ -261,20 +242,20 @@ impl World {
 
     /// Deletes a VM even if it is running.
     pub(super) fn delete(&mut self, vm: &str) {
-        self.ok(Command::DeleteVm {
+        self.ok(DeleteVm {
             vm: vm.into(),
             force: true,
         });
     }
 
     /// Applies a command. Checks that a refusal changes nothing and that the invariants hold.
-    pub(super) fn apply(&mut self, command: Command) -> Outcome {
+    pub(super) fn apply(&mut self, command: impl Into<Command>) -> Outcome {
         let before = self.state.clone();
         let proposal = Proposal {
             request: None,
             by: self.by.clone(),
             now: self.now,
-            command,
+            command: command.into(),
         };
         let outcome = apply(&mut self.state, &proposal);
         if outcome.is_err() {
@@ -288,17 +269,17 @@ impl World {
     }
 
     /// Sends a command that must succeed.
-    pub(super) fn ok(&mut self, command: Command) -> Response {
+    pub(super) fn ok(&mut self, command: impl Into<Command>) -> Response {
         self.apply(command).unwrap()
     }
 
     /// Sends a command that must be refused.
-    pub(super) fn refused(&mut self, command: Command) -> Rejection {
+    pub(super) fn refused(&mut self, command: impl Into<Command>) -> Rejection {
         self.apply(command).unwrap_err()
     }
 
     /// Expects a refusal because of an invalid field. Returns the field.
-    pub(super) fn invalid(&mut self, command: Command) -> String {
+    pub(super) fn invalid(&mut self, command: impl Into<Command>) -> String {
         match self.refused(command) {
             Rejection::InvalidField { field, .. } => field,
             other => panic!("{other}"),
@@ -306,9 +287,9 @@ impl World {
     }
 
     /// Expects a refusal because of an object's state. Returns the reason.
-    pub(super) fn wrong_state(&mut self, command: Command) -> String {
+    pub(super) fn wrong_state(&mut self, command: impl Into<Command>) -> String {
         match self.refused(command) {
-            Rejection::WrongState { problem, .. } => problem,
+            Rejection::WrongState { problem, .. } => problem.to_string(),
             other => panic!("{other}"),
         }
     }

@@ -8,7 +8,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
     vec![
         (
             "start-map",
-            Command::StartMap {
+            StartMap {
                 id: MapId(0x71),
                 name: Some("nightly".into()),
                 asker: Some(map_asker()),
@@ -22,55 +22,62 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 }],
                 kept_for: 86_400_000,
                 expires_at: 1_700_000_060_000,
-            },
+            }
+            .into(),
         ),
         (
             "place-map",
-            Command::PlaceMap {
+            PlaceMap {
                 map: MapId(0x71),
                 epoch: 1,
                 candidates: Vec::new(),
-            },
+            }
+            .into(),
         ),
         (
             "take-map",
-            Command::TakeMap {
+            TakeMap {
                 map: MapId(0x71),
                 node: 1,
                 epoch: 1,
                 lease: LeaseId(0x62),
-            },
+            }
+            .into(),
         ),
         (
             "report-map",
-            Command::ReportMap {
+            ReportMap {
                 map: MapId(0x71),
                 epoch: 2,
                 results: vec![map_result()],
                 note: "there is no room".into(),
-            },
+            }
+            .into(),
         ),
         (
             "end-map",
-            Command::EndMap {
+            EndMap {
                 map: MapId(0x71),
                 epoch: 2,
                 failure: Some("its moment is gone".into()),
                 reduced: Some(map_result()),
-            },
+            }
+            .into(),
         ),
         (
             "cancel-map",
-            Command::CancelMap {
+            CancelMap {
                 map: "nightly".into(),
-            },
+            }
+            .into(),
         ),
         (
             "delete-map",
-            Command::DeleteMap {
+            DeleteMap {
                 map: "nightly".into(),
                 force: true,
-            },
+            }
+            .into(),
         ),
     ]
 }

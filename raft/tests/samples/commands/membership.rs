@@ -8,25 +8,27 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "found",
-            Command::Found {
+            Found {
                 cluster: ClusterId(0x11),
                 name: "n1".into(),
                 address: "h1:7000".into(),
-            },
+            }
+            .into(),
         ),
         (
             "create-token",
-            Command::CreateToken {
+            CreateToken {
                 id: TokenId(0x21),
                 key_hash: [9; 32],
                 expires_at: 99,
                 authority: [5; 32],
-            },
+            }
+            .into(),
         ),
-        ("revoke-token", Command::RevokeToken { id: "01ABC".into() }),
+        ("revoke-token", RevokeToken { id: "01ABC".into() }.into()),
         (
             "issue-certificate",
-            Command::IssueCertificate {
+            IssueCertificate {
                 id: CertificateId(0x23),
                 name: "ann".into(),
                 owner: "team".into(),
@@ -34,106 +36,120 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 expires_at: 99,
                 authority: [5; 32],
                 replace: true,
-            },
+            }
+            .into(),
         ),
         (
             "replace-authority",
-            Command::ReplaceAuthority {
+            ReplaceAuthority {
                 old: authority(5),
                 new: authority(6),
                 cross: vec![7, 8, 9],
                 is_compromised: true,
-            },
+            }
+            .into(),
         ),
         (
             "sign-with-new-authority",
-            Command::SignWithNewAuthority {
+            SignWithNewAuthority {
                 number: 3,
                 absent: vec![2],
-            },
+            }
+            .into(),
         ),
-        ("finish-authority", Command::FinishAuthority { force: true }),
+        ("finish-authority", FinishAuthority { force: true }.into()),
         (
             "report-trust",
-            Command::ReportTrust {
+            ReportTrust {
                 node: 2,
                 trust: trust(),
-            },
+            }
+            .into(),
         ),
         (
             "revoke-certificate",
-            Command::RevokeCertificate {
+            RevokeCertificate {
                 certificate: "01ABC".into(),
-            },
+            }
+            .into(),
         ),
         (
             "join",
-            Command::Join {
+            Join {
                 key_hash: [9; 32],
                 name: "n2".into(),
                 address: "h2:7000".into(),
                 newest_version: 1,
                 start_by: 98,
-            },
+                features: Default::default(),
+            }
+            .into(),
         ),
-        ("withdraw-join", Command::WithdrawJoin { key_hash: [9; 32] }),
-        ("forget-newcomers", Command::ForgetNewcomers),
+        ("withdraw-join", WithdrawJoin { key_hash: [9; 32] }.into()),
+        ("forget-newcomers", ForgetNewcomers.into()),
         (
             "move-node",
-            Command::MoveNode {
+            MoveNode {
                 node: 2,
                 address: "h2:7002".into(),
-            },
+            }
+            .into(),
         ),
         (
             "delete-node",
-            Command::DeleteNode {
+            DeleteNode {
                 node: "n2".into(),
                 force: true,
-            },
+            }
+            .into(),
         ),
-        ("raise-version", Command::RaiseVersion { to: 2 }),
+        ("raise-version", RaiseVersion { to: 2 }.into()),
         (
             "report-node",
-            Command::ReportNode {
+            ReportNode {
                 node: 2,
                 address: "h2:7001".into(),
                 capacity: capacity(),
-            },
+            }
+            .into(),
         ),
         (
             "label-node",
-            Command::LabelNode {
+            LabelNode {
                 node: "n1".into(),
                 set: labels(),
                 remove: vec!["old".into()],
-            },
+            }
+            .into(),
         ),
         (
             "cordon-node",
-            Command::CordonNode {
+            CordonNode {
                 node: "n1".into(),
                 schedulable: false,
-            },
+            }
+            .into(),
         ),
         (
             "drain-node",
-            Command::DrainNode {
+            DrainNode {
                 node: "n1".into(),
                 voters: vec![1, 2, 3],
                 silent: vec![3],
                 force: true,
                 rest: true,
-            },
+            }
+            .into(),
         ),
-        ("wake-node", Command::WakeNode { node: 2 }),
+        ("wake-node", WakeNode { node: 2 }.into()),
         (
             "stay-on-node",
-            Command::StayOnNode {
+            StayOnNode {
                 node: 1,
                 vm: VmId(0x41),
                 reason: "no room".into(),
-            },
+            }
+            .into(),
         ),
     ]
 }

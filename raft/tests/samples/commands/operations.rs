@@ -6,50 +6,60 @@ use super::{candidates, constraints};
 use crate::samples::{content, labels, settings};
 
 pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
-    let capture = |name: Option<&str>, mode| Command::CreateSnapshot {
-        operation,
-        vm: "a".into(),
-        name: name.map(Into::into),
-        mode,
-        life: Life::Unbounded,
-        replicas: 2,
-        candidates: candidates(),
-        expires_at: 9_000,
+    let capture = |name: Option<&str>, mode| {
+        CreateSnapshot {
+            operation,
+            vm: "a".into(),
+            name: name.map(Into::into),
+            mode,
+            life: Life::Unbounded,
+            replicas: 2,
+            candidates: candidates(),
+            expires_at: 9_000,
+        }
+        .into()
     };
-    let fork = |source, name: Option<&str>, by_guest, placing| Command::Fork {
-        operation,
-        source,
-        count: 1_000,
-        name: name.map(Into::into),
-        mode: CaptureMode::Live,
-        paused: by_guest,
-        labels: labels(),
-        settings: settings(),
-        by_guest,
-        has_secrets: by_guest,
-        placing,
-        life: match by_guest {
-            true => Life::Unbounded,
-            false => Life::Leased(LeaseId(0x61)),
-        },
-        constraints: constraints(),
-        candidates: candidates(),
-        expires_at: 9_000,
-        attach: Default::default(),
+    let fork = |source, name: Option<&str>, by_guest, placing| {
+        Fork {
+            operation,
+            source,
+            count: 1_000,
+            name: name.map(Into::into),
+            mode: CaptureMode::Live,
+            paused: by_guest,
+            labels: labels(),
+            settings: settings(),
+            by_guest,
+            has_secrets: by_guest,
+            placing,
+            life: match by_guest {
+                true => Life::Unbounded,
+                false => Life::Leased(LeaseId(0x61)),
+            },
+            constraints: constraints(),
+            candidates: candidates(),
+            expires_at: 9_000,
+            attach: Default::default(),
+            serving: Default::default(),
+        }
+        .into()
     };
     let snapshot = |vm: Option<&str>| ForkSource::Snapshot {
         snapshot: "gold".into(),
         vm: vm.map(Into::into),
     };
-    let group = |name: Option<&str>| Command::ForkGroup {
-        operation,
-        group: "app".into(),
-        count: 3,
-        name: name.map(Into::into),
-        mode: CaptureMode::Auto,
-        life: Life::Until(9_000),
-        candidates: candidates(),
-        expires_at: 9_000,
+    let group = |name: Option<&str>| {
+        ForkGroup {
+            operation,
+            group: "app".into(),
+            count: 3,
+            name: name.map(Into::into),
+            mode: CaptureMode::Auto,
+            life: Life::Until(9_000),
+            candidates: candidates(),
+            expires_at: 9_000,
+        }
+        .into()
     };
     vec![
         ("fork-group", group(None)),
@@ -84,95 +94,106 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
         ),
         (
             "reset",
-            Command::ResetVm {
+            ResetVm {
                 operation,
                 vm: "a".into(),
                 to: Some(("gold".into(), Some("a".into()))),
                 paused: true,
                 expires_at: 70,
-            },
+            }
+            .into(),
         ),
         (
             "resume-suspended",
-            Command::ResetVm {
+            ResetVm {
                 operation,
                 vm: "a".into(),
                 to: None,
                 paused: false,
                 expires_at: 70,
-            },
+            }
+            .into(),
         ),
         (
             "suspend",
-            Command::SuspendVm {
+            SuspendVm {
                 operation,
                 vm: "a".into(),
                 mode: CaptureMode::Auto,
                 expires_at: 70,
-            },
+            }
+            .into(),
         ),
         (
             "move",
-            Command::MoveVm {
+            MoveVm {
                 operation,
                 vm: "a".into(),
                 node: Some("n2".into()),
                 candidates: candidates(),
                 expires_at: 70,
-            },
+            }
+            .into(),
         ),
         (
             "arrive",
-            Command::Arrive {
+            Arrive {
                 operation,
                 node: 2,
                 content: Some(content()),
                 disk: Some(vec![0x77]),
-            },
+            }
+            .into(),
         ),
         (
             "fail",
-            Command::FailOperation {
+            FailOperation {
                 operation,
                 reason: "disk full".into(),
                 cancelled: true,
-            },
+            }
+            .into(),
         ),
         (
             "cancel",
-            Command::CancelOperation {
+            CancelOperation {
                 operation: "01ABC".into(),
-            },
+            }
+            .into(),
         ),
         (
             "close-parts",
-            Command::CloseParts {
+            CloseParts {
                 node: 2,
                 reason: "silent".into(),
-            },
+            }
+            .into(),
         ),
         (
             "group-captured",
-            Command::GroupCaptured {
+            GroupCaptured {
                 captured: vec![(operation, content()), (operation.part(1), content())],
-            },
+            }
+            .into(),
         ),
         (
             "report-group",
-            Command::ReportGroup {
+            ReportGroup {
                 results: vec![(operation, vec![(0, ChildResult::default())])],
-            },
+            }
+            .into(),
         ),
         (
             "delete-group",
-            Command::DeleteGroup {
+            DeleteGroup {
                 group: "app".into(),
                 force: true,
-            },
+            }
+            .into(),
         ),
         (
             "report-children",
-            Command::ReportChildren {
+            ReportChildren {
                 operation,
                 results: vec![
                     (
@@ -196,7 +217,8 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                         },
                     ),
                 ],
-            },
+            }
+            .into(),
         ),
     ]
 }

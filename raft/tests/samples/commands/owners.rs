@@ -8,78 +8,88 @@ pub fn commands() -> Vec<(&'static str, Command)> {
     vec![
         (
             "share-vm",
-            Command::Share {
+            Share {
                 object: ObjectName::Vm("a".into()),
                 with: Some("bob".into()),
                 stop: false,
-            },
+            }
+            .into(),
         ),
         (
             "share-image",
-            Command::Share {
+            Share {
                 object: ObjectName::Image("tiny".into()),
                 with: None,
                 stop: false,
-            },
+            }
+            .into(),
         ),
         (
             "share-snapshot",
-            Command::Share {
+            Share {
                 object: ObjectName::Snapshot("a@gold".into()),
                 with: None,
                 stop: true,
-            },
+            }
+            .into(),
         ),
         (
             "create-lease",
-            Command::CreateLease {
+            CreateLease {
                 id: LeaseId(0x61),
                 ttl: 60_000,
-            },
+            }
+            .into(),
         ),
         (
             "renew-lease",
-            Command::RenewLease {
+            RenewLease {
                 lease: LeaseId(0x61).to_string(),
-            },
+            }
+            .into(),
         ),
         (
             "end-lease",
-            Command::EndLease {
+            EndLease {
                 lease: LeaseId(0x61).to_string(),
-            },
+            }
+            .into(),
         ),
         (
             "set-life",
-            Command::SetLife {
+            SetLife {
                 object: ObjectName::Vm("a".into()),
                 life: Life::Until(1_700_000_060_000),
-            },
+            }
+            .into(),
         ),
-        ("expire", Command::Expire),
+        ("expire", Expire.into()),
         (
             "set-quota",
-            Command::SetQuota {
+            SetQuota {
                 owner: "bob".into(),
                 quota: quota(),
-            },
+            }
+            .into(),
         ),
         (
             "delete-quota",
-            Command::DeleteQuota {
+            DeleteQuota {
                 owner: "bob".into(),
-            },
+            }
+            .into(),
         ),
         (
             "purged",
-            Command::Purged {
+            Purged {
                 node: 1,
                 objects: vec![
                     ObjectId::Image(ImageId(0x31)),
                     ObjectId::Vm(VmId(0x41)),
                     ObjectId::Snapshot(SnapshotId(0x51)),
                 ],
-            },
+            }
+            .into(),
         ),
     ]
 }

@@ -9,83 +9,93 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
     vec![
         (
             "tag",
-            Command::TagSnapshot {
+            TagSnapshot {
                 snapshot: "01ABC".into(),
                 name: "gold".into(),
-            },
+            }
+            .into(),
         ),
         (
             "warm",
-            Command::WarmSnapshot {
+            WarmSnapshot {
                 snapshot: "gold".into(),
                 vm: Some("a".into()),
                 count: 10,
-            },
+            }
+            .into(),
         ),
         (
             "replicate-snapshot",
-            Command::ReplicateSnapshot {
+            ReplicateSnapshot {
                 snapshot: "gold".into(),
                 vm: Some("a".into()),
                 replicas: 2,
                 candidates: candidates(),
-            },
+            }
+            .into(),
         ),
         (
             "take-scheduled",
-            Command::TakeScheduled {
+            TakeScheduled {
                 operation,
                 vm: VmId(0x41),
                 node: 2,
                 candidates: candidates(),
                 expires_at: 9_000,
-            },
+            }
+            .into(),
         ),
         (
             "place-copies",
-            Command::PlaceCopies {
+            PlaceCopies {
                 candidates: candidates(),
                 lost: vec![2],
-            },
+            }
+            .into(),
         ),
         (
             "delete-snapshot",
-            Command::DeleteSnapshot {
+            DeleteSnapshot {
                 snapshot: "a@gold".into(),
-            },
+            }
+            .into(),
         ),
         (
             "lost-snapshot",
-            Command::LostSnapshot {
+            LostSnapshot {
                 snapshot: SnapshotId(0x51),
                 node: 1,
                 reason: "its host was restarted".into(),
-            },
+            }
+            .into(),
         ),
         (
             "hold-snapshot",
-            Command::HoldSnapshot {
+            HoldSnapshot {
                 snapshot: SnapshotId(0x51),
                 node: 2,
-            },
+            }
+            .into(),
         ),
         (
             "secure-snapshot",
-            Command::SecureSnapshot {
+            SecureSnapshot {
                 snapshot: SnapshotId(0x51),
                 node: 1,
                 checksums: Checksums {
                     base: 7,
                     layers: vec![u32::MAX, 0],
                 },
-            },
+            }
+            .into(),
         ),
         (
             "snapshot-ready",
-            Command::SnapshotReady {
+            SnapshotReady {
                 operation,
                 content: content(),
-            },
+            }
+            .into(),
         ),
     ]
 }

@@ -6,54 +6,56 @@ use super::{candidates, constraints};
 use crate::samples::{blob, disk, ending, labels, schedule};
 
 pub fn commands() -> Vec<(&'static str, Command)> {
-    let image = |kernel, initrd, disk, ready_line| Command::ImportImage {
-        id: ImageId(0x31),
-        name: "tiny".into(),
-        kernel,
-        initrd,
-        disk,
-        cmdline: "console=ttyS0".into(),
-        ready_line,
-        boot_timeout_ms: 30_000,
-        guest_agent: GuestAgent::Qemu,
-        firmware: None,
-        node: 1,
-        is_layer: false,
+    let image = |kernel, initrd, disk, ready_line| {
+        ImportImage {
+            id: ImageId(0x31),
+            name: "tiny".into(),
+            kernel,
+            initrd,
+            disk,
+            cmdline: "console=ttyS0".into(),
+            ready_line,
+            boot_timeout_ms: 30_000,
+            guest_agent: GuestAgent::Qemu,
+            firmware: None,
+            node: 1,
+            is_layer: false,
+        }
+        .into()
     };
-    let vm = |node, cpu_model, accelerator, machine, restart, network| Command::CreateVm {
-        id: VmId(0x41),
-        name: "a".into(),
-        image: "tiny".into(),
-        node,
-        constraints: constraints(),
-        candidates: candidates(),
-        cpus: 4,
-        memory_bytes: 256 << 20,
-        disk_bytes: 0,
-        machine,
-        accelerator,
-        cpu_model,
-        cmdline: "quiet".into(),
-        limits: Limits {
-            memory_bytes: Some(512 << 20),
-            ..Limits::default()
-        },
-        restart,
-        labels: labels(),
-        network,
-        publish: match network {
-            Network::None => Vec::new(),
-            Network::User { .. } => vec![22, 65_535],
-        },
-        self_fork: 1_000,
-        unready: Unready::Hold,
-        life: Life::Unbounded,
-        schedule: Some(schedule()),
-        ha: true,
-        group: Some("app".into()),
-        node_ports: Default::default(),
-        first_boot: None,
-        attach: Default::default(),
+    let vm = |node, cpu_model, accelerator, machine, restart, network| {
+        CreateVm {
+            node,
+            constraints: constraints(),
+            candidates: candidates(),
+            labels: labels(),
+            schedule: Some(schedule()),
+            ha: true,
+            group: Some("app".into()),
+            spec: VmSpec {
+                cpus: 4,
+                memory_bytes: 256 << 20,
+                machine,
+                accelerator,
+                cpu_model,
+                cmdline: "quiet".into(),
+                limits: Limits {
+                    memory_bytes: Some(512 << 20),
+                    ..Limits::default()
+                },
+                restart,
+                network,
+                publish: match network {
+                    Network::None => Vec::new(),
+                    Network::User { .. } => vec![22, 65_535],
+                },
+                self_fork: 1_000,
+                unready: Unready::Hold,
+                ..VmSpec::default()
+            },
+            ..CreateVm::new(VmId(0x41), "a", "tiny")
+        }
+        .into()
     };
     let phases = [
         Phase::Pending,
@@ -91,9 +93,12 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         next_start: Some(1_700_000_001_000),
         ..report(Phase::Restarting)
     };
-    let power = |action| Command::SetPower {
-        vm: "a".into(),
-        action,
+    let power = |action| {
+        SetPower {
+            vm: "a".into(),
+            action,
+        }
+        .into()
     };
     vec![
         (
@@ -147,69 +152,78 @@ pub fn commands() -> Vec<(&'static str, Command)> {
         ("power-restart", power(PowerAction::Restart)),
         (
             "report-vms",
-            Command::ReportVms {
+            ReportVms {
                 node: 1,
                 reports: phases.map(report).into(),
-            },
+            }
+            .into(),
         ),
         (
             "report-endings",
-            Command::ReportVms {
+            ReportVms {
                 node: 1,
                 reports: causes.map(ended).into(),
-            },
+            }
+            .into(),
         ),
         (
             "report-steps",
-            Command::ReportSteps {
+            ReportSteps {
                 vm: VmId(0x41),
                 boot: 3,
                 failed: vec!["hook 10-keys: it ended with 1".into()],
-            },
+            }
+            .into(),
         ),
         (
             "report-image",
-            Command::ReportImage {
+            ReportImage {
                 image: ImageId(0x31),
                 node: 2,
-            },
+            }
+            .into(),
         ),
         (
             "delete-image",
-            Command::DeleteImage {
+            DeleteImage {
                 image: "tiny".into(),
-            },
+            }
+            .into(),
         ),
         (
             "delete-vm",
-            Command::DeleteVm {
+            DeleteVm {
                 vm: "a".into(),
                 force: true,
-            },
+            }
+            .into(),
         ),
         (
             "protect",
-            Command::ProtectVm {
+            ProtectVm {
                 vm: "a".into(),
                 snapshots: Some(ScheduleChange::Follow(schedule())),
                 ha: Some(true),
                 candidates: candidates(),
-            },
+            }
+            .into(),
         ),
         (
             "guard",
-            Command::GuardVms {
+            GuardVms {
                 node: 2,
                 vms: vec![VmId(0x41), VmId(0x42)],
-            },
+            }
+            .into(),
         ),
         (
             "restore",
-            Command::RestoreVms {
+            RestoreVms {
                 node: 2,
                 silent_for: 6_600,
                 candidates: candidates(),
-            },
+            }
+            .into(),
         ),
     ]
 }

@@ -32,6 +32,7 @@ fn a_removed_node_is_printed() {
 #[test]
 fn a_node_is_printed() {
     let capacity = v1::NodeCapacity {
+        features: Vec::new(),
         cpus: 2,
         memory_bytes: 1 << 34,
         qemu_version: "10.0.2".into(),

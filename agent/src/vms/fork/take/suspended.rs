@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use qemu::failpoint;
-use raft::state::{Command as Change, SnapshotId, State};
+use raft::state::{Arrive, SnapshotId, State};
 use tokio::time::Instant;
 
 use crate::{
@@ -53,12 +53,15 @@ impl Run {
             .await?
             .ok_or("its snapshot was not synced to its new node's disk in time")?;
         failpoint::reached("move.moment-held");
-        let told = self.hypervisor.cluster.report(Change::Arrive {
-            operation: self.operation,
-            node: here,
-            content: None,
-            disk: Some(content.layers.clone()),
-        });
+        let told = self.hypervisor.cluster.report(
+            Arrive {
+                operation: self.operation,
+                node: here,
+                content: None,
+                disk: Some(content.layers.clone()),
+            }
+            .into(),
+        );
         match told.await {
             Some(Err(refused)) => Err(refused.into()),
             Some(Ok(())) | None => Ok(()),

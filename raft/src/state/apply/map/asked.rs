@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use super::super::{check_line, invalid, life};
 use crate::state::{
+    kind::Kind,
     limits::{MAP_ITEMS, MAP_JOB, MAPS_HELD, MAPS_HELD_OF_OWNER, MAPS_OF_OWNER, most_of},
     model::{Map, MapJob, Millis, State},
     names,
     owners::Actor,
-    response::{Kind, Rejection},
+    problem::Problem,
+    response::Rejection,
 };
 
 /// Maximum number of items that run at once.
@@ -38,7 +40,7 @@ pub(super) fn check(
         }
     }
     if !KEPT_FOR.contains(&kept_for) {
-        return Err(invalid("keptForMs", "must be up to ten days"));
+        return Err(invalid("keptForMs", Problem::BadRetention));
     }
     check_job(job)?;
     let own = state.maps.values();
@@ -50,23 +52,20 @@ pub(super) fn check(
     }
     let all: u64 = state.maps.values().map(|map| map.held_bytes()).sum();
     let mib = |bytes: u64| bytes.div_ceil(1 << 20);
-    let free =
-        "delete some that ended with `fpagent maps rm`, or wait until those that run have ended";
+
     let mut exceeded = Vec::new();
     if maps > MAPS_OF_OWNER {
-        exceeded.push(format!("an owner may have {MAPS_OF_OWNER} maps: {free}"));
+        exceeded.push(Problem::TooManyMaps { max: MAPS_OF_OWNER });
     }
     if held > MAPS_HELD_OF_OWNER {
-        exceeded.push(format!(
-            "with this one its maps could come to hold {} MiB, and may {}: {free}",
-            mib(held),
-            mib(MAPS_HELD_OF_OWNER)
-        ));
+        exceeded.push(Problem::OwnerMapsTooLarge {
+            mib: mib(held),
+            max_mib: mib(MAPS_HELD_OF_OWNER),
+        });
     } else if all.saturating_add(most_of(job)) > MAPS_HELD {
-        exceeded.push(format!(
-            "with this one all maps of the cluster could come to hold more than {} MiB: {free}, or ask for fewer items",
-            mib(MAPS_HELD)
-        ));
+        exceeded.push(Problem::AllMapsTooLarge {
+            max_mib: mib(MAPS_HELD),
+        });
     }
     match exceeded.is_empty() {
         true => Ok(()),
@@ -79,37 +78,40 @@ pub(super) fn check(
 
 fn check_job(job: &MapJob) -> Result<(), Rejection> {
     if !(1..=MAP_ITEMS).contains(&job.count) {
-        let problem =
-            format!("must be 1 to {MAP_ITEMS} items where the map is left to the cluster");
+        let problem = Problem::BadItemCount { max: MAP_ITEMS };
         return Err(invalid("count", problem));
     }
     if !job.inputs.is_empty() && job.inputs.len() != job.count as usize {
-        return Err(invalid("inputs", "must be one for each item"));
+        return Err(invalid("inputs", Problem::InputsMismatch));
     }
     if job.argv.first().is_none_or(Vec::is_empty) {
-        return Err(invalid("argv", "name a program"));
+        return Err(invalid("argv", Problem::NoProgram));
     }
     let holds_nul = |bytes: &[u8]| bytes.contains(&0);
     if job.argv.iter().any(|word| holds_nul(word)) {
-        return Err(invalid("argv", "must not hold NUL"));
+        return Err(invalid("argv", Problem::ContainsNul));
     }
     let is_setting = |text: &String| text.contains('=') && !holds_nul(text.as_bytes());
     if !job.env.iter().all(is_setting) {
-        return Err(invalid("env", "must be NAME=VALUE, without NUL"));
+        return Err(invalid("env", Problem::BadEnvironment));
     }
     if job.parallel > MOST_PARALLEL {
-        let problem = format!("must be at most {MOST_PARALLEL}");
+        let problem = Problem::AtMost {
+            max: MOST_PARALLEL as usize,
+        };
         return Err(invalid("parallel", problem));
     }
     if job.retries > MOST_RETRIES {
-        let problem = format!("must be at most {MOST_RETRIES}");
+        let problem = Problem::AtMost {
+            max: MOST_RETRIES as usize,
+        };
         return Err(invalid("retries", problem));
     }
     if !life::LEASE_TTL.contains(&job.lease_ttl) {
-        return Err(invalid("leaseTtlMs", "must be 10 s to 24 h"));
+        return Err(invalid("leaseTtlMs", Problem::BadLeaseTtl));
     }
     if job.spread && !job.node.is_empty() {
-        let problem = "forks are spread over all nodes or go to one: say either";
+        let problem = Problem::SpreadAndNode;
         return Err(invalid("spread", problem));
     }
     check_line("user", &job.user)?;
@@ -119,16 +121,15 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
         .as_ref()
         .is_some_and(|line| holds_nul(line.as_bytes()))
     {
-        return Err(invalid("reduce", "must not hold NUL"));
+        return Err(invalid("reduce", Problem::ContainsNul));
     }
     if job.bytes() > MAP_JOB {
         return Err(invalid(
             "inputs",
-            format!(
-                "what is asked of a map that is left to the cluster may take {} KiB, and this takes {}: hand the input over in the image,                  or run the map without --detach",
-                MAP_JOB >> 10,
-                job.bytes().div_ceil(1 << 10)
-            ),
+            Problem::JobTooLarge {
+                max: MAP_JOB,
+                bytes: job.bytes(),
+            },
         ));
     }
     Ok(())

@@ -1,9 +1,12 @@
 //! Events about VMs.
 
 use super::{Audience, Event, EventKind, Subject, Teller};
-use crate::state::{
-    model::{Phase, Power, Source, Vm},
-    sizes::size,
+use crate::{
+    features::SERVING_EVENTS,
+    state::{
+        model::{Phase, Power, Source, Vm},
+        sizes::size,
+    },
 };
 
 impl Teller<'_> {
@@ -88,14 +91,22 @@ impl Teller<'_> {
             self.vm_event(EventKind::VmKept, now, super::objects::life_text(now.life));
         }
         if then.spec.disk_bytes < now.spec.disk_bytes {
-            let disk = size(self.after.version, now.spec.disk_bytes);
+            let disk = size(now.spec.disk_bytes);
             self.vm_event(EventKind::VmChanged, now, format!("disk of {disk}"));
         }
         let is_told = self.told.len() > told;
-        // Ignores the flag that an open operation sets: the operation has its own events.
-        let unmarked = |vm: &Vm| Vm {
-            is_going_back: false,
-            ..vm.clone()
+        // Ignores what has other events: the flag that an open operation sets, and the end of the first boot.
+        let sees_serving = self.after.has_feature(SERVING_EVENTS);
+        let unmarked = |vm: &Vm| {
+            let mut vm = Vm {
+                is_going_back: false,
+                first_boot: None,
+                ..vm.clone()
+            };
+            if !sees_serving {
+                (vm.ports, vm.serving) = Default::default();
+            }
+            vm
         };
         if !is_told && unmarked(then) != unmarked(now) {
             self.vm_event(EventKind::VmChanged, now, now.reason.clone());

@@ -9,22 +9,25 @@ fn role() -> impl Strategy<Value = Role> {
 pub(super) fn membership() -> impl Strategy<Value = Command> {
     let key = || (0..3u8).prop_map(|byte| [byte; 32]);
     prop_oneof![
-        (1..3u128, name()).prop_map(|(cluster, name)| Command::Found {
+        (1..3u128, name()).prop_map(|(cluster, name)| Found {
             cluster: ClusterId(cluster),
             name,
             address: "h:1".into()
-        }),
-        (1..4u128, key(), 0..90u64).prop_map(|(id, key_hash, expires_at)| Command::CreateToken {
+        }
+        .into()),
+        (1..4u128, key(), 0..90u64).prop_map(|(id, key_hash, expires_at)| CreateToken {
             id: TokenId(id),
             key_hash,
             expires_at,
             authority: [1; 32],
-        }),
-        (1..4u128).prop_map(|id| Command::RevokeToken {
+        }
+        .into()),
+        (1..4u128).prop_map(|id| RevokeToken {
             id: TokenId(id).to_string()
-        }),
+        }
+        .into()),
         (1..4u128, name(), role(), 0..90u64).prop_map(|(id, name, role, expires_at)| {
-            Command::IssueCertificate {
+            IssueCertificate {
                 id: CertificateId(id),
                 owner: name.clone(),
                 name,
@@ -33,39 +36,46 @@ pub(super) fn membership() -> impl Strategy<Value = Command> {
                 authority: [1; 32],
                 replace: false,
             }
+            .into()
         }),
-        name().prop_map(|certificate| Command::RevokeCertificate { certificate }),
-        (1..4u128).prop_map(|id| Command::RevokeCertificate {
+        name().prop_map(|certificate| RevokeCertificate { certificate }.into()),
+        (1..4u128).prop_map(|id| RevokeCertificate {
             certificate: CertificateId(id).to_string()
-        }),
-        (key(), name()).prop_map(|(key_hash, name)| Command::Join {
+        }
+        .into()),
+        (key(), name()).prop_map(|(key_hash, name)| Join {
             key_hash,
             name,
             address: "h:1".into(),
             newest_version: 1,
             start_by: 50,
-        }),
-        key().prop_map(|key_hash| Command::WithdrawJoin { key_hash }),
-        Just(Command::ForgetNewcomers),
+            features: Default::default()
+        }
+        .into()),
+        key().prop_map(|key_hash| WithdrawJoin { key_hash }.into()),
+        Just(ForgetNewcomers.into()),
         authority(),
-        (1..5u64).prop_map(|node| Command::MoveNode {
+        (1..5u64).prop_map(|node| MoveNode {
             node,
             address: "h:3".into()
-        }),
-        (node(), any::<bool>()).prop_map(|(node, force)| Command::DeleteNode { node, force }),
-        (1..5u64).prop_map(|node| Command::ReportNode {
+        }
+        .into()),
+        (node(), any::<bool>()).prop_map(|(node, force)| DeleteNode { node, force }.into()),
+        (1..5u64).prop_map(|node| ReportNode {
             node,
             address: "h:2".into(),
             capacity: capacity()
-        }),
-        (0..3u32).prop_map(|to| Command::RaiseVersion { to }),
+        }
+        .into()),
+        (0..3u32).prop_map(|to| RaiseVersion { to }.into()),
         (node(), any::<bool>())
-            .prop_map(|(node, schedulable)| Command::CordonNode { node, schedulable }),
-        node().prop_map(|node| Command::LabelNode {
+            .prop_map(|(node, schedulable)| CordonNode { node, schedulable }.into()),
+        node().prop_map(|node| LabelNode {
             node,
             set: Labels::from([(ZONE.to_owned(), "west".to_owned())]),
             remove: Vec::new(),
-        }),
+        }
+        .into()),
     ]
 }
 
@@ -80,18 +90,22 @@ fn authority() -> impl Strategy<Value = Command> {
     let fingerprint = || (1..4u8).prop_map(|byte| [byte; 32]);
     prop_oneof![
         (certificate(), certificate(), any::<bool>()).prop_map(|(old, new, is_compromised)| {
-            Command::ReplaceAuthority {
+            ReplaceAuthority {
                 old,
                 new,
                 cross: Vec::new(),
                 is_compromised,
             }
+            .into()
         }),
-        (0..4u64, vec(1..4u64, 0..3))
-            .prop_map(|(number, absent)| Command::SignWithNewAuthority { number, absent }),
-        any::<bool>().prop_map(|force| Command::FinishAuthority { force }),
+        (0..4u64, vec(1..4u64, 0..3)).prop_map(|(number, absent)| SignWithNewAuthority {
+            number,
+            absent
+        }
+        .into()),
+        any::<bool>().prop_map(|force| FinishAuthority { force }.into()),
         (1..4u64, fingerprint(), fingerprint()).prop_map(|(node, authority, holds)| {
-            Command::ReportTrust {
+            ReportTrust {
                 node,
                 trust: NodeTrust {
                     key: [node as u8; 32],
@@ -99,6 +113,7 @@ fn authority() -> impl Strategy<Value = Command> {
                     holds,
                 },
             }
+            .into()
         }),
     ]
 }
@@ -111,11 +126,12 @@ pub(super) fn sharing() -> impl Strategy<Value = Command> {
     ];
     let with = option::weighted(0.7, owner());
     (object, with, option::weighted(0.3, Just(()))).prop_map(|(object, with, stop)| {
-        Command::Share {
+        Share {
             object,
             with,
             stop: stop.is_some(),
         }
+        .into()
     })
 }
 
@@ -132,9 +148,9 @@ pub(super) fn quotas() -> impl Strategy<Value = Command> {
             snapshots,
             images,
         };
-        Command::SetQuota { owner, quota }
+        SetQuota { owner, quota }.into()
     });
-    let delete = owner().prop_map(|owner| Command::DeleteQuota { owner });
+    let delete = owner().prop_map(|owner| DeleteQuota { owner }.into());
     prop_oneof![3 => set, 1 => delete]
 }
 
@@ -145,11 +161,11 @@ pub(super) fn lifetimes() -> impl Strategy<Value = Command> {
         image_name().prop_map(ObjectName::Image),
     ];
     prop_oneof![
-        3 => (lease_id(), 9_999..10_002u64).prop_map(|(id, ttl)| Command::CreateLease { id, ttl }),
-        1 => lease_id().prop_map(|lease| Command::RenewLease { lease: lease.to_string() }),
-        1 => lease_id().prop_map(|lease| Command::EndLease { lease: lease.to_string() }),
-        2 => (object, life()).prop_map(|(object, life)| Command::SetLife { object, life }),
-        2 => Just(Command::Expire),
+        3 => (lease_id(), 9_999..10_002u64).prop_map(|(id, ttl)| CreateLease { id, ttl }.into()),
+        1 => lease_id().prop_map(|lease| RenewLease { lease: lease.to_string() }.into()),
+        1 => lease_id().prop_map(|lease| EndLease { lease: lease.to_string() }.into()),
+        2 => (object, life()).prop_map(|(object, life)| SetLife { object, life }.into()),
+        2 => Just(Expire.into()),
     ]
 }
 
@@ -160,5 +176,5 @@ pub(super) fn purged() -> impl Strategy<Value = Command> {
         snapshot_id().prop_map(ObjectId::Snapshot),
         vm_id().prop_map(ObjectId::Left),
     ];
-    (1..3u64, vec(object, 1..5)).prop_map(|(node, objects)| Command::Purged { node, objects })
+    (1..3u64, vec(object, 1..5)).prop_map(|(node, objects)| Purged { node, objects }.into())
 }

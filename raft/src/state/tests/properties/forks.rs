@@ -25,7 +25,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
         .prop_map(
             |(operation, source, count, name, (paused, by_guest), placing, given)| {
                 let (constraints, candidates, labels, life) = given;
-                Command::Fork {
+                Fork {
                     operation,
                     source,
                     count,
@@ -42,7 +42,9 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     life,
                     expires_at: 9,
                     attach: Default::default(),
+                    serving: Default::default(),
                 }
+                .into()
             },
         )
 }
@@ -56,25 +58,26 @@ pub(super) fn groups() -> impl Strategy<Value = Command> {
         candidates(),
         life(),
     );
-    let fork =
-        fork.prop_map(
-            |(operation, group, count, name, candidates, life)| Command::ForkGroup {
-                operation,
-                group,
-                count,
-                name,
-                mode: CaptureMode::Auto,
-                life,
-                candidates,
-                expires_at: 9,
-            },
-        );
+    let fork = fork.prop_map(|(operation, group, count, name, candidates, life)| {
+        ForkGroup {
+            operation,
+            group,
+            count,
+            name,
+            mode: CaptureMode::Auto,
+            life,
+            candidates,
+            expires_at: 9,
+        }
+        .into()
+    });
     let parts = || (operation(), 0..4u32);
     let captured = parts().prop_map(|(first, count)| {
         let ids = (0..count).map(|index| first.part(index));
-        Command::GroupCaptured {
+        GroupCaptured {
             captured: ids.map(|id| (id, content(id))).collect(),
         }
+        .into()
     });
     let error = select(&["", "", "failed"][..]);
     let report = (parts(), 1..3u32, error).prop_map(|((first, count), children, error)| {
@@ -87,29 +90,31 @@ pub(super) fn groups() -> impl Strategy<Value = Command> {
         });
         let results: Vec<_> = results.collect();
         let ids = (0..count).map(|index| first.part(index));
-        Command::ReportGroup {
+        ReportGroup {
             results: ids.map(|id| (id, results.clone())).collect(),
         }
+        .into()
     });
     let delete = (name(), any::<bool>());
     prop_oneof![
         4 => fork,
         4 => captured,
         4 => report,
-        1 => delete.prop_map(|(group, force)| Command::DeleteGroup { group, force }),
+        1 => delete.prop_map(|(group, force)| DeleteGroup { group, force }.into()),
     ]
 }
 
 pub(super) fn reset_vm() -> impl Strategy<Value = Command> {
     let to = option::weighted(0.7, (snapshot(), option::weighted(0.2, vm())));
     (operation(), vm(), to, any::<bool>()).prop_map(|(operation, vm, to, paused)| {
-        Command::ResetVm {
+        ResetVm {
             operation,
             vm,
             to,
             paused,
             expires_at: 9,
         }
+        .into()
     })
 }
 
@@ -129,5 +134,5 @@ pub(super) fn child_results() -> impl Strategy<Value = Command> {
         },
     );
     (operation(), vec(result, 1..5))
-        .prop_map(|(operation, results)| Command::ReportChildren { operation, results })
+        .prop_map(|(operation, results)| ReportChildren { operation, results }.into())
 }

@@ -35,49 +35,52 @@ pub(super) fn maps() -> impl Strategy<Value = Command> {
         1..4u64,
     );
     let start = start.prop_map(
-        |(id, name, source, (count, reduce, inputs), operation, node, last)| Command::StartMap {
-            id,
-            name,
-            asker: None,
-            source,
-            job: MapJob {
-                count,
-                reduce,
-                inputs,
-                ..map_job()
-            },
-            operation,
-            node,
-            candidates: online(1..=last),
-            kept_for: 20,
-            expires_at: 9,
+        |(id, name, source, (count, reduce, inputs), operation, node, last)| {
+            StartMap {
+                id,
+                name,
+                asker: None,
+                source,
+                job: MapJob {
+                    count,
+                    reduce,
+                    inputs,
+                    ..map_job()
+                },
+                operation,
+                node,
+                candidates: online(1..=last),
+                kept_for: 20,
+                expires_at: 9,
+            }
+            .into()
         },
     );
     let epoch = || 1..5u64;
     let named = || prop_oneof![map_id().prop_map(|id| id.to_string()), name()];
     prop_oneof![
         4 => start,
-        2 => (map_id(), epoch(), 1..4u64).prop_map(|(map, epoch, last)| Command::PlaceMap {
+        2 => (map_id(), epoch(), 1..4u64).prop_map(|(map, epoch, last)| PlaceMap {
             map,
             epoch,
             candidates: online(1..=last),
-        }),
-        4 => (map_id(), 1..3u64, epoch(), lease_id()).prop_map(|(map, node, epoch, lease)| Command::TakeMap {
+        }.into()),
+        4 => (map_id(), 1..3u64, epoch(), lease_id()).prop_map(|(map, node, epoch, lease)| TakeMap {
             map,
             node,
             epoch,
             lease,
-        }),
-        6 => (map_id(), epoch(), vec(map_result(), 0..4)).prop_map(|(map, epoch, results)| Command::ReportMap {
+        }.into()),
+        6 => (map_id(), epoch(), vec(map_result(), 0..4)).prop_map(|(map, epoch, results)| ReportMap {
             map,
             epoch,
             results,
             note: "waits".into(),
-        }),
+        }.into()),
         2 => (map_id(), epoch(), option::of(Just("x".to_owned())), option::of(map_result())).prop_map(
-            |(map, epoch, failure, reduced)| Command::EndMap { map, epoch, failure, reduced }
+            |(map, epoch, failure, reduced)| EndMap { map, epoch, failure, reduced }.into()
         ),
-        1 => named().prop_map(|map| Command::CancelMap { map }),
-        1 => (named(), any::<bool>()).prop_map(|(map, force)| Command::DeleteMap { map, force }),
+        1 => named().prop_map(|map| CancelMap { map }.into()),
+        1 => (named(), any::<bool>()).prop_map(|(map, force)| DeleteMap { map, force }.into()),
     ]
 }

@@ -27,7 +27,7 @@ pub(super) fn without_silent_parts(state: &State) -> State {
     for id in going_back.map(|vm| vm.id).collect::<Vec<_>>() {
         state.vms.change(&id, |vm| vm.is_going_back = false);
     }
-    if state.version < crate::version::SECOND {
+    if state.version < SECOND {
         for node in state.nodes.values_mut() {
             if let Some(drain) = &mut Arc::make_mut(node).drain {
                 drain.how = DrainHow::Move;
@@ -52,33 +52,33 @@ pub(super) fn without_silent_parts(state: &State) -> State {
 /// True for commands that ordinary users send. The others come from nodes or administrators.
 pub(super) fn is_user_command(command: &Command) -> bool {
     match command {
-        Command::CreateVm { .. }
-        | Command::SetPower { .. }
-        | Command::DeleteVm { .. }
-        | Command::ImportImage { .. }
-        | Command::DeleteImage { .. }
-        | Command::CreateSnapshot { .. }
-        | Command::ResetVm { .. }
-        | Command::SuspendVm { .. }
-        | Command::MoveVm { .. }
-        | Command::ForkGroup { .. }
-        | Command::DeleteGroup { .. }
-        | Command::CancelOperation { .. }
-        | Command::TagSnapshot { .. }
-        | Command::WarmSnapshot { .. }
-        | Command::ReplicateSnapshot { .. }
-        | Command::ProtectVm { .. }
-        | Command::DeleteSnapshot { .. }
-        | Command::CreateLease { .. }
-        | Command::RenewLease { .. }
-        | Command::EndLease { .. }
-        | Command::StartMap { .. }
-        | Command::CancelMap { .. }
-        | Command::DeleteMap { .. }
-        | Command::SetLife { .. }
-        | Command::Share { .. } => true,
+        Command::CreateVm(_)
+        | Command::SetPower(_)
+        | Command::DeleteVm(_)
+        | Command::ImportImage(_)
+        | Command::DeleteImage(_)
+        | Command::CreateSnapshot(_)
+        | Command::ResetVm(_)
+        | Command::SuspendVm(_)
+        | Command::MoveVm(_)
+        | Command::ForkGroup(_)
+        | Command::DeleteGroup(_)
+        | Command::CancelOperation(_)
+        | Command::TagSnapshot(_)
+        | Command::WarmSnapshot(_)
+        | Command::ReplicateSnapshot(_)
+        | Command::ProtectVm(_)
+        | Command::DeleteSnapshot(_)
+        | Command::CreateLease(_)
+        | Command::RenewLease(_)
+        | Command::EndLease(_)
+        | Command::StartMap(_)
+        | Command::CancelMap(_)
+        | Command::DeleteMap(_)
+        | Command::SetLife(_)
+        | Command::Share(_) => true,
         // A fork requested by a guest belongs to the VM's owner.
-        Command::Fork { by_guest, .. } => !by_guest,
+        Command::Fork(Fork { by_guest, .. }) => !by_guest,
         _ => false,
     }
 }
@@ -146,7 +146,7 @@ pub(super) fn wrong_map_change(
         }
         let has_new = map.results.len() > earlier.results.len();
         let is_from_driver = match &proposal.command {
-            Command::ReportMap { map: of, epoch, .. } => {
+            Command::ReportMap(ReportMap { map: of, epoch, .. }) => {
                 of == id
                     && *epoch == earlier.epoch
                     && earlier.is_running()
@@ -172,18 +172,20 @@ pub(super) fn wrong_map_change(
 /// Describes a new VM on a node that should not have taken it.
 pub(super) fn misplaced_vm(before: &State, after: &State, proposal: &Proposal) -> Option<String> {
     let (constraints, candidates, may_be_offline) = match &proposal.command {
-        Command::CreateVm {
+        Command::CreateVm(CreateVm {
             constraints,
             candidates,
             ..
-        } => (constraints, candidates, false),
-        Command::Fork {
+        }) => (constraints, candidates, false),
+        Command::Fork(Fork {
             constraints,
             candidates,
             placing,
             ..
-        } => (constraints, candidates, *placing == Placing::WithSource),
-        Command::ForkGroup { candidates, .. } => (&Constraints::default(), candidates, true),
+        }) => (constraints, candidates, *placing == Placing::WithSource),
+        Command::ForkGroup(ForkGroup { candidates, .. }) => {
+            (&Constraints::default(), candidates, true)
+        }
         _ => return None,
     };
     let is_new = |vm: &&Arc<Vm>| !before.vms.contains_key(&vm.id);

@@ -4,7 +4,7 @@ use super::*;
 
 pub(super) fn import_image() -> impl Strategy<Value = Command> {
     (1..4u128, image_name(), 0..3u64, any::<bool>()).prop_map(|(id, name, node, kernel)| {
-        Command::ImportImage {
+        ImportImage {
             id: ImageId(id),
             name,
             kernel: kernel.then_some(Blob {
@@ -27,6 +27,7 @@ pub(super) fn import_image() -> impl Strategy<Value = Command> {
             node,
             is_layer: false,
         }
+        .into()
     })
 }
 
@@ -62,35 +63,25 @@ pub(super) fn create_vm() -> impl Strategy<Value = Command> {
         .prop_map(
             |(id, name, node, (constraints, candidates, labels), memory, restart, reach)| {
                 let (network, publish, self_fork, life, ha, group) = reach;
-                Command::CreateVm {
-                    id,
-                    name,
-                    image: "tiny".into(),
+                CreateVm {
                     node,
                     constraints,
                     candidates,
-                    cpus: 1,
-                    memory_bytes: memory * 1024 * MIB + 256 * MIB,
-                    disk_bytes: 0,
-                    machine: Machine::Microvm,
-                    accelerator: Accelerator::Auto,
-                    cpu_model: None,
-                    cmdline: String::new(),
-                    limits: Limits::default(),
-                    restart,
                     labels,
-                    network,
-                    publish,
-                    self_fork,
-                    unready: Unready::default(),
                     life,
-                    schedule: None,
                     ha: ha && group.is_none(),
                     group,
-                    node_ports: Default::default(),
-                    first_boot: None,
-                    attach: Default::default(),
+                    spec: VmSpec {
+                        memory_bytes: memory * 1024 * MIB + 256 * MIB,
+                        restart,
+                        network,
+                        publish,
+                        self_fork,
+                        ..VmSpec::default()
+                    },
+                    ..CreateVm::new(id, &name, "tiny")
                 }
+                .into()
             },
         )
 }
@@ -134,48 +125,57 @@ pub(super) fn reports() -> impl Strategy<Value = Command> {
             ..report(vm, boot, phase)
         },
     );
-    (1..3u64, vec(report, 1..4)).prop_map(|(node, reports)| Command::ReportVms { node, reports })
+    (1..3u64, vec(report, 1..4)).prop_map(|(node, reports)| ReportVms { node, reports }.into())
 }
 
 pub(super) fn lost_hosts() -> impl Strategy<Value = Command> {
     let protect = (vm(), option::of(any::<bool>()));
     let restore = (1..3u64, 1..4u64);
     prop_oneof![
-        1 => protect.prop_map(|(vm, ha)| Command::ProtectVm {
+        1 => protect.prop_map(|(vm, ha)| ProtectVm {
             vm,
             snapshots: None,
             ha,
             candidates: online([1, 2]),
-        }),
-        1 => (1..3u64, vec(vm_id(), 0..3)).prop_map(|(node, vms)| Command::GuardVms { node, vms }),
-        2 => restore.prop_map(|(node, last)| Command::RestoreVms {
+        }.into()),
+        1 => (1..3u64, vec(vm_id(), 0..3)).prop_map(|(node, vms)| GuardVms { node, vms }.into()),
+        2 => restore.prop_map(|(node, last)| RestoreVms {
             node,
             silent_for: 1,
             candidates: online(1..=last),
-        }),
+        }.into()),
     ]
 }
 
 pub(super) fn moves() -> impl Strategy<Value = Command> {
     let begin = (operation(), vm(), option::weighted(0.3, node()));
-    let begin = begin.prop_map(|(operation, vm, node)| Command::MoveVm {
-        operation,
-        vm,
-        node,
-        candidates: online([1, 2]),
-        expires_at: 9,
+    let begin = begin.prop_map(|(operation, vm, node)| {
+        MoveVm {
+            operation,
+            vm,
+            node,
+            candidates: online([1, 2]),
+            expires_at: 9,
+        }
+        .into()
     });
     let arrive = (operation(), 1..3u64, any::<bool>());
-    let arrive = arrive.prop_map(|(operation, node, runs)| Command::Arrive {
-        operation,
-        node,
-        content: runs.then(|| content(operation)),
-        disk: Some(vec![7]),
+    let arrive = arrive.prop_map(|(operation, node, runs)| {
+        Arrive {
+            operation,
+            node,
+            content: runs.then(|| content(operation)),
+            disk: Some(vec![7]),
+        }
+        .into()
     });
-    let stay = (1..3u64, vm_id()).prop_map(|(node, vm)| Command::StayOnNode {
-        node,
-        vm,
-        reason: "no room".into(),
+    let stay = (1..3u64, vm_id()).prop_map(|(node, vm)| {
+        StayOnNode {
+            node,
+            vm,
+            reason: "no room".into(),
+        }
+        .into()
     });
     let drain = (
         node(),
@@ -184,14 +184,17 @@ pub(super) fn moves() -> impl Strategy<Value = Command> {
         any::<bool>(),
         any::<bool>(),
     );
-    let drain = drain.prop_map(|(node, voters, silent, force, rest)| Command::DrainNode {
-        node,
-        voters,
-        silent,
-        force,
-        rest,
+    let drain = drain.prop_map(|(node, voters, silent, force, rest)| {
+        DrainNode {
+            node,
+            voters,
+            silent,
+            force,
+            rest,
+        }
+        .into()
     });
-    let wake = (1..4u64).prop_map(|node| Command::WakeNode { node });
+    let wake = (1..4u64).prop_map(|node| WakeNode { node }.into());
     prop_oneof![
         3 => begin,
         4 => arrive,
@@ -211,18 +214,18 @@ pub(super) fn schedules() -> impl Strategy<Value = Command> {
     let protect = (vm(), option::weighted(0.9, schedule), 1..3u64);
     let take = (operation(), vm_id(), 1..3u64);
     prop_oneof![
-        1 => protect.prop_map(|(vm, schedule, last)| Command::ProtectVm {
+        1 => protect.prop_map(|(vm, schedule, last)| ProtectVm {
             vm,
             snapshots: Some(schedule.map_or(ScheduleChange::Stop, ScheduleChange::Follow)),
             ha: None,
             candidates: online(1..=last),
-        }),
-        1 => take.prop_map(|(operation, vm, node)| Command::TakeScheduled {
+        }.into()),
+        1 => take.prop_map(|(operation, vm, node)| TakeScheduled {
             operation,
             vm,
             node,
             candidates: online([1, 2]),
             expires_at: 9,
-        }),
+        }.into()),
     ]
 }

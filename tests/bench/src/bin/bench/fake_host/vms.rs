@@ -3,9 +3,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use raft::state::{
-    Accelerator, Blob, Candidate, CaptureMode, CaptureReport, ChildResult, Command, Constraints,
-    Content, DiskBlob, ForkSource, ImageId, Labels, Life, Limits, MAX_CHILDREN, Machine, Network,
-    ObjectId, OperationId, Phase, Placing, RestartPolicy, Safety, Unready, VmId, VmReport,
+    Accelerator, Blob, Candidate, CaptureMode, CaptureReport, ChildResult, Constraints, Content,
+    CreateVm, DeleteVm, DiskBlob, Fork, ForkSource, ImageId, ImportImage, Labels, Life,
+    MAX_CHILDREN, ObjectId, OperationId, Phase, Placing, Purged, ReportChildren, ReportVms,
+    RestartPolicy, Safety, SnapshotReady, VmId, VmReport, VmSpec,
 };
 use ulid::Ulid;
 
@@ -24,23 +25,26 @@ impl FakeHost {
             sha256: [byte; 32],
             size_bytes,
         };
-        self.commit(Command::ImportImage {
-            id: image,
-            name: "none".to_owned(),
-            kernel: Some(blob(1, 8 << 20)),
-            initrd: Some(blob(2, 2 << 20)),
-            disk: Some(DiskBlob {
-                blob: blob(3, 64 << 20),
-                virtual_bytes: DISK,
-            }),
-            cmdline: String::new(),
-            ready_line: None,
-            boot_timeout_ms: 60_000,
-            guest_agent: Default::default(),
-            firmware: None,
-            node: self.id,
-            is_layer: false,
-        })
+        self.commit(
+            ImportImage {
+                id: image,
+                name: "none".to_owned(),
+                kernel: Some(blob(1, 8 << 20)),
+                initrd: Some(blob(2, 2 << 20)),
+                disk: Some(DiskBlob {
+                    blob: blob(3, 64 << 20),
+                    virtual_bytes: DISK,
+                }),
+                cmdline: String::new(),
+                ready_line: None,
+                boot_timeout_ms: 60_000,
+                guest_agent: Default::default(),
+                firmware: None,
+                node: self.id,
+                is_layer: false,
+            }
+            .into(),
+        )
         .await?;
         let mut left = vms;
         for line in 0.. {
@@ -68,35 +72,20 @@ impl FakeHost {
 
     async fn boot(&self, name: &str) -> anyhow::Result<()> {
         let id = VmId(Ulid::new().0);
-        self.commit(Command::CreateVm {
-            id,
-            name: name.to_owned(),
-            image: "none".to_owned(),
-            node: Some(self.id.to_string()),
-            constraints: Constraints::default(),
-            candidates: self.candidates(),
-            cpus: 1,
-            memory_bytes: MEMORY,
-            disk_bytes: 0,
-            machine: Machine::Microvm,
-            accelerator: Accelerator::Auto,
-            cpu_model: None,
-            cmdline: String::new(),
-            limits: Limits::default(),
-            restart: RestartPolicy::Never,
-            labels: Labels::from([("team".to_owned(), "none-in-particular".to_owned())]),
-            network: Network::default(),
-            publish: Vec::new(),
-            self_fork: 0,
-            unready: Unready::default(),
-            life: Life::Unbounded,
-            schedule: None,
-            ha: false,
-            group: None,
-            node_ports: Default::default(),
-            first_boot: None,
-            attach: Default::default(),
-        })
+        self.commit(
+            CreateVm {
+                node: Some(self.id.to_string()),
+                candidates: self.candidates(),
+                labels: Labels::from([("team".to_owned(), "none-in-particular".to_owned())]),
+                spec: VmSpec {
+                    memory_bytes: MEMORY,
+                    restart: RestartPolicy::Never,
+                    ..VmSpec::default()
+                },
+                ..CreateVm::new(id, name, "none")
+            }
+            .into(),
+        )
         .await?;
         let report = VmReport {
             vm: id,
@@ -107,10 +96,13 @@ impl FakeHost {
             restarts: 0,
             next_start: None,
         };
-        self.commit(Command::ReportVms {
-            node: self.id,
-            reports: vec![report],
-        })
+        self.commit(
+            ReportVms {
+                node: self.id,
+                reports: vec![report],
+            }
+            .into(),
+        )
         .await
     }
 
@@ -118,34 +110,41 @@ impl FakeHost {
     pub async fn fork(&self, vm: &str, count: u32) -> anyhow::Result<OperationId> {
         let operation = OperationId::from_ulid(Ulid::new().0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-        self.commit(Command::Fork {
-            operation,
-            source: ForkSource::Vm(vm.to_owned()),
-            count,
-            name: None,
-            mode: CaptureMode::Auto,
-            paused: false,
-            labels: Labels::new(),
-            settings: Labels::new(),
-            by_guest: false,
-            has_secrets: false,
-            placing: Placing::WithSource,
-            life: Life::Unbounded,
-            constraints: Constraints::default(),
-            candidates: self.candidates(),
-            expires_at: u64::try_from(now)? + 60_000,
-            attach: Default::default(),
-        })
+        self.commit(
+            Fork {
+                operation,
+                source: ForkSource::Vm(vm.to_owned()),
+                count,
+                name: None,
+                mode: CaptureMode::Auto,
+                paused: false,
+                labels: Labels::new(),
+                settings: Labels::new(),
+                by_guest: false,
+                has_secrets: false,
+                placing: Placing::WithSource,
+                life: Life::Unbounded,
+                constraints: Constraints::default(),
+                candidates: self.candidates(),
+                expires_at: u64::try_from(now)? + 60_000,
+                attach: Default::default(),
+                serving: Default::default(),
+            }
+            .into(),
+        )
         .await?;
         Ok(operation)
     }
 
     /// Reports a fork as completed, as a node does.
     pub async fn complete_fork(&self, operation: OperationId, count: u32) -> anyhow::Result<()> {
-        self.commit(Command::SnapshotReady {
-            operation,
-            content: content(operation),
-        })
+        self.commit(
+            SnapshotReady {
+                operation,
+                content: content(operation),
+            }
+            .into(),
+        )
         .await?;
         let result = ChildResult {
             running_us: 60_000,
@@ -154,28 +153,37 @@ impl FakeHost {
             gave_way: false,
             failed_steps: Vec::new(),
         };
-        self.commit(Command::ReportChildren {
-            operation,
-            results: (0..count).map(|index| (index, result.clone())).collect(),
-        })
+        self.commit(
+            ReportChildren {
+                operation,
+                results: (0..count).map(|index| (index, result.clone())).collect(),
+            }
+            .into(),
+        )
         .await
     }
 
     /// Deletes the only child of a fork, and the fork's snapshot.
     pub async fn delete_child(&self, operation: OperationId) -> anyhow::Result<()> {
         let child = operation.child(0);
-        self.commit(Command::DeleteVm {
-            vm: child.to_string(),
-            force: true,
-        })
+        self.commit(
+            DeleteVm {
+                vm: child.to_string(),
+                force: true,
+            }
+            .into(),
+        )
         .await?;
-        self.commit(Command::Purged {
-            node: self.id,
-            objects: vec![
-                ObjectId::Vm(child),
-                ObjectId::Snapshot(operation.snapshot()),
-            ],
-        })
+        self.commit(
+            Purged {
+                node: self.id,
+                objects: vec![
+                    ObjectId::Vm(child),
+                    ObjectId::Snapshot(operation.snapshot()),
+                ],
+            }
+            .into(),
+        )
         .await
     }
 }

@@ -75,11 +75,14 @@ impl World {
             candidates: Vec::new(),
             next: 1 << 60,
         };
-        world.change(Command::Found {
-            cluster: ClusterId(1),
-            name: "n1".to_owned(),
-            address: "h1:1".to_owned(),
-        })?;
+        world.change(
+            Found {
+                cluster: ClusterId(1),
+                name: "n1".to_owned(),
+                address: "h1:1".to_owned(),
+            }
+            .into(),
+        )?;
         for node in 1..=NODES {
             world.have_node(node)?;
         }
@@ -105,40 +108,54 @@ impl World {
         if node > 1 {
             let id = self.id();
             let key_hash = [0; 32];
-            self.change(Command::CreateToken {
-                id: TokenId(id),
-                key_hash,
-                expires_at: 1_000,
-                authority: [1; 32],
-            })?;
-            self.change(Command::Join {
-                key_hash,
-                name: format!("n{node}"),
-                address: format!("h{node}:1"),
-                newest_version: raft::version::newest(),
-                start_by: 1_000,
-            })?;
+            self.change(
+                CreateToken {
+                    id: TokenId(id),
+                    key_hash,
+                    expires_at: 1_000,
+                    authority: [1; 32],
+                }
+                .into(),
+            )?;
+            self.change(
+                Join {
+                    key_hash,
+                    name: format!("n{node}"),
+                    address: format!("h{node}:1"),
+                    newest_version: raft::version::NEWEST,
+                    start_by: 1_000,
+                    features: Default::default(),
+                }
+                .into(),
+            )?;
         }
-        self.change(Command::ReportNode {
-            node,
-            address: format!("h{node}:1"),
-            capacity: Capacity {
-                cpus: 64,
-                // The nodes have different amounts of memory.
-                memory_bytes: (128 + 64 * (node % 3)) << 30,
-                qemu_version: "10.0.2".to_owned(),
-                accelerators: vec![Accelerator::Kvm, Accelerator::Tcg],
-                processor: "a processor, stepping 4, features 01234567".to_owned(),
-                agent_version: "0.1.0".to_owned(),
-                newest_version: raft::version::newest(),
-                problems: Vec::new(),
-            },
-        })?;
-        self.change(Command::LabelNode {
-            node: node.to_string(),
-            set: Labels::from([(ZONE.to_owned(), format!("z{}", node % ZONES))]),
-            remove: Vec::new(),
-        })?;
+        self.change(
+            ReportNode {
+                node,
+                address: format!("h{node}:1"),
+                capacity: Capacity {
+                    cpus: 64,
+                    // The nodes have different amounts of memory.
+                    memory_bytes: (128 + 64 * (node % 3)) << 30,
+                    qemu_version: "10.0.2".to_owned(),
+                    accelerators: vec![Accelerator::Kvm, Accelerator::Tcg],
+                    processor: "a processor, stepping 4, features 01234567".to_owned(),
+                    agent_version: "0.1.0".to_owned(),
+                    newest_version: raft::version::NEWEST,
+                    problems: Vec::new(),
+                    features: raft::features::supported().clone(),
+                },
+            }
+            .into(),
+        )?;
+        self.change(
+            LabelNode {
+                node: node.to_string(),
+                set: Labels::from([(ZONE.to_owned(), format!("z{}", node % ZONES))]),
+                remove: Vec::new(),
+            }
+            .into(),
+        )?;
         // There is not enough room on one node for all forks of a request, so some have to go to other nodes.
         let memory_mib = 2_000 + (node as u32 * 37) % 9_000;
         self.candidates.push(Candidate {
@@ -157,23 +174,26 @@ impl World {
             sha256: [byte; 32],
             size_bytes: 64 * MIB,
         };
-        self.change(Command::ImportImage {
-            id: ImageId(id),
-            name: "image".to_owned(),
-            kernel: Some(blob(1)),
-            initrd: None,
-            disk: Some(DiskBlob {
-                blob: blob(2),
-                virtual_bytes: 1 << 30,
-            }),
-            cmdline: String::new(),
-            ready_line: None,
-            boot_timeout_ms: 60_000,
-            guest_agent: GuestAgent::default(),
-            firmware: None,
-            node: 1,
-            is_layer: false,
-        })?;
+        self.change(
+            ImportImage {
+                id: ImageId(id),
+                name: "image".to_owned(),
+                kernel: Some(blob(1)),
+                initrd: None,
+                disk: Some(DiskBlob {
+                    blob: blob(2),
+                    virtual_bytes: 1 << 30,
+                }),
+                cmdline: String::new(),
+                ready_line: None,
+                boot_timeout_ms: 60_000,
+                guest_agent: GuestAgent::default(),
+                firmware: None,
+                node: 1,
+                is_layer: false,
+            }
+            .into(),
+        )?;
         Ok(())
     }
 
@@ -181,54 +201,45 @@ impl World {
     fn have_vms(&mut self, node: NodeId) -> anyhow::Result<()> {
         let (vm, operation) = (VmId(self.id()), OperationId(self.id()));
         let name = format!("vm-of-{node}");
-        self.change(Command::CreateVm {
-            id: vm,
-            name: name.clone(),
-            image: "image".to_owned(),
-            node: Some(node.to_string()),
-            constraints: Constraints::default(),
-            candidates: self.candidates.clone(),
-            cpus: 1,
-            memory_bytes: 256 * MIB,
-            disk_bytes: 0,
-            machine: Machine::Microvm,
-            accelerator: Accelerator::Auto,
-            cpu_model: None,
-            cmdline: String::new(),
-            limits: Limits::default(),
-            restart: RestartPolicy::Never,
-            labels: Labels::from([("team".to_owned(), (node % 7).to_string())]),
-            network: Network::default(),
-            publish: Vec::new(),
-            self_fork: 0,
-            unready: Unready::default(),
-            life: Life::Unbounded,
-            schedule: None,
-            ha: false,
-            group: None,
-            node_ports: Default::default(),
-            first_boot: None,
-            attach: Default::default(),
-        })?;
-        self.change(Command::ReportVms {
-            node,
-            reports: vec![VmReport {
-                vm,
-                boot: 1,
-                phase: Phase::Running,
-                reason: String::new(),
-                ending: None,
-                restarts: 0,
-                next_start: None,
-            }],
-        })?;
+        self.change(
+            CreateVm {
+                node: Some(node.to_string()),
+                candidates: self.candidates.clone(),
+                labels: Labels::from([("team".to_owned(), (node % 7).to_string())]),
+                spec: VmSpec {
+                    memory_bytes: 256 * MIB,
+                    restart: RestartPolicy::Never,
+                    ..VmSpec::default()
+                },
+                ..CreateVm::new(vm, &name.clone(), "image")
+            }
+            .into(),
+        )?;
+        self.change(
+            ReportVms {
+                node,
+                reports: vec![VmReport {
+                    vm,
+                    boot: 1,
+                    phase: Phase::Running,
+                    reason: String::new(),
+                    ending: None,
+                    restarts: 0,
+                    next_start: None,
+                }],
+            }
+            .into(),
+        )?;
         let count = VMS_EACH - 1;
         let placing = (Placing::WithSource, Constraints::default());
         self.change(self.fork_command(operation, &name, count, &placing.0, &placing.1))?;
-        self.change(Command::SnapshotReady {
-            operation,
-            content: crate::fake_host::content(operation),
-        })?;
+        self.change(
+            SnapshotReady {
+                operation,
+                content: crate::fake_host::content(operation),
+            }
+            .into(),
+        )?;
         let result = ChildResult {
             running_us: 60_000,
             ready_us: 90_000,
@@ -236,10 +247,13 @@ impl World {
             gave_way: false,
             failed_steps: Vec::new(),
         };
-        self.change(Command::ReportChildren {
-            operation,
-            results: (0..count).map(|index| (index, result.clone())).collect(),
-        })?;
+        self.change(
+            ReportChildren {
+                operation,
+                results: (0..count).map(|index| (index, result.clone())).collect(),
+            }
+            .into(),
+        )?;
         Ok(())
     }
 
@@ -251,7 +265,7 @@ impl World {
         placing: &Placing,
         constraints: &Constraints,
     ) -> Command {
-        Command::Fork {
+        Fork {
             operation,
             source: ForkSource::Vm(vm.to_owned()),
             count,
@@ -268,7 +282,9 @@ impl World {
             life: Life::Unbounded,
             expires_at: 60_000,
             attach: Default::default(),
+            serving: Default::default(),
         }
+        .into()
     }
 
     /// Measures the time to choose nodes for 1,000 forks, and the time to apply the fork to a copy of the state. Forks

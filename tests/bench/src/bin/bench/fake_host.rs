@@ -14,7 +14,9 @@ use agent::cluster::peers::Peers;
 use proto::peer::peer_service_server::PeerServiceServer;
 use raft::{
     node::{Dialer, Handle},
-    state::{Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal},
+    state::{
+        Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal, ReportNode,
+    },
 };
 use tokio::{net::TcpListener, task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
@@ -92,20 +94,24 @@ impl FakeHost {
             stop,
             tasks: vec![serving, renewing],
         };
-        host.commit(Command::ReportNode {
-            node: id,
-            address: local.identity.advertise.clone(),
-            capacity: Capacity {
-                cpus: 64,
-                memory_bytes: 1 << 40,
-                qemu_version: "10.0.2".to_owned(),
-                accelerators: vec![Accelerator::Tcg],
-                processor: String::new(),
-                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-                newest_version: raft::version::newest(),
-                problems: Vec::new(),
-            },
-        })
+        host.commit(
+            ReportNode {
+                node: id,
+                address: local.identity.advertise.clone(),
+                capacity: Capacity {
+                    cpus: 64,
+                    memory_bytes: 1 << 40,
+                    qemu_version: "10.0.2".to_owned(),
+                    accelerators: vec![Accelerator::Tcg],
+                    processor: String::new(),
+                    agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+                    newest_version: raft::version::NEWEST,
+                    problems: Vec::new(),
+                    features: raft::features::supported().clone(),
+                },
+            }
+            .into(),
+        )
         .await?;
         Ok(host)
     }
