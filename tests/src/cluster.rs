@@ -8,7 +8,7 @@ mod vms;
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use anyhow::Context as _;
-use qemu::groups::Groups;
+use qemu::{failpoint, groups::Groups};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -76,6 +76,10 @@ impl Cluster {
             folder,
             network,
         };
+        // Leases do not end until the test disturbs an agent. Tests with separate hosts cut links instead.
+        if cluster.network.is_none() {
+            fs::write(cluster.folder().join(failpoint::UNDISTURBED), "")?;
+        }
         for number in 1..=nodes {
             cluster.add_numbered(number, program)?;
         }

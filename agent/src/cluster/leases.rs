@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use qemu::failpoint;
 use raft::state::{Candidate, NodeId, Room};
 use tokio::time::Instant;
 
@@ -97,10 +98,12 @@ impl Leases {
     /// A node's silence is measured up to the leader's last answer, not up to now: between two answers this node cannot
     /// know of renewals, least of all after it was itself suspended.
     pub fn candidates(&self) -> Option<Vec<Candidate>> {
+        // In tests that are not about failures, a stalled host must not take a node offline.
+        let is_fresh = |age: Duration| age < LEASE || failpoint::is_undisturbed();
         let inner = self.inner();
-        let answered = inner.answered.filter(|at| at.elapsed() < LEASE)?;
+        let answered = inner.answered.filter(|at| is_fresh(at.elapsed()))?;
         let heard = inner.heard.iter();
-        let online = heard.filter(|(_, (at, _))| answered.saturating_duration_since(*at) < LEASE);
+        let online = heard.filter(|(_, (at, _))| is_fresh(answered.saturating_duration_since(*at)));
         let online = online.map(|(node, (_, room))| Candidate {
             node: *node,
             room: *room,

@@ -4,7 +4,7 @@ use std::{env, fs, io, path::PathBuf, process::abort, sync::OnceLock};
 
 use rustix::process::{Pid, Signal, getpid, kill_process};
 
-use super::{END, FULL, KILL, REACHED, STOP, VARIABLE};
+use super::{END, FULL, KILL, REACHED, STOP, UNDISTURBED, VARIABLE};
 
 /// Marks a step of the agent. A test can kill the agent here.
 pub fn reached(name: &'static str) {
@@ -22,6 +22,18 @@ pub fn write(name: &'static str) -> io::Result<()> {
         return Err(io::Error::from_raw_os_error(libc::ENOSPC));
     }
     Ok(())
+}
+
+/// True while a test has neither stopped an agent nor armed a failpoint. A silent node is then only slow.
+pub fn is_undisturbed() -> bool {
+    file().is_some_and(|file| file.with_file_name(UNDISTURBED).exists())
+}
+
+/// The file that arms a failpoint.
+fn file() -> Option<&'static PathBuf> {
+    static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
+    FILE.get_or_init(|| env::var_os(VARIABLE).map(PathBuf::from))
+        .as_ref()
 }
 
 /// Performs the armed action. Returns `true` if the caller must fail with `ENOSPC`.
@@ -54,10 +66,7 @@ fn signal(pid: Option<Pid>, signal: Signal) {
 /// Returns the action that is armed for the failpoint `name`. If two threads arrive at the same time, only the one that
 /// renames the file gets the action.
 fn take(name: &str) -> Option<String> {
-    static FILE: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let file = FILE
-        .get_or_init(|| env::var_os(VARIABLE).map(PathBuf::from))
-        .as_ref()?;
+    let file = file()?;
     // Without the file nothing is armed.
     let text = fs::read_to_string(file).ok()?;
     let (armed, action) = text.trim().split_once(' ')?;

@@ -15,3 +15,9 @@ pub fn reached_by(_name: &'static str, _pid: u32) {}
 pub fn write(_name: &'static str) -> io::Result<()> {
     Ok(())
 }
+
+/// Returns false.
+#[inline(always)]
+pub fn is_undisturbed() -> bool {
+    false
+}

@@ -16,14 +16,16 @@ mod armed;
 mod inert;
 
 #[cfg(all(feature = "failpoints", debug_assertions))]
-pub use self::armed::{reached, reached_by, write};
+pub use self::armed::{is_undisturbed, reached, reached_by, write};
 #[cfg(not(all(feature = "failpoints", debug_assertions)))]
-pub use self::inert::{reached, reached_by, write};
+pub use self::inert::{is_undisturbed, reached, reached_by, write};
 
 /// Environment variable that names the file which arms a failpoint.
 pub const VARIABLE: &str = "FPAGENT_FAILPOINT";
 /// Extension of that file once the failpoint was reached.
 pub const REACHED: &str = "reached";
+/// Name of the file, beside the one that arms a failpoint, that exists until a test first disturbs an agent.
+pub const UNDISTURBED: &str = "undisturbed";
 /// Action: kills the agent.
 pub const KILL: &str = "kill";
 /// Action: stops the QEMU process with `SIGSTOP`, so that it hangs.

@@ -134,8 +134,10 @@ impl Agent {
         }
     }
 
-    /// Process id; `None` if the agent was not started, or if this harness has noticed its end.
+    /// Process id; `None` if the agent was not started, or if this harness has noticed its end. Ends the long
+    /// leases of the cluster, because the caller may send a signal.
     pub fn pid(&self) -> Option<u32> {
+        self.disturb();
         self.child.as_ref().map(Child::id)
     }
 
@@ -167,9 +169,18 @@ impl Agent {
         self.data.with_extension("failpoint")
     }
 
+    /// Ends the long leases of the cluster: from now on a silent node counts as offline after the usual time.
+    fn disturb(&self) {
+        // The file is missing after the first call. If it cannot be removed, the test's wait for the failure ends in vain.
+        drop(fs::remove_file(
+            self.data.with_file_name(failpoint::UNDISTURBED),
+        ));
+    }
+
     /// Arms a failpoint. The action happens once, when the failpoint is first reached; [`failpoint::FULL`] happens each
     /// time. Works only if the program was built with failpoints.
     pub fn arm(&self, name: &str, action: &str) -> anyhow::Result<()> {
+        self.disturb();
         let file = self.failpoint();
         remove_if_exists(&file.with_extension(failpoint::REACHED))?;
         Ok(write_whole(&file, format!("{name} {action}").as_bytes())?)
@@ -232,6 +243,7 @@ impl Agent {
 
     /// Kills the process with `SIGKILL`.
     pub fn kill(&mut self) -> anyhow::Result<()> {
+        self.disturb();
         if let Some(mut child) = self.child.take() {
             child.kill()?;
             child.wait()?;
@@ -241,6 +253,7 @@ impl Agent {
 
     /// Stops the process with `SIGTERM` and waits until it has ended. Fails if its exit code is not 0.
     pub fn terminate(&mut self) -> anyhow::Result<()> {
+        self.disturb();
         let Some(mut child) = self.child.take() else {
             return Ok(());
         };
