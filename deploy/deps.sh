@@ -4,7 +4,7 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/deps.sh [--test] [--bench]
+usage: deploy/deps.sh [--test-default | --test] [--bench]
 
 Installs the packages that building and running Forky Pig needs, if they are missing: QEMU 8.2 or newer,
 static busybox, cpio, e2fsprogs, a C compiler and a few small tools. Installs Rust with rustup if it is
@@ -14,22 +14,25 @@ Works on Debian 12, Debian 13 and Ubuntu 24.04. On Debian 12, installs QEMU from
 them to apt's sources if necessary. On other systems, only lists what is missing.
 
 Options:
-  --test   also install what the tests need: cargo-nextest, linters for shell scripts and Python,
-           mmdebstrap for the Debian guest image and for hosts with other QEMU versions, GRUB and
-           OVMF for cloud disks, skopeo and a registry (in .local/docker-registry) for container images,
-           ssh-keyscan, ip for network namespaces, strace to record disk writes, and libfaketime to
-           change clocks. Installs the clients that test the HTTP gateway with pip (in .local/python) and
-           with npm (in tests/clients/node_modules). E2B's TypeScript client needs Node.js 20.18 or newer
+  --test-default
+           also install what deploy/test.sh needs without options: cargo-nextest, linters for shell scripts
+           and Python, ip for network namespaces, strace to record disk writes, and a few small tools
+  --test   also install what all tests need: mmdebstrap for the Debian guest image and for hosts with other
+           QEMU versions, GRUB and OVMF for cloud disks, skopeo and a registry (in .local/docker-registry)
+           for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
+           gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
+           tests/clients/node_modules)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
 USAGE
 }
 
-with_tests=0 with_bench=0
+with_tests=0 with_all_tests=0 with_bench=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
-        --test) with_tests=1 ;;
+        --test-default) with_tests=1 ;;
+        --test) with_tests=1 with_all_tests=1 ;;
         --bench) with_bench=1 ;;
         *) usage >&2; exit 2 ;;
     esac
@@ -40,12 +43,15 @@ done
 needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util-linux lz4:lz4 mke2fs:e2fsprogs
     mkfs.erofs:erofs-utils qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils zstd:zstd)
 if [ "$with_tests" = 1 ]; then
-    needed+=(bsdtar:libarchive-tools ip:iproute2 faketime:faketime grub-mkimage:grub-common
-        mcopy:mtools mkfs.vfat:dosfstools modprobe:kmod mmdebstrap:mmdebstrap flake8:flake8 mypy:mypy
-        jq:jq npm:npm sfdisk:fdisk skopeo:skopeo shellcheck:shellcheck ssh-keyscan:openssh-client strace:strace unzip:unzip
+    needed+=(bsdtar:libarchive-tools flake8:flake8 git:git ip:iproute2 jq:jq mypy:mypy shellcheck:shellcheck
+        ssh-keyscan:openssh-client strace:strace)
+    python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
+fi
+if [ "$with_all_tests" = 1 ]; then
+    needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
+        modprobe:kmod mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
-    python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
 if [ "$with_bench" = 1 ]; then needed+=(wrk:wrk); fi
 
@@ -69,19 +75,26 @@ rust_is_new_enough() {
         [ -n "$version" ] && [ "$(printf '%s\n%s\n' "$wanted" "$version" | sort -V | head -n 1)" = "$wanted" ]
 }
 
-# Installs the clients of the HTTP gateway, and our own Python package, if their files have changed.
+# Installs our own Python package and its type checker, and for all tests also the clients of the HTTP gateway. Does
+# nothing if their files have not changed.
 install_clients() (
     cd "$repo"
     sum=$(cat tests/clients/{requirements.txt,package.json} clients/python/{pyproject.toml,hatch_build.py} \
-        proto/proto/forkypig/v1/* | sha256sum)
-    if [ "$(cat .local/python/installed 2>/dev/null)" = "$sum" ] && [ -d tests/clients/node_modules ] &&
-        [ -d clients/python/forkypig/v1 ]; then return; fi
-    say "installing the clients of the HTTP gateway"
-    python3 -m venv .local/python
-    .local/python/bin/pip install --quiet --disable-pip-version-check --no-compile \
-        -r tests/clients/requirements.txt -e clients/python
-    npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
-    printf '%s\n' "$sum" >.local/python/installed
+        proto/proto/forkypig/v1/* | sha256sum | cut -c 1-16)
+    packages=(-c tests/clients/requirements.txt hatchling mypy types-protobuf) stamp=.local/python/checker-$sum
+    if [ "$with_all_tests" = 1 ]; then packages=(-r tests/clients/requirements.txt) stamp=.local/python/clients-$sum; fi
+    if [ ! -e "$stamp" ] || [ ! -d clients/python/forkypig/v1 ]; then
+        say "installing Python packages"
+        [ -x .local/python/bin/pip ] || python3 -m venv .local/python
+        .local/python/bin/python -m pip install --quiet --disable-pip-version-check --no-compile "${packages[@]}" -e clients/python
+        rm -f .local/python/{checker,clients}-*
+        touch "$stamp" ".local/python/checker-$sum"
+    fi
+    if [ "$with_all_tests" = 1 ] && has_node && [ ! -e "tests/clients/node_modules/.clients-$sum" ]; then
+        say "installing E2B's TypeScript client"
+        npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
+        touch "tests/clients/node_modules/.clients-$sum"
+    fi
 )
 
 case $(codename) in
@@ -151,10 +164,20 @@ if ! rust_is_new_enough; then
     rust_is_new_enough || die "Rust is still older than $wanted after the installation"
 fi
 
-if [ "$with_tests" = 1 ] && ! command -v cargo-nextest >/dev/null; then
-    say "installing cargo-nextest"
-    cargo install --locked cargo-nextest
-fi
+# Installs the program that nextest's makers have built. Building it takes longer than the tests.
+install_nextest() (
+    version=0.9.143 bin=${CARGO_HOME:-$HOME/.cargo}/bin archive=$(mktemp)
+    trap 'rm -f "$archive"' EXIT
+    say "downloading cargo-nextest $version"
+    if curl --proto '=https' --tlsv1.2 -sSfL --connect-timeout 20 "https://get.nexte.st/$version/linux" -o "$archive"; then
+        mkdir -p "$bin"
+        tar -xzf "$archive" -C "$bin" cargo-nextest
+    else
+        say "cannot download cargo-nextest; building it instead"
+        cargo install --locked "cargo-nextest@$version"
+    fi
+)
+if [ "$with_tests" = 1 ] && ! cargo nextest --version >/dev/null 2>&1; then install_nextest; fi
 # Unpacks the package of a server into .local/PROGRAM. Installing it would also start a service.
 unpack_server() ( # PROGRAM PACKAGE
     if [ -x "$repo/.local/$1/usr/bin/$1" ] || command -v "$1" >/dev/null; then return; fi
@@ -169,6 +192,7 @@ unpack_server() ( # PROGRAM PACKAGE
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
-if [ "$with_tests" = 1 ]; then unpack_server docker-registry docker-registry; install_clients; fi
+if [ "$with_all_tests" = 1 ]; then unpack_server docker-registry docker-registry; fi
+if [ "$with_tests" = 1 ]; then install_clients; fi
 if [ "$with_bench" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"

@@ -43,6 +43,12 @@ build_fpagent() { # PROFILE
 # /dev/kvm of another module, with which no guest boots.
 has_kvm() { [ -e /dev/kvm ] && { [ -e /sys/module/kvm_intel ] || [ -e /sys/module/kvm_amd ]; }; }
 
+# Succeeds if this machine has npm, and a Node.js that E2B's TypeScript client accepts.
+has_node() {
+    command -v npm >/dev/null && command -v node >/dev/null &&
+        printf 'v20.18\n%s\n' "$(node --version)" | sort --check=quiet --version-sort
+}
+
 # Prints the code name of the distribution's release, such as bookworm or noble, or nothing if there is none.
 codename() { (. /etc/os-release 2>/dev/null && printf '%s' "${VERSION_CODENAME:-}") || true; }
 

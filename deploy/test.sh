@@ -1,31 +1,37 @@
 #!/usr/bin/env bash
-# Runs all tests. Also works on a fresh machine. CI runs this script.
+# Runs the tests, in one of three sizes. Also works on a fresh machine. CI runs the default size.
 . "$(dirname "$0")/lib.sh"
 
 usage() {
     cat <<'USAGE'
-usage: deploy/test.sh [--full] [NEXTEST_ARGUMENT...]
+usage: deploy/test.sh [--all | --full] [NEXTEST_ARGUMENT...]
        deploy/test.sh --fast [NEXTEST_ARGUMENT...]
        deploy/test.sh --kvm
 
-Runs all tests, with real QEMU guests. First installs missing packages (deploy/deps.sh --test), checks the
-format and lints, and builds the agent and the guest images. NEXTEST_ARGUMENTs are passed to `cargo nextest
-run`, whose last line is the number of passed and failed tests. Exits with an error if anything fails, or if
-a test leaves a process running.
+Runs the unit and property tests, the checks of released versions, and the most telling tests of each
+capability with real agents and QEMU guests. First installs missing packages (deploy/deps.sh), checks the
+format and lints, and builds the agent and the guest image. Exits with an error if anything fails, or if a
+test leaves a process running. Guests run under KVM if this machine has it.
 
-Guests run under KVM if this machine has it. If not, one test of a guest's whole life also runs in an
-emulated host with KVM.
+NEXTEST_ARGUMENTs are passed to `cargo nextest run`, whose last line is the number of passed and failed tests.
+With such arguments, only these tests run, without the checks of released versions and the emulated host.
 
 Options:
+  --all    run every test: also random faults, density, Debian and cloud guests, foreign clients, the guides,
+           and a guest's life in an emulated host with KVM. Ends with a list of what it had to skip
+  --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
+           run the tests of guests with the Debian image, and those of PCI devices. Takes hours
   --fast   only check the format and lints and run the unit tests, without agents and guests
-  --full   test before a release: repeat random tests more often, fuzz all parsers, and also run the tests
-           of guests with the Debian image, and those of PCI devices. Takes hours
   --kvm    only run the tests under KVM, in an emulated host if necessary (deploy/test-hosts.sh kvm)
+
+Examples:
+  deploy/test.sh
+  deploy/test.sh --all -E 'test(/^across_hosts::/)'
 
 These environment variables say how much the tests do:
                       default  --full
-  FP_FAILPOINTS           1/3     1/1  part of the failpoints at which an agent is killed. By default, each of
-                                       three successive commits tests another third
+  FP_FAILPOINTS             -     1/1  part of the failpoints at which an agent is killed, such as 2/3. By
+                                       default a fixed few, with --all every one
   FP_KILLS                 10     300  times that an agent is killed at a random moment
   FP_AGENT_KILLS            8    1000  times that an agent is killed while guests run
   FP_CUTS                  12    2000  simulated power cuts
@@ -50,7 +56,8 @@ Other environment variables:
                    script prints)
   FP_LINK          bytes per second, such as 119M for 1 Gbit/s: run the agents of each test cluster in
                    network namespaces, and limit the rate at which each of them sends to other nodes
-  FP_TEST_GUESTS   guest image for tests that work with either image: tiny or debian (default: tiny)
+  FP_TEST_GUESTS   guest image for tests that work with any image: tiny or debian. By default, each test
+                   uses the smallest guest that it can; with --full, tiny
   FP_RELEASED      directory with checks of the compatibility with released versions (default:
                    ../shared/released, if it exists)
 
@@ -59,23 +66,21 @@ sets TMPDIR to a new directory, which it deletes at the end.
 USAGE
 }
 
-full='' fast=''
+size=default
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
     --kvm) "$repo/deploy/deps.sh" --test; exec "$repo/deploy/test-hosts.sh" kvm ;;
-    --full) full=yes; shift ;;
-    --fast) fast=yes; shift ;;
+    --all | --full | --fast) size=${1#--}; shift ;;
 esac
+is_complete() { [ "$size" = all ] || [ "$size" = full ]; }
 
-profile=default
-if [ -n "$full" ]; then
-    profile=full
-    export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}
+if is_complete; then export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}; fi
+if [ "$size" = full ]; then
     export FP_AGENT_KILLS=${FP_AGENT_KILLS:-1000} FP_CUTS=${FP_CUTS:-2000} FP_FAULT_SECONDS=${FP_FAULT_SECONDS:-1800}
     export FP_KILLS=${FP_KILLS:-300} FP_FORKS=${FP_FORKS:-100} FP_SELF_FORKS=${FP_SELF_FORKS:-3} FP_SPREAD=${FP_SPREAD:-30} FP_MAP=${FP_MAP:-200}
     export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
-    export FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
+    export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi
@@ -88,12 +93,13 @@ lint_scripts() {
     git grep -lzE '^#!/.*sh$' -- .ci deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
     git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
     git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$repo/.local/cache/mypy"
-    (cd clients/python && "$repo/.local/python/bin/mypy" --no-error-summary --cache-dir "$repo/.local/cache/mypy-client")
+    (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$repo/.local/cache/mypy-client")
 }
 
 image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
 build_images() {
     "$repo/deploy/build-image.sh" tiny "$image"
+    is_complete || return 0
     "$repo/deploy/build-image.sh" debian "$debian"
     "$repo/deploy/build-cloud-disk.sh" "$cloud"
 }
@@ -106,17 +112,17 @@ cargo fmt --all --check
 
 # clippy-driver is the compiler with clippy's lints. `cargo clippy` would compile every crate once more, to check it.
 export CLIPPY_ARGS=-Dwarnings RUSTC_WORKSPACE_WRAPPER=$repo/deploy/compile-for-tests.sh
+packages=(--workspace --exclude fp-bench) dependencies=--test-default
+if is_complete; then packages=(--workspace) dependencies=--test; fi
 # Builds everything that the tests need at once: the agent alone would be built a second time, with other features.
-build=(cargo build --quiet --workspace --all-targets)
-if [ -n "$fast" ]; then
-    RUSTC_WORKSPACE_WRAPPER=clippy-driver build=(cargo test --quiet --workspace --lib --bins --no-run)
-fi
+build=(cargo build --quiet "${packages[@]}" --all-targets)
+if [ "$size" = fast ]; then build=(cargo test --quiet "${packages[@]}" --lib --bins --no-run); fi
 # Runs during the build, because these steps and a large crate each keep only one processor busy.
 (
     # Our lints do not apply to cargo-nextest, which this may build.
-    env -u RUSTC_WORKSPACE_WRAPPER "$repo/deploy/deps.sh" --test
+    env -u RUSTC_WORKSPACE_WRAPPER "$repo/deploy/deps.sh" $dependencies
     lint_scripts
-    [ -n "$fast" ] || build_images
+    [ "$size" = fast ] || build_images
 ) &
 preparation=$!
 say "building, with clippy's lints and debug assertions"
@@ -124,18 +130,18 @@ built=0
 "${build[@]}" || built=$?
 wait "$preparation" || die "a package, a linter or a guest image failed: see above"
 [ "$built" = 0 ] || exit "$built"
-# See .config/nextest.toml.
-slots=$((3 * $(nproc)))
-if [ -n "$fast" ]; then exec cargo nextest run --workspace --lib --bins --test-threads $slots "$@"; fi
+# Most tests wait much of their time. .config/nextest.toml allows only one test with Linux guests per processor.
+threads=$((2 * $(nproc)))
+if [ "$size" = fast ]; then exec cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"; fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else
     fpagent=$(target_dir)/debug/fpagent
 fi
-if [ -n "$full" ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
+if [ "$size" = full ]; then "$repo/deploy/fuzz.sh" --time "$FP_FUZZ_SECONDS"; fi
 # The path must be short, because it contains sockets, whose paths are limited to 107 bytes. Guests run as other users
-# and must be able to reach their files in it.
-work=$(mktemp -d /tmp/fpt.XXXXXX)
+# and must be able to reach their files in it. /tmp may be in memory, unlike a real data directory.
+work=$(mktemp -d /var/tmp/fpt.XXXXXX)
 chmod 711 "$work"
 
 # Prints the pids of processes that the tests have left running. Such a process has FP_TEST_RUN in its environment, the
@@ -171,45 +177,74 @@ finish() {
 trap finish EXIT
 trap 'exit 130' INT TERM
 
-export FP_FAILPOINTS=${FP_FAILPOINTS:-$(($(git rev-list --count HEAD) % 3 + 1))/3}
-say "FP_FAILPOINTS=$FP_FAILPOINTS"
-failed=0
-# The emulated host has one processor and needs minutes, so everything else runs meanwhile.
-if ! has_kvm; then
-    FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick >"$work/kvm.log" 2>&1 &
-    kvm=$!
-fi
-# nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
-if git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
-    say "testing the examples in doc comments"
-    cargo test --quiet --workspace --doc || failed=1
-fi
-# Checks that data and commands of released versions still work. Development checkouts have these checks next to them.
-released=${FP_RELEASED:-$repo/../shared/released}
-if [ -d "$released" ]; then
-    say "checking the compatibility with released versions"
-    "$released/check.sh" "$fpagent" && "$released/cli.sh" "$fpagent" || failed=1
-fi
+# Checks that data and commands of released versions still work. Two checks run at a time, each with one busy guest.
+check_releases() {
+    # A network namespace of its own keeps the ports of a check free.
+    apart() { FP_TEST_RUN=$work unshare --net sh -c 'ip link set lo up && exec "$@"' - "$@"; }
+    local live status=0
+    apart "$released/check.sh" --live "$fpagent" &
+    live=$!
+    apart "$released/check.sh" "$fpagent" && "$released/cli.sh" "$fpagent" || status=1
+    wait "$live" || status=1
+    return $status
+}
 
-# The build's files are still being written to disk, which would delay the tests' own writes for seconds.
-sync
 run() { # MESSAGE NEXTEST_ARGUMENT...
     say "$1"
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
         FPAGENT=$fpagent FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
-        cargo nextest run --workspace --profile "$profile" --test-threads $slots "${@:2}"
+        cargo nextest run "${packages[@]}" --profile "$size" --test-threads $threads "${@:2}"
 }
-if [ -n "$full" ]; then
-    FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" --package fp-tests \
+
+failed=0 skipped=() excluded='none()'
+skip() { # WHAT_AND_WHY [FILTER]
+    skipped+=("$1")
+    excluded+="${2:+ or $2}"
+}
+# Development checkouts have the released programs and their data next to them.
+released=${FP_RELEASED:-$repo/../shared/released}
+if [ -d "$released" ]; then
+    released=$(cd "$released" && pwd)
+    export FP_RELEASED=$released
+else
+    skip "the checks of released versions: $released does not exist (FP_RELEASED)" 'test(/^upgrades::released::/)'
+fi
+if is_complete && ! has_node; then
+    skip "the tests of E2B's clients: the one in TypeScript needs Node.js 20.18 or newer, with npm" \
+        'test(=gateway::the_clients_of_e2b_work_unchanged)'
+fi
+if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of control groups: cgroup v2 is not mounted"; fi
+if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
+
+# nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
+if git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
+    say "testing the examples in doc comments"
+    cargo test --quiet "${packages[@]}" --doc || failed=1
+fi
+# The build's files are still being written to disk, which would delay the tests' own writes for seconds.
+sync
+if [ $# = 0 ] && [ -d "$released" ]; then
+    say "checking the compatibility with released versions"
+    check_releases || failed=1
+fi
+if [ $# = 0 ] && is_complete && ! has_kvm; then
+    if ! FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick; then
+        say "the test in an emulated host with KVM failed: see above"
+        failed=1
+    fi
+fi
+if [ "$size" = full ]; then
+    FP_TEST_GUESTS=debian run "running the tests of guests with the Debian image" \
         -E 'binary(guests) and test(/^(agent_restart|exec|files|forks|identity|layers|network|selffork)::/)' || failed=1
     FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || failed=1
 fi
+
+say_skipped() { for what in "${skipped[@]}"; do say "skipped $what"; done; }
+# A second filter would add to the user's selection instead of narrowing it.
+[ $# != 0 ] || set -- -E "not ($excluded)"
+# By default, the runner's count is the last line.
+is_complete || say_skipped
 run "running the tests" "$@" || failed=1
-# Prints nothing if it passed: the runner's count is then the last line.
-if [ -n "${kvm:-}" ] && ! wait "$kvm"; then
-    say "the test in an emulated host with KVM failed:"
-    cat "$work/kvm.log" >&2
-    failed=1
-fi
+if is_complete; then say_skipped; fi
 exit $failed
