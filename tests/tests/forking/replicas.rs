@@ -26,10 +26,7 @@ fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
     let create = [
         "vm", "create", "web", "--image", "minimal", "--node", "node1",
     ];
-    wait_for("node1 to accept a VM", PATIENCE, || {
-        // After the restarts the leader may not have heard from node1 yet.
-        Ok((cluster.node(2).fp(&create)?.code == 0).then_some(()))
-    })?;
+    cluster.node(2).fp(&create)?.success()?;
     cluster.wait_vm(2, "web", "running")?;
     cluster.wait_pulses("web", 2)?;
 
@@ -89,13 +86,15 @@ fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
 
     // The host that captured the snapshot is lost, too.
     cluster.node_mut(1).kill()?;
-    let fork = ["fork", "@gold", "--name", "again", "--node", "node2"];
-    wait_for("a fork from the remaining copy", PATIENCE, || {
-        // There may be no leader yet. The VM may also have been created although the client got an error.
-        let is_made = cluster.node(3).fp(&fork)?.code == 0;
-        let shown = cluster.node(3).fp(&["vm", "show", "again"])?;
-        Ok((is_made || shown.out.contains("running")).then_some(()))
+    wait_for("a leader to report the lost host", PATIENCE, || {
+        let listed = cluster.node(3).fp(&["node", "ls", "-o", "json"])?.json();
+        let states = listed
+            .ok()
+            .map(|list| [0, 1, 2].map(|node| list["items"][node]["state"].clone()));
+        Ok(states.filter(|states| *states == ["offline", "online", "online"]))
     })?;
+    let fork = ["fork", "@gold", "--name", "again", "--node", "node2"];
+    cluster.node(3).fp(&fork)?.success()?;
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
     cluster.wait_pulses("again", 2)
