@@ -61,8 +61,8 @@ Other environment variables:
   FP_RELEASED      directory with checks of the compatibility with released versions (default:
                    ../shared/released, if it exists)
 
-The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD), and
-sets TMPDIR to a new directory, which it deletes at the end.
+The script tells the tests where the guest images are (FP_TEST_IMAGE, FP_TEST_DEBIAN and FP_TEST_CLOUD) and
+whether Node.js is missing (FP_TEST_WITHOUT_NODE). It sets TMPDIR to a new directory, which it deletes at the end.
 USAGE
 }
 
@@ -211,8 +211,8 @@ else
     skip "the checks of released versions: $released does not exist (FP_RELEASED)" 'test(/^upgrades::released::/)'
 fi
 if is_complete && ! has_node; then
-    skip "the tests of E2B's clients: the one in TypeScript needs Node.js 20.18 or newer, with npm" \
-        'test(=gateway::the_clients_of_e2b_work_unchanged)'
+    skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
+    export FP_TEST_WITHOUT_NODE=1
 fi
 if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of control groups: cgroup v2 is not mounted"; fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi

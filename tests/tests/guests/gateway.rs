@@ -19,7 +19,12 @@ fn with_debian() -> anyhow::Result<Gateways> {
 
 #[test]
 fn the_clients_of_e2b_work_unchanged() -> anyhow::Result<()> {
-    with_debian()?.pytest(&["e2b_clients", "--table"])
+    // deploy/test.sh sets this, and reports the skipped client. The table needs the results of all clients.
+    let selection = match std::env::var_os("FP_TEST_WITHOUT_NODE") {
+        Some(_) => "--ignore=e2b_clients/test_typescript.py",
+        None => "--table",
+    };
+    with_debian()?.pytest(&["e2b_clients", selection])
 }
 
 #[test]
