@@ -2,8 +2,8 @@
 //! layout next to its definition, with [`layouts!`]. Only [`crate::codec`] starts a read or a write.
 //!
 //! The bytes are bincode: a struct is its fields in order, an enum is the number of its variant and then its fields.
-//! Those are the *fixed part*, which never changes. Since version 3 a *tagged part* follows in every struct and variant:
-//! a tag and a value for each further field that differs from its default, then the tag 0.
+//! Those are the *fixed part*, which never changes. Since version 3 a *tagged part* follows in every struct and
+//! variant: a tag and a value for each further field that differs from its default, then the tag 0.
 //!
 //! Each tagged field names its [feature](crate::features). [`Writer`] collects the features that a value uses, so that
 //! nothing is proposed before every agent can read it. [`Reader`] refuses an unknown tag or variant and never skips

@@ -229,8 +229,8 @@ impl Handle {
         Ok(codec::decode_outcome(&proposed.outcome)?)
     }
 
-    /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its features
-    /// within moments.
+    /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its
+    /// features within moments.
     async fn wait_for_feature(&self, feature: &str, deadline: Instant) {
         let mut published = self.published();
         let is_decided = |now: &Published| {

@@ -301,7 +301,8 @@ fn subject(by: &Actor, command: &Command) -> String {
         | Command::DeleteNode(DeleteNode { node, .. }) => {
             format!("node {node}")
         }
-        Command::ReleaseDevice(ReleaseDevice { node, address, .. }) | Command::ReclaimDevice(ReclaimDevice { node, address }) => {
+        Command::ReleaseDevice(ReleaseDevice { node, address, .. })
+        | Command::ReclaimDevice(ReclaimDevice { node, address }) => {
             format!("device {address} of node {node}")
         }
         Command::ImportImage(ImportImage { name, .. }) => made(by, format!("image {name}")),

@@ -3,8 +3,8 @@
 /// Declares the layouts of structs and enums.
 ///
 /// After the fixed fields and a semicolon follow the tagged fields, as `TAG: FIELD in "FEATURE"`. Their types need a
-/// `Default` that means the behaviour without the feature. Each variant has a number; a new variant names its feature in
-/// the same way. `in base` marks the tagged fields that version 3 had from the start.
+/// `Default` that means the behaviour without the feature. Each variant has a number; a new variant names its feature
+/// in the same way. `in base` marks the tagged fields that version 3 had from the start.
 ///
 /// Only ever add tagged fields and variants. Never reorder the fixed fields, change a type, or reuse a number. A type
 /// with a field that its layout lacks does not compile.

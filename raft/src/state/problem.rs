@@ -21,8 +21,8 @@ macro_rules! problems {
             $({ $($field:ident: $type:ty),* $(; $($tag:literal: $tagged:ident in $feature:literal: $tagged_type:ty),+)? })?
         => $wording:literal $(, $argument:expr)*;
     )+) => {
-        /// One reason for a refusal. Its text continues a sentence that starts with an object or a field, or is one line
-        /// of a list.
+        /// One reason for a refusal. Its text continues a sentence that starts with an object or a field, or is one
+        /// line of a list.
         #[allow(missing_docs, reason = "the wording explains the values")]
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Problem {$(
@@ -297,7 +297,9 @@ problems! {
     187: NodeWithoutLabel { node: String, key: String, value: String } => "{node} has no label {key}={value}";
     188: NodeHasLabelledVm { node: String, label: String } => "{node} has a VM with {label}";
     189: NodeHasVm { node: String, vm: String } => "{node} has VM {vm}";
-    190: NodeMemoryPromised { node: String, short: u32, each_mib: u64, total_mib: u64, promised_mib: u64, shared_mib: Option<u64> } =>
+    190: NodeMemoryPromised {
+        node: String, short: u32, each_mib: u64, total_mib: u64, promised_mib: u64, shared_mib: Option<u64>
+    } =>
         "{node} memory {short} short ({each_mib} MiB each; of {total_mib} MiB {promised_mib} are promised{})",
         shared_mib.map(|mib| format!(", {mib} to be shared")).unwrap_or_default();
     191: NodeLacksMemory { node: String, short: u32, each_mib: u64, free_mib: u64, reports_none: bool } =>

@@ -1,7 +1,7 @@
 //! Formats sizes for refusals and events.
 
-/// Formats `bytes` in the largest fitting unit, with one decimal unless it is zero. Events are stored with this text, so
-/// another form needs a feature.
+/// Formats `bytes` in the largest fitting unit, with one decimal unless it is zero. Events are stored with this text,
+/// so another form needs a feature.
 pub(super) fn size(bytes: u64) -> String {
     const UNITS: [(u32, &str); 4] = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
     let Some((shift, unit)) = UNITS.into_iter().find(|(shift, _)| bytes >= 1 << shift) else {

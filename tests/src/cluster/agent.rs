@@ -171,7 +171,8 @@ impl Agent {
 
     /// Ends the long leases of the cluster: from now on a silent node counts as offline after the usual time.
     fn disturb(&self) {
-        // The file is missing after the first call. If it cannot be removed, the test's wait for the failure ends in vain.
+        // The file is missing after the first call. If it cannot be removed, the test's wait for the failure ends in
+        // vain.
         drop(fs::remove_file(
             self.data.with_file_name(failpoint::UNDISTURBED),
         ));

@@ -1,5 +1,5 @@
-//! Agents of two releases in one cluster: the oldest agent limits the features that the cluster uses. Nodes are upgraded
-//! one after another while VMs run and the cluster is in use. Afterwards the older agent is refused.
+//! Agents of two releases in one cluster: the oldest agent limits the features that the cluster uses. Nodes are
+//! upgraded one after another while VMs run and the cluster is in use. Afterwards the older agent is refused.
 
 mod released;
 

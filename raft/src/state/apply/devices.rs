@@ -90,7 +90,7 @@ pub(super) fn report(state: &mut State, node: NodeId, devices: &[HostDevice]) ->
         put(state, node, released);
     }
     change(state, node, |node| {
-        node.devices = Some(Arc::new(devices.to_vec()))
+        node.devices = Some(Arc::new(devices.to_vec()));
     });
     Ok(Response::Done)
 }

@@ -21,8 +21,8 @@ pub struct CreateVm {
     pub node: Option<String>,
     pub constraints: Constraints,
     pub candidates: Vec<Candidate>,
-    /// The requested specification. `apply` sets its image and attachments, sorts its ports, and replaces a disk size of 0
-    /// by that of the image.
+    /// The requested specification. `apply` sets its image and attachments, sorts its ports, and replaces a disk size
+    /// of 0 by that of the image.
     pub spec: VmSpec,
     pub labels: Labels,
     pub life: Life,

@@ -65,7 +65,7 @@ pub struct VmSpec {
 }
 
 impl Default for VmSpec {
-    /// The smallest usual machine, without an image.
+    /// What `vm create` chooses for an image with a kernel. The image itself is not set.
     fn default() -> Self {
         Self {
             image: ImageId(0),

@@ -177,8 +177,8 @@ pub struct Vm {
     pub restored: Option<Restored>,
     /// The VM's group. Forking this VM alone creates a VM without a group.
     pub group: Option<InGroup>,
-    /// The host ports that forward to the VM's published ports, by guest port. The VM keeps them when it is restarted or
-    /// moved.
+    /// The host ports that forward to the VM's published ports, by guest port. The VM keeps them when it is restarted
+    /// or moved.
     pub ports: BTreeMap<u16, NodePort>,
     /// What the guest gets when it boots for the first time. Removed when the VM runs.
     pub first_boot: Option<Arc<FirstBoot>>,
