@@ -12,8 +12,6 @@ use crate::{
 #[test]
 fn a_vm_is_printed() {
     let vm = VmView::from(v1::Vm {
-        exposed: vec![],
-        sleep_after_ms: 0,
         id: "01A".into(),
         name: "demo-1".into(),
         node: "host-b".into(),
@@ -114,6 +112,7 @@ fn a_vm_is_printed() {
         devices: Default::default(),
         layers: Default::default(),
         wanted_devices: Default::default(),
+        ..v1::Vm::default()
     });
     // In two parts, because one would exceed the macro's recursion limit.
     let mut expected = json!({
