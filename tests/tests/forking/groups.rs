@@ -15,10 +15,12 @@ use serde_json::Value;
 /// Script of the guest `db`: returns each number that it receives, and logs the number with the sender's name.
 const DB: &str = "while read -r n who; do echo $n $who >>/run/got; echo $n; done";
 /// Script of the guest `web`: sends increasing numbers with its own hostname, and waits for each to come back.
-/// Keeps both guests busy, unless the file `/run/slow` exists.
-const WEB: &str = "n=0
+/// Keeps both guests busy, unless the file `/run/slow` exists. Reads the hostname twice: the shell reads byte by byte,
+/// so a fork in between gives it a mix of two names.
+const WEB: &str = "n=0 name=/proc/sys/kernel/hostname
 while :; do
-    n=$((n + 1)); read -r who </proc/sys/kernel/hostname
+    n=$((n + 1))
+    until read -r who <$name; read -r again <$name; [ $who = $again ]; do :; done
     echo $n $who >>/run/sent; echo $n $who
     read -r back || exit 1
     echo $back >>/run/back
