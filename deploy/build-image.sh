@@ -50,8 +50,8 @@ The tiny guest has test programs, which words on its kernel command line start:
                         host; `fpguest --help` lists the kinds
 
 Environment:
-  FP_CACHE   directory that keeps downloaded kernel packages and mmdebstrap's result (default:
-             .local/cache in the repository)
+  FP_CACHE   directory that keeps downloaded kernel packages, fpguest and mmdebstrap's result
+             (default: .local/cache in the repository)
   FP_PACKAGES
              further packages for the Debian image, such as postgresql
   TMPDIR     directory where the image is assembled (default: /tmp). The disk is a sparse file of 1 GiB,

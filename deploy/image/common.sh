@@ -45,11 +45,24 @@ find_busybox() {
     busybox=$work/busybox/usr/bin/busybox
 }
 
-build_fpguest() { # prints the program's path
-    local target=x86_64-unknown-linux-gnu
-    (cd "$repo" && RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static" \
-        cargo build --quiet --package fp-guest --bin fpguest --profile guest --target $target)
-    printf '%s/%s/guest/fpguest\n' "$(target_dir)" $target
+# Builds fpguest, or copies it from the cache if its inputs have not changed. Prints the program's path.
+build_fpguest() {
+    local target=x86_64-unknown-linux-gnu program key
+    program=$(target_dir)/$target/guest/fpguest
+    key=$(cd "$repo" && { rustc -vV && find Cargo.{lock,toml} deploy/image/common.sh guest -type f -print0 |
+        LC_ALL=C sort -z | xargs -0 sha256sum; } | sha256sum | cut -c 1-16)
+    if [ -x "$cache/fpguest-$key" ]; then
+        cmp -s "$cache/fpguest-$key" "$program" || install -D "$cache/fpguest-$key" "$program"
+    else
+        # Cargo must not take a program from the cache for its own result.
+        rm -f "$program"
+        (cd "$repo" && RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static" \
+            cargo build --quiet --package fp-guest --bin fpguest --profile guest --target $target)
+        rm -f "$cache"/fpguest-*
+        cp "$program" "$cache/fpguest.$$"
+        mv "$cache/fpguest.$$" "$cache/fpguest-$key"
+    fi
+    printf '%s\n' "$program"
 }
 
 # Prints the names of the packages that contain the newest kernel for virtual machines, or nothing if apt knows none.
