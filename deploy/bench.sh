@@ -52,7 +52,7 @@ Options:
                      (default: ../shared/prototypes, if it exists)
 
 Environment:
-  FP_PROFILE         Cargo's profile (default: dist, as in packages); release is built much sooner
+  FP_PROFILE         Cargo's profile (default: dist, as in packages)
   FPAGENT            the agent's program to measure (default: the one that is built)
 USAGE
 }
