@@ -27,6 +27,8 @@ pub enum Trouble {
     Unavailable,
     /// The connection broke. The request may have been carried out.
     Broken,
+    /// The agent stopped waiting for work that continues: at the deadline, or because the agent is ending.
+    Pending,
     /// The call's deadline passed.
     TimedOut,
     /// The answer is final: another try would not change it.
@@ -45,6 +47,7 @@ pub fn classify(status: &Status) -> Trouble {
     match (status.code(), reason_of(status)) {
         // tonic itself reports "Timeout expired", on both sides.
         (Code::Cancelled, _) if status.message() == "Timeout expired" => Trouble::TimedOut,
+        (Code::DeadlineExceeded, Reason::Pending) => Trouble::Pending,
         (Code::Unavailable, Reason::NodeOffline) => Trouble::Final,
         // The host of another agent may be fit.
         (Code::FailedPrecondition, Reason::HostUnfit) => Trouble::Distrust,
@@ -71,6 +74,7 @@ pub struct Patience {
     timeout: Duration,
     tries: usize,
     distrusted: usize,
+    pending: usize,
     limit: Duration,
 }
 
@@ -82,6 +86,7 @@ impl Patience {
             timeout,
             tries: 0,
             distrusted: 0,
+            pending: 0,
             limit: UNREACHED.min(timeout),
         }
     }
@@ -95,6 +100,14 @@ impl Patience {
             Trouble::Distrust => self.distrusted += 1,
             Trouble::Unavailable => self.limit = self.limit.max(UNAVAILABLE.min(self.timeout)),
             Trouble::Broken => self.limit = self.timeout,
+            Trouble::Pending => {
+                // Agents answer when 95 % of the time is over. Another agent can wait in place of one that ended early.
+                self.pending += 1;
+                if self.pending == self.agents || elapsed >= self.timeout.mul_f64(0.9) {
+                    return Step::GiveUp;
+                }
+                self.limit = self.timeout;
+            }
         }
         // Waiting does not make certificates valid.
         if self.distrusted == self.agents {
@@ -195,6 +208,18 @@ mod tests {
         let steps = [1, 2, 3].map(|tries| patience.after(Trouble::NotConnected, tries * UNREACHED));
         let next = Step::Again(Duration::ZERO);
         assert_eq!(steps, [next, next, Step::GiveUp]);
+    }
+
+    #[test]
+    fn another_agent_waits_for_the_work_if_one_ends_early() {
+        let after =
+            |agents, elapsed| Patience::new(agents, MINUTE).after(Trouble::Pending, elapsed);
+        assert_eq!(after(3, 2_000 * MS), Step::Again(Duration::ZERO));
+        assert_eq!(after(3, 57_000 * MS), Step::GiveUp, "the time is over");
+        assert_eq!(after(1, MS), Step::GiveUp, "there is no other agent");
+        let details = ErrorDetails::with_error_info("PENDING", "forkypig", []);
+        let pending = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
+        assert_eq!(classify(&pending), Trouble::Pending);
     }
 
     #[test]

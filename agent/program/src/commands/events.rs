@@ -55,7 +55,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
                 Ok(None) => return Ok(()),
                 Err(status) => match classify(&status) {
                     Trouble::Broken | Trouble::Unavailable | Trouble::NotConnected => break,
-                    Trouble::Distrust | Trouble::TimedOut | Trouble::Final => {
+                    Trouble::Distrust | Trouble::Pending | Trouble::TimedOut | Trouble::Final => {
                         return Err(go_on(status.into(), &request));
                     }
                 },

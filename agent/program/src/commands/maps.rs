@@ -165,7 +165,7 @@ async fn follow(
                 Ok(None) => break,
                 Err(status) => match classify(&status) {
                     Trouble::Broken | Trouble::Unavailable | Trouble::NotConnected => break,
-                    Trouble::Distrust | Trouble::TimedOut | Trouble::Final => {
+                    Trouble::Distrust | Trouble::Pending | Trouble::TimedOut | Trouble::Final => {
                         return Err(status.into());
                     }
                 },
