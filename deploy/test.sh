@@ -132,7 +132,7 @@ built=0
 wait "$preparation" || die "a package, a linter or a guest image failed: see above"
 [ "$built" = 0 ] || exit "$built"
 # Most tests wait much of their time. .config/nextest.toml allows only one test with Linux guests per processor.
-threads=$((2 * $(nproc)))
+threads=$((5 * $(nproc) / 2))
 if [ "$size" = fast ]; then exec cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"; fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
