@@ -13,6 +13,9 @@ use std::{collections::BTreeSet, sync::LazyLock};
 pub const SERVING_EVENTS: &str = "serving-events";
 inventory::submit!(Feature(SERVING_EVENTS));
 
+/// The memory of a snapshot can consist of several files, and new VMs have a balloon device.
+pub const MEMORY_LAYERS: &str = "memory-layers";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

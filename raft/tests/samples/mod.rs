@@ -75,8 +75,10 @@ fn content() -> Content {
         stream_bytes: 1_200_000,
         stream_checksum: 0x1234_5678,
         layer_bytes: 300_000,
+        files: Default::default(),
         safety: Safety::Disk(Checksums {
             base: u32::MAX,
+            memory: vec![],
             layers: vec![1, 2, 3],
         }),
         report: CaptureReport {

@@ -113,6 +113,7 @@ fn carry_out(state: &mut State, observed: &mut Observed, actions: Vec<Action>) {
                 let content = snapshot.content.as_mut().unwrap();
                 content.safety = Safety::Disk(Checksums {
                     base: 1,
+                    memory: vec![],
                     layers: vec![],
                 });
             }

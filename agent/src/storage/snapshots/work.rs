@@ -116,7 +116,11 @@ async fn secure(
             .map_err(at(&folder))?;
     }
     failpoint::reached("secure.folders-synced");
-    let checksums = Checksums { base, layers };
+    let checksums = Checksums {
+        base,
+        memory: vec![],
+        layers,
+    };
     storage
         .cluster
         .report(

@@ -118,6 +118,7 @@ fn content_of(
         stream_bytes: captured.stream_bytes,
         stream_checksum: captured.stream_checksum,
         layer_bytes: captured.layer_bytes,
+        files: Default::default(),
         safety: Safety::Memory,
         report: report::capture_report(&captured.report),
     })

@@ -103,6 +103,7 @@ mod tests {
             stream_checksum: 0,
             safety: Safety::Memory,
             layer_bytes: 0,
+            files: Default::default(),
             report: CaptureReport::default(),
         };
         Snapshot {

@@ -187,12 +187,15 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
         snapshot.nodes = BTreeSet::from([from]);
     }
     leave(state, now, &vm, from);
-    let there = Vm {
+    let mut there = Vm {
         node: *node,
         generation: vm.generation + 1,
         disk: disk.clone().filter(|_| content.is_none()),
         ..(*vm).clone()
     };
+    if let Some(content) = content {
+        there.was_captured(operation.snapshot, content);
+    }
     state.vms.insert(vm.id, Arc::new(there));
     if let Some(operation) = state.operations.get_mut(id) {
         let operation = Arc::make_mut(operation);

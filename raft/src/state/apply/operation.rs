@@ -39,7 +39,7 @@ pub(super) fn ready(
         .get(&id)
         .ok_or_else(|| names::not_found(Kind::Operation, &id.to_string()))?;
     let (node, open) = (operation.node, operation.state == OperationState::Open);
-    let (children, group) = (operation.count, operation.group);
+    let (children, group, captured) = (operation.count, operation.group, operation.vm);
     let refuse = |problem: Problem| Rejection::WrongState {
         kind: Kind::Operation,
         name: id.to_string(),
@@ -65,6 +65,11 @@ pub(super) fn ready(
     let snapshot = Arc::make_mut(snapshot);
     snapshot.content = Some(content.clone());
     snapshot.nodes = BTreeSet::from([node]);
+    if let Some(vm) = captured.filter(|_| !content.is_flat()) {
+        state
+            .vms
+            .change(&vm, |vm| vm.was_captured(id.snapshot(), content));
+    }
     weigh_children(state, id, children, content.stream_bytes);
     complete_when_done(state, now, id);
     schedule::prune_beside(state, now, id.snapshot());

@@ -101,7 +101,10 @@ pub(super) fn secure(
     checksums: &Checksums,
 ) -> Outcome {
     let held = |snapshot: &Snapshot| {
-        let fits = |content: &Content| content.layers.len() == checksums.layers.len();
+        let fits = |content: &Content| {
+            content.layers.len() == checksums.layers.len()
+                && content.files.memory.len() == checksums.memory.len()
+        };
         snapshot.nodes.contains(&node) && snapshot.content.as_ref().is_some_and(fits)
     };
     if let Some(snapshot) = state.snapshots.get_mut(&id).filter(|found| held(found))

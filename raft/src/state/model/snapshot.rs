@@ -90,9 +90,9 @@ impl Snapshot {
 /// The content of a finished snapshot.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Content {
-    /// The base: the file with the lineage's memory.
+    /// The oldest file of the memory. It has all of the memory if [`SnapshotFiles::memory`] is empty.
     pub base: FileId,
-    /// The stream: device state and the memory pages that differ from the base.
+    /// The stream: device state and the memory pages that are in no other file.
     pub stream: FileId,
     /// Disk layers, newest first; the image's disk is below them. Empty for a VM without a disk.
     pub layers: Vec<FileId>,
@@ -110,7 +110,7 @@ pub struct Content {
     pub devices: Vec<String>,
     /// Whether the guest's agent answered at the time of the capture.
     pub agent: bool,
-    /// Size of the base on disk, in bytes.
+    /// Bytes of memory that the snapshot has in the base and in memory layers.
     pub base_bytes: u64,
     /// Size of the stream in bytes.
     pub stream_bytes: u64,
@@ -122,9 +122,46 @@ pub struct Content {
     pub safety: Safety,
     /// How the capture went.
     pub report: CaptureReport,
+    /// How much the snapshot needs of each file. Empty for snapshots from before [`crate::features::MEMORY_LAYERS`].
+    pub files: SnapshotFiles,
+}
+
+/// The parts of files that a snapshot needs, apart from its stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SnapshotFiles {
+    /// The base and the memory layers, oldest first. The stream says where their pages belong.
+    pub memory: Vec<FileUse>,
+    /// The disk layers, newest first. Each is needed as a whole.
+    pub disk: Vec<FileUse>,
+    /// Bytes that the capture added to the node's disk: the stream, and its new files of memory and disk.
+    pub added_bytes: u64,
+}
+
+/// The part of one file that a snapshot needs. Of two snapshots in one line of history, the later one needs no page of
+/// a common file that the earlier one does not need.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileUse {
+    /// The file.
+    pub file: FileId,
+    /// Size of the part in bytes.
+    pub bytes: u64,
 }
 
 impl Content {
+    /// True if the memory is one whole file, as in snapshots from before [`crate::features::MEMORY_LAYERS`].
+    pub fn is_flat(&self) -> bool {
+        self.files.memory.is_empty()
+    }
+
+    /// The files of the memory, oldest first.
+    pub fn memory(&self) -> impl Iterator<Item = FileUse> + '_ {
+        let whole = self.is_flat().then_some(FileUse {
+            file: self.base,
+            bytes: self.base_bytes,
+        });
+        whole.into_iter().chain(self.files.memory.iter().copied())
+    }
+
     /// Bytes that a node without any of the files must store, excluding the image and the layers below the newest one.
     pub fn bytes(&self) -> u64 {
         let memory = self.base_bytes.saturating_add(self.stream_bytes);
@@ -150,12 +187,14 @@ pub enum Safety {
 }
 
 /// Checksums of the files that a snapshot shares with others.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Checksums {
-    /// Checksum of the base.
+    /// Checksum of the base, if the snapshot [is flat](Content::is_flat).
     pub base: Checksum,
     /// Checksums of the layers, in the same order.
     pub layers: Vec<Checksum>,
+    /// Checksums of the pages that the snapshot needs of each file in [`SnapshotFiles::memory`], in the same order.
+    pub memory: Vec<Checksum>,
 }
 
 /// How a running VM is captured.
@@ -198,7 +237,7 @@ pub struct CaptureReport {
     pub ahead_bytes: u64,
     /// Bytes copied during the pause.
     pub paused_bytes: u64,
-    /// Whether a new base was created.
+    /// Whether a new base or memory layer was created.
     pub new_base: bool,
     /// Whether memory was copied while the guest ran.
     pub live: bool,
@@ -213,10 +252,13 @@ layouts! {
     }
     struct Content {
         base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,
-        stream_bytes, stream_checksum, layer_bytes, safety, report,
+        stream_bytes, stream_checksum, layer_bytes, safety, report;
+        1: files in "memory-layers",
     }
+    struct SnapshotFiles { memory, disk, added_bytes }
+    struct FileUse { file, bytes }
     enum Safety { 0: Memory, 1: Disk(checksums) }
-    struct Checksums { base, layers }
+    struct Checksums { base, layers; 1: memory in "memory-layers" }
     enum CaptureMode { 0: Auto, 1: Paused, 2: Live }
     struct CaptureReport {
         pause_us, agent_pause_us, ahead_us, stop_us, disk_us, devices_us, scan_us, copy_us, cont_us, write_us, rounds,

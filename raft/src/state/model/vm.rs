@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{FileId, FirstBoot, Labels, Life, Millis, Serving, VmSpec};
+use super::{Content, FileId, FirstBoot, Labels, Life, Millis, Serving, SnapshotFiles, VmSpec};
 use crate::{
     layout::layouts,
     state::{
@@ -184,6 +184,19 @@ pub struct Vm {
     pub first_boot: Option<Arc<FirstBoot>>,
     /// Public ports, sleep, and what makes the VM a sandbox.
     pub serving: Arc<Serving>,
+    /// The latest capture of the VM. Read it with [`Vm::builds_on`].
+    pub last_capture: Option<Arc<LastCapture>>,
+}
+
+/// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastCapture {
+    /// The boot of the VM that was captured.
+    pub boot: u64,
+    /// The snapshot. It may have been deleted.
+    pub snapshot: SnapshotId,
+    /// The parts of files that the snapshot needed.
+    pub files: SnapshotFiles,
 }
 
 /// A host port that forwards to a VM's published port.
@@ -325,6 +338,7 @@ impl Vm {
             group: None,
             ports: BTreeMap::new(),
             first_boot: None,
+            last_capture: None,
             serving: Arc::default(),
         }
     }
@@ -338,6 +352,23 @@ impl Vm {
     /// shared with its lineage.
     pub fn goes_on_from(&mut self, stream_bytes: u64) {
         self.own_bytes = self.spec.memory_of_fork(stream_bytes);
+    }
+
+    /// Records a capture of the VM.
+    pub(crate) fn was_captured(&mut self, snapshot: SnapshotId, content: &Content) {
+        if !content.is_flat() {
+            self.last_capture = Some(Arc::new(LastCapture {
+                boot: self.boot,
+                snapshot,
+                files: content.files.clone(),
+            }));
+        }
+    }
+
+    /// The latest capture in the current boot. Without one, the VM uses no memory files but those of its source.
+    pub fn builds_on(&self) -> Option<&LastCapture> {
+        let last = self.last_capture.as_deref();
+        last.filter(|last| last.boot == self.boot)
     }
 
     /// True if the VM has a process or will get one, as far as the state knows.
@@ -369,8 +400,9 @@ layouts! {
         reported_boot, ending, restarts, next_start, operation, created_at, settings, place, family, by_guest,
         has_secrets, failed_steps, lineage, life, own_bytes, disk, schedule, next_snapshot, rests_from, ha, restored,
         group;
-        1: ports in base, 2: first_boot in base, 3: serving in base,
+        1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
     }
+    struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }
     enum Ha { 0: Off, 1: Arming, 2: Restore }
     struct Restored { from, snapshot, captured_at, heard_at, at }

@@ -271,7 +271,11 @@ fn a_snapshot_that_is_on_disk_says_so() {
     let secure = |node, layers: Vec<u32>| SecureSnapshot {
         snapshot: made.snapshot(),
         node,
-        checksums: Checksums { base: 5, layers },
+        checksums: Checksums {
+            base: 5,
+            memory: vec![],
+            layers,
+        },
     };
     let safety = |world: &World| {
         let content = world.state.snapshots[&made.snapshot()].content.as_ref();
@@ -290,6 +294,7 @@ fn a_snapshot_that_is_on_disk_says_so() {
     world.ok(secure(1, vec![6]));
     let secured = Safety::Disk(Checksums {
         base: 5,
+        memory: vec![],
         layers: vec![6],
     });
     assert_eq!(safety(&world), Some(secured));

@@ -77,6 +77,7 @@ fn it_is_replicated_once_two_disks_and_as_many_as_were_asked_for_have_it() {
         node: 1,
         checksums: Checksums {
             base: 1,
+            memory: vec![],
             layers: world.state.snapshots[&id]
                 .content
                 .as_ref()

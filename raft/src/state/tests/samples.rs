@@ -70,6 +70,7 @@ pub(super) fn content(operation: OperationId) -> Content {
         stream_bytes: 1_000,
         stream_checksum: 3_000,
         layer_bytes: 2_000,
+        files: Default::default(),
         safety: Safety::Memory,
         report: CaptureReport {
             pause_us: 5_000,

@@ -50,6 +50,7 @@ impl World {
             node,
             checksums: Checksums {
                 base: 1,
+                memory: vec![],
                 layers: vec![1; layers],
             },
         });

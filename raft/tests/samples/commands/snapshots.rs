@@ -84,6 +84,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 node: 1,
                 checksums: Checksums {
                     base: 7,
+                    memory: vec![],
                     layers: vec![u32::MAX, 0],
                 },
             }

@@ -42,6 +42,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         stream_bytes: 0,
         stream_checksum: 0,
         layer_bytes: 0,
+        files: Default::default(),
         safety,
         report,
     };
@@ -102,6 +103,7 @@ fn a_copy_needs_checksums_and_a_local_image() {
 fn on_disk() -> Safety {
     Safety::Disk(Checksums {
         base: 1,
+        memory: vec![],
         layers: vec![],
     })
 }

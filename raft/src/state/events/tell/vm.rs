@@ -101,6 +101,7 @@ impl Teller<'_> {
             let mut vm = Vm {
                 is_going_back: false,
                 first_boot: None,
+                last_capture: None,
                 ..vm.clone()
             };
             if !sees_serving {

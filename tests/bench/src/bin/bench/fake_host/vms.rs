@@ -213,6 +213,7 @@ pub fn content(operation: OperationId) -> Content {
         stream_checksum: 7,
         safety: Safety::Memory,
         layer_bytes: 1 << 20,
+        files: Default::default(),
         report: CaptureReport::default(),
     }
 }
