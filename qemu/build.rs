@@ -4,7 +4,7 @@
 use std::{env, error::Error, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    const SOURCES: [&str; 2] = ["preload/write_tracking.c", "preload/huge_pages.c"];
+    const SOURCES: [&str; 2] = ["preload/write_tracking.c", "preload/guest_memory.c"];
     for source in SOURCES {
         println!("cargo:rerun-if-changed={source}");
     }
@@ -12,7 +12,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     let status = cc::Build::new()
         .get_compiler()
         .to_command()
-        .args(["-O2", "-Wall", "-Werror", "-shared", "-fPIC", "-s", "-o"])
+        .args([
+            "-O2", "-Wall", "-Werror", "-shared", "-pthread", "-fPIC", "-s", "-o",
+        ])
         .arg(&library)
         .args(SOURCES)
         .status()?;

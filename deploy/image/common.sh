@@ -9,7 +9,7 @@
 pci_modules="virtio_pci_legacy_dev virtio_pci_modern_dev virtio_pci"
 # The initrd loads these modules before it mounts the disk. pvpanic is one of them, to report early panics to the host.
 disk_modules="virtio_ring virtio virtio_mmio $pci_modules pvpanic pvpanic-mmio pvpanic-pci virtio_blk"
-modules="$disk_modules virtio-rng virtio_console failover net_failover virtio_net evdev button"
+modules="$disk_modules virtio-rng virtio_console failover net_failover virtio_net virtio_balloon evdev button"
 # Loaded only for application layers. Which modules erofs needs depends on the kernel, so these may be missing.
 layer_modules="libcrc32c netfs erofs overlay"
 

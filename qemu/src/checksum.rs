@@ -9,6 +9,7 @@
 use std::{
     fs::File,
     io::{self, IoSlice},
+    ops::Range,
     os::unix::fs::FileExt as _,
     path::Path,
 };
@@ -17,8 +18,11 @@ use rustix::fs::{SeekFrom, seek};
 use tokio::task::spawn_blocking;
 
 use crate::{
-    layout::Layout,
-    names::StreamName,
+    bases::Bases,
+    memory_map::MemoryMap,
+    names::{BaseName, StreamName},
+    page_set::split,
+    sparse,
     sys::{PAGE, vm_read::is_zero},
 };
 
@@ -32,6 +36,8 @@ pub struct StreamRef {
     pub name: StreamName,
     /// Expected checksum.
     pub checksum: Checksum,
+    /// The base that has all of the memory if the stream has no memory map.
+    pub base: BaseName,
 }
 
 /// Bytes of a sparse file that are read at once.
@@ -132,9 +138,81 @@ impl Sparse {
     }
 }
 
+/// The checksums of all pages of a base or memory layer.
+///
+/// A snapshot's checksum of such a file covers only the pages that it uses, since others may be freed. It is the
+/// exclusive or of their checksums, so it can be computed for many snapshots without reading the file again.
+#[derive(Debug, Default)]
+pub struct PageSums {
+    /// By the number of their first page. Holes have no checksums, and pages of zeros have 0.
+    chunks: Vec<(u32, Vec<Checksum>)>,
+}
+
+impl PageSums {
+    /// Returns the pieces in which a file is read, in the order in which they must be added.
+    pub fn pieces(file: &File) -> io::Result<Vec<Range<u32>>> {
+        let data = sparse::data(file, 0..sparse::length(file)?)?;
+        Ok(split(&data, (CHUNK / PAGE) as u32).collect())
+    }
+
+    /// Reads the next pieces of the file.
+    pub fn add(&mut self, file: &File, pieces: &[Range<u32>]) -> io::Result<()> {
+        sparse::read(file, pieces, |first, content| {
+            let sum = |(page, content): (u32, &[u8])| match is_zero(content) {
+                true => 0,
+                // A CRC is linear. Without the multiplication, two pages could change places unnoticed.
+                false => crc32fast::hash(content)
+                    .wrapping_add(page)
+                    .wrapping_mul(page.wrapping_mul(0x9e37_79b2) | 1),
+            };
+            self.chunks.push((
+                first,
+                (first..).zip(content.chunks(PAGE)).map(sum).collect(),
+            ));
+            Ok(())
+        })
+    }
+
+    /// Reads a whole file.
+    pub fn of(file: &File) -> io::Result<Self> {
+        let mut sums = Self::default();
+        sums.add(file, &Self::pieces(file)?)?;
+        Ok(sums)
+    }
+
+    /// Number of checksums.
+    pub fn count(&self) -> usize {
+        self.chunks.iter().map(|(_, sums)| sums.len()).sum()
+    }
+
+    /// Returns the checksum of some pages of the file.
+    pub fn sum(&self, runs: &[Range<u32>]) -> Checksum {
+        let mut sum = 0;
+        for run in runs {
+            let from = self
+                .chunks
+                .partition_point(|(first, sums)| first + sums.len() as u32 <= run.start);
+            for (first, sums) in self.chunks[from..]
+                .iter()
+                .take_while(|(first, _)| *first < run.end)
+            {
+                let part = run.start.saturating_sub(*first) as usize
+                    ..sums.len().min((run.end - first) as usize);
+                sum = sums[part].iter().fold(sum, |sum, page| sum ^ page);
+            }
+        }
+        sum
+    }
+}
+
 /// A stream whose checksum was verified. Only such streams can be loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct CheckedStream(StreamName);
+pub struct CheckedStream {
+    name: StreamName,
+    pub(crate) base: BaseName,
+    /// `None` if the snapshot is flat.
+    pub(crate) map: Option<MemoryMap>,
+}
 
 /// A stream cannot be loaded.
 #[derive(Debug, thiserror::Error)]
@@ -164,27 +242,36 @@ pub enum StreamUnfit {
 
 impl CheckedStream {
     /// Reads a stream and compares its checksum. The work runs on a blocking thread, not in the async runtime.
-    pub async fn check(layout: &Layout, stream: StreamRef) -> Result<Self, StreamUnfit> {
+    pub async fn check(bases: &Bases, stream: StreamRef) -> Result<Self, StreamUnfit> {
         let StreamRef {
             name,
             checksum: written,
+            base,
         } = stream;
-        let path = layout.stream(&name);
-        let found = spawn_blocking(move || of_file(&path)).await;
-        match found.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-            Ok(found) if found == written => Ok(Self(name)),
-            Ok(found) => Err(StreamUnfit::Damaged {
+        let (bases, stream) = (bases.clone(), name.clone());
+        let read = move || {
+            Ok((
+                of_file(&bases.layout().stream(&stream))?,
+                bases.map_of(&stream),
+            ))
+        };
+        match spawn_blocking(read)
+            .await
+            .unwrap_or_else(|panic| Err(io::Error::other(panic)))
+        {
+            Ok((found, _)) if found != written => Err(StreamUnfit::Damaged {
                 name,
                 written,
                 found,
             }),
-            Err(source) => Err(StreamUnfit::Read { name, source }),
+            Ok((_, Ok(map))) => Ok(Self { name, base, map }),
+            Ok((_, Err(source))) | Err(source) => Err(StreamUnfit::Read { name, source }),
         }
     }
 
     /// Name of the stream.
     pub fn name(&self) -> &StreamName {
-        &self.0
+        &self.name
     }
 }
 
@@ -193,6 +280,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::layout::Layout;
 
     fn sum(file: &File) -> Checksum {
         let mut sparse = Sparse::begin(file.try_clone().unwrap()).unwrap();
@@ -239,23 +327,43 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_checksum_of_some_pages_depends_on_them_alone() {
+        let file = tempfile::tempfile().unwrap();
+        file.set_len(sparse::bytes(900)).unwrap();
+        let write = |page, byte| {
+            file.write_all_at(&[byte; PAGE], sparse::bytes(page))
+                .unwrap()
+        };
+        (0..700).for_each(|page| write(page, (page % 200) as u8));
+        let sum = || PageSums::of(&file).unwrap().sum(&[500..800, 10..300]);
+        let whole = sum();
+        sparse::punch(&file, &[0..10, 200..201, 300..500]).unwrap();
+        assert_eq!(sum(), whole, "other pages and zeros were freed");
+        write(11, 12);
+        assert_ne!(sum(), whole, "a changed page");
+        write(12, 11);
+        assert_ne!(sum(), whole, "two pages changed places");
+    }
+
     #[tokio::test]
     async fn a_stream_with_a_flipped_bit_is_not_loaded() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
-        let name = StreamName("s".into());
+        let (bases, name) = (Bases::open(layout.clone()).unwrap(), StreamName("s".into()));
         let mut bytes = vec![7u8; 3 * CHUNK];
         std::fs::write(layout.stream(&name), &bytes).unwrap();
         let written = of_parts(&[IoSlice::new(&bytes[..100]), IoSlice::new(&bytes[100..])]);
         let stream = StreamRef {
             name: name.clone(),
             checksum: written,
+            base: BaseName("b".into()),
         };
-        let checked = CheckedStream::check(&layout, stream.clone()).await;
+        let checked = CheckedStream::check(&bases, stream.clone()).await;
         assert_eq!(checked.unwrap().name(), &name);
         bytes[CHUNK + 5] ^= 4;
         std::fs::write(layout.stream(&name), &bytes).unwrap();
-        let refused = CheckedStream::check(&layout, stream.clone()).await;
+        let refused = CheckedStream::check(&bases, stream.clone()).await;
         assert!(
             refused
                 .unwrap_err()
@@ -263,7 +371,7 @@ mod tests {
                 .contains("streams/s is damaged")
         );
         std::fs::remove_file(layout.stream(&name)).unwrap();
-        let missing = CheckedStream::check(&layout, stream).await;
+        let missing = CheckedStream::check(&bases, stream).await;
         assert!(matches!(missing.unwrap_err(), StreamUnfit::Read { .. }));
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{fs, io};
 
-use crate::sys::PAGE;
+use crate::{preload, sparse::allocated_bytes, sys::PAGE};
 
 /// Kernel memory for each page that KSM scans, bytes (`struct ksm_rmap_item`).
 const SCAN_ITEM: u64 = 64;
@@ -31,10 +31,17 @@ pub fn of(pid: u32) -> io::Result<Footprint> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
         other => other?,
     };
-    Ok(parse(&status, &ksm))
+    // The counters do not show which process owns shared memory, and miss what it has not accessed since it was sealed.
+    let shared_memory = preload::shared_descriptor(pid)?
+        .map(|number| fs::metadata(format!("/proc/{pid}/fd/{number}")));
+    let shared_memory = shared_memory
+        .transpose()?
+        .map(|file| allocated_bytes(&file));
+    Ok(parse(&status, &ksm, shared_memory))
 }
 
-fn parse(status: &str, ksm: &str) -> Footprint {
+/// `own_shared` is the size of the shared memory that the process was booted on.
+fn parse(status: &str, ksm: &str, own_shared: Option<u64>) -> Footprint {
     let kib = |name: &str| {
         let line = status.lines().find_map(|line| line.strip_prefix(name));
         number(line) << 10
@@ -44,8 +51,8 @@ fn parse(status: &str, ksm: &str) -> Footprint {
     let zeros = of_ksm("ksm_zero_pages ") * PAGE as u64;
     Footprint {
         // `RssAnon` includes merged pages. Merged pages of zeros are not part of it.
-        private: kib("RssAnon:").saturating_sub(merged),
-        shared: kib("RssFile:") + kib("RssShmem:"),
+        private: kib("RssAnon:").saturating_sub(merged) + own_shared.unwrap_or(0),
+        shared: kib("RssFile:") + own_shared.map_or_else(|| kib("RssShmem:"), |_| 0),
         merged: merged + zeros,
         merge_cost: of_ksm("ksm_rmap_items ") * SCAN_ITEM,
     }
@@ -66,7 +73,7 @@ mod tests {
         let ksm =
             "ksm_rmap_items 20\nksm_zero_pages 0\nksm_merging_pages 5\nksm_process_profit 19200\n";
         assert_eq!(
-            parse(status, ksm),
+            parse(status, ksm, None),
             Footprint {
                 private: 80 << 10,
                 shared: 24 << 10,
@@ -74,7 +81,8 @@ mod tests {
                 merge_cost: 1280,
             }
         );
-        assert_eq!(parse(status, "").private, 100 << 10);
+        let booted = parse(status, "", Some(8 << 10));
+        assert_eq!((booted.private, booted.shared), (108 << 10, 20 << 10));
     }
 
     #[test]

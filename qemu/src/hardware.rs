@@ -158,6 +158,8 @@ pub enum Device {
     Generation,
     /// The disk for application layers: see [`crate::shelf`].
     Shelf,
+    /// Lets the guest report free memory, which then returns to the host. The balloon is never inflated.
+    Balloon,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU loads
@@ -180,6 +182,7 @@ impl Device {
             Self::Uefi => "ovmf",
             Self::Generation => "vmgenid",
             Self::Shelf => "virtio-blk-shelf",
+            Self::Balloon => "virtio-balloon",
         }
     }
 }

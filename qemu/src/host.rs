@@ -75,7 +75,9 @@ async fn try_tracking(process: &Process) -> io::Result<Option<Tracking>> {
     let (heap, pagemap) = (heap(pid)?, File::open(format!("/proc/{pid}/pagemap"))?);
     if let Some(uffd) = uffd::find(pid, process.pidfd())? {
         uffd::register(&uffd, heap.clone())?;
-        if page_scan::written_then_protect(&pagemap, heap.clone()).is_ok() {
+        if page_scan::written_then_protect(&pagemap, heap.clone())
+            .is_ok_and(|written| !written.is_empty())
+        {
             return Ok(Some(Tracking::Protection));
         }
     }
@@ -115,7 +117,7 @@ pub fn available_memory() -> io::Result<u64> {
     kib_line(&fs::read_to_string("/proc/meminfo")?, "MemAvailable:")
 }
 
-/// Private anonymous memory of a process, bytes. This is the upper limit for the size of a new base of its guest.
+/// Private anonymous memory of a process, bytes.
 pub fn own_memory(pid: u32) -> io::Result<u64> {
     kib_line(
         &fs::read_to_string(format!("/proc/{pid}/status"))?,

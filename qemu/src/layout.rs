@@ -90,7 +90,7 @@ impl Layout {
         self.root.join(base(name))
     }
 
-    /// Directory of bases.
+    /// Directory of bases and memory layers.
     pub fn bases(&self) -> PathBuf {
         self.root.join("bases")
     }
@@ -141,17 +141,12 @@ impl Layout {
         share(file, self.readers)
     }
 
-    /// Returns the group of the lineage that a base belongs to. It is the group of the base's file.
-    pub fn lineage_of(&self, base: &BaseName) -> io::Result<u32> {
-        Ok(fs::metadata(self.base(base))?.gid())
-    }
-
     /// Returns the groups of all lineages that have files on this node.
     pub fn lineages(&self) -> io::Result<BTreeSet<u32>> {
         let mut groups = BTreeSet::new();
         for folder in [self.bases(), self.streams(), self.layers()] {
             for entry in fs::read_dir(folder)? {
-                match entry?.metadata() {
+                match fs::metadata(entry?.path()) {
                     Ok(file) => drop(groups.insert(file.gid())),
                     // The file was removed during the listing.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -313,10 +308,7 @@ impl SocketPath {
     /// The socket does not block. Otherwise a QEMU process that is woken although no connection is there waits in
     /// accept(2) forever. This was observed once.
     pub fn listen(&self) -> io::Result<UnixListener> {
-        match fs::remove_file(&self.path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => {}
-        }
+        remove_if_there(&self.path)?;
         let listener = UnixListener::bind(&self.path)?;
         listener.set_nonblocking(true)?;
         Ok(listener)
@@ -329,6 +321,14 @@ fn make(path: &Path, mode: u32) -> io::Result<()> {
         .mode(mode)
         .create(path)?;
     fs::set_permissions(path, fs::Permissions::from_mode(mode))
+}
+
+/// Removes a file. It is no error if there is none.
+pub fn remove_if_there(path: &Path) -> io::Result<()> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        other => other,
+    }
 }
 
 /// Writes a file atomically: if the agent crashes, the file has either its old or its new content.

@@ -1,8 +1,9 @@
 //! Forky Pig's fork engine: runs QEMU processes, captures their memory, devices and disks, and restores them.
 //!
-//! The agent is the only caller. [`spec`], [`stream`] and [`page_set`] are pure. [`sys`] holds the kernel interfaces.
-//! [`machine`] manages one running QEMU process, and [`capture`] makes snapshots of it.
+//! The agent is the only caller. [`spec`], [`stream`], [`memory_map`] and [`page_set`] are pure. [`sys`] holds the
+//! kernel interfaces. [`machine`] manages one running QEMU process, and [`capture`] makes snapshots of it.
 
+pub mod bases;
 pub mod checksum;
 pub mod console;
 pub mod disk;
@@ -17,18 +18,22 @@ pub mod layout;
 mod leases;
 pub mod machine;
 pub mod memory;
+pub mod memory_map;
 pub mod names;
 pub mod oom;
 pub mod page_set;
 pub mod past;
 pub mod port;
+pub mod preload;
 pub mod priority;
 pub mod process;
 pub mod processor;
 pub mod program;
 pub mod qmp;
 pub mod record;
+pub mod shared_memory;
 pub mod shelf;
+pub mod sparse;
 pub mod spec;
 pub mod stream;
 pub mod sys;
@@ -36,5 +41,6 @@ pub mod untrusted;
 pub mod vfio;
 pub mod write_back;
 
-/// Shared library that is preloaded into QEMU. It opens the userfaultfd through which the agent tracks writes.
+/// Shared library that is preloaded into QEMU. It maps the guest's memory, and opens the userfaultfd through which the
+/// agent tracks writes.
 pub const TRACKING_LIBRARY: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/write_tracking.so"));

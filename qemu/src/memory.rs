@@ -1,33 +1,23 @@
-//! Reads a guest's memory from outside the QEMU process: finds its location, the pages that differ from its base, and
-//! their content.
+//! Reads a guest's memory from outside the QEMU process: finds its location, the pages that have changed, and their
+//! content.
 //!
-//! A page is *private* to QEMU once it was written: a private copy of the base's page, or a page of anonymous memory.
+//! A page is *private* to QEMU once it was written: a private copy of a file's page, or a page of anonymous memory.
 //! `PAGEMAP_SCAN` lists private pages that are not write-protected, and protects them in the same step. So each scan
 //! returns the pages that were written since the previous scan, and memory need not be protected in advance.
 //!
-//! [`Memory`] accumulates the results in `delta`: the pages that differ from the base of the last capture, whether
-//! later captures succeeded or not. After a restart of the agent, `delta` starts with all private pages. This may be
-//! too many pages, but never too few.
+//! [`Memory`] accumulates the results in its *delta*: the pages that differ from the memory map of the last capture,
+//! whether later captures succeeded or not. After a restart of the agent, the delta starts with all private pages. This
+//! may be too many pages, but never too few.
 
-use std::{
-    fs::{self, File},
-    io,
-    ops::Range,
-    os::unix::fs::FileExt,
-};
-
-use rustix::fs::{SeekFrom, seek};
+use std::{fs::File, io, ops::Range, os::fd::OwnedFd};
 
 use crate::{
-    page_set::PageSet,
+    page_set::{PageSet, page_count},
+    preload::Library,
     process::Process,
     stream::{Block, Pages},
     sys::{PAGE, page_scan, pagemap, uffd, vm_read},
 };
-
-/// Pages that are read from the guest before they are written to a base. Copying through a buffer in the processor's
-/// cache is three times as fast as reading directly into a new file.
-const CHUNK_PAGES: u32 = 1024;
 
 /// Written pages up to this number are copied during the pause. Removing their marks would take longer.
 const FEW_MARKS: usize = 1024;
@@ -51,6 +41,60 @@ pub struct RamBlock {
     pub address: u64,
 }
 
+/// Changes of a guest's memory. Both lists are ascending.
+#[derive(Debug, Default)]
+pub struct Changes {
+    /// Pages that the guest has freed. They are zero, unless they are also in `written`.
+    pub freed: Vec<Range<u32>>,
+    /// Pages that must be read.
+    pub written: Vec<Range<u32>>,
+}
+
+impl Changes {
+    /// Returns these changes together with later ones.
+    pub fn then(self, later: Self) -> Self {
+        if self.freed.is_empty() && self.written.is_empty() {
+            return later;
+        }
+        let mut delta = Delta::default();
+        delta.add(&self);
+        delta.add(&later);
+        delta.changes()
+    }
+}
+
+/// The sum of several [`Changes`].
+#[derive(Debug, Default)]
+pub struct Delta {
+    freed: PageSet,
+    written: PageSet,
+}
+
+impl Delta {
+    /// A delta of written pages only.
+    pub fn written(written: PageSet) -> Self {
+        Self {
+            written,
+            freed: PageSet::default(),
+        }
+    }
+
+    /// Adds later changes.
+    pub fn add(&mut self, changes: &Changes) {
+        self.freed.extend(&changes.freed);
+        self.written.remove_all(&changes.freed);
+        self.written.extend(&changes.written);
+    }
+
+    /// All changes together.
+    pub fn changes(&self) -> Changes {
+        Changes {
+            freed: self.freed.runs(),
+            written: self.written.runs(),
+        }
+    }
+}
+
 /// The memory of a running machine, for captures.
 #[derive(Debug)]
 pub struct Memory {
@@ -60,11 +104,18 @@ pub struct Memory {
     pagemap: File,
     /// `None` if the kernel does not track writes.
     tracking: Option<Tracking>,
+    /// The process's userfaultfd, with [`Tracking::Protection`].
+    uffd: Option<OwnedFd>,
+    /// Whether all mappings are registered with `uffd`. This waits for a scan, since it slows the guest's reads down.
+    is_registered: bool,
+    /// Reports freed pages. `None` if the guest has no balloon.
+    balloon: Option<Library>,
     /// Whether KSM may merge pages. A merged page is reported as written.
     merged: bool,
-    /// Pages that may differ from the base of the last capture, according to the scans so far. `None` after a restart
-    /// of the agent: then all private pages may differ.
-    delta: Option<PageSet>,
+    /// The changes since the last capture, according to the scans so far. `None` after a restart of the agent.
+    delta: Option<Delta>,
+    /// Whether `delta` began with all private pages.
+    is_guessed: bool,
 }
 
 impl Memory {
@@ -72,38 +123,40 @@ impl Memory {
     ///
     /// - `blocks`: QEMU's answer to `x-query-ramblock`.
     /// - `tracking`: how the kernel tracks writes.
+    /// - `balloon`: the process's library, if the guest can report free pages.
     /// - `merged`: whether KSM may merge pages of the process.
     /// - `fresh`: whether this process was never scanned or captured before.
     pub fn open(
         process: &Process,
         blocks: &str,
         tracking: Option<Tracking>,
+        balloon: Option<Library>,
         merged: bool,
         fresh: bool,
     ) -> io::Result<Self> {
         let (main, others) = parse_blocks(blocks)?;
         let pid = process.id().pid;
-        let range = main.address..main.address + main.block.used;
-        let tracking = match tracking {
-            Some(Tracking::Protection) => match uffd::find(pid, process.pidfd())? {
-                Some(uffd) => {
-                    uffd::register(&uffd, range)?;
-                    tracking
-                }
-                None => None,
-            },
-            // A page that KSM merges loses its mark.
-            Some(Tracking::Marks) if merged => None,
-            other => other,
+        let uffd = match tracking {
+            Some(Tracking::Protection) => uffd::find(pid, process.pidfd())?,
+            _ => None,
         };
+        let tracking = tracking.filter(|tracking| match tracking {
+            Tracking::Protection => uffd.is_some(),
+            // A page that KSM merges loses its mark.
+            Tracking::Marks => !merged,
+        });
         Ok(Self {
             pid,
             main,
             others,
             pagemap: File::open(format!("/proc/{pid}/pagemap"))?,
             tracking,
+            uffd,
+            is_registered: false,
+            balloon,
             merged,
-            delta: fresh.then(PageSet::default),
+            delta: fresh.then(Delta::default),
+            is_guessed: !fresh,
         })
     }
 
@@ -126,44 +179,62 @@ impl Memory {
         self.main.address..self.main.address + self.main.block.used
     }
 
-    /// Returns at least the pages that were written since the last call, and adds them to `delta`. With
-    /// [`Tracking::Protection`] these pages are protected again. With [`Tracking::Marks`], every call returns all pages
-    /// that were written since [`Self::scan_paused`]; without tracking, all private pages.
-    pub fn scan(&mut self) -> io::Result<Vec<Range<u32>>> {
-        let range = self.range();
-        let written = match self.tracking {
+    /// Returns at least the changes since the last call, and adds them to the delta. With [`Tracking::Protection`] the
+    /// written pages are protected again. With [`Tracking::Marks`], every call returns all pages that were written since
+    /// [`Self::scan_paused`]; without tracking, all private pages.
+    pub fn scan(&mut self) -> io::Result<Changes> {
+        // An error may lose results, so the delta is put back only at the end.
+        let known = self.delta.take();
+        self.is_guessed |= known.is_none();
+        let status = self
+            .balloon
+            .as_ref()
+            .map(Library::take_status)
+            .transpose()?;
+        let freed = status.map_or_else(Vec::new, |status| match known {
+            Some(_) => status.newly_freed(),
+            None => status.freed(),
+        });
+        // Freed pages may be new mappings. One that is created from here on is skipped, and found by the next scan.
+        if let Some(uffd) = self
+            .uffd
+            .as_ref()
+            .filter(|_| !self.is_registered || !freed.is_empty())
+        {
+            uffd::register(uffd, self.range())?;
+            self.is_registered = true;
+        }
+        let mut written = match self.tracking {
             Some(Tracking::Protection) => {
-                page_scan::written_then_protect(&self.pagemap, range.clone())?
+                page_scan::written_then_protect(&self.pagemap, self.range())?
             }
-            Some(Tracking::Marks) => pagemap::marked(&self.pagemap, range)?,
+            Some(Tracking::Marks) => pagemap::marked(&self.pagemap, self.range())?,
             None => self.own_pages()?,
         };
-        match &mut self.delta {
-            Some(delta) => {
-                delta.extend(&written);
-                Ok(written)
+        // Adds the private pages where earlier scans do not count: everywhere if their results are lost, otherwise where
+        // the guest has freed memory. They are listed after the protecting scan, so that the next scan finds what is
+        // written between the two.
+        if known.is_none() {
+            written = PageSet::of(&[written, self.own_pages()?].concat()).runs();
+        } else if !freed.is_empty() {
+            let mut all = PageSet::of(&written);
+            for run in &freed {
+                all.extend(&self.own_pages_in(run.clone())?);
             }
-            None => {
-                // List the private pages after the protecting scan: pages that are written between the two are then
-                // found by the next scan.
-                let own = self.own_pages()?;
-                let mut delta = PageSet::default();
-                delta.extend(&own);
-                delta.extend(&written);
-                let runs = delta.runs();
-                self.delta = Some(delta);
-                Ok(runs)
-            }
+            written = all.runs();
         }
+        let changes = Changes { freed, written };
+        self.delta.insert(known.unwrap_or_default()).add(&changes);
+        Ok(changes)
     }
 
     /// Like [`Self::scan`], for a paused guest. Removes the marks of written pages if there are many.
-    pub fn scan_paused(&mut self) -> io::Result<Vec<Range<u32>>> {
-        let written = self.scan()?;
-        if self.tracking == Some(Tracking::Marks) && page_count(&written) > FEW_MARKS {
+    pub fn scan_paused(&mut self) -> io::Result<Changes> {
+        let changes = self.scan()?;
+        if self.tracking == Some(Tracking::Marks) && page_count(&changes.written) > FEW_MARKS {
             pagemap::remove_marks(self.pid)?;
         }
-        Ok(written)
+        Ok(changes)
     }
 
     /// True if so many pages are marked that the guest should be paused to remove the marks, before memory is copied.
@@ -172,60 +243,64 @@ impl Memory {
             && page_count(&pagemap::marked(&self.pagemap, self.range())?) > FEW_MARKS)
     }
 
-    /// Returns the pages that may differ from the base, as of the last scan.
-    pub fn delta(&self) -> PageSet {
-        self.delta.clone().unwrap_or_default()
+    /// Returns the changes since the last capture, as of the last scan.
+    pub fn delta(&self) -> Changes {
+        self.delta.as_ref().map(Delta::changes).unwrap_or_default()
     }
 
-    /// Replaces `delta` after a capture has completed a new base.
-    pub fn set_delta(&mut self, delta: PageSet) {
+    /// Whether the delta has only pages that were really written since the last capture.
+    pub fn is_delta_exact(&self) -> bool {
+        self.is_tracked() && !self.merged && !self.is_guessed
+    }
+
+    /// Replaces the delta, when the machine has a new memory map.
+    pub fn set_delta(&mut self, delta: Delta) {
         self.delta = Some(delta);
+        self.is_guessed = false;
+    }
+
+    /// Must be called when all mappings of the memory are replaced.
+    pub fn is_mapped_again(&mut self) {
+        self.is_registered = false;
     }
 
     /// Lists all private pages.
     pub fn own_pages(&self) -> io::Result<Vec<Range<u32>>> {
-        match page_scan::own(&self.pagemap, self.range()) {
-            Err(error) if error.raw_os_error() == Some(libc::ENOTTY) => {
-                pagemap::own(&self.pagemap, self.range())
-            }
-            other => other,
-        }
+        self.own_pages_in(0..(self.main.block.used / PAGE as u64) as u32)
     }
 
-    /// Reads pages from the guest into the buffers of a stream.
-    pub fn read_into(&self, pages: &mut Pages, runs: &[Range<u32>]) -> io::Result<()> {
+    fn own_pages_in(&self, pages: Range<u32>) -> io::Result<Vec<Range<u32>>> {
+        let range = self.address(pages.start)..self.address(pages.end);
+        let own = or_older(page_scan::own(&self.pagemap, range.clone()), || {
+            pagemap::own(&self.pagemap, range)
+        })?;
+        Ok(own
+            .into_iter()
+            .map(|run| pages.start + run.start..pages.start + run.end)
+            .collect())
+    }
+
+    /// Lists the private pages that are not swapped out.
+    pub fn resident_pages(&self) -> io::Result<Vec<Range<u32>>> {
+        or_older(page_scan::resident(&self.pagemap, self.range()), || {
+            pagemap::resident(&self.pagemap, self.range())
+        })
+    }
+
+    /// Reads pages from the guest into the buffers of a stream. Returns the number of bytes.
+    pub fn read_into(&self, pages: &mut Pages, runs: &[Range<u32>]) -> io::Result<u64> {
         let mut parts: Vec<(u64, &mut [u8])> = pages
             .places_for(runs)
             .into_iter()
             .map(|(page, bytes)| (self.address(page), bytes))
             .collect();
-        vm_read::read(self.pid, &mut parts)
+        vm_read::read(self.pid, &mut parts)?;
+        Ok((parts.len() * PAGE) as u64)
     }
 
-    /// Removes pages from `delta` whose content equals the base of the last capture: KSM merged them, or the guest
-    /// wrote the same content.
-    pub fn not_in_delta(&mut self, equal: &[u32]) {
-        if let Some(delta) = &mut self.delta {
-            for page in equal {
-                delta.remove(*page);
-            }
-        }
-    }
-
-    /// Copies pages from the guest to the same offsets of a base. If the base is `new`, pages of zeros become holes.
-    /// Returns the number of bytes written.
-    pub fn copy_to_base(&self, base: &File, runs: &[Range<u32>], new: bool) -> io::Result<u64> {
-        let mut buffer = vec![0; CHUNK_PAGES as usize * PAGE];
-        let mut written = 0;
-        for run in runs {
-            for from in (run.start..run.end).step_by(CHUNK_PAGES as usize) {
-                let to = run.end.min(from + CHUNK_PAGES);
-                let bytes = &mut buffer[..(to - from) as usize * PAGE];
-                vm_read::read(self.pid, &mut [(self.address(from), &mut *bytes)])?;
-                written += write_pages(base, from, bytes, new)?;
-            }
-        }
-        Ok(written)
+    /// Fills a buffer with the guest's memory from a page on.
+    pub fn read(&self, first: u32, content: &mut [u8]) -> io::Result<()> {
+        vm_read::read(self.pid, &mut [(self.address(first), content)])
     }
 
     /// Reads all other RAM blocks, which contain firmware and tables. Empty blocks have empty content.
@@ -284,9 +359,12 @@ impl MainMemory {
     }
 }
 
-/// Number of pages in all ranges.
-pub fn page_count(runs: &[Range<u32>]) -> usize {
-    runs.iter().map(|run| run.len()).sum()
+/// Returns `result`, or calls `older` if the kernel does not have `PAGEMAP_SCAN`.
+fn or_older<T>(result: io::Result<T>, older: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    match result {
+        Err(error) if error.raw_os_error() == Some(libc::ENOTTY) => older(),
+        other => other,
+    }
 }
 
 fn read_blocks(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<(Block, Vec<u8>)>> {
@@ -302,75 +380,6 @@ fn read_blocks(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<(Block, Vec<u8>)
         .collect();
     vm_read::read(pid, &mut parts)?;
     Ok(contents)
-}
-
-/// Writes pages to a base. If the base is `new`, pages of zeros are skipped. Returns the number of bytes written.
-fn write_pages(base: &File, first: u32, bytes: &[u8], new: bool) -> io::Result<u64> {
-    let offset = |page: usize| (u64::from(first) + page as u64) * PAGE as u64;
-    if !new {
-        write_pieces(base, bytes, offset(0))?;
-        return Ok(bytes.len() as u64);
-    }
-    let mut written = 0;
-    let mut run: Option<usize> = None;
-    let count = bytes.len() / PAGE;
-    for page in 0..=count {
-        let used = page < count && !vm_read::is_zero(&bytes[page * PAGE..(page + 1) * PAGE]);
-        match (used, run) {
-            (true, None) => run = Some(page),
-            (false, Some(start)) => {
-                write_pieces(base, &bytes[start * PAGE..page * PAGE], offset(start))?;
-                written += ((page - start) * PAGE) as u64;
-                run = None;
-            }
-            _ => {}
-        }
-    }
-    Ok(written)
-}
-
-/// Bytes per write to a base or a stream. The page cache allocates pages as large as a write. On a virtual host whose
-/// free memory was returned to its hypervisor, large pages are slow to allocate: writing 92 MiB took 250 ms in writes
-/// of 4 MiB, but 24 ms in writes of this size (5 MiB: 12 ms and 4 ms).
-const PIECE: usize = 64 << 10;
-
-pub(crate) fn write_pieces(base: &File, bytes: &[u8], mut at: u64) -> io::Result<()> {
-    for piece in bytes.chunks(PIECE) {
-        base.write_all_at(piece, at)?;
-        at += piece.len() as u64;
-    }
-    Ok(())
-}
-
-/// Copies the content of one base to another and skips holes. This is the part of a new base that the guest never
-/// wrote.
-pub fn copy_base(from: &File, to: &File) -> io::Result<u64> {
-    let size = from.metadata()?.len();
-    let mut buffer = vec![0; CHUNK_PAGES as usize * PAGE];
-    let (mut at, mut copied) = (0, 0);
-    while at < size {
-        let start = match seek(from, SeekFrom::Data(at)) {
-            Ok(start) => start,
-            Err(rustix::io::Errno::NXIO) => break,
-            Err(error) => return Err(error.into()),
-        };
-        let end = seek(from, SeekFrom::Hole(start))?;
-        at = start;
-        while at < end {
-            let part = &mut buffer[..(end - at).min(CHUNK_PAGES as u64 * PAGE as u64) as usize];
-            from.read_exact_at(part, at)?;
-            write_pieces(to, part, at)?;
-            at += part.len() as u64;
-            copied += part.len() as u64;
-        }
-    }
-    Ok(copied)
-}
-
-/// Disk space that a sparse file occupies, bytes.
-pub fn allocated_bytes(file: &fs::Metadata) -> u64 {
-    use std::os::unix::fs::MetadataExt;
-    file.blocks() * 512
 }
 
 /// Upper limit for the total size of all RAM blocks except main memory, bytes. They are copied completely, and contain
@@ -455,37 +464,16 @@ mod tests {
     }
 
     #[test]
-    fn a_base_keeps_its_holes() {
-        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let create = |name: &str| {
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(dir.path().join(name))
-                .unwrap();
-            file.set_len(8 << 20).unwrap();
-            file
+    fn a_page_that_is_freed_need_not_be_read_unless_it_is_written_again() {
+        let first = Changes {
+            freed: vec![],
+            written: vec![1..3, 600..601],
         };
-        let (from, to) = (create("from"), create("to"));
-        let mut bytes = vec![0; 16 * PAGE];
-        bytes[3 * PAGE] = 1;
-        bytes[9 * PAGE..10 * PAGE].fill(2);
-        assert_eq!(
-            write_pages(&from, 100, &bytes, true).unwrap(),
-            2 * PAGE as u64
-        );
-        assert_eq!(allocated_bytes(&from.metadata().unwrap()), 2 * PAGE as u64);
-        assert_eq!(copy_base(&from, &to).unwrap(), 2 * PAGE as u64);
-        let mut back = vec![0; 16 * PAGE];
-        to.read_exact_at(&mut back, 100 * PAGE as u64).unwrap();
-        assert_eq!(back, bytes);
-        assert_eq!(
-            write_pages(&from, 103, &[0; PAGE], false).unwrap(),
-            PAGE as u64
-        );
-        from.read_exact_at(&mut back, 100 * PAGE as u64).unwrap();
-        assert_eq!(back[3 * PAGE], 0);
+        let all = first.then(Changes {
+            freed: vec![0..512, 1024..1536],
+            written: vec![7..8, 9..10],
+        });
+        assert_eq!(all.freed, [0..512, 1024..1536]);
+        assert_eq!(all.written, [7..8, 9..10, 600..601]);
     }
 }

@@ -24,7 +24,7 @@ names! {
     VmName,
     /// Name of a disk layer: the id of the VM it was created for, or of the snapshot after which it was created.
     LayerName,
-    /// Name of a base: the id of the snapshot that created it.
+    /// Name of a base or a memory layer: the name of the stream of the capture that created it.
     BaseName,
     /// Name of a stream: the id of its snapshot.
     StreamName,

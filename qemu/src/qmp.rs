@@ -45,9 +45,9 @@ pub use self::{
         BlockResize, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive,
         BlockdevSnapshot, Capability, Command, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
         HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
-        MigrateSetCapabilities, ObjectAdd, QmpCapabilities, QomList, QomSet, QueryBlock,
-        QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,
-        SaveDevicesState, Stop, SystemPowerdown,
+        MigrateSetCapabilities, QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats,
+        QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop,
+        SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };

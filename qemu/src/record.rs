@@ -7,10 +7,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     hardware::Hardware,
-    layout::{VmDir, write_whole},
+    layout::{VmDir, remove_if_there, write_whole},
+    memory_map::MemoryMap,
     names::{BaseName, LayerName},
     past::Past,
     process::ProcessId,
+    sys::PAGE,
 };
 
 /// Progress of a VM's process.
@@ -47,10 +49,22 @@ pub struct VmRecord {
     pub user: Option<(u32, u32)>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
-    /// The base that is mapped privately as guest memory; `None` for a guest that was booted.
+    /// The oldest file of the snapshot that the guest was loaded from; `None` for a guest that was booted.
     pub base: Option<BaseName>,
-    /// The base that the next stream's pages are compared with: the mapped base, or a newer one created by a capture.
+    /// The memory of that snapshot. `None` if it is all of `base`. Read it with [`Self::memory_maps`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mapped: Option<MemoryMap>,
+    /// The flat base or early base that the next capture builds on, unless there is a map.
     pub delta_base: Option<BaseName>,
+    /// The memory of the last capture, unless that was flat. Read it with [`Self::builds_on`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub captured: Option<MemoryMap>,
+    /// Whether the guest was booted on [shared memory](crate::shared_memory).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_shared_memory: bool,
+    /// The base that the shared memory has become.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sealed_as: Option<BaseName>,
     /// Layers of the disk, the writable one first; the image's disk lies below. Empty without a disk.
     pub layers: Vec<LayerName>,
     /// A layer that is being added on top of the disk. Only QEMU knows whether the layer is already in use. An unused
@@ -122,13 +136,6 @@ impl Claim {
             Err(error) => Err(error),
         }
     }
-
-    fn remove(dir: &VmDir) -> io::Result<()> {
-        match fs::remove_file(dir.claim()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
-        }
-    }
 }
 
 /// Version of the record format that this agent writes.
@@ -149,6 +156,30 @@ impl VmRecord {
     /// Group of the VM's lineage. It may read the files that the VM shares with its forks.
     pub fn lineage(&self) -> Option<u32> {
         self.user.map(|(_, gid)| gid)
+    }
+
+    /// Size of the memory, pages.
+    pub fn memory_pages(&self) -> u32 {
+        (self.hardware.memory_bytes / PAGE as u64) as u32
+    }
+
+    /// The memory that the next capture builds on. `None` for a booted guest that has no base yet.
+    pub fn builds_on(&self) -> Option<MemoryMap> {
+        let map = self.captured.clone().or_else(|| self.mapped.clone());
+        map.or_else(|| self.flat(self.delta_base.as_ref()))
+    }
+
+    /// All memory whose files must stay: what the process maps, and what the next capture builds on.
+    pub fn memory_maps(&self) -> impl Iterator<Item = MemoryMap> {
+        let mapped = self
+            .mapped
+            .clone()
+            .or_else(|| self.flat(self.base.as_ref()));
+        mapped.into_iter().chain(self.builds_on())
+    }
+
+    fn flat(&self, base: Option<&BaseName>) -> Option<MemoryMap> {
+        base.map(|base| MemoryMap::flat(base.clone(), self.memory_pages()))
     }
 
     /// Reads a VM's record and applies its claim, if there is one. Returns `None` if the VM has no record.
@@ -178,10 +209,10 @@ impl VmRecord {
     /// Saves the record. It survives the end of the agent, but not necessarily a crash of the host.
     pub fn save(&self, dir: &VmDir) -> Result<(), RecordError> {
         if self.stage == Stage::Preparing {
-            Claim::remove(dir)?;
+            remove_if_there(&dir.claim())?;
         }
         write_whole(&dir.record(), &serde_json::to_vec_pretty(self)?)?;
-        Ok(Claim::remove(dir)?)
+        Ok(remove_if_there(&dir.claim())?)
     }
 
     /// Returns all layers whose files must not be deleted.
@@ -236,7 +267,11 @@ mod tests {
                 devices: Vec::new(),
             },
             base: None,
+            mapped: None,
             delta_base: None,
+            captured: None,
+            has_shared_memory: false,
+            sealed_as: None,
             layers: Vec::new(),
             next_layer: None,
             image_disk: None,

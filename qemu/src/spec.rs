@@ -64,20 +64,6 @@ impl NetworkLine {
     }
 }
 
-/// The memory backend of a new process.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Memory {
-    /// Anonymous memory, initially zero.
-    Anonymous,
-    /// No memory yet: see [`Start::Shapeless`].
-    Later,
-    /// A base file that is mapped privately and never written.
-    Base {
-        /// Path of the base.
-        path: String,
-    },
-}
-
 /// What the process does after its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Start {
@@ -94,9 +80,16 @@ pub enum Start {
     Firmware,
     /// Waits for a stream.
     Incoming,
-    /// Waits in QEMU's `-preconfig` state for its memory and its disk layers, and after that for a stream. The image's
-    /// disk, which will lie below the layers, is opened at the start.
+    /// Waits in QEMU's `-preconfig` state for its disk layers, and after that for a stream. The image's disk, which
+    /// will lie below the layers, is opened at the start.
     Shapeless,
+}
+
+impl Start {
+    /// Whether the guest boots, and is not loaded from a stream.
+    pub fn boots(&self) -> bool {
+        matches!(self, Self::Boot { .. } | Self::Firmware)
+    }
 }
 
 /// One file of a disk chain.
@@ -137,8 +130,6 @@ pub struct CommandLine<'a> {
     pub name: &'a str,
     /// Machine type, processors, memory and devices.
     pub hardware: &'a Hardware,
-    /// The memory backend.
-    pub memory: Memory,
     /// What the process does after its start.
     pub start: Start,
     /// Block nodes of the disk, the writable one first. Empty without a disk.
@@ -168,16 +159,11 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
     let mut add = |option: &str, value: String| args.extend([format!("-{option}"), value]);
 
     add("name", escape_commas(line.name));
-    let memory = memory_object(hardware, &line.memory);
-    let backend = match memory {
-        Some(_) => format!(",memory-backend={MAIN_MEMORY}"),
-        None => String::new(),
-    };
     let merge = if line.merge_memory { "on" } else { "off" };
     add(
         "machine",
         format!(
-            "{}{backend},mem-merge={merge}{}",
+            "{},memory-backend={MAIN_MEMORY},mem-merge={merge}{}",
             hardware.machine.name(),
             hardware.machine.properties(&hardware.devices)
         ),
@@ -192,9 +178,10 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
     add("cpu", hardware.cpu_model.clone());
     add("smp", hardware.cpus.to_string());
     add("m", format!("{}k", hardware.memory_bytes / 1024));
-    if let Some(memory) = memory {
-        add("object", memory.to_string());
-    }
+    // The preloaded library maps files over this memory.
+    let memory =
+        json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
+    add("object", memory.to_string());
     let always = [("qmp", line.fds.qmp), ("console", line.fds.console)];
     for (name, fd) in always
         .into_iter()
@@ -315,6 +302,13 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
                 disk["queue-size"] = json!(64);
                 devices.push(disk);
             }
+            (Device::Balloon, _) => {
+                let mut balloon = virtio("balloon", "balloon");
+                balloon["free-page-reporting"] = json!(true);
+                // The library ignores reports of less than 2 MiB. The guest must not rely on the content of free pages.
+                balloon["page-poison"] = json!(false);
+                devices.push(balloon);
+            }
             (Device::Rng, _) => devices.push(virtio("rng", "rng")),
             (Device::Port | Device::QemuPort, _) => {
                 let name = match device {
@@ -400,29 +394,6 @@ fn qcow2_node(disk: &DiskNode, writable: bool) -> Value {
     }
     node["file"] = file;
     node
-}
-
-/// Returns the object of the main memory. Returns `None` for [`Memory::Later`].
-pub fn memory_object(hardware: &Hardware, memory: &Memory) -> Option<Value> {
-    match memory {
-        Memory::Later => None,
-        Memory::Anonymous => Some(json!({
-            "qom-type": "memory-backend-ram",
-            "id": MAIN_MEMORY,
-            "size": hardware.memory_bytes,
-        })),
-        // `rom=off`: the guest can write, into private copies of the pages. `readonly=on`: QEMU cannot write to the
-        // file.
-        Memory::Base { path } => Some(json!({
-            "qom-type": "memory-backend-file",
-            "id": MAIN_MEMORY,
-            "size": hardware.memory_bytes,
-            "mem-path": path,
-            "share": false,
-            "readonly": true,
-            "rom": "off",
-        })),
-    }
 }
 
 /// Returns the options of QEMU's emulation.

@@ -1,5 +1,5 @@
-//! Generates a snapshot's stream: QEMU's migration format with the pages that differ from the base, and the device
-//! state. Converts bytes to bytes, without I/O.
+//! Generates a snapshot's stream: QEMU's migration format with the pages that differ from its files of memory, and
+//! the device state. Converts bytes to bytes, without I/O.
 //!
 //! The format is big-endian and defined by QEMU (docs/devel/migration, migration/savevm.c and migration/ram.c in its
 //! sources). A stream consists of:
@@ -8,12 +8,17 @@
 //! - the configuration section with the machine type's name,
 //! - the start of the RAM section with the list of RAM blocks,
 //! - the end of the RAM section with the pages,
-//! - the device sections as written by `xen-save-devices-state`.
+//! - the device sections as written by `xen-save-devices-state`,
+//! - unless the snapshot is flat: its [`MemoryMap`], the length of that, and a magic number. QEMU does not read this.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
-use std::{collections::BTreeMap, io::IoSlice, ops::Range};
+use std::{
+    collections::BTreeMap,
+    io::{self, IoSlice},
+    ops::Range,
+};
 
-use crate::{leases, sys::PAGE};
+use crate::{leases, memory_map::MemoryMap, sys::PAGE};
 
 /// Magic number and version of a migration stream: "QEVM", 3.
 const FILE_HEADER: [u8; 8] = [b'Q', b'E', b'V', b'M', 0, 0, 0, 3];
@@ -37,6 +42,17 @@ const RAM_FLAG_CONTINUE: u64 = 0x20;
 
 /// Size of a page in the stream: offset and flags, then the content.
 const SLOT: usize = 8 + PAGE;
+
+/// The last bytes of a stream that has a memory map.
+const MAP_MAGIC: [u8; 8] = *b"FPMEMMAP";
+/// Number of bytes after the memory map.
+pub const FOOTER: usize = 4 + MAP_MAGIC.len();
+
+/// Returns the length of the memory map before the last bytes of a stream. `None` if the stream has no map.
+pub fn map_length(footer: &[u8; FOOTER]) -> Option<u32> {
+    let length = footer.strip_suffix(&MAP_MAGIC)?;
+    length.try_into().ok().map(u32::from_be_bytes)
+}
 
 /// A RAM block of QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,11 +98,13 @@ impl Pages {
         self.places.keys().copied()
     }
 
-    /// Returns the content of a page.
-    pub fn get(&self, page: u32) -> Option<&[u8]> {
-        self.places
-            .get(&page)
-            .map(|place| &self.slots[place * SLOT + 8..(place + 1) * SLOT])
+    /// Copies the content of pages, from `first` on. Fails unless all of them are stored.
+    pub fn read(&self, first: u32, content: &mut [u8]) -> io::Result<()> {
+        for (page, content) in (first..).zip(content.chunks_exact_mut(PAGE)) {
+            let place = self.places.get(&page).ok_or(io::ErrorKind::NotFound)?;
+            content.copy_from_slice(&self.slots[place * SLOT + 8..(place + 1) * SLOT]);
+        }
+        Ok(())
     }
 
     /// Removes a page, if it is stored.
@@ -141,6 +159,15 @@ pub struct Stream<'a> {
 }
 
 impl Stream<'_> {
+    /// Appends the map of the memory over which the stream is loaded.
+    pub fn add_map(&mut self, map: &MemoryMap) {
+        let text = map.to_string();
+        self.tail.extend_from_slice(text.as_bytes());
+        self.tail
+            .extend_from_slice(&(text.len() as u32).to_be_bytes());
+        self.tail.extend_from_slice(&MAP_MAGIC);
+    }
+
     /// The stream's bytes, in order.
     pub fn parts(&self) -> [IoSlice<'_>; 3] {
         [
@@ -165,7 +192,7 @@ impl Stream<'_> {
 ///
 /// - `machine`: QEMU's name of the machine type.
 /// - `main`: the RAM block of main memory.
-/// - `pages`: the pages of `main` that differ from the base.
+/// - `pages`: the pages of `main` that differ from the files of the memory.
 /// - `others`: all other RAM blocks with their complete content.
 /// - `devices`: the output of `xen-save-devices-state`.
 pub fn assemble<'a>(

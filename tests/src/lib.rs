@@ -17,6 +17,7 @@ pub mod guests;
 pub mod image;
 pub mod lineage;
 pub mod linear;
+pub mod memory;
 mod minimal;
 #[cfg(test)]
 mod modules;

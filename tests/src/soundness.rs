@@ -51,11 +51,13 @@ impl Ground {
             .iter()
             .map(|layer| format!("{}.qcow2", layer.0))
             .collect();
-        // Directly after a capture, `delta_base` is the snapshot's memory base. The next capture will be compared with
-        // it.
-        let base = record.delta_base.context("the VM was not captured")?;
+        // Directly after a capture, the VM builds on the snapshot's memory.
+        let memory = record.builds_on().context("the VM was not captured")?;
         ground.files = Files::from([
-            ("bases", BTreeSet::from([base.0])),
+            (
+                "bases",
+                memory.files().iter().map(|file| file.0.clone()).collect(),
+            ),
             ("streams", names(&data.join("streams"))?),
             ("layers", below),
         ]);
@@ -112,8 +114,10 @@ impl Ground {
         let mut add = |folder: &'static str, name: String| {
             wanted.entry(folder).or_default().insert(name);
         };
-        for base in record.base.iter().chain(&record.delta_base) {
-            add("bases", base.0.clone());
+        for map in record.memory_maps() {
+            map.files()
+                .iter()
+                .for_each(|file| add("bases", file.0.clone()));
         }
         for layer in record.layer_files() {
             add("layers", format!("{}.qcow2", layer.0));

@@ -3,12 +3,14 @@
 use std::{
     collections::BTreeSet,
     path::Path,
+    sync::atomic::AtomicBool,
     sync::{Arc, RwLock},
 };
 
 use anyhow::Context as _;
 use client::failure::chain;
 use qemu::{
+    bases::Bases,
     disk::Overlays,
     groups::Groups,
     host,
@@ -17,6 +19,7 @@ use qemu::{
     memory::Tracking,
     program::Qemu,
     record::host_boot,
+    shared_memory::Tmpfs,
     sys::spawn,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -46,7 +49,7 @@ pub(super) async fn look_at_host(options: &RunOptions) -> anyhow::Result<Host> {
         .context("cannot create the folders of the data directory")?;
     layout
         .install_tracking_library(qemu::TRACKING_LIBRARY)
-        .context("cannot install the library that tracks writes")?;
+        .context("cannot install the library that is preloaded into QEMU")?;
     crate::storage::blobs::remove_parts(&layout)
         .context("cannot remove partial files of earlier imports")?;
     let write_tracking = match options.write_tracking {
@@ -76,7 +79,13 @@ pub(super) async fn look_at_host(options: &RunOptions) -> anyhow::Result<Host> {
     if let Err(problem) = qemu.program() {
         tracing::warn!(%problem, "no VM can run on this node");
     }
+    let tmpfs = Tmpfs::new().inspect_err(|error| {
+        tracing::warn!(%error, "cannot create a tmpfs for guests' memory; the first fork of a VM will copy its memory");
+    });
     let engine = Engine {
+        bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
+        memory_layers: AtomicBool::new(false),
+        tmpfs: tmpfs.ok(),
         overlays: Overlays::new(layout.clone(), options.qemu_img.clone()),
         qemu,
         tracking: write_tracking.as_ref().ok().copied(),

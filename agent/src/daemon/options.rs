@@ -141,8 +141,9 @@ pub struct RunOptions {
     /// Whether the kernel tracks writes to guests' memory.
     #[arg(long, value_enum, default_value_t)]
     pub write_tracking: WriteTracking,
-    /// Whether the memory of booted VMs is copied to disk while they are quiet. The first fork of a VM then need not wait
-    /// for the copy. It takes as much disk space as the VM uses memory, at most an eighth of the free space.
+    /// Whether the memory of booted VMs is copied to disk while they are quiet, if their first fork needs a copy: with
+    /// `--merge-memory`, or for VMs with a memory limit. It takes as much disk space as the VM uses memory, at most an
+    /// eighth of the free space.
     #[arg(long, value_enum, default_value_t = Switch::On)]
     pub copy_early: Switch,
     /// Whether the kernel merges equal memory pages of VMs. Applies to VMs that are started from now on. With merging,

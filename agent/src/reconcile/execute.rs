@@ -20,6 +20,7 @@ use tokio::time::Instant;
 use super::{
     collect::{referenced, unreferenced},
     plan::Action,
+    trim::{known_files, trim},
 };
 use crate::{
     host::admission,
@@ -266,7 +267,6 @@ fn restore_command(
                 &launch::Child::of(spec),
                 hardware,
                 handle.place(),
-                names::base_name(content.base),
                 &below,
             )
         })?;
@@ -323,7 +323,7 @@ pub enum SweepError {
     Record(#[from] qemu::record::RecordError),
 }
 
-/// Removes files to which neither the latest state nor a VM of this node refers.
+/// Removes files to which neither the latest state nor a VM of this node refers, and [trims](super::trim) the others.
 ///
 /// The order protects files that are created, or change their owner, in the meantime. Files are listed before the open
 /// operations: an operation that starts later has no files in the list, and an operation that ends later has its files
@@ -365,8 +365,11 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
         let layout = &engine.layout;
         let forgotten = state.forgotten.as_ref();
         let mut free = there.without(&coming);
-        for records in [before, records(&engine)?] {
-            let referenced = referenced(&state, id, &records);
+        // Files that are complete, and that no running operation has created.
+        let settled = unreferenced(&free, &Files::default(), &in_flight, forgotten).bases;
+        let records = [before, records(&engine)?];
+        for records in &records {
+            let referenced = referenced(&state, id, records);
             free = unreferenced(&free, &referenced, &in_flight, forgotten);
         }
         if let Some(forgotten) = forgotten {
@@ -389,6 +392,12 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
                 }
                 failpoint::reached("remove.file-removed");
             }
+        }
+        let mut known = known_files(&state, id);
+        known.retain(|file| settled.contains(&file.0));
+        if !known.is_empty() {
+            let records = records.iter().flat_map(BTreeMap::values);
+            trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
         }
         Ok(())
     };

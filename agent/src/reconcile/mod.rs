@@ -10,6 +10,7 @@ pub mod removal;
 mod restart;
 pub mod schedules;
 pub mod sleep;
+mod trim;
 
 use std::{
     sync::Arc,

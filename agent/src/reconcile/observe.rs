@@ -10,10 +10,7 @@ use raft::state::{SnapshotId, State};
 use super::plan::{Files, Observed};
 use crate::{
     node::Node,
-    storage::{
-        names::{base_name, layer_name, stream_name},
-        snapshots::Look,
-    },
+    storage::snapshots::{Look, files_of},
 };
 
 /// Observes everything that planning needs, and returns it with the state for the plan. The state must be read last:
@@ -60,18 +57,19 @@ pub fn observe(node: &Node, latest: impl FnOnce() -> Arc<State>) -> (Arc<State>,
 /// Condition of the files of this node's snapshots.
 fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, Files> {
     let layout = &node.vms.engine().layout;
+    let mut exists = BTreeMap::new();
     let ours = state
         .snapshots
         .values()
         .filter(|snapshot| snapshot.nodes.contains(&node.cluster.here()));
     ours.filter_map(|snapshot| {
         let content = snapshot.content.as_ref()?;
-        let whole = layout.base(&base_name(content.base)).exists()
-            && layout.stream(&stream_name(content.stream)).exists()
-            && content
-                .layers
-                .iter()
-                .all(|layer| layout.layer(&layer_name(*layer)).exists());
+        // Snapshots of one history have most files in common.
+        let whole = files_of(content).into_iter().all(|file| {
+            *exists
+                .entry(file)
+                .or_insert_with_key(|file| layout.root().join(file).exists())
+        });
         let files = match node.storage.store.look(content) {
             _ if !whole => Files::Gone,
             Look::Good => Files::Good,

@@ -9,7 +9,7 @@ use raft::state::{Content, FileId, VmId};
 /// A set of files of a node, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Files {
-    /// Memory bases.
+    /// Bases and memory layers.
     pub bases: BTreeSet<String>,
     /// Snapshot streams.
     pub streams: BTreeSet<String>,
@@ -22,7 +22,8 @@ pub struct Files {
 impl Files {
     /// Adds the files of a snapshot.
     pub fn add_content(&mut self, content: &Content) {
-        self.bases.insert(name(content.base));
+        self.bases
+            .extend(content.memory().map(|used| name(used.file)));
         self.streams.insert(name(content.stream));
         self.add_layers(&content.layers);
     }
@@ -75,8 +76,10 @@ impl Files {
 
     /// Adds the files to which a VM's record refers.
     pub fn add_record(&mut self, record: &VmRecord) {
-        let bases = record.base.iter().chain(&record.delta_base);
-        self.bases.extend(bases.map(|base| base.0.clone()));
+        for map in record.memory_maps() {
+            self.bases
+                .extend(map.files().iter().map(|file| file.0.clone()));
+        }
         self.layers
             .extend(record.layer_files().map(|layer| layer.0));
         self.images.extend(record.image_disk.clone());

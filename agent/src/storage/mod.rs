@@ -7,6 +7,7 @@ mod hash;
 pub mod images;
 pub mod lineages;
 pub mod names;
+mod pieces;
 pub mod snapshots;
 pub mod transfer;
 
@@ -23,7 +24,7 @@ use raft::state::{ImageId, State};
 use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::{lineages::FileUsers, snapshots::Store, transfer::Transfers};
+use self::{lineages::FileUsers, pieces::KnownSums, snapshots::Store, transfer::Transfers};
 use crate::{cluster::Cluster, host::Host};
 
 /// The files of images and snapshots on this node.
@@ -38,6 +39,7 @@ pub struct Storage {
     pub store: Store,
     /// File transfers from and to other nodes.
     pub transfers: Transfers,
+    known_sums: KnownSums,
     /// Images that are being fetched.
     fetching: Mutex<BTreeSet<ImageId>>,
     /// Number of image imports under way. Their files are complete before anything refers to them, so file collection
@@ -80,6 +82,7 @@ impl Storage {
             users,
             store,
             transfers,
+            known_sums: KnownSums::default(),
             fetching: Mutex::default(),
             importing: AtomicUsize::new(0),
             collecting: AtomicBool::new(false),

@@ -11,7 +11,7 @@ pub fn layer_name(layer: FileId) -> LayerName {
     LayerName(VmId(layer).to_string())
 }
 
-/// Name of a base's file.
+/// Name of the file of a base or a memory layer.
 pub fn base_name(base: FileId) -> BaseName {
     BaseName(VmId(base).to_string())
 }
@@ -26,5 +26,6 @@ pub fn stream(content: &Content) -> StreamRef {
     StreamRef {
         name: stream_name(content.stream),
         checksum: content.stream_checksum,
+        base: base_name(content.base),
     }
 }

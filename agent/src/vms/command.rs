@@ -212,8 +212,6 @@ pub enum Command {
     },
     /// Tell which files a capture will refer to.
     Expect {
-        /// The snapshot.
-        stream: StreamName,
         /// Answered at once. The VM has priority over other guests while the caller keeps the second value.
         done: oneshot::Sender<Result<(Expected, ComesFirst), CaptureError>>,
     },

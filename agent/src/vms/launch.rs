@@ -18,7 +18,7 @@ use qemu::{
     kvm::KvmProblem,
     layout,
     machine::Launch,
-    names::{BaseName, LayerName},
+    names::LayerName,
     past::Past,
     port::Line,
     program::QemuProblem,
@@ -204,7 +204,6 @@ pub fn boot(
             None => ReadyLine::None,
         },
         start,
-        base: None,
         layers: layers.unwrap_or_else(|| {
             if vm.spec.disk_bytes > 0 {
                 vec![names::layer_name(vm.id.0)]
@@ -252,7 +251,6 @@ pub fn restore(
     child: &Child,
     hardware: Hardware,
     place: Place,
-    base: BaseName,
     below: &[LayerName],
 ) -> Result<Launch, Unfit> {
     let image = image(state, &child.spec)?;
@@ -265,13 +263,12 @@ pub fn restore(
         vec![]
     };
     Ok(Launch {
-        base: Some(base),
         layers,
         ..of_image(child, hardware, image, place)
     })
 }
 
-/// Properties that cannot be changed in a process that waits without memory and disk.
+/// Properties that cannot be changed in a process that waits without a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kind {
     /// The machine.
@@ -311,7 +308,7 @@ impl Kind {
     }
 }
 
-/// The parameters to start a process that belongs to no VM, and has no memory and disk yet.
+/// The parameters to start a process that belongs to no VM, and has no disk yet.
 pub fn shapeless(id: VmId, kind: Kind, place: Place) -> Launch {
     let layers = match kind.hardware.devices.contains(&Device::Disk) {
         true => vec![names::layer_name(id.0)],
@@ -368,7 +365,6 @@ fn skeleton(id: VmId, boot: u64, hardware: Hardware, may: (Limits, bool), place:
         user: place.user,
         hardware,
         limits,
-        base: None,
         start: Start::Incoming,
         layers: vec![],
         disk_bytes: 0,

@@ -53,7 +53,7 @@ impl Machine {
             sleep(PAUSE).await;
         }
         self.update_record(|record| record.has_devices = true)?;
-        (self.early, self.prepared) = (Early::new(None), None);
+        (self.early, self.prepared) = (Early::new(None, &self.record), None);
         let bytes = Some(self.record.hardware.memory_bytes + OTHER_MEMORY);
         let pid = Pid::from_raw(self.process.id().pid.cast_signed());
         prlimit(

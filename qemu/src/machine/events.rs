@@ -18,6 +18,8 @@ pub enum Happened {
     Merge,
     /// A part of the guest's memory can be copied to its early base.
     CopyEarly,
+    /// It is time for [`Machine::free_sealed_pages`].
+    FreeSealed,
     /// The guest was stopped. [`Machine::state`] returns whether QEMU did this by itself.
     StoodStill,
 }
@@ -37,6 +39,7 @@ impl Machine {
             let turns = self.engine.overlays.turns();
             let copying = self.early.is_copying() && self.prepared.is_none();
             let early_turns = self.early_turns().filter(|_| self.early.is_waiting());
+            let is_sealed = self.record.sealed_as.is_some() && self.prepared.is_none();
             tokio::select! {
                 event = self.events.recv() => match event {
                     Some(event) => self.note(&event),
@@ -49,6 +52,7 @@ impl Machine {
                     return Happened::Merge;
                 }
                 () = sleep_until(self.early.look_at), if self.early.is_watching() => self.look_for_early_base(),
+                () = sleep_until(self.free_sealed_at), if is_sealed => return Happened::FreeSealed,
                 Some(turn) = next_turn(early_turns) => self.early.begin(turn),
                 () = std::future::ready(()), if copying => return Happened::CopyEarly,
             }

@@ -9,16 +9,16 @@ use std::{
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
-use super::{Machine, MachineError, log_tail, system};
+use super::{Machine, MachineError, in_thread, log_tail, system};
 use crate::{
     checksum::CheckedStream,
     disk, failpoint, layout,
     machine::capture::Early,
-    names::{BaseName, LayerName, VmName},
+    names::{LayerName, VmName},
     oom,
     qmp::{
         BlockdevAdd, BlockdevSetActive, Capability, Cont, Event, ExitPreconfig, MigrateIncoming,
-        MigrateSetCapabilities, MigrationStatus, ObjectAdd, Qmp, QmpError, QomSet, QueryMigrate,
+        MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate,
     },
     record::{Claim, Stage},
     spec,
@@ -30,11 +30,9 @@ const LOAD_PATIENCE: Duration = Duration::from_secs(30);
 /// How long a guest that moved here keeps its raised priority after it has started.
 const ARRIVAL: Duration = Duration::from_millis(300);
 
-/// Memory and disk for a machine that was started without them ([`spec::Start::Shapeless`]).
+/// The disk for a machine that was started without one ([`spec::Start::Shapeless`]).
 #[derive(Debug, Clone)]
 pub struct Shape {
-    /// The base that is mapped privately as guest memory.
-    pub base: BaseName,
     /// Layers between the VM's own layer and the image's disk.
     pub below: Vec<LayerName>,
     /// Size of the disk, bytes.
@@ -42,70 +40,40 @@ pub struct Shape {
 }
 
 impl Machine {
-    /// Adds memory and disk to a machine that was started without them, and creates its devices. After this the machine
-    /// can load a stream.
+    /// Adds the disk to a machine that was started without one, and creates its devices. After this the machine can
+    /// load a stream.
     pub async fn shape(&mut self, shape: Shape) -> Result<(), MachineError> {
         let begun = Instant::now();
         self.comes_first = Some(self.come_first());
         let shaped = self.take_shape(shape).await;
-        self.explained(shaped, "the setup of memory and disk")
-            .await?;
+        self.explained(shaped, "the setup of the disk").await?;
         tracing::debug!(
             dir = %self.dir.path().display(), took = ?begun.elapsed(),
-            "added memory, disk and devices to a waiting machine"
+            "added disk and devices to a waiting machine"
         );
         Ok(())
     }
 
     async fn take_shape(&mut self, shape: Shape) -> Result<(), MachineError> {
-        self.record.base = Some(shape.base.clone());
-        self.record.delta_base = Some(shape.base.clone());
-        // A fork shares its base.
-        self.early = Early::new(None);
         self.record.layers.extend(shape.below);
         self.known_disk_bytes = Some(shape.disk_bytes);
         // Save the record before creating the overlay: it shows that the file belongs to this VM.
         self.record.save(&self.dir)?;
         failpoint::reached("shape.saved");
-        let memory = spec::Memory::Base {
-            path: layout::base(&shape.base),
+        let added = match self.record.layers.first() {
+            Some(top) => Some(self.new_disk(top, shape.disk_bytes).await?),
+            None => None,
         };
-        let object = spec::memory_object(&self.record.hardware, &memory).ok_or(
-            MachineError::NotReady("no memory object for the snapshot's base"),
-        )?;
-        let chosen = QomSet {
-            path: "/machine".to_owned(),
-            property: "memory-backend".to_owned(),
-            value: spec::MAIN_MEMORY.into(),
+        let add = async {
+            match added {
+                Some(chain) => self.qmp.run(BlockdevAdd(chain)).await.map(drop),
+                None => Ok(()),
+            }
         };
-        let memory = async {
-            let (object, chosen) =
-                tokio::join!(biased; self.qmp.run(ObjectAdd(object)), self.qmp.run(chosen));
-            object?;
-            chosen?;
-            Ok::<_, MachineError>(())
-        };
-        let devices = async {
-            let added = match self.record.layers.first() {
-                Some(top) => Some(self.new_disk(top, shape.disk_bytes).await?),
-                None => None,
-            };
-            let add = async {
-                match added {
-                    Some(chain) => self.qmp.run(BlockdevAdd(chain)).await.map(drop),
-                    None => Ok(()),
-                }
-            };
-            let (added, made) = tokio::join!(biased; add, self.qmp.run(ExitPreconfig));
-            added?;
-            made?;
-            Ok::<_, MachineError>(())
-        };
-        // The commands are sent in this order, and QEMU reads each one while it executes the one before. The first
-        // error is reported, since it causes the later ones.
-        let (memory, devices) = tokio::join!(biased; memory, devices);
-        memory?;
-        devices?;
+        // QEMU reads the second command while it executes the first. The first error causes the second.
+        let (added, made) = tokio::join!(biased; add, self.qmp.run(ExitPreconfig));
+        added?;
+        made?;
         failpoint::reached("shape.taken");
         Ok(())
     }
@@ -134,7 +102,29 @@ impl Machine {
         Ok(())
     }
 
+    /// Maps the files of a snapshot as the guest's memory.
+    async fn map_memory(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+        self.record.base = Some(stream.base.clone());
+        self.record.delta_base = Some(stream.base.clone());
+        self.record.mapped = stream.map.clone();
+        self.early = Early::new(None, &self.record);
+        let map = self
+            .record
+            .builds_on()
+            .filter(|map| map.pages() == self.record.memory_pages());
+        let map =
+            map.ok_or_else(|| MachineError::Load("its memory has another size".to_owned()))?;
+        let (bases, library) = (self.engine.bases.clone(), self.library());
+        in_thread("cannot map the snapshot's memory", move || {
+            library.map(&map, &bases.read_all(&map)?)
+        })
+        .await?;
+        failpoint::reached_by("restore.mapped", self.process.id().pid);
+        Ok(())
+    }
+
     async fn load_stream(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+        self.map_memory(stream).await?;
         let uri = format!("file:{}", layout::stream(stream.name()));
         // QEMU reports the end of a load as an event only with this capability.
         let events = MigrateSetCapabilities {
@@ -150,6 +140,8 @@ impl Machine {
         let (events, loading) = tokio::join!(biased; self.qmp.run(events), self.qmp.run(load));
         events?;
         loading?;
+        // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
+        self.record.save(&self.dir)?;
         failpoint::reached_by("restore.loading", self.process.id().pid);
         let deadline = Instant::now() + LOAD_PATIENCE;
         loop {
@@ -293,7 +285,7 @@ impl Machine {
 }
 
 /// Activates the disk's block nodes: all of them after a stream was loaded, or only the image's disk in a process that
-/// has no memory and disk yet.
+/// has no disk of its own yet.
 ///
 /// Without this, `cont` would activate them while a client waits for the guest. Reading the header and tables of every
 /// layer takes 2 ms on a busy host. QEMU before 10.0 does it at the end of a load and does not have this command.

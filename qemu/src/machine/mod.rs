@@ -22,7 +22,7 @@ use std::{
     fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
     path::PathBuf,
-    sync::{Arc, Mutex, RwLock},
+    sync::{Arc, Mutex, RwLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -33,6 +33,7 @@ use tokio::{
 
 pub use self::{end::Ending, load::Shape, rest::freeze_disk, start::Launch};
 use crate::{
+    bases::Bases,
     console::Console,
     disk::{DiskError, Overlays},
     groups::Groups,
@@ -44,6 +45,7 @@ use crate::{
     memory::{MainMemory, Memory, Tracking},
     names::LayerName,
     port::{Held, Port},
+    preload::Library,
     priority::{ComesFirst, Priorities},
     process::{Exit, Process, ProcessId},
     program::{Qemu, QemuProblem, Supports},
@@ -52,6 +54,7 @@ use crate::{
         ShutdownCause, Stop, SystemPowerdown,
     },
     record::{RecordError, VmRecord},
+    shared_memory::{SharedMemory, Tmpfs},
 };
 
 /// How long to wait for the process to end after its QMP session has failed.
@@ -134,6 +137,17 @@ pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> MachineErr
     move |source| MachineError::System { what, source }
 }
 
+/// Runs blocking system calls on a separate thread. `what` describes their failure.
+pub(crate) async fn in_thread<T: Send + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, MachineError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(io::Error::other)
+        .flatten()
+        .map_err(system(what))
+}
+
 /// State of a guest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum GuestState {
@@ -152,6 +166,12 @@ pub enum GuestState {
 pub struct Engine {
     /// Paths in the data directory.
     pub layout: Layout,
+    /// The files of guests' memory.
+    pub bases: Bases,
+    /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
+    pub memory_layers: AtomicBool,
+    /// Provides the memory of booted guests. `None` if they get anonymous memory.
+    pub tmpfs: Option<Tmpfs>,
     /// Creates overlays.
     pub overlays: Overlays,
     /// The QEMU binary.
@@ -183,6 +203,10 @@ pub struct Machine {
     pub(crate) qmp: Qmp,
     pub(crate) events: mpsc::Receiver<Event>,
     pub(crate) memory: Option<Arc<Mutex<Memory>>>,
+    /// The memory that the guest was booted on, once it was needed.
+    pub(crate) shared_memory: Option<Arc<SharedMemory>>,
+    /// Time of the next search for unused pages of that memory.
+    pub(crate) free_sealed_at: Instant,
     /// An overlay that is open in QEMU but not in use yet.
     pub(crate) spare: Option<LayerName>,
     /// Size of the disk, bytes. `None` if QEMU must be asked.
@@ -278,11 +302,16 @@ impl Machine {
         !self.events.is_closed()
     }
 
-    /// Opens the guest's main memory for reading. Pages that the guest has never written have the content of the base.
+    /// Opens the guest's main memory for reading.
     pub async fn main_memory(&self) -> Result<MainMemory, MachineError> {
         let blocks = self.qmp.run(QueryRamblock).await?;
         MainMemory::open(&self.process, &blocks.human_readable_text)
             .map_err(system("cannot open the guest's memory"))
+    }
+
+    /// The library that is preloaded into the process. Processes of released agents do not answer.
+    pub(crate) fn library(&self) -> Library {
+        Library::new(self.dir.clone(), self.record.hardware.memory_bytes)
     }
 
     /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
@@ -358,13 +387,15 @@ impl Machine {
         }
     }
 
-    /// Replaces the error of a failed QMP session by the exit status, if the session failed because the process ended.
+    /// Replaces the error of a failed connection by the exit status, if it failed because the process ended.
     async fn explained<T>(
         &self,
         result: Result<T, MachineError>,
         what: &'static str,
     ) -> Result<T, MachineError> {
-        let Err(MachineError::Qmp(QmpError::Connection { .. })) = &result else {
+        let Err(MachineError::Qmp(QmpError::Connection { .. }) | MachineError::System { .. }) =
+            &result
+        else {
             return result;
         };
         match timeout(ENDING_PATIENCE, self.process.wait()).await {

@@ -1,12 +1,18 @@
 //! Starts QEMU processes, and adopts those that an earlier agent started.
 
-use std::{ffi::OsString, fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    ffi::OsString,
+    fs, io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::Instant};
 
 use super::{
-    Engine, Machine, MachineError, block_nodes, denied, initrd, load::activate_disk, log_tail,
-    network, seed, system, used_node,
+    Engine, Machine, MachineError, block_nodes, denied, in_thread, initrd, load::activate_disk,
+    log_tail, network, seed, system, used_node,
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
@@ -17,15 +23,16 @@ use crate::{
     layout::{self, VmDir},
     machine::{capture::Early, merge::Merging},
     memory::Tracking,
-    names::{BaseName, LayerName, VmName},
+    names::{LayerName, VmName},
     oom,
     past::Past,
     port::{Line, Port},
-    priority,
+    preload, priority,
     process::Process,
     program::{Program, Supports},
     qmp::{Event, Qmp},
     record::{RECORD_VERSION, Stage, VmRecord},
+    shared_memory::Tmpfs,
     spec::{self, CommandLine, Descriptors, NetworkLine, Start},
     sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
 };
@@ -60,8 +67,6 @@ pub struct Launch {
     pub hardware: Hardware,
     /// Resource limits of the process.
     pub limits: Limits,
-    /// The base that is mapped privately as guest memory; `None` for anonymous memory.
-    pub base: Option<BaseName>,
     /// Whether the guest boots a kernel or loads a stream.
     pub start: Start,
     /// Content of a disk that is attached only while the guest boots for the first time.
@@ -94,6 +99,7 @@ impl Machine {
         dir.create(launch.user)
             .map_err(system("cannot create the VM's folder"))?;
         failpoint::reached("restore.folder-made");
+        let tmpfs = tmpfs_for(engine, &launch);
         let mut record = VmRecord {
             version: RECORD_VERSION,
             boot: launch.boot,
@@ -103,8 +109,12 @@ impl Machine {
             host_boot: engine.host_boot.clone(),
             user: launch.user,
             hardware: launch.hardware.clone(),
-            base: launch.base.clone(),
-            delta_base: launch.base.clone(),
+            base: None,
+            mapped: None,
+            delta_base: None,
+            captured: None,
+            has_shared_memory: tmpfs.is_some(),
+            sealed_as: None,
             layers: launch.layers.clone(),
             next_layer: None,
             image_disk: launch.image_disk.clone(),
@@ -143,6 +153,7 @@ impl Machine {
             &dir,
             &launch,
             [&qmp_socket, &console_socket],
+            tmpfs,
         )?;
         let pid = process.id().pid;
         failpoint::reached_by("restore.process-started", pid);
@@ -278,8 +289,9 @@ impl Machine {
         (console, port, (qmp, events)): Session,
         group: Option<PathBuf>,
     ) -> Self {
+        // Also true for a fork until it is loaded.
         let is_booted = record.base.is_none();
-        let copies_early = is_booted && !record.has_devices;
+        let early = Early::new(engine.early_bases.as_ref(), &record);
         Self {
             // A snapshot is only created when the kernel runs.
             kernel_ran: !is_booted,
@@ -293,7 +305,9 @@ impl Machine {
             spare: None,
             known_disk_bytes: None,
             prepared: None,
-            early: Early::new(engine.early_bases.as_ref().filter(|_| copies_early)),
+            early,
+            shared_memory: None,
+            free_sealed_at: Instant::now(),
             merging: Merging::default(),
             console,
             port,
@@ -333,7 +347,22 @@ async fn connect(
     if launch.start == Start::Shapeless && supports.set_active {
         activate_disk(&qmp).await?;
     }
+    if launch.start.boots() {
+        // Without the library, the VM could not be forked.
+        let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
+        in_thread("cannot set up the guest's memory", move || library.status()).await?;
+    }
     Ok((console, port, (qmp, events)))
+}
+
+/// Returns the file system for a machine's shared memory. `None` if it gets anonymous memory: KSM cannot merge shared
+/// memory, and a limit would count the pages twice that the guest overwrites after its first capture.
+fn tmpfs_for<'a>(engine: &'a Engine, launch: &Launch) -> Option<&'a Tmpfs> {
+    let fits = launch.start.boots() && !engine.merge_memory && launch.limits.memory_bytes.is_none();
+    engine
+        .tmpfs
+        .as_ref()
+        .filter(|_| fits && engine.memory_layers.load(Ordering::Relaxed))
 }
 
 /// Connects to the serial port, if the machine has one and `line` is given.
@@ -357,14 +386,8 @@ fn start_process(
     dir: &VmDir,
     launch: &Launch,
     sockets: [&layout::SocketPath; 2],
+    tmpfs: Option<&Tmpfs>,
 ) -> Result<(Process, Option<PathBuf>), MachineError> {
-    let memory = match (&launch.base, &launch.start) {
-        (_, Start::Shapeless) => spec::Memory::Later,
-        (None, _) => spec::Memory::Anonymous,
-        (Some(base), _) => spec::Memory::Base {
-            path: layout::base(base),
-        },
-    };
     let chain = disk::chain(&launch.layers, launch.image_disk.as_deref());
     let port = match launch.hardware.has_port() {
         true => Some(
@@ -377,7 +400,6 @@ fn start_process(
     let arguments = spec::arguments(&CommandLine {
         name: &format!("fp-{}", launch.vm),
         hardware: &launch.hardware,
-        memory,
         start: launch.start.clone(),
         disk: &chain,
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
@@ -400,10 +422,25 @@ fn start_process(
         fds.push(listen(port)?.into());
     }
     fds.extend(pair.into_iter().flatten());
-    let mut env = vec![("GLIBC_TUNABLES", ALLOCATION.into())];
-    if engine.tracking == Some(Tracking::Protection) {
-        env.push(("LD_PRELOAD", layout::TRACKING_LIBRARY.into()));
+    let library = dir
+        .socket(preload::SOCKET)
+        .map_err(system("cannot create the VM's sockets"))?;
+    let (memory_bytes, library_fd) = (launch.hardware.memory_bytes, FIRST_FD + fds.len() as i32);
+    fds.push(listen(&library)?.into());
+    if let Some(tmpfs) = tmpfs {
+        let shared = tmpfs.create(memory_bytes, launch.user.map(|(_, lineage)| lineage));
+        fds.push(
+            shared
+                .map_err(system("cannot create the guest's memory"))?
+                .into(),
+        );
     }
+    let settings = preload::settings(memory_bytes, library_fd, tmpfs.map(|_| library_fd + 1));
+    let env = vec![
+        ("GLIBC_TUNABLES", ALLOCATION.into()),
+        ("LD_PRELOAD", layout::TRACKING_LIBRARY.into()),
+        (preload::VARIABLE, settings.into()),
+    ];
     let kvm_group = match launch.hardware.accelerator {
         Accelerator::Kvm => kvm::group(),
         Accelerator::Tcg => None,
@@ -444,8 +481,7 @@ fn start_process(
         // of a fork is a private file mapping, which has no huge pages. In the rest of a fork's process huge pages
         // would waste the memory that copy-on-write saves.
         // A mark covers a whole huge page: an idle guest would seem to have written 46 MiB.
-        huge_pages: matches!(launch.start, Start::Boot { .. } | Start::Firmware)
-            && engine.tracking != Some(Tracking::Marks),
+        huge_pages: launch.start.boots() && engine.tracking != Some(Tracking::Marks),
         merge_memory: engine.merge_memory,
         aslr: engine.aslr,
         oom_score: Some(oom::WAITING),

@@ -44,7 +44,6 @@ commands! {
     JobFinalize = "job-finalize" -> Done;
     MigrateIncoming = "migrate-incoming" -> Done;
     MigrateSetCapabilities = "migrate-set-capabilities" -> Done;
-    ObjectAdd = "object-add" -> Done;
     QmpCapabilities = "qmp_capabilities" -> Done;
     QomList = "qom-list" -> Vec<Property>;
     QomSet = "qom-set" -> Done;
@@ -110,11 +109,6 @@ pub enum RunState {
 #[derive(Debug, Clone, Serialize)]
 #[serde(transparent)]
 pub struct BlockdevAdd(pub Value);
-
-/// Adds an object. Takes its options as JSON in the same form as the command line.
-#[derive(Debug, Clone, Serialize)]
-#[serde(transparent)]
-pub struct ObjectAdd(pub Value);
 
 /// Changes the options of block nodes. Takes them as JSON in the same form as the command line.
 #[derive(Debug, Clone, Serialize)]

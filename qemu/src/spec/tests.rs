@@ -25,7 +25,6 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
     CommandLine {
         name: "v",
         hardware,
-        memory: Memory::Anonymous,
         start: Start::Incoming,
         disk: &[],
         network: NetworkLine {
@@ -52,11 +51,10 @@ fn value_after<'a>(args: &'a [String], option: &str) -> Vec<&'a str> {
 }
 
 #[test]
-fn a_fork_maps_its_base_and_waits_for_its_stream() {
+fn a_fork_opens_its_disk_and_waits_for_its_stream() {
     let (hardware, chain) = (hardware(), [disk(3), disk(2), disk(1)]);
     let line = CommandLine {
         name: "a,b",
-        memory: Memory::Base { path: "a,b".into() },
         disk: &chain,
         ..line(&hardware)
     };
@@ -70,11 +68,7 @@ fn a_fork_maps_its_base_and_waits_for_its_stream() {
     assert!(value_after(&args, "-kernel").is_empty());
     assert!(args.contains(&"-S".to_owned()));
     let memory: Value = serde_json::from_str(value_after(&args, "-object")[0]).unwrap();
-    assert_eq!(memory["mem-path"], "a,b");
-    assert_eq!(
-        (&memory["readonly"], &memory["share"]),
-        (&json!(true), &json!(false))
-    );
+    assert_eq!(memory["qom-type"], "memory-backend-ram");
     let disk: Value = serde_json::from_str(value_after(&args, "-blockdev")[0]).unwrap();
     assert_eq!(disk["read-only"], false);
     assert_eq!(disk["backing"]["read-only"], true);
@@ -89,13 +83,10 @@ fn a_fork_maps_its_base_and_waits_for_its_stream() {
 fn a_shapeless_process_opens_only_the_disk_of_the_image() {
     let (hardware, chain) = (hardware(), [disk(1), disk(0)]);
     let args = arguments(&CommandLine {
-        memory: Memory::Later,
         start: Start::Shapeless,
         disk: &chain,
         ..line(&hardware)
     });
-    assert!(!value_after(&args, "-machine")[0].contains("memory-backend"));
-    assert!(value_after(&args, "-object").is_empty());
     let [image] = value_after(&args, "-blockdev")[..] else {
         panic!("exactly one node should be opened at the start");
     };

@@ -4,6 +4,7 @@
 use std::{fs::File, io, ops::Range, os::fd::AsRawFd, ptr, slice, sync::LazyLock};
 
 use super::{PAGE, uffd};
+use crate::page_set::push;
 
 /// Argument of the ioctl: `struct pm_scan_arg` of linux/fs.h.
 #[repr(C)]
@@ -38,7 +39,6 @@ const PAGEMAP_SCAN: libc::c_ulong = (3 << 30)
     | 16;
 
 const WP_MATCHING: u64 = 1 << 0;
-const CHECK_WPASYNC: u64 = 1 << 1;
 
 const IS_WRITTEN: u64 = 1 << 1;
 const IS_FILE: u64 = 1 << 2;
@@ -54,12 +54,22 @@ const IS_SWAPPED: u64 = 1 << 4;
 ///
 /// Fails with `ENOTTY` if the kernel does not have `PAGEMAP_SCAN`.
 pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    private(pagemap, range, IS_PRESENT | IS_SWAPPED)
+}
+
+/// Like [`own`], without pages that are swapped out. All of these are certainly private: a page of the file that was
+/// protected and then evicted counts as swapped out, too.
+pub fn resident(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    private(pagemap, range, IS_PRESENT)
+}
+
+fn private(pagemap: &File, range: Range<u64>, any_of: u64) -> io::Result<Vec<Range<u32>>> {
     let request = Request {
         flags: 0,
         // Categories in `inverted` must be absent.
         inverted: IS_FILE,
         mask: IS_FILE,
-        any_of: IS_PRESENT | IS_SWAPPED,
+        any_of,
         answer: IS_PRESENT,
     };
     let mut runs = Vec::new();
@@ -76,14 +86,15 @@ pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
 /// never protected. Protects them in the same step, so the next call finds all later writes. For parameters and result
 /// see [`own`].
 ///
-/// Fails with `ENOTTY` if the kernel does not have `PAGEMAP_SCAN`, and with `EPERM` if the range is not registered with
-/// a userfaultfd in asynchronous mode.
+/// Skips mappings that are not registered with a userfaultfd in asynchronous mode. The kernel could report them as an
+/// error, but the pages that it had protected until then would be lost. Fails with `ENOTTY` if the kernel does not have
+/// `PAGEMAP_SCAN`.
 pub fn written_then_protect(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     let mut runs = Vec::new();
     let whole = range.clone();
     for part in candidates(pagemap, range)? {
         let request = Request {
-            flags: WP_MATCHING | CHECK_WPASYNC,
+            flags: WP_MATCHING,
             inverted: 0,
             mask: IS_WRITTEN,
             any_of: IS_PRESENT | IS_SWAPPED,
@@ -271,14 +282,6 @@ impl Request {
 
 fn page_number(address: u64, start: u64) -> u32 {
     ((address - start) / PAGE as u64) as u32
-}
-
-/// Appends a range. Merges it with the last one if they are adjacent.
-pub(super) fn push(runs: &mut Vec<Range<u32>>, run: Range<u32>) {
-    match runs.last_mut() {
-        Some(last) if last.end == run.start => last.end = run.end,
-        _ => runs.push(run),
-    }
 }
 
 #[cfg(test)]

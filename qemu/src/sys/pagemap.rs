@@ -6,7 +6,8 @@
 
 use std::{fs, fs::File, io, ops::Range, os::unix::fs::FileExt};
 
-use super::{PAGE, page_scan::push};
+use super::PAGE;
+use crate::page_set::push;
 
 const MARKED: u64 = 1 << 55;
 const FILE_OR_SHARED: u64 = 1 << 61;
@@ -21,6 +22,13 @@ const ENTRIES: usize = 64 * 1024;
 /// correct.
 pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     select(pagemap, range, is_own)
+}
+
+/// Like [`own`], without pages that are swapped out.
+pub fn resident(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    select(pagemap, range, |entry| {
+        entry & PRESENT != 0 && is_own(entry)
+    })
 }
 
 /// Lists the private pages that were written since [`remove_marks`] was last called for the process.

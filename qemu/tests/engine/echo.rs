@@ -67,7 +67,6 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
         .await?;
     let held = Instant::now();
     let made_of = Expected {
-        base: captured.base.clone(),
         layers: captured.layers.clone(),
         hardware: captured.hardware.clone(),
     };

@@ -229,9 +229,9 @@ fn shape(machine: MachineType, cpus: u32) -> Shape {
     Shape { machine, cpus }
 }
 
-/// The guest writes so little that most captures keep their base.
+/// The guest writes so little that many captures need no layer.
 const CALM: &str = "fp.churn=8 fp.churn-disk";
-/// The guest writes more than fits into a delta, so every capture while it writes creates a new base.
+/// The guest writes more than fits into a stream, so every capture while it writes creates a layer.
 const WILD: &str = "fp.churn=48";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -102,10 +102,7 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
             .capture(&mut vm, &name, Mode::Auto, true, Afterwards::GoOn)
             .await?;
         eprintln!("repetition {again}: {:?}", captured.report);
-        assert!(
-            !captured.report.new_base,
-            "a new base was created although little was written"
-        );
+        assert!(captured.new_memory_bytes < 8 << 20, "little was written");
         assert!(captured.report.pause > Duration::ZERO);
         sizes.push(captured.stream_bytes);
     }
@@ -119,8 +116,9 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Result<()> {
-    let host = Host::new()?;
-    let mut vm = host.boot("vm", 1, "fp.churn=8").await?;
+    // Guests whose pages may be merged have anonymous memory.
+    let host = Host::merging(true)?;
+    let mut vm = host.boot("vm", 1, "fp.churn=1").await?;
     let copied = async {
         while vm.record().delta_base.is_none() {
             if matches!(vm.happened().await, Happened::CopyEarly) {
@@ -133,8 +131,8 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     let captured = host
         .capture(&mut vm, "s", Mode::Auto, true, Afterwards::Hold)
         .await?;
-    assert!(!captured.report.new_base);
-    assert_eq!(captured.base.0, "early");
+    assert_eq!(captured.memory[0].0.0, "early");
+    assert!(captured.new_memory_bytes < captured.memory[0].1 / 2);
     let mut child = host.load("child", &captured, "s").await?;
     assert!(compare(&mut vm, &mut child).await?.is_empty());
     child.resume().await?;
@@ -175,13 +173,13 @@ async fn a_damaged_stream_is_not_loaded() -> anyhow::Result<()> {
 }
 
 /// Several captures of one machine can be prepared at the same time, but only the last preparation is kept. A fork that
-/// was started for an earlier one must still map the base that its capture creates.
+/// was started for an earlier one must still get the memory of its own capture.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
     let (one, other) = (StreamName("one".into()), StreamName("other".into()));
-    let expected = parent.expect(&one)?;
+    let expected = parent.expect()?;
     let mut child = host.wait("child", &expected, 1).await?;
     for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
         parent
@@ -191,10 +189,7 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
     let captured = host
         .capture(&mut parent, "one", Mode::Auto, true, Afterwards::Hold)
         .await?;
-    assert_eq!(
-        (&captured.base, &captured.layers),
-        (&expected.base, &expected.layers)
-    );
+    assert_eq!(captured.layers, expected.layers);
     let stream = host.checked("one", &captured).await?;
     child.load(&stream).await?;
     assert_eq!(
@@ -229,7 +224,7 @@ async fn an_adopted_guest_is_captured_exactly() -> anyhow::Result<()> {
         .await?;
     eprintln!("after adoption: {:?}", captured.report);
     assert_eq!(
-        captured.base.0, "before",
+        captured.memory[0].0.0, "before",
         "most pages should still equal the base"
     );
     let mut child = host.load("child", &captured, "after").await?;

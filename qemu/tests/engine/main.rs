@@ -7,6 +7,7 @@ mod chains;
 mod echo;
 mod exact;
 mod forks;
+mod layers;
 mod merging;
 mod planted;
 mod stream;

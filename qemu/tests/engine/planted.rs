@@ -87,7 +87,7 @@ impl Captures {
 
     /// Returns the pages of the stream whose content differs from the base.
     async fn changed_pages(&self) -> anyhow::Result<Vec<(u32, Vec<u8>)>> {
-        let base = File::open(self.host.engine.layout.base(&self.captured.base))?;
+        let base = self.host.engine.bases.read(&self.captured.memory[0].0)?;
         let memory = self.parent.main_memory().await?;
         let mut changed = Vec::new();
         for page in planted::pages(&self.stream)? {

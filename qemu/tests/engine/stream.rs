@@ -109,7 +109,10 @@ impl Bench {
         }
         share(&layout.base(&base), layout.readers())?;
         Ok(Self {
-            captured: Captured { base, ..captured },
+            captured: Captured {
+                memory: vec![(base, MEMORY)],
+                ..captured
+            },
             host,
             devices,
             firmware,

@@ -20,11 +20,13 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 26] = [
+const FIXED: [&str; 30] = [
     "authority.asked",
     "authority.in-place",
-    "capture.base-made",
+    "capture.base-copied",
     "capture.disk-moved",
+    "capture.layer-written",
+    "capture.sealed",
     "capture.stopped",
     "early.named",
     "group.captured",
@@ -40,20 +42,28 @@ const FIXED: [&str; 26] = [
     "remove.process-ended",
     "reset.gave-way",
     "restore.claimed",
+    "secure.base-copied",
     "secure.stream-kept",
     "shape.overlay-made",
     "suspend.put-away",
     "transfer.file-whole",
     "transfer.part-read",
     "transfer.part-written",
+    "trim.punched",
     "verify.summed",
 ];
 
 /// The request that brings an agent to a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trigger {
-    /// The first capture of a VM.
+    /// The first capture of a VM on shared memory.
     FirstCapture,
+    /// The first capture of a VM on anonymous memory.
+    FirstCopy,
+    /// The capture of a guest that has written much.
+    Layer,
+    /// `snapshot rm` of a snapshot whose files others use in part.
+    Trim,
     /// The copy of a quiet VM's memory.
     CopyEarly,
     /// `snapshot create`.
@@ -103,7 +113,11 @@ enum Trigger {
 /// Returns the request that reaches a failpoint; `None` if there is no test for it.
 fn trigger(failpoint: &str) -> Option<Trigger> {
     Some(match failpoint {
-        "capture.base-made" | "capture.base-copied" => Trigger::FirstCapture,
+        "capture.base-kept" | "capture.sealed" | "secure.base-copied" | "secure.base-named" => {
+            Trigger::FirstCapture
+        }
+        "capture.base-copied" => Trigger::FirstCopy,
+        "capture.base-made" | "capture.layer-written" => Trigger::Layer,
         "operation.snapshot-told" => Trigger::Capture,
         "restore.folder-renamed" | "pool.taken" => Trigger::ForkReady,
         // Tested with a ready fork: it is not a VM yet, so only the agent's cleanup deletes its folder.
@@ -123,6 +137,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
             "restore" => Trigger::ForkSnapshot,
             "shape" => Trigger::ForkWaiting,
             "early" => Trigger::CopyEarly,
+            "trim" => Trigger::Trim,
             "merge" => Trigger::Merge,
             "remove" => Trigger::Remove,
             "verify" => Trigger::Verify,

@@ -151,11 +151,7 @@ fn forks_of_a_busy_guest_are_identical_on_every_host() -> anyhow::Result<()> {
 #[test]
 fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     const MIB: u64 = 1 << 20;
-    let mut cluster = Cluster::start(3)?;
-    // On a busy host an early base may be made during the boot. Each stream would then contain the rest of the boot.
-    cluster.node_mut(1).restart_with(&["--copy-early", "off"])?;
-    cluster.wait_online(3)?;
-    let cluster = add_parent(cluster, "")?;
+    let cluster = add_parent(Cluster::start(3)?, "")?;
     let first = fork(&cluster, 1, &["parent", "--node", "node2"])?;
     // Otherwise the amount of changes would depend on how long the transfer takes.
     cluster.node(1).fp(&["vm", "pause", "parent"])?.success()?;
@@ -186,8 +182,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
         "{more} bytes were fetched for a few seconds of changes"
     );
 
-    // After this many changes the capture makes a new base. Most of its pages equal those of the previous base and are
-    // not transferred.
+    // After this many changes the capture makes a layer. Only that is transferred.
     shell(
         &cluster,
         1,
@@ -195,11 +190,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
         "dd if=/dev/urandom of=/dev/shm/noise bs=1M count=40 2>&1",
     )?;
     let third = fork(&cluster, 1, &["parent", "--node", "node2"])?;
-    assert_ne!(
-        base_of(&cluster, &third)?.1,
-        base.1,
-        "the fork did not get a new base"
-    );
+    assert_eq!(third["capture"]["newBase"], true);
     all_there(&cluster, &third)?;
     let noise = moved(&cluster, 2)? - all - more;
     assert!(

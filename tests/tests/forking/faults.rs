@@ -22,8 +22,7 @@ fn cluster() -> anyhow::Result<Cluster> {
     let agent = cluster.node_mut(1);
     agent.terminate()?;
     agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
-    // Without an early copy of its memory, the parent's first capture creates a base.
-    agent.set_options(&["--ready-forks", "0", "--copy-early", "off"]);
+    agent.set_options(&["--ready-forks", "0"]);
     agent.start()?;
     agent.wait_answers()?;
     cluster.wait_online(1)?;
@@ -175,14 +174,18 @@ fn a_full_disk_fails_only_the_capture() -> anyhow::Result<()> {
         listed_well(&cluster)?;
         goes_on(&cluster, "parent")
     };
-    for at in ["capture.base-made", "capture.base-copied"] {
+    // The second fails after the memory is sealed.
+    for at in ["capture.base-kept", "capture.stream-written"] {
         full(at)?;
     }
     node.fp(&["snapshot", "create", "parent", "kept"])?
         .success()?;
     let ground = Ground::of(&cluster, "parent", "@kept")?;
+    harness::memory::write(&cluster, "parent", "noise", 8)?;
     for at in [
         "capture.overlay-made",
+        "capture.base-made",
+        "capture.layer-written",
         "capture.stream-written",
         "capture.layers-frozen",
     ] {

@@ -60,8 +60,12 @@ fn a_vm_is_forked_through_any_node() -> anyhow::Result<()> {
 }
 
 #[test]
-fn the_memory_of_a_quiet_vm_is_copied_before_its_first_fork() -> anyhow::Result<()> {
-    let cluster = Cluster::start(1)?;
+fn anonymous_memory_of_a_quiet_vm_is_copied_before_its_first_fork() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(1)?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--merge-memory", "auto"])?;
+    cluster.wait_online(1)?;
     cluster.import("tiny", "")?;
     let node = cluster.node(1);
     node.fp(&["vm", "create", "parent", "--image", "tiny", "--wait"])?

@@ -10,6 +10,7 @@ mod groups;
 mod keep;
 mod machines;
 mod map;
+mod memory_layers;
 mod ready;
 mod replicas;
 mod reset;

@@ -163,11 +163,16 @@ fn a_cluster_works_while_its_disks_are_full() -> anyhow::Result<()> {
 
 #[test]
 fn a_fork_whose_memory_is_gone_fails_with_the_reason() -> anyhow::Result<()> {
-    let cluster = Cluster::with_image(1)?;
+    let mut cluster = Cluster::with_image(1)?;
     let node = cluster.node(1);
     node.fp(&["vm", "create", "v", "--image", "tiny", "--wait"])?
         .success()?;
-    node.fp(&["fork", "v", "--name", "f"])?.success()?;
+    harness::memory::snapshot(&cluster, "v", "kept")?;
+    // After a restart, the agent gives forks the files on disk instead of the parent's shared memory.
+    cluster.node_mut(1).restart_with(&[])?;
+    cluster.wait_online(1)?;
+    let node = cluster.node(1);
+    node.fp(&["fork", "@kept", "--name", "f"])?.success()?;
     // Truncate the memory files, so that pages cannot be read. Under emulation QEMU gets a signal, under KVM the
     // virtual processor fails.
     for base in fs::read_dir(node.data.join("bases"))? {

@@ -160,10 +160,7 @@ impl Store {
     /// Deletes what is known of a removed file, because a new file may take its name.
     pub fn forget(&self, file: &str) -> io::Result<()> {
         self.damaged().remove(file);
-        match self.is_unverified(file) {
-            true => self.note_verified(file),
-            false => Ok(()),
-        }
+        self.note_verified(file)
     }
 
     fn is_unverified(&self, file: &str) -> bool {
@@ -173,8 +170,10 @@ impl Store {
     /// Records that a file is intact.
     fn note_verified(&self, file: &str) -> io::Result<()> {
         let mut kept = self.kept();
-        kept.unverified.remove(file);
-        self.save(&kept)
+        match kept.unverified.remove(file) {
+            true => self.save(&kept),
+            false => Ok(()),
+        }
     }
 
     /// Records that a file is damaged. Snapshots with this file are no longer used.
@@ -209,16 +208,19 @@ impl Store {
     }
 }
 
-/// The paths of a snapshot's base, stream and layers.
-fn files_of(content: &Content) -> Vec<String> {
-    let layers = content.layers.iter().copied().map(layer_name);
-    [
-        layout::base(&base_name(content.base)),
-        layout::stream(&stream_name(content.stream)),
-    ]
-    .into_iter()
-    .chain(layers.map(|layer| layout::layer(&layer)))
-    .collect()
+/// The paths of a snapshot's files.
+pub fn files_of(content: &Content) -> Vec<String> {
+    let memory = content
+        .memory()
+        .map(|used| layout::base(&base_name(used.file)));
+    let layers = content
+        .layers
+        .iter()
+        .map(|layer| layout::layer(&layer_name(*layer)));
+    memory
+        .chain([layout::stream(&stream_name(content.stream))])
+        .chain(layers)
+        .collect()
 }
 
 fn all_files(layout: &Layout) -> io::Result<BTreeSet<String>> {

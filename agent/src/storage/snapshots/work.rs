@@ -1,10 +1,10 @@
 //! Syncs snapshots to disk, so that they survive a reboot of the host, and verifies them after one. Works on one
-//! snapshot at a time, in small pieces, and pauses between pieces while operations are running.
+//! snapshot at a time, [in small pieces](crate::storage::pieces).
 
 use std::{
-    collections::BTreeMap,
-    fs::File,
+    collections::{BTreeMap, BTreeSet},
     io,
+    ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
@@ -12,9 +12,10 @@ use std::{
 
 use client::failure::chain;
 use qemu::{
-    checksum::{self, Checksum, Sparse},
+    checksum::{self, Checksum},
     failpoint, layout,
-    write_back::{WriteBack, sync_folder},
+    names::BaseName,
+    write_back::sync_folder,
 };
 use raft::state::{Checksums, Content, FileId, NodeId, Safety, SecureSnapshot, SnapshotId, State};
 use tokio::time::sleep;
@@ -94,10 +95,25 @@ async fn secure(
 ) -> Result<(), WorkError> {
     let layout = &storage.layout;
     let known = Known::of(state, storage.cluster.here());
-    let base = match known.bases.get(&content.base) {
-        Some(known) => *known,
-        None => keep(storage, &layout.base(&base_name(content.base))).await?,
-    };
+    let (mut base, mut memory) = (0, Vec::new());
+    if content.is_flat() {
+        base = match known.bases.get(&content.base) {
+            Some(known) => *known,
+            None => keep(storage, &layout.base(&base_name(content.base))).await?,
+        };
+    }
+    for (used, (name, pages)) in content
+        .files
+        .memory
+        .iter()
+        .zip(used_pages(storage, content).await?)
+    {
+        let path = layout.base(&name);
+        if !known.memory.contains(&used.file) {
+            storage.sync_memory(&name).await.map_err(at(&path))?;
+        }
+        memory.push(storage.sum_pages(&name, pages).await.map_err(at(&path))?);
+    }
     failpoint::reached("secure.base-kept");
     let mut layers = Vec::new();
     for layer in &content.layers {
@@ -107,7 +123,8 @@ async fn secure(
         });
         failpoint::reached("secure.layer-kept");
     }
-    write_back(storage, &layout.stream(&stream_name(content.stream))).await?;
+    let stream = layout.stream(&stream_name(content.stream));
+    storage.sync_file(&stream).await.map_err(at(&stream))?;
     failpoint::reached("secure.stream-kept");
     for folder in [layout.bases(), layout.layers(), layout.streams()] {
         let path = folder.clone();
@@ -118,7 +135,7 @@ async fn secure(
     failpoint::reached("secure.folders-synced");
     let checksums = Checksums {
         base,
-        memory: vec![],
+        memory,
         layers,
     };
     storage
@@ -140,7 +157,10 @@ async fn secure(
 /// Checksums of files that are already on this node's disk as parts of other snapshots.
 #[derive(Debug, Default)]
 struct Known {
+    /// Flat bases.
     bases: BTreeMap<FileId, Checksum>,
+    /// All files of memory. Their checksums differ between snapshots.
+    memory: BTreeSet<FileId>,
     layers: BTreeMap<FileId, Checksum>,
 }
 
@@ -153,7 +173,10 @@ impl Known {
             .filter(|snapshot| snapshot.nodes.contains(&node));
         for content in ours.filter_map(|snapshot| snapshot.content.as_ref()) {
             if let Safety::Disk(sums) = &content.safety {
-                known.bases.insert(content.base, sums.base);
+                known
+                    .bases
+                    .extend(content.is_flat().then_some((content.base, sums.base)));
+                known.memory.extend(content.memory().map(|used| used.file));
                 let layers = content.layers.iter().copied();
                 known.layers.extend(layers.zip(sums.layers.iter().copied()));
             }
@@ -164,42 +187,30 @@ impl Known {
 
 /// Syncs a file to disk, and returns its checksum.
 async fn keep(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
-    write_back(storage, path).await?;
-    sum(storage, path).await
+    storage.sync_file(path).await.map_err(at(path))?;
+    storage.sum_file(path).await.map_err(at(path))
 }
 
-async fn write_back(storage: &Storage, path: &Path) -> Result<(), WorkError> {
-    let opened = path.to_owned();
-    let mut file = blocking(move || WriteBack::begin(&opened))
-        .await
-        .map_err(at(path))?;
-    loop {
-        storage.store.way_is_free().await;
-        let done;
-        (file, done) = blocking(move || file.step().map(|done| (file, done)))
-            .await
-            .map_err(at(path))?;
-        if done {
-            return Ok(());
-        }
+/// Returns the files of a snapshot's memory with the pages that it uses. Empty for a flat snapshot.
+async fn used_pages(
+    storage: &Storage,
+    content: &Content,
+) -> Result<Vec<(BaseName, Vec<Range<u32>>)>, WorkError> {
+    if content.is_flat() {
+        return Ok(Vec::new());
     }
-}
-
-async fn sum(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
-    let opened = path.to_owned();
-    let mut sparse = blocking(move || Sparse::begin(File::open(opened)?))
-        .await
-        .map_err(at(path))?;
-    loop {
-        storage.store.way_is_free().await;
-        let done;
-        (sparse, done) = blocking(move || sparse.step().map(|done| (sparse, done)))
-            .await
-            .map_err(at(path))?;
-        if let Some(sum) = done {
-            return Ok(sum);
-        }
-    }
+    let (bases, stream) = (
+        storage.host.engine.bases.clone(),
+        stream_name(content.stream),
+    );
+    let path = storage.layout.stream(&stream);
+    let read = move || {
+        bases
+            .map_of(&stream)?
+            .ok_or_else(|| io::Error::other("it has no memory map"))
+    };
+    let map = blocking(read).await.map_err(at(&path))?;
+    Ok(map.files().iter().cloned().zip(map.used_pages()).collect())
 }
 
 /// Verifies the unverified files of a snapshot. Damaged files are recorded; the next plan then reports the snapshots
@@ -208,29 +219,47 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
     let Safety::Disk(sums) = &content.safety else {
         return Ok(());
     };
-    let layers = content.layers.iter().copied().map(layer_name);
-    let shared = std::iter::once((layout::base(&base_name(content.base)), sums.base)).chain(
-        layers
-            .map(|layer| layout::layer(&layer))
-            .zip(sums.layers.iter().copied()),
-    );
+    let flat = content
+        .is_flat()
+        .then(|| (layout::base(&base_name(content.base)), sums.base));
+    let layers = content
+        .layers
+        .iter()
+        .map(|layer| layout::layer(&layer_name(*layer)));
     let root = storage.layout.root();
-    for (file, written) in shared {
+    let stream = layout::stream(&stream_name(content.stream));
+    for (file, written) in flat
+        .into_iter()
+        .chain(layers.zip(sums.layers.iter().copied()))
+    {
         if storage.store.is_unverified(&file) {
-            let found = sum(storage, &root.join(&file)).await?;
+            let path = root.join(&file);
+            let found = storage.sum_file(&path).await.map_err(at(&path))?;
             compare(storage, file, written, found)?;
         }
     }
-    let stream = layout::stream(&stream_name(content.stream));
-    if storage.store.is_unverified(&stream) {
-        let path = root.join(&stream);
-        let read = path.clone();
-        let found = blocking(move || checksum::of_file(&read))
-            .await
-            .map_err(at(&path))?;
-        compare(storage, stream, content.stream_checksum, found)?;
+    let path = root.join(&stream);
+    let read = path.clone();
+    let found = blocking(move || checksum::of_file(&read))
+        .await
+        .map_err(at(&path))?;
+    // Each snapshot uses other pages of the same files. So they are compared for each, and its stream counts as
+    // unverified until then.
+    if found == content.stream_checksum {
+        for ((name, pages), written) in used_pages(storage, content)
+            .await?
+            .into_iter()
+            .zip(&sums.memory)
+        {
+            let file = layout::base(&name);
+            let found = storage
+                .sum_pages(&name, pages)
+                .await
+                .map_err(at(&root.join(&file)))?;
+            compare(storage, file, *written, found)?;
+        }
     }
-    Ok(())
+    compare(storage, stream, content.stream_checksum, found)
 }
 
 fn compare(

@@ -12,7 +12,7 @@ use super::{
     receive::fetch,
     wanted::{Progress, Readers, Usable, Wanted},
 };
-use crate::storage::{Storage, errors::StorageError};
+use crate::storage::{Storage, errors::StorageError, names::base_name};
 
 /// How long to wait for the verification of local files after a reboot of the host.
 const DOUBT_PATIENCE: Duration = Duration::from_secs(30);
@@ -38,8 +38,16 @@ impl Storage {
         };
         let relative = wanted.file.relative();
         let deadline = Instant::now() + DOUBT_PATIENCE;
-        // A link means that the file is incomplete.
-        while path.exists() && !path.is_symlink() {
+        let base = match wanted.file {
+            FileName::Base(id) => Some(base_name(id)),
+            _ => None,
+        };
+        let is_in_memory = || {
+            base.as_ref()
+                .is_some_and(|base| self.host.engine.bases.is_in_memory(base))
+        };
+        // Any other link means that the file is incomplete.
+        while is_in_memory() || path.exists() && !path.is_symlink() {
             match self.store.check_file(&relative) {
                 Ok(()) => return Ok(()),
                 // The snapshot of an unverified file is soon either verified or deleted.
@@ -47,6 +55,7 @@ impl Storage {
                 Err(_) => sleep(DOUBT_PAUSE).await,
             }
         }
+        drop(base.and_then(|base| self.known_sums.take(&base)));
         self.store
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;

@@ -4,7 +4,8 @@ use std::{fs::File, io, path::PathBuf};
 
 use proto::peer::{HeldFile, held_file};
 use qemu::{
-    checksum::{self, Checksum, Sparse},
+    bases::Bases,
+    checksum::{self, Checksum, PageSums, Sparse},
     layout::{self, Layout},
 };
 use raft::state::{Content, FileId, Safety, VmId};
@@ -18,7 +19,7 @@ use crate::storage::{
 /// The name of an immutable file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FileName {
-    /// A memory base, which snapshots share.
+    /// A base or a memory layer, which snapshots share.
     Base(FileId),
     /// A disk layer.
     Layer(FileId),
@@ -35,6 +36,13 @@ pub enum Expected {
     Parts,
     /// Checksum of the file's data without holes, see [`Sparse`].
     Sparse(Checksum),
+    /// Checksum of the pages that the snapshot with this stream uses, see [`PageSums`].
+    Pages {
+        /// The stream, which has the memory map.
+        stream: FileId,
+        /// The checksum.
+        sum: Checksum,
+    },
     /// Checksum of all bytes.
     Bytes(Checksum),
     /// The file's name is the hash of its content.
@@ -116,7 +124,7 @@ impl FileName {
     }
 
     /// True if the content of `file` is as expected.
-    pub fn is_whole(self, file: &File, expected: Expected) -> io::Result<bool> {
+    pub fn is_whole(self, file: &File, expected: Expected, bases: &Bases) -> io::Result<bool> {
         match expected {
             Expected::Parts => Ok(true),
             Expected::Sparse(sum) => {
@@ -127,13 +135,23 @@ impl FileName {
                     }
                 }
             }
+            Expected::Pages { stream, sum } => {
+                let (Self::Base(id), Some(map)) = (self, bases.map_of(&stream_name(stream))?)
+                else {
+                    return Ok(false);
+                };
+                let sums = PageSums::of(file)?;
+                Ok(map
+                    .position(&base_name(id))
+                    .is_some_and(|at| sums.sum(&map.used_pages()[at as usize]) == sum))
+            }
             Expected::Bytes(sum) => Ok(checksum::of_open_file(file)? == sum),
             Expected::Name => Ok(self == Self::Image(Sha256::of_file(file)?)),
         }
     }
 }
 
-/// The files of a snapshot, and how to verify each: disk layers from the lowest up, then the base, then the stream.
+/// The files of a snapshot, and how to verify each: disk layers from the lowest up, then the memory, then the stream.
 /// Files that other snapshots may need come first.
 pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
     let sums = match &content.safety {
@@ -145,15 +163,21 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
         let known = sums.and_then(|sums| sums.layers.get(place).copied());
         (FileName::Layer(*layer), sum(known))
     });
-    let base = (
-        FileName::Base(content.base),
-        sum(sums.map(|sums| sums.base)),
-    );
+    let memory = content.memory().enumerate().map(|(place, used)| {
+        let expected = match sums.and_then(|sums| sums.memory.get(place)) {
+            Some(sum) => Expected::Pages {
+                stream: content.stream,
+                sum: *sum,
+            },
+            None => sum(sums.map(|sums| sums.base)),
+        };
+        (FileName::Base(used.file), expected)
+    });
     let stream = (
         FileName::Stream(content.stream),
         Expected::Bytes(content.stream_checksum),
     );
-    layers.rev().chain([base, stream]).collect()
+    layers.rev().chain(memory).chain([stream]).collect()
 }
 
 /// Parses 32 bytes from lowercase hexadecimal.

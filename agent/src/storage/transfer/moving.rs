@@ -86,11 +86,9 @@ impl Storage {
         self.until_collected().await;
         let similar = match goods.content() {
             Some(content) => {
-                let base = FileName::Base(content.base).path(&self.layout);
-                let base = if base.exists() { 0 } else { content.base_bytes };
                 self.host.admit(Need {
                     memory: 0,
-                    disk: base + content.stream_bytes + content.layer_bytes,
+                    disk: self.missing_memory(content) + content.layer_bytes,
                 })?;
                 self.similar_base(&state, lineage, content)
             }

@@ -9,10 +9,7 @@ use std::{
 
 use client::failure::chain;
 use futures::future::try_join_all;
-use qemu::{
-    failpoint,
-    write_back::{WriteBack, sync_folder},
-};
+use qemu::{failpoint, write_back::sync_folder};
 use raft::state::{Content, HoldSnapshot, NodeId, Snapshot, SnapshotId, State, VmId};
 use tokio::{
     sync::oneshot,
@@ -27,7 +24,7 @@ use super::{
 };
 use crate::{
     host::admission::Need,
-    storage::{Storage, errors::StorageError, files::Files, lineages::Reserved},
+    storage::{Storage, errors::StorageError, files::Files, lineages::Reserved, names::base_name},
 };
 
 /// Interval between two checks whether a collection of unused files is running.
@@ -68,13 +65,9 @@ impl Storage {
         let lineage = lineage.ok_or(StorageError::SnapshotGone)?;
         let reserved = self.reserve_lineage(&state, lineage)?;
         self.until_collected().await;
-        let base = FileName::Base(content.base).path(&self.layout);
         self.host.admit(Need {
             memory: 0,
-            disk: match base.exists() {
-                true => 0,
-                false => content.base_bytes,
-            } + content.stream_bytes,
+            disk: self.missing_memory(content),
         })?;
         let similar = self.similar_base(&state, lineage, content);
         let wanted = file::of_snapshot(content);
@@ -189,15 +182,17 @@ impl Storage {
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
         let sources = &sources;
+        let base = files
+            .iter()
+            .map(|(file, _)| *file)
+            .find(|file| matches!(file, FileName::Base(_)));
         let all = files.into_iter().map(|(file, expected)| {
             let wanted = Wanted {
                 file,
                 expected,
                 readers: Readers::Lineage(reserved.group()),
-                similar: match file {
-                    FileName::Base(_) => similar.clone(),
-                    _ => None,
-                },
+                // Only bases have their pages at the same places.
+                similar: similar.clone().filter(|_| Some(file) == base),
                 // The VM cannot start without the stream.
                 urgent: early.is_some() && matches!(file, FileName::Stream(_)),
                 early: match file {
@@ -280,21 +275,22 @@ impl Storage {
     async fn to_disk(&self, file: FileName) -> io::Result<()> {
         let path = file.path(&self.layout);
         let folder = path.parent().map(PathBuf::from);
-        let mut writing = WriteBack::begin(&path)?;
-        loop {
-            self.store.way_is_free().await;
-            let step =
-                tokio::task::spawn_blocking(move || writing.step().map(|done| (writing, done)));
-            let done;
-            (writing, done) = step.await.map_err(io::Error::other)??;
-            if done {
-                break;
-            }
+        match file {
+            FileName::Base(id) => self.sync_memory(&base_name(id)).await?,
+            _ => self.sync_file(&path).await?,
         }
         match folder {
             Some(folder) => sync_folder(&folder),
             None => Ok(()),
         }
+    }
+
+    /// Bytes of a snapshot's memory and stream in files that this node does not have.
+    pub(super) fn missing_memory(&self, content: &Content) -> u64 {
+        let missing = content
+            .memory()
+            .filter(|used| !FileName::Base(used.file).path(&self.layout).exists());
+        missing.map(|used| used.bytes).sum::<u64>() + content.stream_bytes
     }
 
     /// The nodes that hold a snapshot, online nodes first.

@@ -16,6 +16,7 @@ use tonic::Streaming;
 
 use super::{
     errors::{FetchError, SILENCE, Unfetched},
+    file::{Expected, FileName},
     part::Part,
     queue::Queue,
     reuse::Told,
@@ -101,7 +102,18 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
             Arc::clone(&part.file),
             (self.wanted.file, self.wanted.expected),
         );
-        let whole = blocking(move || wanted.0.is_whole(&file, wanted.1)).await;
+        if let Expected::Pages { stream, .. } = self.wanted.expected {
+            // The stream is fetched at the same time, and says which pages to compare.
+            drop(
+                self.storage
+                    .transfers
+                    .turn(FileName::Stream(stream))
+                    .lock()
+                    .await,
+            );
+        }
+        let bases = self.storage.host.engine.bases.clone();
+        let whole = blocking(move || wanted.0.is_whole(&file, wanted.1, &bases)).await;
         if !whole.map_err(self.here())? {
             let file = self.wanted.file.relative();
             return Err(Unfetched::Damaged { file });

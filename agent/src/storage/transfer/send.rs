@@ -12,7 +12,7 @@ use super::{
     file::FileName,
     pack::{Reader, digest, next_data},
 };
-use crate::storage::Storage;
+use crate::storage::{Storage, names::base_name};
 
 /// Number of messages that are prepared before the receiver takes them.
 const AHEAD: usize = 2;
@@ -150,8 +150,15 @@ async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, St
         .store
         .check_file(&name.relative())
         .map_err(|unusable| Status::not_found(unusable.to_string()))?;
-    let path = name.path(&storage.layout);
-    tokio::task::spawn_blocking(move || File::open(path))
+    let (path, bases) = (
+        name.path(&storage.layout),
+        storage.host.engine.bases.clone(),
+    );
+    let open = move || match name {
+        FileName::Base(id) => bases.read(&base_name(id)),
+        _ => File::open(path),
+    };
+    tokio::task::spawn_blocking(open)
         .await
         .map_err(|panic| failed(io::Error::other(panic)))?
         .map_err(|error| Status::not_found(format!("the file is not here: {error}")))

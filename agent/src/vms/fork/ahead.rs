@@ -46,13 +46,7 @@ pub(super) async fn prepare(
             let stream = names::stream_name(fresh_file(operation));
             capture = Some((id, stream.clone()));
             let mode = engine_mode(mode);
-            let asked = stream.clone();
-            let (expected, first) = handle
-                .ask(|done| Command::Expect {
-                    stream: asked,
-                    done,
-                })
-                .await??;
+            let (expected, first) = handle.ask(|done| Command::Expect { done }).await??;
             parent_first = (!children.is_empty()).then_some(first);
             // The preparation runs while processes start. The capture follows in the VM's queue, and handles all
             // problems itself.
@@ -64,7 +58,7 @@ pub(super) async fn prepare(
                 })
                 .await?;
             let parts = Parts {
-                base: expected.base,
+                lineage: handle.lineage(),
                 layers: expected.layers,
             };
             (parts, Ok(expected.hardware), vm.spec.clone())
@@ -88,7 +82,11 @@ pub(super) async fn prepare(
             let hardware =
                 launch::snapshot_hardware(&snapshot.spec, content, &hypervisor.host.fitness.now());
             ready = Some((id, hypervisor.pool.take(id, children.len() as u32)));
-            (Parts::of(content), hardware, snapshot.spec.clone())
+            (
+                Parts::of(hypervisor, content)?,
+                hardware,
+                snapshot.spec.clone(),
+            )
         }
     };
     let hardware = hardware?;
@@ -122,7 +120,7 @@ pub(super) async fn prepare(
     })
 }
 
-/// Keeps a process without memory and disk ready for a child whose parent is on another node.
+/// Keeps a process without a disk ready for a child whose parent is on another node.
 fn expect_elsewhere(
     hypervisor: &Arc<Hypervisor>,
     state: &State,
@@ -152,7 +150,6 @@ async fn give_shape(
     parts: &Parts,
 ) -> Result<(), OperationError> {
     let shape = Shape {
-        base: parts.base.clone(),
         below: parts.layers.clone(),
         disk_bytes: child.spec.disk_bytes,
     };
@@ -178,12 +175,11 @@ pub async fn start_child(
 ) -> Result<(), OperationError> {
     let _turn = hypervisor.forks.turn().await?;
     let state = hypervisor.cluster.state();
-    let lineage = hypervisor.vms.lineage_of(&parts.base)?;
     let kind = Kind::of(
         &state,
         &child.spec,
         hardware.clone(),
-        lineage,
+        parts.lineage,
         &hypervisor.host.fitness.now(),
     )?;
     if let Some(blank) = hypervisor.pool.take_blank(&kind) {
@@ -228,19 +224,9 @@ async fn start(
     hardware: qemu::hardware::Hardware,
     parts: &Parts,
 ) -> Result<(), OperationError> {
-    let handle = hypervisor
-        .vms
-        .lineage_of(&parts.base)
-        .and_then(|lineage| hypervisor.vms.get_or_create(child.id, lineage))?;
+    let handle = hypervisor.vms.get_or_create(child.id, parts.lineage)?;
     let place = handle.place();
-    let launch = launch::restore(
-        state,
-        child,
-        hardware,
-        place,
-        parts.base.clone(),
-        &parts.layers,
-    )?;
+    let launch = launch::restore(state, child, hardware, place, &parts.layers)?;
     let started = handle
         .ask(|done| Command::Prestart {
             launch: Box::new(launch),

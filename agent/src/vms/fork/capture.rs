@@ -6,7 +6,9 @@ use qemu::{
     machine::capture::{Afterwards, Captured, Ticket},
     names::StreamName,
 };
-use raft::state::{Accelerator, Content, Operation, OperationState, Safety, State, VmId};
+use raft::state::{
+    Accelerator, Content, FileUse, Operation, OperationState, Safety, SnapshotFiles, State, VmId,
+};
 use tokio::time::Instant;
 
 use super::{engine_mode, errors::OperationError, fresh_file, run::Run};
@@ -92,14 +94,30 @@ fn content_of(
 ) -> Option<Content> {
     let hardware = &captured.hardware;
     let file = |name: &str| name.parse::<VmId>().ok().map(|id| id.0);
+    let used = |name: &str, bytes: &u64| {
+        Some(FileUse {
+            file: file(name)?,
+            bytes: *bytes,
+        })
+    };
+    let memory = captured
+        .memory
+        .iter()
+        .map(|(name, bytes)| used(&name.0, bytes));
+    let disk = captured
+        .layers
+        .iter()
+        .zip(&captured.layer_sizes)
+        .map(|(name, bytes)| used(&name.0, bytes));
+    let files = SnapshotFiles {
+        memory: memory.collect::<Option<_>>()?,
+        disk: disk.collect::<Option<_>>()?,
+        added_bytes: captured.new_memory_bytes + captured.stream_bytes + captured.layer_bytes,
+    };
     Some(Content {
-        base: file(&captured.base.0)?,
+        base: files.memory.first()?.file,
         stream: file(&stream.0)?,
-        layers: captured
-            .layers
-            .iter()
-            .map(|layer| file(&layer.0))
-            .collect::<Option<_>>()?,
+        layers: files.disk.iter().map(|used| used.file).collect(),
         accelerator: match hardware.accelerator {
             qemu::hardware::Accelerator::Kvm => Accelerator::Kvm,
             qemu::hardware::Accelerator::Tcg => Accelerator::Tcg,
@@ -114,11 +132,15 @@ fn content_of(
             .map(|device| device.name().to_owned())
             .collect(),
         agent,
-        base_bytes: captured.base_bytes,
+        base_bytes: files.memory.iter().map(|used| used.bytes).sum(),
         stream_bytes: captured.stream_bytes,
         stream_checksum: captured.stream_checksum,
         layer_bytes: captured.layer_bytes,
-        files: Default::default(),
+        files: if captured.is_flat {
+            SnapshotFiles::default()
+        } else {
+            files
+        },
         safety: Safety::Memory,
         report: report::capture_report(&captured.report),
     })

@@ -97,7 +97,7 @@ pub(super) type Checking = Shared<BoxFuture<'static, Result<CheckedStream, Arc<S
 pub(super) fn check(hypervisor: &Arc<Hypervisor>, stream: StreamRef) -> Checking {
     let hypervisor = Arc::clone(hypervisor);
     let check = async move {
-        let checked = CheckedStream::check(&hypervisor.vms.engine().layout, stream).await;
+        let checked = CheckedStream::check(&hypervisor.vms.engine().bases, stream).await;
         checked.map_err(|unfit| {
             hypervisor.storage.store.note_unfit(&unfit);
             Arc::new(unfit)

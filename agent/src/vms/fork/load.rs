@@ -66,10 +66,12 @@ impl Run {
             };
             let starting = self.prepared.starting.remove(&number);
             let (hypervisor, child) = (Arc::clone(&self.hypervisor), Child::of(child));
-            let (parts, stream) = (Parts::of(content), stream.clone());
+            let (parts, stream) = (Parts::of(&hypervisor, content), stream.clone());
             loading.spawn(async move {
-                let loaded =
-                    load_child(&hypervisor, &child, hardware, &parts, stream, starting).await;
+                let load = async {
+                    load_child(&hypervisor, &child, hardware, &parts?, stream, starting).await
+                };
+                let loaded = load.await;
                 (number, child.id, paused, loaded)
             });
         }

@@ -27,9 +27,10 @@ use std::{
 
 use qemu::{
     machine::capture::Mode,
-    names::{BaseName, LayerName, StreamName},
+    names::{LayerName, StreamName},
     priority::ComesFirst,
 };
+use raft::features::MEMORY_LAYERS;
 use raft::state::{
     CaptureMode, Content, FailOperation, FileId, OperationId, OperationState, ReportChildren,
     SnapshotId, State, VmId,
@@ -48,7 +49,11 @@ use self::{
 };
 use super::{command::Command, pool::Member};
 use crate::{
-    storage::{lineages::Reserved, names, snapshots::Look},
+    storage::{
+        lineages::{NoUser, Reserved},
+        names,
+        snapshots::Look,
+    },
     vms::{fork::errors::OperationError, hypervisor::Hypervisor},
 };
 
@@ -103,25 +108,26 @@ struct Starting {
     started: AbortOnDropHandle<Result<(), OperationError>>,
 }
 
-/// The files with which a child's process is started.
+/// The group and the disk with which a child's process is started. It gets its memory with its stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parts {
-    base: BaseName,
+    /// Group id of the lineage. `None` if the agent does not change users.
+    lineage: Option<u32>,
     layers: Vec<LayerName>,
 }
 
 impl Parts {
-    /// The files of a snapshot.
-    pub fn of(content: &Content) -> Self {
-        Self {
-            base: names::base_name(content.base),
+    /// For a snapshot whose files are on this node.
+    pub fn of(hypervisor: &Hypervisor, content: &Content) -> Result<Self, NoUser> {
+        Ok(Self {
+            lineage: hypervisor.vms.lineage_of(&names::base_name(content.base))?,
             layers: content
                 .layers
                 .iter()
                 .copied()
                 .map(names::layer_name)
                 .collect(),
-        }
+        })
     }
 }
 
@@ -450,10 +456,19 @@ pub async fn catch_up(hypervisor: Arc<Hypervisor>) {
 /// operations, but first observes all VMs and files of the node; prepared operations need not wait for that. This task
 /// runs on the threads of the consensus, so that a new state wakes no other thread. The operations run on the threads
 /// for VMs.
+///
+/// Also tells the engine when all nodes can load memory layers.
 pub async fn follow(hypervisor: Arc<Hypervisor>) {
     let mut published = hypervisor.cluster.raft.published();
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
+        if state.has_feature(MEMORY_LAYERS) {
+            hypervisor
+                .vms
+                .engine()
+                .memory_layers
+                .store(true, Ordering::Relaxed);
+        }
         hypervisor.forks.run_prepared(&hypervisor, &state);
         tokio::select! {
             () = hypervisor.cancel.cancelled() => return,

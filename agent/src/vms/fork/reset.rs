@@ -120,7 +120,7 @@ impl Run {
             &self.hypervisor,
             &child,
             hardware,
-            &Parts::of(content),
+            &Parts::of(&self.hypervisor, content)?,
             check(&self.hypervisor, names::stream(content)),
             starting,
         )

@@ -267,7 +267,7 @@ impl Run {
         // Without a process, the capture will fail with a better error message.
         let disk = match pid {
             0 => 0,
-            pid => qemu::host::own_memory(pid).unwrap_or_default(),
+            pid => qemu::footprint::of(pid).map_or(0, |memory| memory.private + memory.merged),
         };
         let runs = |number: &u32| {
             let child = self.hypervisor.vms.get(operation.id.child(*number));

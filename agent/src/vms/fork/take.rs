@@ -265,7 +265,7 @@ impl Run {
             .layers_on_disk(Goods::Moment(content))
             .await?;
         let stream = check(hypervisor, names::stream(content));
-        let (child, parts) = (self.child(vm), Parts::of(content));
+        let (child, parts) = (self.child(vm), Parts::of(hypervisor, content)?);
         load_child(hypervisor, &child, hardware, &parts, stream, None).await
     }
 }

@@ -6,6 +6,7 @@ use qemu::{
     hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
     program::{Program, Wanted},
 };
+use raft::features::MEMORY_LAYERS;
 use raft::state::{
     Accelerator, Content, Firmware, GuestAgent, Machine, Network, State, Vm, VmSpec, compatible,
 };
@@ -33,6 +34,9 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
     {
         hardware.devices.push(Device::Shelf);
     }
+    if state.has_feature(MEMORY_LAYERS) {
+        hardware.devices.push(Device::Balloon);
+    }
     Ok(hardware)
 }
 
@@ -42,7 +46,7 @@ pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware
     if vm.group.is_some() {
         let before_shelf = hardware
             .devices
-            .partition_point(|device| *device != Device::Shelf);
+            .partition_point(|device| ![Device::Shelf, Device::Balloon].contains(device));
         hardware.devices.insert(before_shelf, Device::GroupNetwork);
     }
     Ok(hardware)
@@ -138,6 +142,7 @@ pub fn snapshot_hardware(
         Device::Uefi,
         Device::Generation,
         Device::Shelf,
+        Device::Balloon,
     ];
     let devices = content
         .devices

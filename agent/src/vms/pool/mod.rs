@@ -401,9 +401,9 @@ async fn make(
     };
     hypervisor.storage.fetch_image(snapshot.spec.image).await?;
     hypervisor.storage.store.check_usable(id, content)?;
-    let parts = Parts::of(content);
+    let parts = Parts::of(hypervisor, content)?;
     let started = async {
-        let check = CheckedStream::check(&hypervisor.vms.engine().layout, names::stream(content));
+        let check = CheckedStream::check(&hypervisor.vms.engine().bases, names::stream(content));
         let (stream, ()) = tokio::try_join!(
             async {
                 check.await.map_err(|unfit| {

@@ -78,6 +78,17 @@ impl VmTask {
         }
     }
 
+    pub(super) async fn free_sealed_pages(&mut self) {
+        if let Some(machine) = &mut self.machine
+            && let Err(error) = machine.free_sealed_pages().await
+        {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot return a VM's unused memory to the host");
+            if let CaptureError::Machine(error) = &error {
+                self.lost_touch(error);
+            }
+        }
+    }
+
     pub(super) async fn copy_early(&mut self) {
         let Some(machine) = &mut self.machine else {
             return;

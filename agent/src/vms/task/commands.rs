@@ -142,12 +142,11 @@ impl VmTask {
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::Expect { stream, done } => {
+            Command::Expect { done } => {
                 let machine = self.machine.as_mut().ok_or_else(no_process);
                 answer(
                     done,
-                    machine
-                        .and_then(|machine| Ok((machine.expect(&stream)?, machine.come_first()))),
+                    machine.and_then(|machine| Ok((machine.expect()?, machine.come_first()))),
                 );
                 return Next::Stay;
             }

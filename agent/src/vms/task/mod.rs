@@ -116,6 +116,7 @@ impl VmTask {
                         Happened::Ended(ending) => self.ended(ending).await,
                         Happened::Merge => self.merge().await,
                         Happened::CopyEarly => self.copy_early().await,
+                        Happened::FreeSealed => self.free_sealed_pages().await,
                         Happened::StoodStill => self.stood_still().await,
                     }
                     Next::Stay

@@ -204,7 +204,7 @@ impl VmTask {
         let boot = launch.boot;
         let started = async {
             // The stream is verified while the process starts.
-            let checked = CheckedStream::check(&self.engine.layout, stream);
+            let checked = CheckedStream::check(&self.engine.bases, stream);
             let launched = Machine::launch(&self.engine, launch);
             let (checked, launched) = tokio::join!(checked, launched);
             let mut machine = launched?;

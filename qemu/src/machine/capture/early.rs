@@ -1,40 +1,37 @@
-//! Creates the base of a booted machine while its guest is quiet. The first capture then copies only what was written
-//! since, as later captures do.
+//! Creates the base of a machine that was booted on anonymous memory, while its guest is quiet. The first capture then
+//! copies only what was written since, as later captures do.
 //!
 //! The machine's owner waits for [`Machine::happened`] and then calls [`Machine::copy_early`], which copies a part. So
 //! the owner can carry out commands in between. A capture that begins meanwhile discards the unfinished base.
 
-use std::{
-    fs::{File, Permissions},
-    io, mem,
-    ops::Range,
-    os::{
-        fd::AsRawFd,
-        unix::fs::{PermissionsExt, fchown},
-    },
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs::File, io, mem, ops::Range, sync::Arc, time::Duration};
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
 };
 
-use super::{CaptureError, NEW_BASE_BYTES, blocking, lock, memory, write};
+use super::{
+    CaptureError, blocking,
+    draft::{FLAT_STREAM_PAGES, copy_pages, large_holes},
+    lock, memory, write,
+};
 use crate::{
+    bases::Bases,
     failpoint, host,
-    layout::Layout,
     machine::{Machine, MachineError},
-    memory::{Memory, page_count},
+    memory::{Delta, Memory},
+    memory_map::MemoryMap,
     names::BaseName,
-    page_set::PageSet,
+    page_set::{PageSet, page_count},
     process::cpu_time,
-    record::Stage,
+    record::{Stage, VmRecord},
+    sparse,
     sys::{PAGE, write_back::write_back},
 };
 
+/// A guest must grow by this much at least to get another base, bytes.
+const NEW_BASE_BYTES: u64 = (FLAT_STREAM_PAGES * PAGE) as u64;
 /// Pages copied per step: 16 MiB.
 const STEP_PAGES: u32 = 4096;
 /// The base is complete when at most this many pages were written during the last round.
@@ -94,6 +91,8 @@ pub(crate) struct Early {
     last: (Instant, Duration),
     /// Memory of the process when its newest base was created, bytes. `None` if it must be determined again.
     covered: Option<u64>,
+    /// The map of the newest base, as long as no snapshot has used it.
+    map: Option<MemoryMap>,
 }
 
 #[derive(Debug)]
@@ -116,8 +115,11 @@ struct Copying {
 }
 
 impl Early {
-    /// `settings` is `None` for a machine that never needs an early base.
-    pub(crate) fn new(settings: Option<&EarlyBases>) -> Self {
+    /// `settings` is `None` if the node creates no early bases.
+    pub(crate) fn new(settings: Option<&EarlyBases>, record: &VmRecord) -> Self {
+        let needs_none =
+            record.base.is_some() || record.captured.is_some() || record.has_shared_memory;
+        let settings = settings.filter(|_| !needs_none && !record.has_devices);
         let now = Instant::now();
         let interval = settings.map_or(LONGEST, |settings| settings.look);
         Self {
@@ -129,6 +131,7 @@ impl Early {
             interval,
             last: (now, Duration::ZERO),
             covered: None,
+            map: None,
         }
     }
 
@@ -161,9 +164,17 @@ impl Early {
         }
     }
 
-    /// Must be called after a capture has created a base.
-    pub(super) fn has_new_base(&mut self) {
-        self.covered = None;
+    /// The map of an early base that no snapshot has used yet, and that therefore is not flat.
+    pub(super) fn map(&self) -> Option<MemoryMap> {
+        self.map.clone()
+    }
+
+    /// Must be called after a capture. Memory layers make further bases unnecessary.
+    pub(super) fn was_captured(&mut self, record: &VmRecord) {
+        (self.covered, self.map) = (None, None);
+        if record.captured.is_some() {
+            self.phase = Phase::Off;
+        }
     }
 }
 
@@ -232,8 +243,12 @@ impl Machine {
         if copying.file.is_none() {
             self.remove_many_marks().await?;
         }
-        let (guest, layout) = (self.memory_ref()?, self.engine.layout.clone());
-        let step = blocking(move || copying.go_on(&mut lock(&guest), &layout)).await?;
+        let (guest, bases, lineage) = (
+            self.memory_ref()?,
+            self.engine.bases.clone(),
+            self.record.lineage(),
+        );
+        let step = blocking(move || copying.go_on(&mut lock(&guest), &bases, lineage)).await?;
         match step {
             Step::More(copying) => self.early.phase = Phase::Copying(copying),
             Step::Done { file, since } => self.use_early_base(name, &file, since)?,
@@ -245,27 +260,26 @@ impl Machine {
         &mut self,
         name: BaseName,
         file: &File,
-        since: PageSet,
+        since: Delta,
     ) -> Result<(), CaptureError> {
-        file.set_permissions(Permissions::from_mode(0o640))
-            .and_then(|()| fchown(file, None, self.record.lineage()))
-            .map_err(write("base"))?;
+        let mut map = MemoryMap::of_base(name.clone(), self.record.memory_pages());
+        map.zero(&large_holes(
+            sparse::holes(file, 0..map.pages()).map_err(write("base"))?,
+        ));
         failpoint::reached("early.copied");
         // Save the record before the file gets its name. Otherwise the garbage collection would remove it as an unused
         // base. If the agent ends in between, the next capture finds no base and creates one.
         let old = self.record.delta_base.replace(name.clone());
         self.record.save(&self.dir).map_err(MachineError::from)?;
         failpoint::reached("early.saved");
-        let unnamed = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let path = self.engine.layout.base(&name);
-        if let Err(error) = linkat(CWD, unnamed, CWD, path, AtFlags::SYMLINK_FOLLOW) {
+        if let Err(error) = self.engine.bases.give_name(file, &name) {
             self.record.delta_base = old;
             self.record.save(&self.dir).map_err(MachineError::from)?;
-            return Err(write("base")(error.into()));
+            return Err(write("base")(error));
         }
         lock(&*self.memory_ref()?).set_delta(since);
         failpoint::reached("early.named");
-        self.early.has_new_base();
+        (self.early.covered, self.early.map) = (None, Some(map));
         self.early.look_at = Instant::now() + self.early.interval;
         tracing::debug!(vm = %self.dir.path().display(), base = name.0, "created a base early");
         Ok(())
@@ -277,13 +291,18 @@ enum Step {
     More(Copying),
     Done {
         file: File,
-        /// Pages that were written since, and are not in the base.
-        since: PageSet,
+        /// Changes that are not in the base.
+        since: Delta,
     },
 }
 
 impl Copying {
-    fn go_on(mut self, guest: &mut Memory, layout: &Layout) -> Result<Step, CaptureError> {
+    fn go_on(
+        mut self,
+        guest: &mut Memory,
+        bases: &Bases,
+        lineage: Option<u32>,
+    ) -> Result<Step, CaptureError> {
         let Some(file) = self.file.take() else {
             // Protect the pages before listing them: pages that are written between the two are then found by the next
             // scan.
@@ -291,39 +310,31 @@ impl Copying {
             self.left = guest
                 .own_pages()
                 .map_err(memory("scan the guest's memory"))?;
-            let file = unnamed_file(layout, guest.main().used).map_err(write("base"))?;
+            let file = bases
+                .unnamed(guest.main().used, lineage)
+                .map_err(write("base"))?;
             self.file = Some(file);
             return Ok(Step::More(self));
         };
         let part = take_pages(&mut self.left, STEP_PAGES);
-        guest
-            .copy_to_base(&file, &part, self.round == 0)
+        let placed: Vec<_> = part.iter().map(|run| (run.clone(), run.start)).collect();
+        let mut read = |page: u32, content: &mut [u8]| guest.read(page, content);
+        copy_pages(&mut read, &file, &placed, self.round == 0)
             .and_then(|_| flush(&file, &part))
             .map_err(write("base"))?;
         if self.left.is_empty() {
-            let written = guest.scan().map_err(memory("scan the guest's memory"))?;
+            let changes = guest.scan().map_err(memory("scan the guest's memory"))?;
+            sparse::punch(&file, &changes.freed).map_err(write("base"))?;
             self.round += 1;
-            if page_count(&written) <= FEW_PAGES || self.round == MAX_ROUNDS {
-                let mut since = PageSet::default();
-                since.extend(&written);
+            if page_count(&changes.written) <= FEW_PAGES || self.round == MAX_ROUNDS {
+                let since = Delta::written(PageSet::of(&changes.written));
                 return Ok(Step::Done { file, since });
             }
-            self.left = written;
+            self.left = changes.written;
         }
         self.file = Some(file);
         Ok(Step::More(self))
     }
-}
-
-/// Creates a file without a name among the bases.
-fn unnamed_file(layout: &Layout, bytes: u64) -> io::Result<File> {
-    let file = File::from(open(
-        layout.bases(),
-        OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
-        Mode::RUSR | Mode::WUSR,
-    )?);
-    file.set_len(bytes)?;
-    Ok(file)
 }
 
 /// Writes a part to disk at once, so that the cluster's log never waits for a whole base.

@@ -6,17 +6,18 @@
 //! stream is written after the guest continues.
 
 mod copier;
+mod draft;
 mod early;
 mod errors;
 mod pause;
+mod plan;
 mod prepare;
 mod report;
-mod sift;
+mod seal;
 mod snapshot;
 mod together;
 
 use std::{
-    fs::{self, File},
     io,
     ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -30,18 +31,19 @@ use tokio::{
 
 use self::{
     copier::Copier,
+    draft::Draft,
     errors::{memory, write},
+    seal::Seal,
     together::Stage,
 };
 use crate::{
     checksum::Checksum,
     failpoint,
     hardware::Hardware,
+    layout::remove_if_there,
     machine::{Machine, MachineError, system},
-    memory::Memory,
+    memory::{Changes, Memory},
     names::{BaseName, LayerName, StreamName},
-    page_set::PageSet,
-    stream::Pages,
 };
 
 pub(crate) use self::early::Early;
@@ -51,9 +53,6 @@ pub use self::{
     report::Report,
     together::{Ticket, together},
 };
-
-/// Size of a delta at which a capture creates a new base. Every fork has to load the whole delta, at about 3 GiB/s.
-pub const NEW_BASE_BYTES: u64 = 32 << 20;
 
 /// Delay between `cont` and writing the snapshot. The guest has the processors to itself in this time, so that it can
 /// answer its clients: without the delay its first response came up to 5 ms after `cont`, with it within 2 ms. The
@@ -75,15 +74,12 @@ pub enum Mode {
 #[derive(Debug)]
 pub struct Prepared {
     stream: StreamName,
-    base: BaseName,
-    new_base: Option<File>,
-    /// Pages that were written since the new base was started, and are not in it. This is the delta against the new
-    /// base.
-    since_base: Option<PageSet>,
-    pages: Pages,
-    /// Pages that were written while the guest ran, and were not read yet although later scans do not return them.
-    unread: Vec<Range<u32>>,
-    /// Pages that were read during the pause and not compared with the base yet.
+    draft: Draft,
+    /// Set if the guest's shared memory is the snapshot's memory, so that nothing is copied.
+    seal: Option<Seal>,
+    /// Changes while the guest ran that were not read yet, although later scans do not return them.
+    unread: Changes,
+    /// Pages that were read during the pause and not compared with the files yet.
     unsifted: Vec<Range<u32>>,
     report: Report,
 }
@@ -92,8 +88,6 @@ pub struct Prepared {
 /// with [`Captured`], since the guest may have changed the result meanwhile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expected {
-    /// The base.
-    pub base: BaseName,
     /// Layers of the disk, newest first.
     pub layers: Vec<LayerName>,
     /// Machine type, processors, memory and devices.
@@ -103,16 +97,20 @@ pub struct Expected {
 /// Result of a capture: the content of the snapshot.
 #[derive(Debug, Clone)]
 pub struct Captured {
-    /// The base that the stream's pages are compared with.
-    pub base: BaseName,
+    /// The files of the memory, oldest first, with the bytes that the snapshot uses of each. Never empty.
+    pub memory: Vec<(BaseName, u64)>,
+    /// Whether the memory is one flat base, and the stream has no memory map.
+    pub is_flat: bool,
     /// Layers of the disk, newest first.
     pub layers: Vec<LayerName>,
+    /// Disk space of each of `layers`, bytes.
+    pub layer_sizes: Vec<u64>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
     /// Version of QEMU.
     pub qemu_version: String,
-    /// Disk space of the base, bytes.
-    pub base_bytes: u64,
+    /// Size of the base or memory layer that this capture created, bytes.
+    pub new_memory_bytes: u64,
     /// Size of the stream, bytes.
     pub stream_bytes: u64,
     /// Checksum of the stream.
@@ -195,7 +193,7 @@ impl Machine {
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
         let begun = Instant::now();
-        if prepared.report.live {
+        if prepared.report.live && prepared.seal.is_none() {
             prepared.unread = self.remove_many_marks().await?;
         }
         let (flushed, held) = tokio::join!(self.flush_disk(), self.hold_port());
@@ -207,12 +205,7 @@ impl Machine {
         let devices = self.engine.layout.root().join(self.dir.device_state());
         // Remove the file instead of overwriting it: a file system writes a file to disk on close if its old content
         // was replaced.
-        match fs::remove_file(&devices) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(write("devices' state")(error));
-            }
-            _ => {}
-        }
+        remove_if_there(&devices).map_err(write("devices' state"))?;
         prepared.report.ahead += begun.elapsed();
         wait_for_others(with.as_ref(), Stage::Ready).await?;
         while let Ok(event) = self.events.try_recv() {
@@ -260,14 +253,11 @@ impl Machine {
             layout.base(&BaseName(stream.0.clone())),
             layout.stream(stream),
         ] {
-            match fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(
-                        %error, path = %path.display(),
-                        "cannot remove a file of a failed capture; the garbage collection will remove it"
-                    );
-                }
-                _ => {}
+            if let Err(error) = remove_if_there(&path) {
+                tracing::warn!(
+                    %error, path = %path.display(),
+                    "cannot remove a file of a failed capture; the garbage collection will remove it"
+                );
             }
         }
     }
@@ -288,16 +278,10 @@ impl Machine {
         step: Step,
     ) -> Result<impl Future<Output = Result<Prepared, CaptureError>> + use<>, CaptureError> {
         let guest = self.memory_ref()?;
-        let layout = self.engine.layout.clone();
-        let old_base = self.record.delta_base.clone();
-        let lineage = self.record.lineage();
         Ok(blocking(move || {
             let mut guest = lock(&guest);
             let mut copier = Copier {
                 guest: &mut guest,
-                layout: &layout,
-                lineage,
-                old_base,
                 prepared,
             };
             match step {

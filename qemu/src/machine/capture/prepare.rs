@@ -4,24 +4,25 @@
 use std::{
     fs::File,
     io,
-    ops::Range,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, atomic::Ordering},
 };
 
 use tokio::time::Instant;
 
 use super::{
-    CaptureError, Expected, Mode, Prepared, Report, Step, blocking, copier::create_base, lock,
-    memory, write,
+    CaptureError, Expected, Mode, Prepared, Report, Seal, Step, blocking,
+    draft::{Draft, Target},
+    lock, memory,
 };
 use crate::{
     disk, failpoint,
+    hardware::Device,
     machine::{Machine, MachineError, system},
-    memory::{Memory, Tracking},
+    memory::{Changes, Memory, Tracking},
+    memory_map::MemoryMap,
     names::{BaseName, LayerName, StreamName},
     qmp::{BlockdevAdd, QueryRamblock},
     spec::overlay_node,
-    stream::Pages,
 };
 
 impl Machine {
@@ -59,20 +60,19 @@ impl Machine {
         self.flush_disk().await?;
         failpoint::reached("capture.flushed");
 
+        let (draft, seal) = self.begin_draft(BaseName(stream.0.clone())).await?;
         let mut prepared = Prepared {
             stream: stream.clone(),
-            base: BaseName(stream.0.clone()),
-            new_base: None,
-            since_base: None,
-            pages: Pages::default(),
-            unread: Vec::new(),
+            draft,
+            seal,
+            unread: Changes::default(),
             unsifted: Vec::new(),
             report: Report {
                 live,
                 ..Report::default()
             },
         };
-        if live {
+        if live && prepared.seal.is_none() {
             self.remove_many_marks().await?;
             prepared = self.copy(prepared, Step::Begin)?.await?;
         }
@@ -82,26 +82,32 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns the expected result of a capture: the base of the previous capture, or a new base if there is none. An
-    /// empty file of the new base is created here, so that forks can map it. Returns quickly.
-    pub fn expect(&mut self, stream: &StreamName) -> Result<Expected, CaptureError> {
-        // The base must not change until the capture.
-        self.early.discard();
-        let layout = &self.engine.layout;
-        let old = self
-            .record
-            .delta_base
-            .clone()
-            .filter(|base| layout.base(base).exists());
-        let base = match old {
-            Some(base) => base,
-            None => {
-                let base = BaseName(stream.0.clone());
-                let bytes = self.record.hardware.memory_bytes;
-                create_base(layout, &base, bytes, self.record.lineage()).map_err(write("base"))?;
-                base
-            }
+    /// Begins the memory of a snapshot. `name` is the name for its new file.
+    async fn begin_draft(&mut self, name: BaseName) -> Result<(Draft, Option<Seal>), CaptureError> {
+        let (record, engine) = (&self.record, &self.engine);
+        // An agent that has just started may not know yet that the cluster has memory layers.
+        let needs_layers = record.has_shared_memory
+            || record.captured.is_some()
+            || record.mapped.is_some()
+            || record.hardware.devices.contains(&Device::Balloon);
+        let target = Target {
+            layout: engine.layout.clone(),
+            bases: engine.bases.clone(),
+            name,
+            lineage: record.lineage(),
+            has_layers: needs_layers || engine.memory_layers.load(Ordering::Relaxed),
         };
+        let early = self.early.map().filter(|_| target.has_layers);
+        let (map, seal) = match early.or_else(|| record.builds_on()) {
+            Some(map) => (map, None),
+            None if record.has_shared_memory => self.begin_seal(&target.name).await?,
+            None => (MemoryMap::zeros(record.memory_pages()), None),
+        };
+        Ok((Draft::new(target, map), seal))
+    }
+
+    /// Returns the expected result of a capture. Returns quickly.
+    pub fn expect(&self) -> Result<Expected, CaptureError> {
         let layers = if self.disk_is_untouched()? {
             self.record.layers[1..].to_vec()
         } else {
@@ -112,11 +118,7 @@ impl Machine {
             self.record.layers.clone()
         };
         let hardware = self.record.hardware.clone();
-        Ok(Expected {
-            base,
-            layers,
-            hardware,
-        })
+        Ok(Expected { layers, hardware })
     }
 
     /// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot.
@@ -134,11 +136,7 @@ impl Machine {
     }
 
     /// Discards the work done in advance for a snapshot. No written page is lost by this, since `delta` includes the
-    /// results of all scans.
-    ///
-    /// The file of a new base is kept, because forks that wait for the same snapshot may have mapped it. A file that is
-    /// created again under this name would be a different file from the one they have mapped. The garbage collection
-    /// removes it once it is unused.
+    /// results of all scans. The garbage collection removes the file of its memory.
     pub fn forget_prepared(&mut self, stream: &StreamName) {
         self.prepared.take_if(|prepared| prepared.stream == *stream);
     }
@@ -200,6 +198,11 @@ impl Machine {
                 &self.process,
                 &blocks.human_readable_text,
                 self.engine.tracking,
+                self.record
+                    .hardware
+                    .devices
+                    .contains(&Device::Balloon)
+                    .then(|| self.library()),
                 self.record.merge_memory,
                 self.fresh,
             )
@@ -214,10 +217,10 @@ impl Machine {
     }
 
     /// Pauses the guest for a moment if many of its pages are marked as written: see [`Tracking::Marks`]. Otherwise all
-    /// of these pages would have to be copied during the pause. Returns the pages whose marks were removed.
-    pub(super) async fn remove_many_marks(&mut self) -> Result<Vec<Range<u32>>, CaptureError> {
+    /// of these pages would have to be copied during the pause. Returns the changes until then.
+    pub(super) async fn remove_many_marks(&mut self) -> Result<Changes, CaptureError> {
         if self.engine.tracking != Some(Tracking::Marks) {
-            return Ok(Vec::new());
+            return Ok(Changes::default());
         }
         let guest = self.memory_ref()?;
         let scan = memory("scan the guest's memory");
@@ -226,7 +229,7 @@ impl Machine {
             blocking(move || lock(&guest).has_many_marks().map_err(scan)).await?
         };
         if !has_many {
-            return Ok(Vec::new());
+            return Ok(Changes::default());
         }
         let running = self.is_running().await?;
         let held = self.hold_port().await?;

@@ -34,7 +34,7 @@ pub struct Report {
     pub ahead_bytes: u64,
     /// Bytes copied during the pause.
     pub paused_bytes: u64,
-    /// Whether a new base was created.
+    /// Whether a base or a memory layer was created.
     pub new_base: bool,
     /// Whether memory was copied while the guest ran.
     pub live: bool,

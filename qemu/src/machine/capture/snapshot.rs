@@ -4,20 +4,24 @@ use std::{
     fs::{self, File},
     io,
     path::Path,
+    sync::Arc,
 };
 
 use tokio::time::Instant;
 
 use super::{
-    CaptureError, Captured, Prepared, blocking, lock, memory, pause::Moment, report::explain,
-    sift::sift, write,
+    CaptureError, Captured, Prepared, blocking, draft::Draft, lock, memory, pause::Moment,
+    report::explain, write,
 };
 use crate::{
     checksum::{self, Checksum},
     failpoint,
     layout::share,
     machine::{Machine, MachineError},
-    memory::{allocated_bytes, write_pieces},
+    memory::Delta,
+    names::BaseName,
+    page_set::page_count,
+    sparse::{self, allocated_bytes},
     stream, untrusted,
 };
 
@@ -34,91 +38,112 @@ impl Machine {
         let begun = Instant::now();
         let Prepared {
             stream,
-            base,
-            new_base,
-            mut since_base,
-            mut pages,
-            unread: _,
+            mut draft,
             unsifted,
             mut report,
+            ..
         } = prepared;
         let guest = self.memory_ref()?;
-        let (layout, hardware) = (self.engine.layout.clone(), self.record.hardware.clone());
-        let (stream_name, base_name) = (stream.clone(), base.clone());
-        // Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that only the
-        // VM's own process can read.
-        let (overlays, frozen) = (self.engine.overlays.clone(), moment.layers.clone());
-        let layer_moved = moment.layer_moved;
-        let lineage = self.record.lineage();
-        let owner = self.record.user.map(|(uid, _)| uid);
-        let is_new = new_base.is_some();
-        let ((stream_bytes, stream_checksum), base_bytes, layer_bytes, since_base) =
-            blocking(move || {
-                let main = {
-                    let mut guest = lock(&guest);
-                    if guest.is_merged() {
-                        let base =
-                            File::open(layout.base(&base_name)).map_err(memory("open the base"))?;
-                        sift(&base, &mut pages, &unsifted, &mut since_base, &mut guest)?;
-                    }
-                    guest.main().clone()
-                };
-                let devices = untrusted::read(&moment.devices, owner, MAX_DEVICE_STATE)
-                    .map_err(memory("read the devices' state"))?;
-                let stream = stream::assemble(
-                    hardware.machine.name(),
-                    &main,
-                    &pages,
-                    &moment.others,
-                    &devices,
-                )?;
-                let path = layout.stream(&stream_name);
-                let checksum = write_stream(&path, &stream).map_err(write("stream"))?;
-                failpoint::write("capture.stream-written").map_err(write("stream"))?;
-                share(&path, lineage).map_err(write("stream"))?;
-                failpoint::reached("capture.stream-shared");
-                for layer in &frozen {
-                    overlays.freeze(layer).map_err(write("disk layer"))?;
-                }
-                failpoint::write("capture.layers-frozen").map_err(write("disk layer"))?;
-                let layer_bytes = match (layer_moved, frozen.first()) {
-                    (true, Some(layer)) => allocated_bytes(
-                        &fs::metadata(layout.layer(layer)).map_err(write("disk layer"))?,
-                    ),
-                    _ => 0,
-                };
-                let base_bytes =
-                    allocated_bytes(&fs::metadata(layout.base(&base_name)).map_err(write("base"))?);
-                Ok((
-                    (stream.len(), checksum),
-                    base_bytes,
-                    layer_bytes,
-                    since_base,
-                ))
-            })
-            .await?;
-
-        if is_new {
-            self.early.has_new_base();
-            self.record.delta_base = Some(base.clone());
-            lock(&*self.memory_ref()?).set_delta(since_base.unwrap_or_default());
-        }
-        self.record.save(&self.dir).map_err(MachineError::from)?;
-        failpoint::reached("capture.saved");
-        report.write = begun.elapsed();
-        report.note = explain(&report);
-        Ok(Captured {
-            base,
-            layers: moment.layers,
-            hardware: self.record.hardware.clone(),
-            qemu_version: self.qemu_version().to_owned(),
-            base_bytes,
-            stream_bytes,
-            stream_checksum,
-            layer_bytes,
-            report,
+        let (main, is_merged) = {
+            let guest = lock(&guest);
+            (guest.main().clone(), guest.is_merged())
+        };
+        let (engine, record) = (Arc::clone(&self.engine), &self.record);
+        let (machine, lineage) = (record.hardware.machine.clone(), record.lineage());
+        let owner = record.user.map(|(uid, _)| uid);
+        let (hardware, qemu_version) = (record.hardware.clone(), self.qemu_version().to_owned());
+        let (mut captured, draft) = blocking(move || {
+            if is_merged {
+                let sifted = draft.sift_held(&unsifted);
+                sifted.map_err(memory("compare the guest's memory with its files"))?;
+            }
+            draft.finish().map_err(write("memory"))?;
+            let devices = untrusted::read(&moment.devices, owner, MAX_DEVICE_STATE)
+                .map_err(memory("read the devices' state"))?;
+            let mut content = stream::assemble(
+                machine.name(),
+                &main,
+                &draft.pages,
+                &moment.others,
+                &devices,
+            )?;
+            if draft.target.has_layers {
+                content.add_map(&draft.map);
+            }
+            let path = engine.layout.stream(&stream);
+            let stream_checksum = write_stream(&path, &content).map_err(write("stream"))?;
+            failpoint::write("capture.stream-written").map_err(write("stream"))?;
+            share(&path, lineage).map_err(write("stream"))?;
+            failpoint::reached("capture.stream-shared");
+            // Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that only
+            // the VM's own process can read.
+            let mut layer_sizes = Vec::new();
+            for layer in &moment.layers {
+                let frozen = engine
+                    .overlays
+                    .freeze(layer)
+                    .and_then(|()| fs::metadata(engine.layout.layer(layer)));
+                layer_sizes.push(allocated_bytes(&frozen.map_err(write("disk layer"))?));
+            }
+            failpoint::write("capture.layers-frozen").map_err(write("disk layer"))?;
+            let memory = used_bytes(&draft).map_err(write("memory"))?;
+            let new_memory = memory.iter().find(|(name, _)| *name == draft.target.name);
+            report.new_base = new_memory.is_some();
+            let captured = Captured {
+                new_memory_bytes: new_memory.map_or(0, |(_, bytes)| *bytes),
+                memory,
+                is_flat: !draft.target.has_layers,
+                layer_bytes: layer_sizes
+                    .first()
+                    .filter(|_| moment.layer_moved)
+                    .map_or(0, |bytes| *bytes),
+                layers: moment.layers,
+                layer_sizes,
+                hardware,
+                qemu_version,
+                stream_bytes: content.len(),
+                stream_checksum,
+                report,
+            };
+            Ok((captured, draft))
         })
+        .await?;
+
+        let mut record = self.record.clone();
+        if record.has_shared_memory && record.captured.is_none() {
+            record.sealed_as = Some(draft.target.name);
+        }
+        record.delta_base = draft.map.files().first().cloned();
+        record.captured = draft.target.has_layers.then_some(draft.map);
+        // If this fails, the capture's files are removed, and the next one must build on the previous map.
+        record.save(&self.dir).map_err(MachineError::from)?;
+        self.record = record;
+        self.early.was_captured(&self.record);
+        lock(&guest).set_delta(Delta::written(draft.pending));
+        failpoint::reached("capture.saved");
+        captured.report.write = begun.elapsed();
+        captured.report.note = explain(&captured.report);
+        Ok(captured)
     }
+}
+
+/// Returns the files of the memory, each with the bytes that the snapshot uses of it. Holes count as used, as far as
+/// the file's size allows.
+fn used_bytes(draft: &Draft) -> io::Result<Vec<(BaseName, u64)>> {
+    let of_file = |(name, used): (&BaseName, Vec<_>)| {
+        let stored = allocated_bytes(&fs::metadata(draft.target.layout.base(name))?);
+        Ok((
+            name.clone(),
+            stored.min(sparse::bytes(page_count(&used) as u32)),
+        ))
+    };
+    draft
+        .map
+        .files()
+        .iter()
+        .zip(draft.map.used_pages())
+        .map(of_file)
+        .collect()
 }
 
 /// Writes a stream and computes its checksum. The checksum is computed from memory, not from the file, so it detects
@@ -127,7 +152,7 @@ fn write_stream(path: &Path, stream: &stream::Stream<'_>) -> io::Result<Checksum
     let file = File::create(path)?;
     let mut at = 0;
     for part in stream.parts() {
-        write_pieces(&file, &part, at)?;
+        sparse::write(&file, &part, at)?;
         at += part.len() as u64;
     }
     Ok(checksum::of_parts(&stream.parts()))

@@ -19,20 +19,20 @@ use std::{
     ops::Range,
 };
 
-use tokio::{sync::OwnedSemaphorePermit, task::spawn_blocking};
+use tokio::sync::OwnedSemaphorePermit;
 
 pub use self::plan::plan_merge;
 pub use super::events::Happened;
 use crate::{
     disk, failpoint,
-    machine::{Machine, MachineError, system},
-    memory::allocated_bytes,
+    machine::{Machine, MachineError, in_thread, system},
     names::{LayerName, StreamName},
     qmp::{
         BlockStream, BlockdevAdd, Event, Job, JobDismiss, JobFinalize, JobStatus, QmpError,
         QueryJobs,
     },
     record::{Merge, Stage},
+    sparse::allocated_bytes,
     spec::backed_node,
 };
 
@@ -330,14 +330,11 @@ impl Machine {
     async fn freeze_layer(&self, name: &LayerName) -> Result<(), MachineError> {
         let (overlays, name) = (self.engine.overlays.clone(), name.clone());
         let path = self.engine.layout.layer(&name);
-        let closed = spawn_blocking(move || {
+        in_thread("cannot freeze a merged layer", move || {
             File::open(&path)?.sync_all()?;
             overlays.freeze(&name)
-        });
-        closed
-            .await
-            .unwrap_or_else(|panic| Err(io::Error::other(panic)))
-            .map_err(system("cannot freeze a merged layer"))
+        })
+        .await
     }
 
     /// Ends the protection of a capture's layers. Call this once the snapshot is in the replicated state, or if it will

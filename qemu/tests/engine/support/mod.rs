@@ -10,13 +10,14 @@ use std::{
     fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock, RwLock},
+    sync::{Arc, LazyLock, RwLock, atomic::Ordering},
     time::Duration,
 };
 
 use anyhow::Context as _;
 use qemu::{
     TRACKING_LIBRARY,
+    bases::Bases,
     checksum::{CheckedStream, StreamRef},
     console::{ReadyLine, Wire},
     disk::Overlays,
@@ -35,6 +36,7 @@ use qemu::{
     port::Line,
     program::{Program, Qemu, Wanted},
     record::{HOST_BOOT, VmRecord, host_boot},
+    shared_memory::Tmpfs,
     spec::{NetworkLine, Start, counter_words},
 };
 use tokio::{
@@ -115,6 +117,13 @@ impl Host {
         Self::with(track_writes, false)
     }
 
+    /// A host in a cluster whose other nodes cannot load memory layers.
+    pub fn flat() -> anyhow::Result<Self> {
+        let host = Self::new()?;
+        host.engine.memory_layers.store(false, Ordering::Relaxed);
+        Ok(host)
+    }
+
     /// Allows KSM to merge the pages of the guests.
     pub fn merging(track_writes: bool) -> anyhow::Result<Self> {
         Self::with(track_writes, true)
@@ -145,6 +154,9 @@ impl Host {
             .context("image.env has no CMDLINE")?
             .to_owned();
         let engine = Engine {
+            bases: Bases::open(layout.clone())?,
+            memory_layers: true.into(),
+            tmpfs: Some(Tmpfs::new()?),
             overlays: Overlays::new(layout.clone(), "qemu-img".into()),
             layout,
             qemu: Qemu::new("qemu-system-x86_64"),
@@ -202,10 +214,15 @@ impl Host {
                             .flat_map(|_| [Device::Port, Device::FewPorts]),
                     )
                     .chain(has_clock.then_some(Device::Rtc))
+                    .chain(
+                        self.engine
+                            .memory_layers
+                            .load(Ordering::Relaxed)
+                            .then_some(Device::Balloon),
+                    )
                     .collect(),
             },
             limits: Limits::default(),
-            base: None,
             start: Start::Incoming,
             layers: vec![LayerName(name.into())],
             disk_bytes: self.disk,
@@ -294,7 +311,6 @@ impl Host {
         stream: &str,
     ) -> anyhow::Result<Machine> {
         let expected = Expected {
-            base: captured.base.clone(),
             layers: captured.layers.clone(),
             hardware: captured.hardware.clone(),
         };
@@ -332,8 +348,9 @@ impl Host {
         let reference = StreamRef {
             name: StreamName(stream.into()),
             checksum: captured.stream_checksum,
+            base: captured.memory[0].0.clone(),
         };
-        Ok(CheckedStream::check(&self.engine.layout, reference).await?)
+        Ok(CheckedStream::check(&self.engine.bases, reference).await?)
     }
 
     /// Starts a process that waits for a stream.
@@ -344,7 +361,6 @@ impl Host {
         shape: impl Into<Shape>,
     ) -> anyhow::Result<Machine> {
         let mut launch = self.launch(name, shape.into());
-        launch.base = Some(with.base.clone());
         launch.layers = std::iter::once(LayerName(name.into()))
             .chain(with.layers.clone())
             .collect();
@@ -414,6 +430,7 @@ pub async fn merge(
                 *name += 1;
                 machine.copy_early(BaseName(format!("early{name}"))).await?;
             }
+            Ok(Happened::FreeSealed) => machine.free_sealed_pages().await?,
             Ok(Happened::StoodStill) => {}
             Ok(Happened::Ended(ending)) => anyhow::bail!("the machine ended: {ending:?}"),
             Err(_) if until.is_some() => return Ok(steps),

@@ -20,6 +20,16 @@ const ENVIRONMENT: [&str; 2] = [
     "LD_PRELOAD=run/write_tracking.so",
 ];
 
+fn is_expected(variable: &str) -> bool {
+    ENVIRONMENT.contains(&variable) || variable.starts_with("FP_MEMORY=")
+}
+
+/// Whether a descriptor leads to a guest's shared memory: a file without a name in a file system that is not mounted.
+fn is_shared_memory(path: &Path) -> bool {
+    let text = path.to_string_lossy();
+    text.starts_with("/#") && text.ends_with(" (deleted)")
+}
+
 /// Checks that the probe started with exactly what the agent gives to QEMU.
 pub(super) fn check_start(node: &ProbedNode, report: &Report) -> anyhow::Result<()> {
     ensure!(
@@ -28,10 +38,7 @@ pub(super) fn check_start(node: &ProbedNode, report: &Report) -> anyhow::Result<
         report.directory.display()
     );
     ensure!(
-        report
-            .environment
-            .iter()
-            .all(|one| ENVIRONMENT.contains(&one.as_str())),
+        report.environment.iter().all(|one| is_expected(one)),
         "the probe's environment is {:?}",
         report.environment
     );
@@ -40,8 +47,9 @@ pub(super) fn check_start(node: &ProbedNode, report: &Report) -> anyhow::Result<
         let fits = match fd {
             0 => path == Path::new("/dev/null"),
             1 | 2 => *path == log,
-            // Listening sockets for the agent: control, console and port.
-            3..=5 => path.to_string_lossy().starts_with("socket:["),
+            // Listening sockets for the agent: control, console, port and memory.
+            3..=6 => path.to_string_lossy().starts_with("socket:["),
+            7 => is_shared_memory(path),
             // Opened by the preloaded library.
             _ => path == Path::new("anon_inode:[userfaultfd]"),
         };
@@ -97,9 +105,7 @@ pub(super) fn check_confined(node: &ProbedNode, vm: &str) -> anyhow::Result<()> 
     let environment = fs::read(proc.join("environ"))?;
     let environment = String::from_utf8_lossy(&environment);
     ensure!(
-        environment
-            .split_terminator('\0')
-            .all(|one| ENVIRONMENT.contains(&one)),
+        environment.split_terminator('\0').all(is_expected),
         "{environment:?}"
     );
     ensure!(fs::read_link(proc.join("cwd"))? == node.data());
@@ -125,12 +131,16 @@ pub(super) fn check_confined(node: &ProbedNode, vm: &str) -> anyhow::Result<()> 
             .iter()
             .map(|image| node.data().join(format!("images/{image}"))),
     );
-    own.extend(
-        record
-            .base
-            .iter()
-            .map(|base| node.data().join(format!("bases/{base}"))),
-    );
+    // The process can no longer write to memory that a snapshot has.
+    if let (Some(_), Some(number)) = (&record.sealed_as, qemu::preload::shared_descriptor(pid)?) {
+        let about = fs::read_to_string(proc.join(format!("fdinfo/{number}")))?;
+        ensure!(status_field(&about, "flags")[0].ends_with('0'), "{about}");
+        ensure!(
+            !fs::read_to_string(proc.join("maps"))?
+                .lines()
+                .any(|line| line.contains(" rw-s ") && line.contains("/#"))
+        );
+    }
     let files_of_agent = open_files(agent)?;
     for path in open_files(pid)? {
         let text = path.to_string_lossy();
@@ -142,7 +152,10 @@ pub(super) fn check_confined(node: &ProbedNode, vm: &str) -> anyhow::Result<()> 
         } else if !text.starts_with("anon_inode:") && path != Path::new("/dev/null") {
             // A fork's folder may have been renamed after its process started, so its log has another path.
             let is_log = path.file_name().is_some_and(|name| name == "qemu.log");
-            ensure!(own.contains(&path) || is_log, "{vm} has {text} open");
+            ensure!(
+                own.contains(&path) || is_log || is_shared_memory(&path),
+                "{vm} has {text} open"
+            );
         }
     }
     Ok(())

@@ -5,6 +5,7 @@ use std::{fs, time::Duration};
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, PATIENCE, signal},
+    memory::{self, MIB},
     requests::Request,
     soundness::Acknowledged,
     wait_for,
@@ -28,9 +29,60 @@ fn a_capture_survives_a_kill_at_each_step() -> anyhow::Result<()> {
 }
 
 #[test]
+fn a_copy_of_anonymous_memory_survives_a_kill_at_each_step() -> anyhow::Result<()> {
+    // Guests whose pages may be merged have anonymous memory.
+    Node::start_with("auto", &failpoints_of(&[Trigger::FirstCopy])?).map(drop)
+}
+
+#[test]
+fn memory_layers_survive_a_kill_at_each_step() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    restart_with_failpoints(cluster.node_mut(1))?;
+    cluster.wait_online(1)?;
+    harness::guests::boot(&cluster, 1, &[("parent", &[])])?;
+    let survive = |cluster: &mut Cluster, name: &str, args: &[&str]| {
+        cluster.node(1).arm(name, KILL)?;
+        let request = Request::begin(cluster, 1, args);
+        wait_killed(cluster, 1, name)?;
+        restart(cluster)?;
+        request
+            .answer()?
+            .success()
+            .with_context(|| format!("killed at {name}"))
+    };
+    memory::write(&cluster, "parent", "a", 8)?;
+    memory::snapshot(&cluster, "parent", "first")?;
+    for name in failpoints_of(&[Trigger::Layer])? {
+        let (expected, before) = (
+            memory::write(&cluster, "parent", "a", 8)?,
+            memory::stored(&cluster, 1)?,
+        );
+        survive(
+            &mut cluster,
+            &name,
+            &["snapshot", "create", "parent", "made"],
+        )?;
+        // The new agent does not know what was written, and still stores only what changed.
+        memory::wait_stored(&cluster, 1, before + 23 * MIB)?;
+        memory::check(&cluster, 1, "made", &expected)?;
+        cluster.node(1).fp(&["snapshot", "rm", "made"])?.success()?;
+    }
+    for name in failpoints_of(&[Trigger::Trim])? {
+        let expected = memory::write(&cluster, "parent", "a", 8)?;
+        memory::snapshot(&cluster, "parent", "last")?;
+        let before = memory::stored(&cluster, 1)?;
+        survive(&mut cluster, &name, &["snapshot", "rm", "first"])?;
+        memory::wait_stored(&cluster, 1, before - 8 * MIB)?;
+        memory::check(&cluster, 1, "last", &expected)?;
+    }
+    Ok(())
+}
+
+#[test]
 fn an_early_memory_copy_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
     cluster.import("tiny", "")?;
+    cluster.node_mut(1).set_options(&["--merge-memory", "auto"]);
     restart_with_failpoints(cluster.node_mut(1))?;
     cluster.wait_online(1)?;
     let bases = cluster.node(1).data.join("bases");

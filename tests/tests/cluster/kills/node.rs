@@ -23,6 +23,11 @@ pub(super) struct Node {
 impl Node {
     /// Starts the node. During the parent's first capture, kills the agent at each failpoint in `first`.
     pub(super) fn start(first: &[String]) -> anyhow::Result<Self> {
+        Self::start_with("off", first)
+    }
+
+    /// Like [`Node::start`], with this value of `--merge-memory`.
+    pub(super) fn start_with(merge_memory: &str, first: &[String]) -> anyhow::Result<Self> {
         let mut cluster = Cluster::start(1)?;
         cluster.import_minimal("fp.pulse")?;
         let boot = cluster.folder().join("boot");
@@ -36,6 +41,8 @@ impl Node {
             "0",
             "--copy-early",
             "off",
+            "--merge-memory",
+            merge_memory,
             "--host-boot-file",
             &boot,
         ];

@@ -72,12 +72,12 @@ impl Run {
             .await?;
         self.note("its snapshot is here");
         failpoint::reached("move.moment-here");
+        let (hypervisor, parts) = (&self.hypervisor, Parts::of(&self.hypervisor, content)?);
         let starting = received
             .waiting
             .take()
-            .map(|handle| self.shape(vm, content, handle));
+            .map(|handle| self.shape(vm, parts.clone(), handle));
         let child = self.child(vm);
-        let (hypervisor, parts) = (&self.hypervisor, Parts::of(content));
         let stream = check(hypervisor, names::stream(content));
         let loading = load_child(hypervisor, &child, hardware, &parts, stream, starting);
         let (loaded, synced) = tokio::join!(loading, hypervisor.storage.layers_on_disk(goods));
@@ -135,11 +135,9 @@ impl Run {
         Ok(handle)
     }
 
-    /// Gives the waiting process its memory and disk. It then waits for its stream.
-    fn shape(&self, vm: &Vm, content: &Content, handle: VmHandle) -> Starting {
-        let parts = Parts::of(content);
+    /// Gives the waiting process its disk. It then waits for its stream.
+    fn shape(&self, vm: &Vm, parts: Parts, handle: VmHandle) -> Starting {
         let shape = Shape {
-            base: parts.base.clone(),
             below: parts.layers.clone(),
             disk_bytes: vm.spec.disk_bytes,
         };

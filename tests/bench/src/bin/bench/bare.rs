@@ -30,6 +30,23 @@ pub struct Qemu {
     session: Session,
 }
 
+/// Returns the path of the base of the child with the process id `pid`. Its snapshot must have no memory layers.
+fn base_of(pid: u64, data: &Path) -> anyhow::Result<PathBuf> {
+    for vm in fs::read_dir(data.join("vms"))? {
+        // The folder of a prepared fork may be renamed meanwhile.
+        let Ok(record) = fs::read(vm?.path().join("vm.json")) else {
+            continue;
+        };
+        let record: Value = serde_json::from_slice(&record)?;
+        if record["process"]["pid"] == pid {
+            return Ok(data
+                .join("bases")
+                .join(record["base"].as_str().context("the child has no base")?));
+        }
+    }
+    anyhow::bail!("no VM has the process {pid}")
+}
+
 impl Bare {
     /// Copies the arguments of a running child with the process id `pid`. Character devices become files and sockets in
     /// `folder`, because the child's descriptors are not available.
@@ -58,6 +75,16 @@ impl Bare {
                         }
                         _ => format!("null,{id}"),
                     });
+                }
+                // Without the preloaded library, QEMU maps the base itself.
+                "-object" => {
+                    let mut memory: Value =
+                        serde_json::from_str(rest.next().context("an object without a value")?)?;
+                    memory["qom-type"] = json!("memory-backend-file");
+                    memory["mem-path"] = json!(base_of(pid, data)?);
+                    (memory["readonly"], memory["rom"]) = (json!(true), json!("off"));
+                    memory["share"] = json!(false);
+                    arguments.extend([option.to_owned(), memory.to_string()]);
                 }
                 // Copies the child's newest layer, because the child has it open. The other layers are read-only and
                 // are shared.

@@ -1,0 +1,244 @@
+/* Preloaded into QEMU: changes what the guest's main memory is mapped from. QEMU itself sees only anonymous memory, so
+ * it has no descriptor with which it could change a file of a snapshot. src/preload.rs is the agent's side.
+ *
+ * FP_MEMORY is "BYTES SOCKET SHARED": the size of the memory, a listening socket for the agent's requests, and a file
+ * that the guest uses as shared memory, or -1. */
+#define _GNU_SOURCE
+#include <errno.h>
+#include <fcntl.h>
+#include <poll.h>
+#include <pthread.h>
+#include <signal.h>
+#include <stdint.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+#define PAGE 4096ul
+/* The unit in which guests report free memory. */
+#define BLOCK (2ul << 20)
+/* The most descriptors that one message can carry (SCM_MAX_FD). */
+#define MAX_FILES 253
+#define NO_FILE UINT32_MAX
+
+enum operation { STATUS, TAKE_STATUS, MAP, SEAL };
+/* The state of a block. TAKE_STATUS removes NEWLY_FREED. */
+enum { FREED = 1, NEWLY_FREED = 2, HAS_FILE = 4 };
+
+/* Followed by `extents` extents. */
+struct request { uint32_t operation, extents; };
+struct extent { uint32_t page, pages, file, file_page; };
+/* For STATUS and TAKE_STATUS, followed by the state of each block. */
+struct answer { int32_t error, is_shared; };
+
+static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
+static char *memory;
+static size_t size, block_count;
+static unsigned char *blocks;
+static int listener, shared_file, is_shared;
+
+static int advise(void *address, size_t length, int advice)
+{
+    return syscall(SYS_madvise, address, length, advice);
+}
+
+/* Replaces a part of the memory: by a part of `file`, or by zeros if `file` is -1. Returns an error number. */
+static int replace(size_t at, size_t length, int sharing, int file, off_t offset)
+{
+    int flags = sharing | MAP_FIXED | MAP_NORESERVE | (file < 0 ? MAP_ANONYMOUS : 0);
+    if (mmap(memory + at, length, PROT_READ | PROT_WRITE, flags, file, offset) == MAP_FAILED)
+        return errno;
+    /* Not for files on disk: Linux would then read 4 MiB around each page that the guest accesses. */
+    if (file < 0 || file == shared_file)
+        advise(memory + at, length, MADV_HUGEPAGE);
+    size_t end = at + length;
+    for (size_t block = at / BLOCK; block * BLOCK < end; block++) {
+        if (file >= 0)
+            blocks[block] |= HAS_FILE;
+        else if (block * BLOCK >= at && (block + 1) * BLOCK <= end)
+            blocks[block] &= ~HAS_FILE;
+    }
+    return 0;
+}
+
+static int replace_extent(const struct extent *extent, const int *files, size_t file_count)
+{
+    size_t at = extent->page * PAGE, length = extent->pages * PAGE;
+    if (at + length > size || (extent->file != NO_FILE && extent->file >= file_count))
+        return EINVAL;
+    int file = extent->file == NO_FILE ? -1 : files[extent->file];
+    return replace(at, length, MAP_PRIVATE, file, (off_t)extent->file_page * PAGE);
+}
+
+/* Maps the extents of a snapshot. All other memory is zero. */
+static int map(const struct extent *extents, size_t count, const int *files, size_t file_count)
+{
+    int error = is_shared ? EINVAL : advise(memory, size, MADV_DONTNEED) ? errno : 0;
+    for (size_t i = 0; i < count && !error; i++)
+        error = replace_extent(&extents[i], files, file_count);
+    return error;
+}
+
+/* Maps the shared file privately, so that it never changes again. `file` is the same file, open for reading. `holes`
+ * become anonymous memory, since any access to a hole would add a page to the file.
+ *
+ * The old page tables are moved to `aside`, which has room for an aligned copy of the memory. Taking them down in place
+ * would take 50 ms per GiB of small pages, while the guest is paused. */
+static int seal(const struct extent *holes, size_t count, int file, char *aside)
+{
+    if (!is_shared)
+        return EINVAL;
+    /* If this fails, as before Linux 5.13, the page tables are taken down in place. */
+    if (aside != MAP_FAILED)
+        mremap(memory, size, size, MREMAP_MAYMOVE | MREMAP_FIXED | MREMAP_DONTUNMAP,
+               aside + BLOCK - (uintptr_t)aside % BLOCK);
+    /* This closes the only descriptor with which the process could write to the file. */
+    if (dup3(file, shared_file, O_CLOEXEC) < 0)
+        return errno;
+    int error = replace(0, size, MAP_PRIVATE, shared_file, 0);
+    is_shared = error != 0;
+    for (size_t i = 0; i < count && !error; i++)
+        error = replace_extent(&holes[i], NULL, 0);
+    return error;
+}
+
+/* Returns memory to the host that the guest has reported as free. It reads as zeros afterwards. */
+static int give_back(size_t at, size_t length)
+{
+    if (is_shared)
+        return advise(memory + at, length, MADV_REMOVE) ? errno : 0;
+    for (size_t block = (at + BLOCK - 1) / BLOCK; (block + 1) * BLOCK <= at + length; block++) {
+        /* Where a file is mapped, MADV_DONTNEED would bring its content back. */
+        int error = blocks[block] & HAS_FILE ? replace(block * BLOCK, BLOCK, MAP_PRIVATE, -1, 0)
+                    : advise(memory + block * BLOCK, BLOCK, MADV_DONTNEED) ? errno : 0;
+        if (error)
+            return error;
+        blocks[block] |= FREED | NEWLY_FREED;
+    }
+    return 0;
+}
+
+/* Receives a request with its descriptors. Returns whether it is complete. */
+static int receive(int agent, struct request *request, int *files, size_t *file_count)
+{
+    union { char bytes[CMSG_SPACE(MAX_FILES * sizeof(int))]; struct cmsghdr aligned; } control;
+    struct iovec part = {request, sizeof *request};
+    struct msghdr message = {.msg_iov = &part, .msg_iovlen = 1, .msg_control = &control,
+                             .msg_controllen = sizeof control};
+    ssize_t length = recvmsg(agent, &message, MSG_WAITALL | MSG_CMSG_CLOEXEC);
+    struct cmsghdr *header = length > 0 ? CMSG_FIRSTHDR(&message) : NULL;
+    if (header && header->cmsg_type == SCM_RIGHTS) {
+        *file_count = (header->cmsg_len - CMSG_LEN(0)) / sizeof(int);
+        memcpy(files, CMSG_DATA(header), *file_count * sizeof(int));
+    }
+    return length == sizeof *request;
+}
+
+static void carry_out(int agent, const struct request *request, const struct extent *extents, const int *files,
+                      size_t file_count)
+{
+    int is_status = request->operation == STATUS || request->operation == TAKE_STATUS;
+    size_t length = sizeof(struct answer) + (is_status ? block_count : 0);
+    struct answer *answer = calloc(1, length);
+    if (!answer)
+        return;
+    char *aside = MAP_FAILED;
+    pthread_mutex_lock(&lock);
+    if (is_status) {
+        memcpy(answer + 1, blocks, block_count);
+        for (size_t block = 0; request->operation == TAKE_STATUS && block < block_count; block++)
+            blocks[block] &= ~NEWLY_FREED;
+    } else if (request->operation == MAP) {
+        answer->error = map(extents, request->extents, files, file_count);
+    } else if (request->operation == SEAL && file_count == 1) {
+        aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+        answer->error = seal(extents, request->extents, files[0], aside);
+    } else {
+        answer->error = EINVAL;
+    }
+    answer->is_shared = is_shared;
+    pthread_mutex_unlock(&lock);
+    /* If the agent has ended, the next one asks for the status. */
+    send(agent, answer, length, MSG_NOSIGNAL);
+    free(answer);
+    if (aside != MAP_FAILED) {
+        /* Leaves the processor to the rest of the capture. */
+        usleep(20000);
+        munmap(aside, size + BLOCK);
+    }
+}
+
+/* Answers one request per connection. A request is read completely before it is carried out, so an agent that ends in
+ * the middle changes nothing. */
+static void *serve(void *unused)
+{
+    for (;;) {
+        poll(&(struct pollfd){.fd = listener, .events = POLLIN}, 1, -1);
+        int agent = accept4(listener, NULL, NULL, SOCK_CLOEXEC);
+        if (agent < 0) {
+            usleep(1000);
+            continue;
+        }
+        struct request request;
+        int files[MAX_FILES];
+        size_t file_count = 0;
+        if (receive(agent, &request, files, &file_count)) {
+            ssize_t length = request.extents * sizeof(struct extent);
+            struct extent *extents = malloc(length + 1);
+            if (extents && (!length || recv(agent, extents, length, MSG_WAITALL) == length))
+                carry_out(agent, &request, extents, files, file_count);
+            free(extents);
+        }
+        while (file_count)
+            close(files[--file_count]);
+        close(agent);
+    }
+    return unused;
+}
+
+/* Takes charge of a new block of RAM if it is the main memory. */
+static void notice(char *address, size_t length)
+{
+    const char *settings = getenv("FP_MEMORY");
+    if (!settings || sscanf(settings, "%zu %d %d", &size, &listener, &shared_file) != 3 || length != size)
+        return;
+    memory = address;
+    block_count = (size + BLOCK - 1) / BLOCK;
+    blocks = calloc(block_count, 1);
+    is_shared = shared_file >= 0;
+    int error = !blocks ? ENOMEM : is_shared ? replace(0, size, MAP_SHARED, shared_file, 0) : 0;
+
+    /* The thread must not receive QEMU's signals. */
+    sigset_t all, before;
+    sigfillset(&all);
+    pthread_sigmask(SIG_SETMASK, &all, &before);
+    pthread_t thread;
+    if (!error)
+        error = pthread_create(&thread, NULL, serve, NULL);
+    pthread_sigmask(SIG_SETMASK, &before, NULL);
+    if (error) {
+        fprintf(stderr, "cannot set up the guest's memory: %s\n", strerror(error));
+        _exit(1);
+    }
+}
+
+/* QEMU gives the advice MADV_DONTFORK for each block of RAM that it creates (system/physmem.c, ram_block_add), and
+ * MADV_DONTNEED for pages that the balloon device reports as free (ram_block_discard_range). */
+__attribute__((visibility("default"))) int madvise(void *address, size_t length, int advice)
+{
+    if (advice == MADV_DONTFORK && !memory)
+        notice(address, length);
+    size_t at = (uintptr_t)address - (uintptr_t)memory;
+    if (advice != MADV_DONTNEED || !memory || at >= size || length > size - at)
+        return advise(address, length, advice);
+    pthread_mutex_lock(&lock);
+    int error = give_back(at, length);
+    pthread_mutex_unlock(&lock);
+    if (error)
+        errno = error;
+    return error ? -1 : 0;
+}

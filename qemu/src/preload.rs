@@ -1,0 +1,200 @@
+//! Requests to the library that is preloaded into QEMU (`preload/guest_memory.c`): map the files of a snapshot as guest
+//! memory, seal shared memory, and report the memory that the guest has freed.
+//!
+//! All functions block. The answers are untrusted, since a guest may control the process. They affect only the VM's own
+//! snapshots.
+
+use std::{
+    fs::{self, File},
+    io::{self, IoSlice, Read as _, Write as _},
+    mem::MaybeUninit,
+    ops::Range,
+    os::{
+        fd::{AsFd, BorrowedFd, RawFd},
+        unix::net::UnixStream,
+    },
+    time::Duration,
+};
+
+use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
+
+use crate::{
+    layout::VmDir,
+    memory_map::{MAX_FILES, MemoryMap},
+    page_set::push,
+    sys::PAGE,
+};
+
+/// The environment variable with the library's settings.
+pub const VARIABLE: &str = "FP_MEMORY";
+/// Name of the library's socket in the VM's folder.
+pub const SOCKET: &str = "memory";
+/// The unit in which guests report free memory, pages.
+pub const BLOCK_PAGES: u32 = 512;
+
+/// How long the library may take to answer.
+const PATIENCE: Duration = Duration::from_secs(20);
+const NO_FILE: u32 = u32::MAX;
+const FREED: u8 = 1;
+const NEWLY_FREED: u8 = 2;
+
+#[derive(Clone, Copy)]
+enum Operation {
+    Status,
+    TakeStatus,
+    Map,
+    Seal,
+}
+
+/// Returns the value of [`VARIABLE`]. `socket` and `shared` are numbers of descriptors in the QEMU process.
+pub fn settings(memory_bytes: u64, socket: RawFd, shared: Option<RawFd>) -> String {
+    format!("{memory_bytes} {socket} {}", shared.unwrap_or(-1))
+}
+
+/// Returns the number of the descriptor of a process's shared memory. `None` if it was not started with shared memory.
+pub fn shared_descriptor(pid: u32) -> io::Result<Option<RawFd>> {
+    let environment = fs::read(format!("/proc/{pid}/environ"))?;
+    let environment = String::from_utf8_lossy(&environment);
+    let mut variables = environment.split('\0');
+    let settings = variables.find_map(|variable| variable.strip_prefix(VARIABLE));
+    let number = settings.and_then(|settings| settings.rsplit(' ').next()?.parse::<RawFd>().ok());
+    Ok(number.filter(|number| *number >= 0))
+}
+
+/// The state of a guest's memory.
+#[derive(Debug)]
+pub struct Status {
+    /// Whether the guest writes to its shared memory. False once that is sealed.
+    pub is_shared: bool,
+    blocks: Vec<u8>,
+}
+
+impl Status {
+    /// Pages that the guest has freed since its memory was mapped or sealed. It may have used them again.
+    pub fn freed(&self) -> Vec<Range<u32>> {
+        self.pages_with(FREED)
+    }
+
+    /// Pages that the guest has freed since the previous [`Library::take_status`].
+    pub fn newly_freed(&self) -> Vec<Range<u32>> {
+        self.pages_with(NEWLY_FREED)
+    }
+
+    fn pages_with(&self, flag: u8) -> Vec<Range<u32>> {
+        let mut runs = Vec::new();
+        for (block, state) in (0..).zip(&self.blocks) {
+            if state & flag != 0 {
+                push(&mut runs, block * BLOCK_PAGES..(block + 1) * BLOCK_PAGES);
+            }
+        }
+        runs
+    }
+}
+
+/// The library in one QEMU process.
+#[derive(Debug, Clone)]
+pub struct Library {
+    dir: VmDir,
+    pages: u32,
+}
+
+impl Library {
+    /// `dir` is the VM's folder, and `memory_bytes` the size of its memory.
+    pub fn new(dir: VmDir, memory_bytes: u64) -> Self {
+        let pages = (memory_bytes / PAGE as u64) as u32;
+        Self { dir, pages }
+    }
+
+    /// Returns the state of the memory.
+    pub fn status(&self) -> io::Result<Status> {
+        self.read_status(Operation::Status)
+    }
+
+    /// Like [`Self::status`], and starts the list of newly freed pages again.
+    pub fn take_status(&self) -> io::Result<Status> {
+        self.read_status(Operation::TakeStatus)
+    }
+
+    /// Replaces the memory by private mappings. `files` are those of `map`, in its order.
+    pub fn map(&self, map: &MemoryMap, files: &[File]) -> io::Result<()> {
+        let extents = map.extents().iter().filter_map(|extent| {
+            let (source, pages) = (extent.source?, &extent.pages);
+            Some([
+                pages.start,
+                pages.end - pages.start,
+                source.file,
+                source.page,
+            ])
+        });
+        let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
+        self.call(Operation::Map, extents.collect(), &files)
+            .map(drop)
+    }
+
+    /// Turns shared memory into a private mapping of the same file, which then never changes. The guest must be paused.
+    /// `file` is open for reading only. Its `holes` become anonymous memory.
+    pub fn seal(&self, file: &File, holes: &[Range<u32>]) -> io::Result<()> {
+        let holes = holes
+            .iter()
+            .map(|hole| [hole.start, hole.end - hole.start, NO_FILE, 0]);
+        self.call(Operation::Seal, holes.collect(), &[file.as_fd()])
+            .map(drop)
+    }
+
+    fn read_status(&self, operation: Operation) -> io::Result<Status> {
+        let (is_shared, mut socket) = self.call(operation, Vec::new(), &[])?;
+        let mut blocks = vec![0; self.pages.div_ceil(BLOCK_PAGES) as usize];
+        socket.read_exact(&mut blocks)?;
+        // Only whole blocks are freed.
+        blocks.truncate((self.pages / BLOCK_PAGES) as usize);
+        Ok(Status { is_shared, blocks })
+    }
+
+    /// Sends a request. Returns whether the memory is shared, and the connection with the rest of the answer.
+    fn call(
+        &self,
+        operation: Operation,
+        extents: Vec<[u32; 4]>,
+        files: &[BorrowedFd<'_>],
+    ) -> io::Result<(bool, UnixStream)> {
+        let mut socket = UnixStream::connect(self.dir.socket(SOCKET)?.path())?;
+        socket.set_read_timeout(Some(PATIENCE))?;
+        socket.set_write_timeout(Some(PATIENCE))?;
+        let head = [operation as u32, extents.len() as u32];
+        let words = head.iter().chain(extents.as_flattened());
+        let request: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
+
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_FILES))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if !files.is_empty() && !control.push(SendAncillaryMessage::ScmRights(files)) {
+            return Err(io::Error::other("the memory has too many files"));
+        }
+        let sent = sendmsg(
+            &socket,
+            &[IoSlice::new(&request)],
+            &mut control,
+            SendFlags::NOSIGNAL,
+        )?;
+        socket.write_all(&request[sent..])?;
+
+        let mut answer = [[0; 4]; 2];
+        socket
+            .read_exact(answer.as_flattened_mut())
+            .map_err(explain_silence)?;
+        match answer.map(i32::from_ne_bytes) {
+            [0, is_shared] => Ok((is_shared != 0, socket)),
+            [error, _] => Err(io::Error::from_raw_os_error(error)),
+        }
+    }
+}
+
+fn explain_silence(error: io::Error) -> io::Error {
+    match error.kind() {
+        io::ErrorKind::WouldBlock => io::Error::new(
+            io::ErrorKind::TimedOut,
+            "the library that is preloaded into QEMU does not answer; QEMU must be linked dynamically, and the data \
+             directory must not be mounted with noexec",
+        ),
+        _ => error,
+    }
+}

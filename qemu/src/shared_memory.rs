@@ -1,0 +1,120 @@
+//! Memory of booted guests that becomes their first base without a copy.
+//!
+//! Such a guest runs on a shared mapping of a file in a tmpfs. Its first capture *seals* the file: QEMU maps it
+//! privately from then on, and so do the forks. [`crate::bases`] then writes it to disk.
+
+use std::{
+    fs::File,
+    io,
+    ops::Deref,
+    os::{
+        fd::{AsRawFd as _, OwnedFd},
+        unix::fs::{MetadataExt as _, fchown},
+    },
+    thread,
+};
+
+use rustix::{
+    fs::{Mode, OFlags, fchmod, fstatfs, openat},
+    io::Errno,
+    mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount,
+        fsopen,
+    },
+    process::{PidfdGetfdFlags, geteuid, pidfd_getfd},
+};
+
+use crate::{preload, process::Process};
+
+/// A tmpfs with huge pages, which `memfd_create` and `/dev/shm` do not have by default. It is mounted nowhere, and ends
+/// when the last of its files is closed.
+#[derive(Debug)]
+pub struct Tmpfs(OwnedFd);
+
+impl Tmpfs {
+    /// Creates the file system. Needs `CAP_SYS_ADMIN`.
+    pub fn new() -> io::Result<Self> {
+        let options = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
+        // No limit: admission limits the memory of guests.
+        fsconfig_set_string(&options, "size", "0")?;
+        match fsconfig_set_string(&options, "huge", "advise") {
+            // A kernel that refuses this has no huge pages for anonymous memory either.
+            Ok(()) | Err(Errno::INVAL) => {}
+            Err(error) => return Err(error.into()),
+        }
+        fsconfig_create(&options)?;
+        let mount = fsmount(
+            &options,
+            FsMountFlags::FSMOUNT_CLOEXEC,
+            MountAttrFlags::MOUNT_ATTR_NOEXEC,
+        )?;
+        Ok(Self(mount))
+    }
+
+    /// Creates the memory of a guest. `lineage` is the group that may open the file for reading.
+    pub fn create(&self, bytes: u64, lineage: Option<u32>) -> io::Result<File> {
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let file = File::from(openat(&self.0, ".", flags, Mode::empty())?);
+        file.set_len(bytes)?;
+        fchown(&file, None, lineage)?;
+        fchmod(&file, Mode::RUSR | Mode::WUSR | Mode::RGRP)?;
+        Ok(file)
+    }
+}
+
+/// The shared memory of one guest, open for writing.
+#[derive(Debug)]
+pub struct SharedMemory(File);
+
+impl SharedMemory {
+    /// Opens the shared memory of a process. The process is untrusted, so this checks that the file is one of the
+    /// agent's, with the size `bytes`.
+    pub fn of(process: &Process, bytes: u64) -> io::Result<Self> {
+        let gone = || io::Error::other("the QEMU process does not have its shared memory");
+        let number = preload::shared_descriptor(process.id().pid)?.ok_or_else(gone)?;
+        let theirs = File::from(pidfd_getfd(
+            process.pidfd(),
+            number,
+            PidfdGetfdFlags::empty(),
+        )?);
+        let about = theirs.metadata()?;
+        let is_ours = about.is_file() && about.nlink() == 0 && about.uid() == geteuid().as_raw();
+        if !is_ours || about.len() != bytes || fstatfs(&theirs)?.f_type != libc::TMPFS_MAGIC {
+            return Err(gone());
+        }
+        Ok(Self(
+            File::options().read(true).write(true).open(path(&theirs))?,
+        ))
+    }
+
+    /// Opens the file again, for reading only.
+    pub fn reader(&self) -> io::Result<File> {
+        File::open(path(&self.0))
+    }
+}
+
+impl Deref for SharedMemory {
+    type Target = File;
+
+    fn deref(&self) -> &File {
+        &self.0
+    }
+}
+
+impl Drop for SharedMemory {
+    fn drop(&mut self) {
+        // Closing the last descriptor frees the memory, which must not block the async runtime. If there is no
+        // descriptor or thread for that, the file is closed here.
+        if let Ok(last) = self.0.try_clone()
+            && let Ok(nothing) = File::open("/dev/null")
+        {
+            self.0 = nothing;
+            drop(thread::Builder::new().spawn(move || drop(last)));
+        }
+    }
+}
+
+/// A path by which this process can open or link an open file.
+pub(crate) fn path(file: &File) -> String {
+    format!("/proc/self/fd/{}", file.as_raw_fd())
+}
