@@ -146,7 +146,7 @@ impl Layout {
         let mut groups = BTreeSet::new();
         for folder in [self.bases(), self.streams(), self.layers()] {
             for entry in fs::read_dir(folder)? {
-                match fs::metadata(entry?.path()) {
+                match entry?.metadata() {
                     Ok(file) => drop(groups.insert(file.gid())),
                     // The file was removed during the listing.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}

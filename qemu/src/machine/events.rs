@@ -52,7 +52,7 @@ impl Machine {
                     return Happened::Merge;
                 }
                 () = sleep_until(self.early.look_at), if self.early.is_watching() => self.look_for_early_base(),
-                () = sleep_until(self.free_sealed_at), if is_sealed => return Happened::FreeSealed,
+                () = sleep_until(self.freeing.look_at), if is_sealed => return Happened::FreeSealed,
                 Some(turn) = next_turn(early_turns) => self.early.begin(turn),
                 () = std::future::ready(()), if copying => return Happened::CopyEarly,
             }

@@ -13,7 +13,6 @@ use super::{Machine, MachineError, in_thread, log_tail, system};
 use crate::{
     checksum::CheckedStream,
     disk, failpoint, layout,
-    machine::capture::Early,
     names::{LayerName, VmName},
     oom,
     qmp::{
@@ -107,7 +106,6 @@ impl Machine {
         self.record.base = Some(stream.base.clone());
         self.record.delta_base = Some(stream.base.clone());
         self.record.mapped = stream.map.clone();
-        self.early = Early::new(None, &self.record);
         let map = self
             .record
             .builds_on()

@@ -39,7 +39,7 @@ use crate::{
     groups::Groups,
     layout::{Layout, VmDir},
     machine::{
-        capture::{Early, EarlyBases, Prepared},
+        capture::{Early, EarlyBases, Freeing, Prepared},
         merge::Merging,
     },
     memory::{MainMemory, Memory, Tracking},
@@ -205,8 +205,8 @@ pub struct Machine {
     pub(crate) memory: Option<Arc<Mutex<Memory>>>,
     /// The memory that the guest was booted on, once it was needed.
     pub(crate) shared_memory: Option<Arc<SharedMemory>>,
-    /// Time of the next search for unused pages of that memory.
-    pub(crate) free_sealed_at: Instant,
+    /// When to search that memory for unused pages.
+    pub(crate) freeing: Freeing,
     /// An overlay that is open in QEMU but not in use yet.
     pub(crate) spare: Option<LayerName>,
     /// Size of the disk, bytes. `None` if QEMU must be asked.

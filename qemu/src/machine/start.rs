@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tokio::{sync::mpsc, time::Instant};
+use tokio::sync::mpsc;
 
 use super::{
     Engine, Machine, MachineError, block_nodes, denied, in_thread, initrd, load::activate_disk,
@@ -21,7 +21,10 @@ use crate::{
     hardware::{Accelerator, Hardware},
     kvm,
     layout::{self, VmDir},
-    machine::{capture::Early, merge::Merging},
+    machine::{
+        capture::{Early, Freeing},
+        merge::Merging,
+    },
     memory::Tracking,
     names::{LayerName, VmName},
     oom,
@@ -177,6 +180,10 @@ impl Machine {
                 supports: program.supports,
                 known_disk_bytes: launch.new_layer.then_some(launch.disk_bytes),
                 kernel_ran: !matches!(launch.start, Start::Boot { .. }),
+                early: Early::new(
+                    engine.early_bases.as_ref().filter(|_| launch.start.boots()),
+                    &record,
+                ),
                 ..Self::of(engine, dir, record, process, session, group)
             }),
             Err(error) => {
@@ -289,7 +296,6 @@ impl Machine {
         (console, port, (qmp, events)): Session,
         group: Option<PathBuf>,
     ) -> Self {
-        // Also true for a fork until it is loaded.
         let is_booted = record.base.is_none();
         let early = Early::new(engine.early_bases.as_ref(), &record);
         Self {
@@ -307,7 +313,7 @@ impl Machine {
             prepared: None,
             early,
             shared_memory: None,
-            free_sealed_at: Instant::now(),
+            freeing: Freeing::default(),
             merging: Merging::default(),
             console,
             port,

@@ -46,7 +46,7 @@ use crate::{
     names::{BaseName, LayerName, StreamName},
 };
 
-pub(crate) use self::early::Early;
+pub(crate) use self::{early::Early, seal::Freeing};
 pub use self::{
     early::EarlyBases,
     errors::CaptureError,

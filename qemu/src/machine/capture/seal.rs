@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{CaptureError, blocking, draft::large_holes, lock, memory, write};
 use crate::{
-    failpoint,
+    failpoint, host,
     machine::Machine,
     memory::Memory,
     memory_map::MemoryMap,
@@ -16,14 +16,33 @@ use crate::{
     preload::Library,
     shared_memory::SharedMemory,
     sparse,
+    sys::PAGE,
 };
 
 /// Pages of sealed memory are freed when there are this many, and at least a sixteenth of it: 32 MiB. Later forks then
 /// share their pages with each other, but no longer with this VM.
 const WORTH_FREEING: usize = 8192;
 
-/// Time between two searches for such pages. A search takes 10 ms per GiB in use.
+/// Time between two looks for such pages.
 const FREEING_INTERVAL: Duration = Duration::from_secs(20);
+
+/// When to search a machine's sealed memory for unused pages.
+#[derive(Debug)]
+pub(crate) struct Freeing {
+    pub(crate) look_at: Instant,
+    /// The process's private and freed pages at the last search that left nothing to do. A search takes 10 ms per GiB in
+    /// use, so the next one waits until they have changed.
+    settled: [usize; 2],
+}
+
+impl Default for Freeing {
+    fn default() -> Self {
+        Self {
+            look_at: Instant::now(),
+            settled: [0; 2],
+        }
+    }
+}
 
 /// Shared memory that is sealed during the pause.
 #[derive(Debug)]
@@ -89,7 +108,7 @@ impl Machine {
 
     /// Returns pages of the sealed memory to the host that the guest has overwritten or freed, if there are many.
     pub async fn free_sealed_pages(&mut self) -> Result<(), CaptureError> {
-        self.free_sealed_at = Instant::now() + FREEING_INTERVAL;
+        self.freeing.look_at = Instant::now() + FREEING_INTERVAL;
         let base = self.record.sealed_as.clone();
         let Some(base) = base.filter(|base| !self.engine.bases.is_in_memory(base)) else {
             return Ok(());
@@ -101,18 +120,24 @@ impl Machine {
             self.engine.bases.clone(),
             self.record.memory_pages(),
         );
+        let (pid, settled) = (self.process.id().pid, self.freeing.settled);
         let free = move || {
-            let data = sparse::data(&shared, 0..pages)?;
-            let hidden = [lock(&guest).resident_pages()?, library.status()?.freed()];
-            let unused = PageSet::of(&hidden.concat()).within(&data);
-            if page_count(&unused) >= WORTH_FREEING.max(page_count(&data) / 16)
-                && bases.free_shared(&base, &shared, &unused)?
-            {
-                tracing::debug!(%base, pages = page_count(&unused), "freed pages of sealed memory");
+            let freed = library.status()?.freed();
+            let now = [host::own_memory(pid)? as usize / PAGE, page_count(&freed)];
+            if now[0].abs_diff(settled[0]) + now[1].abs_diff(settled[1]) < WORTH_FREEING / 4 {
+                return Ok(settled);
             }
-            Ok(())
+            let data = sparse::data(&shared, 0..pages)?;
+            let unused =
+                PageSet::of(&[lock(&guest).resident_pages()?, freed].concat()).within(&data);
+            let is_worth = page_count(&unused) >= WORTH_FREEING.max(page_count(&data) / 16);
+            let must_wait = is_worth && !bases.free_shared(&base, &shared, &unused)?;
+            Ok(if must_wait { settled } else { now })
         };
-        blocking(move || free().map_err(memory("free pages of the guest's shared memory"))).await
+        self.freeing.settled =
+            blocking(move || free().map_err(memory("free pages of the guest's shared memory")))
+                .await?;
+        Ok(())
     }
 
     fn open_shared_memory(&mut self) -> Result<Arc<SharedMemory>, CaptureError> {
