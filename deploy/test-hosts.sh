@@ -8,7 +8,7 @@ usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh devices
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh package DEB
-       deploy/test-hosts.sh run SUITE DIR [SECONDS]
+       deploy/test-hosts.sh run SUITE DIR [SECONDS [QEMU_OPTION...]]
 
 Runs tests on hosts with KVM and with other versions of QEMU than this machine has. Needs root. Builds the
 hosts' file systems in .local/hosts when they are first needed, from the mirror that this machine uses.
@@ -26,7 +26,8 @@ Commands:
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
            and KVM, and upgrades it while VMs run. Takes ten minutes
   run      runs DIR/run.sh in an emulated host with this SUITE of Debian, such as trixie. A copy of DIR is
-           mounted there at /in. Exits with the script's exit code, or with 124 after SECONDS (default: 1200)
+           mounted there at /in. Exits with the script's exit code, or with 124 after SECONDS (default: 1200).
+           QEMU_OPTIONs are added to the command line of the emulated host
 
 Environment:
   FPAGENT   the agent's program to test (default: target/debug/fpagent, brought up to date)
@@ -52,6 +53,8 @@ make_root() { # NAME
     local -a sources
     case "$name" in noble | systemd | older) suite=trixie ;; esac
     [ "$name" != systemd ] || more=,systemd-sysv,udev,dbus
+    # For `deploy/bench.sh kvm`. microsandbox does not start without certificates.
+    [ "$name" != trixie ] || more=,python3,ca-certificates
     stamp=$({ declare -f make_root make_disk && cat "$repo"/deploy/host/*; } | sha256sum)
     [ "$(cat "$hosts/$name/.stamp" 2>/dev/null)" != "$stamp" ] || return 0
     say "making a host with $name's QEMU"
@@ -128,7 +131,7 @@ make_disk() { # NAME
 emulate() { # NAME FOLDER SECONDS [QEMU_OPTION...]
     local home=$hosts/$1 log=$work/log status
     rm -f "$work/in.raw"
-    mke2fs -q -t ext4 -m 0 -d "$2" "$work/in.raw" 1G >/dev/null
+    mke2fs -q -t ext4 -m 0 -d "$2" "$work/in.raw" 16G >/dev/null
     timeout "$3" qemu-system-x86_64 -M q35 -accel tcg -cpu max,svm=on,la57=off -smp 1 -m 4G "${@:4}" \
         -nodefaults -nographic -no-reboot -serial stdio -kernel "$home/vmlinuz" -initrd "$home/initrd" \
         -append 'console=ttyS0 loglevel=2 panic=-1 nokaslr mitigations=off intel_iommu=on iommu=pt' \
@@ -191,7 +194,7 @@ if [ "$what" = run ]; then
     [ $# -ge 2 ] || { usage >&2; exit 2; }
     make_root "$1"
     make_disk "$1"
-    emulate "$1" "$2" "${3:-1200}"
+    emulate "$1" "$2" "${3:-1200}" "${@:4}"
     exit
 fi
 
