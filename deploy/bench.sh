@@ -5,7 +5,8 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
-       deploy/bench.sh raft|state|store|planner|hosts|kvm [--quick] [--out DIR]
+       deploy/bench.sh raft|state|store|planner|hosts [--quick] [--out DIR]
+       deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
 
@@ -31,10 +32,12 @@ Commands:
   hosts              measures forks onto other hosts over links of 1 Gbit/s and 100 Mbit/s: onto a host
                      that has no data of the VM yet, and onto one that has its base. Compares them with
                      QEMU's postcopy migration. Uses three agents in network namespaces; about six minutes
-  kvm                compares forks under KVM with those of microsandbox, which is downloaded from PyPI. On a
-                     machine without KVM, both run in an emulated host (deploy/test-hosts.sh), where only
-                     ratios mean anything; about 45 minutes. Without --quick, also writes its table into
-                     docs/benchmarks.md
+  kvm                compares forks and snapshots of a guest that writes to its memory with those of
+                     microsandbox and smolvm, which pip installs in .local/peers. Makes three passes in
+                     changing order, or one with --quick. Needs root. On a machine without KVM, all run in an
+                     emulated host (deploy/test-hosts.sh), where only ratios mean anything; up to 30
+                     minutes a pass. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
+                     products, also writes its tables into docs/benchmarks.md
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
@@ -47,21 +50,37 @@ Options:
   --quick            measure fewer rounds; without a command, this takes about five minutes
   --only WORD        run only the scenarios with WORD in their name or settings. Names: repeated, deep,
                      ready, inside, burst, many, yardstick
+  --only PRODUCTS    with kvm: measure only these of fp (Forky Pig), msb (microsandbox) and smol (smolvm),
+                     separated by commas
   --out DIR          write the results to DIR (default: target/bench)
   --prototypes DIR   also run the prototypes fork_floor.py and tracked_capture.py in DIR
                      (default: ../shared/prototypes, if it exists)
 
 Environment:
   FP_PROFILE         Cargo's profile (default: dist, as in packages)
-  FPAGENT            the agent's program to measure (default: the one that is built)
+  FPAGENT            the agent's program to measure (default: the one that is built). With it, kvm installs no
+                     system packages and builds nothing with Cargo: it uses .local/image/tiny as it is
+  FP_CLOCK           the clock of kvm's emulated host. With `instructions` (default), a second is 10^9
+                     instructions: times depend little on this machine's load, but page faults and VM exits
+                     count too little. With `real`, smolvm exceeds its time limit for a boot
 USAGE
+}
+
+# Adds the products of a comma-separated list to `products`, each only once.
+select_products() { # LIST
+    local names name
+    IFS=, read -ra names <<<"$1"
+    for name in "${names[@]}"; do
+        [[ $name =~ ^(fp|msb|smol)$ ]] || die "there is no product '$name'; choose from fp, msb and smol"
+        [[ " ${products[*]} " == *" $name "* ]] || products+=("$name")
+    done
 }
 
 what=forks
 case ${1:-} in
     raft | state | store | planner | hosts | kvm | failover | http) what=$1; shift ;;
 esac
-out='' prototypes='' arguments=()
+out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
@@ -69,6 +88,7 @@ while [ $# -gt 0 ]; do
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
+        kvm--only) select_products "${2:?--only needs products}"; shift ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
         *) usage >&2; exit 2 ;;
     esac
@@ -87,55 +107,11 @@ build() { # [BENCHMARK]
     say "measuring"
 }
 
-# Downloads microsandbox to DIR, and converts the tiny image for it.
-get_microsandbox() { # DIR
-    local dir=$1 layer config
-    mkdir -p "$dir/root" "$dir/image"
-    pip download --quiet --no-deps --dest "$dir" 'microsandbox==0.7.11'
-    unzip -q "$dir"/*.whl 'microsandbox/_bundled/*' -d "$dir"
-    mv "$dir"/microsandbox/_bundled/{bin,lib} "$dir"
-    (cd "$dir/root" && cpio --extract --quiet --make-directories <"$repo/.local/image/tiny/initrd")
-    # An image of one layer, as `docker save` writes it.
-    tar --create --sort=name --owner=0 --group=0 --file "$dir/image/layer.tar" --directory "$dir/root" .
-    layer=$(sha256sum "$dir/image/layer.tar" | cut -d ' ' -f 1)
-    config='{"architecture":"amd64","os":"linux","config":{"Env":["PATH=/sbin:/usr/sbin:/bin:/usr/bin"],"Cmd":["/bin/sh"]},'
-    config+='"rootfs":{"type":"layers","diff_ids":["sha256:'$layer'"]}}'
-    printf '%s' "$config" >"$dir/image/config.json"
-    printf '[{"Config":"config.json","RepoTags":["tiny:latest"],"Layers":["layer.tar"]}]' >"$dir/image/manifest.json"
-    tar --create --file "$dir/tiny.tar" --directory "$dir/image" manifest.json config.json layer.tar
-    rm -rf "$dir"/{root,image,microsandbox} "$dir"/*.whl
-}
-
 if [ "$what" = kvm ]; then
-    "$repo/deploy/deps.sh" --test
-    hash -r
-    cd "$repo"
-    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
-    build
-    work=$(mktemp -d)
-    trap 'rm -rf "$work"' EXIT
-    get_microsandbox "$work/peer"
-    cp "$fpagent" "$work/fpagent"
-    cp -r "$bench" "$repo/.local/image/tiny" "$work"
-    cp /etc/ssl/certs/ca-certificates.crt "$work/ca.crt"
-    # The benchmark creates its files in a directory whose path is compiled in.
-    { printf 'mkdir -p %q\n' "$(target_dir)/tests" && printf 'exec bash "$(dirname "$0")/compare" %s\n' "${arguments[*]}"; } >"$work/run.sh"
-    cp deploy/host/microsandbox "$work/compare"
-    if [ -e "$out/bench.json" ]; then cp "$out/bench.json" "$work"; fi
-    if has_kvm; then
-        bash "$work/run.sh" | tee "$work/log"
-    else
-        "$repo/deploy/test-hosts.sh" run trixie "$work" 7200 2>&1 | tee "$work/log"
-    fi
-    sed -n 's/^bench-json: //p' "$work/log" >"$out/bench.json.new"
-    [ -s "$out/bench.json.new" ] || die "the comparison did not finish"
-    mv "$out/bench.json.new" "$out/bench.json"
-    say "wrote $out/bench.json"
-    [ "${arguments[*]}" != --quick ] || exit 0
-    sed -n 's/^bench-table: //p' "$work/log" >"$work/table"
-    sed -i -e '/^<!-- bench.sh kvm /,/^<!-- end /{/^<!--/!d}' -e "/^<!-- bench.sh kvm /r $work/table" docs/benchmarks.md
-    say "wrote the table in docs/benchmarks.md"
-    exit
+    passes=3
+    [ ${#arguments[@]} = 0 ] || passes=1
+    [ ${#products[@]} != 0 ] || products=(fp msb smol)
+    exec "$repo/deploy/bench/kvm.sh" "$out" "$passes" "${products[@]}"
 fi
 
 if [ "$what" = http ]; then

@@ -50,7 +50,7 @@ fn processor() -> anyhow::Result<String> {
 }
 
 /// Whether this host is itself emulated by QEMU.
-pub fn is_emulated() -> anyhow::Result<bool> {
+fn is_emulated() -> anyhow::Result<bool> {
     Ok(processor()?.contains("TCG"))
 }
 

@@ -6,7 +6,6 @@
 
 mod bare;
 mod beside_etcd;
-mod beside_microsandbox;
 mod draw;
 mod etcd;
 mod fake_host;
@@ -104,21 +103,6 @@ enum Command {
         #[arg(long)]
         json: PathBuf,
     },
-    /// Compares forks under KVM with those of microsandbox.
-    Kvm {
-        /// Measure fewer rounds, and at most ten copies at once.
-        #[arg(long)]
-        quick: bool,
-        /// Folder with microsandbox's `bin/msb` and `lib`, and the image `tiny.tar`.
-        #[arg(long)]
-        peer: PathBuf,
-        /// Markdown file for the table of results.
-        #[arg(long)]
-        table: PathBuf,
-        /// JSON file for the results. Results of other commands in the file are kept.
-        #[arg(long)]
-        json: PathBuf,
-    },
     /// Draws the results of `run` as SVG.
     Draw {
         /// JSON file with the results.
@@ -156,14 +140,6 @@ fn main() -> anyhow::Result<()> {
         Command::Store { quick, json } => beside(&json, |report| store::run(report, quick)),
         Command::Planner { quick, json } => beside(&json, |report| planner::run(report, quick)),
         Command::Hosts { quick, json } => beside(&json, |report| hosts::run(report, quick)),
-        Command::Kvm {
-            quick,
-            peer,
-            table,
-            json,
-        } => beside(&json, |report| {
-            beside_microsandbox::run(report, quick, &peer, &table)
-        }),
         Command::Draw { from, to } => draw::draw(&load(&from)?, &to),
         Command::Show { from } => {
             print!("{}", load(&from)?.table());
