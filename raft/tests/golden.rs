@@ -261,19 +261,26 @@ fn third_proposals() -> Vec<(String, Proposal)> {
         ..all[0].1.clone()
     };
     all.push(("enable-features".to_owned(), enable));
+    all.extend(samples::memory_layers::proposals());
     all
 }
 
 fn third_outcomes() -> Vec<(String, Outcome)> {
-    [samples::outcomes(), samples::coded_outcomes()].concat()
+    let of_features = vec![samples::memory_layers::outcome()];
+    [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_state() -> State {
-    State {
+fn third_states() -> [(String, State); 2] {
+    let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
         ..second_state()
-    }
+    };
+    let layered = samples::memory_layers::added_to(full.clone());
+    [
+        ("full".to_owned(), full),
+        (features::MEMORY_LAYERS.to_owned(), layered),
+    ]
 }
 
 fn third() -> [(&'static str, Records); 3] {
@@ -283,7 +290,7 @@ fn third() -> [(&'static str, Records); 3] {
     let outcomes = third_outcomes()
         .into_iter()
         .map(|(name, one)| (name, codec::encode_outcome(&one, 3)));
-    let states = [("full".to_owned(), codec::encode_state(&third_state()))];
+    let states = third_states().map(|(name, one)| (name, codec::encode_state(&one)));
     [
         ("v3/proposals.hex", proposals.collect()),
         ("v3/outcomes.hex", outcomes.collect()),
@@ -311,7 +318,13 @@ fn the_third_version_is_read_as_it_was_written() {
             "{name}"
         );
     }
-    assert_eq!(codec::decode_state(&states["full"]).unwrap(), third_state());
+    for (name, state) in third_states() {
+        assert_eq!(
+            codec::decode_state(&states[&name]).unwrap(),
+            state,
+            "{name}"
+        );
+    }
 }
 
 #[test]

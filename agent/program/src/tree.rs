@@ -8,6 +8,7 @@ use super::views::{snapshot::SnapshotView, vm::VmView};
 
 /// A VM or a snapshot, with its descendants.
 #[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Branch {
     /// `vm` or `snapshot`.
     pub kind: &'static str,
@@ -25,6 +26,12 @@ pub struct Branch {
     pub deleted: bool,
     /// True for an object of another owner that the caller may not see. All other fields are empty.
     pub hidden: bool,
+    /// Bytes that a snapshot added to the disk. Absent for a VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub added_bytes: Option<u64>,
+    /// Bytes that deleting a snapshot would free. Absent for a VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub freed_bytes: Option<u64>,
     /// The snapshots of a VM, or the VMs of a snapshot, oldest first.
     pub children: Vec<Branch>,
 }
@@ -314,6 +321,8 @@ fn deleted_vm(id: &str, name: &str) -> Branch {
         node: String::new(),
         deleted: true,
         hidden: false,
+        added_bytes: None,
+        freed_bytes: None,
         children: Vec::new(),
     }
 }
@@ -328,6 +337,8 @@ fn snapshot_branch(snapshot: &SnapshotView) -> Branch {
         node: snapshot.nodes.join(","),
         deleted: false,
         hidden: false,
+        added_bytes: Some(snapshot.added_bytes),
+        freed_bytes: Some(snapshot.freed_bytes),
         children: Vec::new(),
     }
 }
@@ -403,9 +414,20 @@ fn title(branch: &Branch) -> String {
     let name: String = name.chars().filter(|c| !c.is_control()).collect();
     match branch.kind {
         _ if branch.hidden => "(hidden)".to_owned(),
-        "snapshot" => format!("@{name}  {}", branch.state),
+        "snapshot" => format!("@{name}  {}{}", branch.state, sizes(branch)),
         _ if branch.deleted => format!("{name}  (deleted)"),
         _ => format!("{name}  {}  {}", branch.state, branch.node),
+    }
+}
+
+/// Describes the sizes of a snapshot. Empty if they are unknown: agents of earlier releases report 0.
+fn sizes(branch: &Branch) -> String {
+    match (branch.added_bytes, branch.freed_bytes) {
+        (Some(added @ 1..), Some(freed)) => {
+            let [added, freed] = [added, freed].map(units::show_size);
+            format!("  added {added}  frees {freed}")
+        }
+        _ => String::new(),
     }
 }
 

@@ -74,6 +74,7 @@ impl OwnerService for Api {
                 disk_bytes: said.disk_bytes,
                 snapshots: said.snapshots,
                 images: said.images,
+                snapshot_bytes: said.snapshot_bytes,
             },
         }
         .into();
@@ -153,6 +154,7 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             disk_bytes: quota.disk_bytes,
             snapshots: quota.snapshots,
             images: quota.images,
+            snapshot_bytes: quota.snapshot_bytes,
         }),
         used: Some(Usage {
             vms: used.vms,
@@ -161,6 +163,7 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             disk_bytes: used.disk_bytes,
             snapshots: used.snapshots,
             images: used.images,
+            snapshot_bytes: state.snapshot_bytes_of(owner),
         }),
     }
 }

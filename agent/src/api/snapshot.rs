@@ -9,7 +9,8 @@ use proto::v1::{
 };
 use raft::state::{
     Actor, Candidate, CreateSnapshot, DeleteSnapshot, Kind, ObjectId, OperationId, Rejection,
-    ReplicateSnapshot, Response as Outcome, SnapshotId, TagSnapshot, WarmSnapshot, names,
+    ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot, WarmSnapshot,
+    names,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -85,8 +86,9 @@ impl SnapshotService for Api {
         let seen = state.snapshots.values();
         let seen = seen.filter(|snapshot| snapshot.ownership.is_seen_by(&by));
         let seen: Vec<_> = seen.cloned().collect();
+        let space = SnapshotSpace::of(&state, seen.iter().map(|one| &**one));
         let shown = move |one: &Arc<_>| {
-            let shown = convert::snapshot(&state, &by, one);
+            let shown = convert::snapshot(&state, &by, &space, one);
             (shown.state() != SnapshotState::Capturing).then_some(shown)
         };
         let part_of = |snapshots| ListSnapshotsResponse { snapshots };
@@ -274,6 +276,7 @@ impl Api {
             .get(&id)
             .filter(|snapshot| snapshot.ownership.is_seen_by(by))
             .ok_or_else(|| not_found(id))?;
-        Ok(convert::snapshot(&state, by, snapshot))
+        let space = SnapshotSpace::of(&state, [&**snapshot]);
+        Ok(convert::snapshot(&state, by, &space, snapshot))
     }
 }

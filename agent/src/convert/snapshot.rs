@@ -3,7 +3,7 @@
 use proto::v1;
 use raft::state::{
     self, Actor, CaptureMode, CaptureReport, Operation, OperationKind, OperationState, Safety,
-    Snapshot, SnapshotId, State,
+    Snapshot, SnapshotId, SnapshotSpace, State,
 };
 
 use crate::convert::{image_name, life, ms, sharing, timestamp};
@@ -55,8 +55,13 @@ pub(super) fn snapshot_id(state: &State, by: &Actor, id: SnapshotId) -> String {
     }
 }
 
-/// Converts a snapshot to a message for `by`.
-pub fn snapshot(state: &State, by: &Actor, snapshot: &Snapshot) -> v1::Snapshot {
+/// Converts a snapshot to a message for `by`. `space` must have been created for this snapshot, or for a list with it.
+pub fn snapshot(
+    state: &State,
+    by: &Actor,
+    space: &SnapshotSpace,
+    snapshot: &Snapshot,
+) -> v1::Snapshot {
     let content = snapshot.content.as_ref();
     let is = match content {
         None => v1::SnapshotState::Capturing,
@@ -94,6 +99,8 @@ pub fn snapshot(state: &State, by: &Actor, snapshot: &Snapshot) -> v1::Snapshot 
         base_bytes: content.map_or(0, |content| content.base_bytes),
         stream_bytes: content.map_or(0, |content| content.stream_bytes),
         layer_bytes: content.map_or(0, |content| content.layer_bytes),
+        added_bytes: content.map_or(0, |content| content.added_bytes()),
+        freed_bytes: space.freed_by(snapshot),
         dependents: state::dependents_of_snapshot(state, by, snapshot.id)
             .iter()
             .map(ToString::to_string)

@@ -30,6 +30,7 @@ mod requests;
 mod response;
 mod shared_map;
 mod sizes;
+mod space;
 mod upgrades;
 mod vms;
 
@@ -54,6 +55,7 @@ pub use quotas::*;
 pub use requests::{RequestRecord, Requests};
 pub use response::*;
 pub use shared_map::SharedMap;
+pub use space::SnapshotSpace;
 pub use vms::Vms;
 
 use crate::version::FIRST;

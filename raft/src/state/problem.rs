@@ -271,6 +271,8 @@ problems! {
     169: OverLimit { resource: Resource, used: u64, allowed: u64, more: u64 } =>
         "{} of {} {} are used, and {} more asked for",
         resource.amount(*used), resource.amount(*allowed), resource.noun(), resource.amount(*more);
+    197: NoSnapshotSpace { used: u64, allowed: u64 } =>
+        "{} of {} of snapshot space are used, and this needs a new snapshot", size(*used), size(*allowed);
 
     // Objects that depend on another one
     170: Dependent { kind: Kind, name: String } => "{kind} {name}";

@@ -1,5 +1,5 @@
 //! Usage and quotas of owners. Usage is counted with each change, so that reading it takes the same time for any number
-//! of objects.
+//! of objects. The exception is the disk space of snapshots, which is computed when it is needed.
 
 use super::{
     model::{Power, State, Vm},
@@ -107,6 +107,8 @@ pub struct Quota {
     pub snapshots: Option<u64>,
     /// See [`Usage::images`].
     pub images: Option<u64>,
+    /// See [`State::snapshot_bytes_of`].
+    pub snapshot_bytes: Option<u64>,
 }
 
 impl Quota {
@@ -119,6 +121,7 @@ impl Quota {
             disk_bytes: said.disk_bytes.or(self.disk_bytes),
             snapshots: said.snapshots.or(self.snapshots),
             images: said.images.or(self.images),
+            snapshot_bytes: said.snapshot_bytes.or(self.snapshot_bytes),
         }
     }
 
@@ -197,7 +200,13 @@ impl State {
         let Some(quota) = self.quotas.get(owner) else {
             return Ok(());
         };
-        let exceeded = quota.exceeded(self.used_by(owner), more);
+        let mut exceeded = quota.exceeded(self.used_by(owner), more);
+        // The size of a capture is not known in advance, so captures are accepted until the limit is reached.
+        if let Some(allowed) = quota.snapshot_bytes.filter(|_| more.snapshots > 0) {
+            let used = self.snapshot_bytes_of(owner);
+            exceeded
+                .extend((used >= allowed).then_some(Problem::NoSnapshotSpace { used, allowed }));
+        }
         match exceeded.is_empty() {
             true => Ok(()),
             false => Err(Rejection::OverQuota {
@@ -209,5 +218,5 @@ impl State {
 }
 
 layouts! {
-    struct Quota { vms, cpus, memory_bytes, disk_bytes, snapshots, images }
+    struct Quota { vms, cpus, memory_bytes, disk_bytes, snapshots, images; 1: snapshot_bytes in "memory-layers" }
 }

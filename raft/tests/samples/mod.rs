@@ -3,6 +3,7 @@
 pub mod attachments;
 mod commands;
 mod gateway;
+pub mod memory_layers;
 mod states;
 
 use raft::state::*;

@@ -432,6 +432,9 @@ fn a_quota_limits_an_owner() -> anyhow::Result<()> {
     let listed = world.json_as("bob", &["quota", "ls"])?;
     assert_eq!(listed["items"].as_array().map(Vec::len), Some(1));
     assert_eq!(listed["items"][0]["owner"], "bob");
+    let space = world.local(&["quota", "set", "ann", "--snapshot-space", "2G"])?;
+    assert_eq!(space["quota"]["snapshotBytes"], 2u64 << 30);
+    assert_eq!(space["quota"]["vms"], 1);
     world.local(&["quota", "rm", "ann"])?;
     world.run_as("ann", &create)?.success()?;
     Ok(())

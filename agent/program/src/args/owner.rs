@@ -83,6 +83,7 @@ pub enum QuotaCommand {
     #[command(after_help = "\
 Examples:
   fpagent quota set ann --vms 20 --memory 16G
+  fpagent quota set ann --snapshot-space 100G
   fpagent quota set ci --images 0")]
     Set(SetArgs),
     /// List the usage and the quotas of all owners.
@@ -141,4 +142,8 @@ pub struct AmountArgs {
     /// Number of images.
     #[arg(long, value_name = "N")]
     pub images: Option<u64>,
+    /// Disk space of all snapshots, such as 100G. When it is used up, VMs can no longer be
+    /// captured; existing snapshots can still be forked.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub snapshot_space: Option<u64>,
 }

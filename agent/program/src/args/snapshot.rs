@@ -54,7 +54,12 @@ Examples:
         change: Change,
     },
     /// List the snapshots that can be forked, and those that were lost.
-    #[command(after_help = "Examples:\n  fpagent snapshot ls -o wide")]
+    #[command(after_help = "\
+Examples:
+  fpagent snapshot ls -o wide
+
+ADDED is the disk space that the snapshot took when it was captured. FREES is what deleting
+only this snapshot would free now. Both are for one copy.")]
     Ls,
     /// Show one snapshot.
     #[command(

@@ -56,6 +56,7 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
                     disk_bytes: amounts.disk,
                     snapshots: amounts.snapshots,
                     images: amounts.images,
+                    snapshot_bytes: amounts.snapshot_space,
                 }),
                 request_id: args.change.id(),
             };

@@ -65,6 +65,20 @@ other  running  host-a
 }
 
 #[test]
+fn a_snapshot_is_drawn_with_its_sizes() {
+    let sized = SnapshotView {
+        added_bytes: 48 << 20,
+        freed_bytes: 2 << 20,
+        ..snapshot("V2", "step", ("V1", "demo"), "")
+    };
+    let forest = Forest::new(&[vm("V1", "demo", ("", ""), "")], &[sized]);
+    assert_eq!(
+        draw(&forest.whole(), Strokes::ASCII),
+        "demo  running  host-a\n`- @step  ready  added 48M  frees 2M\n"
+    );
+}
+
+#[test]
 fn deleted_parents_are_drawn_where_they_were() {
     // demo and demo-2 are deleted. The snapshot of demo-2 stores what demo-2 was forked from.
     let forest = Forest::new(
@@ -156,7 +170,7 @@ fn json_is_nested() {
             "kind": "vm", "id": "V5", "name": "demo-2", "owner": "", "state": "running", "node": "host-a", "deleted": false, "hidden": false,
             "children": [{
                 "kind": "snapshot", "id": "V6", "name": "", "owner": "", "state": "ready", "node": "host-a", "deleted": false,
-                "hidden": false,
+                "hidden": false, "addedBytes": 0, "freedBytes": 0,
                 "children": [{
                     "kind": "vm", "id": "V7", "name": "grandchild", "owner": "", "state": "running", "node": "host-a",
                     "deleted": false, "hidden": false, "children": []

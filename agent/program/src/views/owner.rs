@@ -45,6 +45,7 @@ pub struct AmountsView {
     pub disk_bytes: Option<u64>,
     pub snapshots: Option<u64>,
     pub images: Option<u64>,
+    pub snapshot_bytes: Option<u64>,
 }
 
 impl From<v1::Quota> for AmountsView {
@@ -56,6 +57,7 @@ impl From<v1::Quota> for AmountsView {
             disk_bytes: quota.disk_bytes,
             snapshots: quota.snapshots,
             images: quota.images,
+            snapshot_bytes: quota.snapshot_bytes,
         }
     }
 }
@@ -69,6 +71,7 @@ impl From<v1::Usage> for AmountsView {
             disk_bytes: Some(used.disk_bytes),
             snapshots: Some(used.snapshots),
             images: Some(used.images),
+            snapshot_bytes: Some(used.snapshot_bytes),
         }
     }
 }
@@ -103,6 +106,7 @@ impl Row for QuotaView {
             "DISK",
             "SNAPSHOTS",
             "IMAGES",
+            "SNAPSHOT SPACE",
         ]
     }
 
@@ -124,6 +128,7 @@ impl Row for QuotaView {
             of(used.disk_bytes, quota.disk_bytes, units::show_size),
             of(used.snapshots, quota.snapshots, number),
             of(used.images, quota.images, number),
+            of(used.snapshot_bytes, quota.snapshot_bytes, units::show_size),
         ]
     }
 }
@@ -139,20 +144,31 @@ mod tests {
             quota: Some(v1::Quota {
                 vms: Some(3),
                 memory_bytes: Some(1 << 30),
+                snapshot_bytes: Some(2 << 30),
                 ..Default::default()
             }),
             used: Some(v1::Usage {
                 vms: 2,
                 memory_bytes: 512 << 20,
                 images: 1,
+                snapshot_bytes: 48 << 20,
                 ..Default::default()
             }),
         });
         assert_eq!(
             view.cells(false),
-            ["ann", "2 of 3", "0", "512M of 1G", "0", "0", "1"]
+            [
+                "ann",
+                "2 of 3",
+                "0",
+                "512M of 1G",
+                "0",
+                "0",
+                "1",
+                "48M of 2G"
+            ]
         );
-        assert_eq!(QuotaView::header(false).len(), 7);
+        assert_eq!(QuotaView::header(false).len(), 8);
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["quota"]["cpus"], serde_json::Value::Null);
         assert_eq!(json["used"]["vms"], 2);

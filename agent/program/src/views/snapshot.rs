@@ -31,6 +31,8 @@ pub struct SnapshotView {
     pub base_bytes: u64,
     pub stream_bytes: u64,
     pub layer_bytes: u64,
+    pub added_bytes: u64,
+    pub freed_bytes: u64,
     pub dependents: Vec<String>,
     pub image: String,
     pub qemu_version: String,
@@ -92,6 +94,8 @@ impl From<v1::Snapshot> for SnapshotView {
             base_bytes: snapshot.base_bytes,
             stream_bytes: snapshot.stream_bytes,
             layer_bytes: snapshot.layer_bytes,
+            added_bytes: snapshot.added_bytes,
+            freed_bytes: snapshot.freed_bytes,
             dependents: snapshot.dependents,
             image: snapshot.image,
             qemu_version: snapshot.qemu_version,
@@ -162,6 +166,7 @@ impl Row for SnapshotView {
                 "BASE", "STREAM", "LAYER", "PAUSE", "PARENT", "IMAGE", "QEMU", "WARM", "KEPT",
             ]);
         }
+        header.extend(["ADDED", "FREES"]);
         header
     }
 
@@ -191,6 +196,7 @@ impl Row for SnapshotView {
                 kept(self.expires_at, &self.lease),
             ]);
         }
+        cells.extend([self.added_bytes, self.freed_bytes].map(units::show_size));
         cells
     }
 }

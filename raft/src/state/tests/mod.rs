@@ -27,6 +27,7 @@ mod resting;
 mod samples;
 mod schedule;
 mod serving;
+mod space;
 mod told;
 mod upgrades;
 mod vms;

@@ -29,6 +29,8 @@ fn a_snapshot_is_printed() {
         base_bytes: 1,
         stream_bytes: 2,
         layer_bytes: 3,
+        added_bytes: 5,
+        freed_bytes: 4,
         dependents: vec!["demo-1".into()],
         image: "tiny".into(),
         qemu_version: "10.0.2".into(),
@@ -49,7 +51,7 @@ fn a_snapshot_is_printed() {
         &json!({
             "id": "01C", "name": "golden", "owner": "ann", "vmHidden": false, "vm": "01B", "vmName": "demo", "parent": "", "nodes": ["host-b"], "state": "ready", "reason": "",
             "safety": "memory", "createdAt": null, "expiresAt": null, "lease": "01L", "baseBytes": 1, "streamBytes": 2, "layerBytes": 3,
-            "dependents": ["demo-1"], "image": "tiny", "qemuVersion": "10.0.2",
+            "addedBytes": 5, "freedBytes": 4, "dependents": ["demo-1"], "image": "tiny", "qemuVersion": "10.0.2",
             "capture": {"pauseMs": 4.5, "agentPauseMs": 0.0, "aheadMs": 0.0, "stopMs": 0.0, "diskMs": 0.0, "devicesMs": 0.0,
                         "scanMs": 0.0, "copyMs": 0.0, "contMs": 0.0, "writeMs": 0.0, "rounds": 2, "aheadBytes": 0,
                         "pausedBytes": 0, "newBase": false, "mode": "live", "note": ""},
