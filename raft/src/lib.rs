@@ -6,6 +6,7 @@
 //! - [`log`]: persistent Raft log and vote, in sled.
 //! - [`consensus`]: a Raft member with proposals and linearizable reads, for any state machine.
 //! - [`node`]: combines [`consensus`] and [`state`]. The agent uses only this module.
+//! - [`ticks`]: the schedule that the periodic tasks of a process share.
 
 // Unit tests share support files with the integration tests, which refer to this crate as `raft`.
 #[cfg(test)]
@@ -19,5 +20,6 @@ pub mod log;
 pub mod node;
 pub mod records;
 pub mod state;
+pub mod ticks;
 pub mod types;
 pub mod version;

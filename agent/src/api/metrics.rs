@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use client::failure::chain;
 use metrics::gauge;
+use raft::ticks::next_tick;
 
 use crate::{
     metrics::{
@@ -26,7 +27,7 @@ pub async fn keep(node: Arc<Node>) {
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = tokio::time::sleep(PAUSE) => node.metrics.run_upkeep(),
+            () = next_tick(PAUSE) => node.metrics.run_upkeep(),
         }
     }
 }

@@ -7,8 +7,11 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use proto::peer::{Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
-use raft::state::{MoveNode, NodeId};
-use tokio::time::{Instant, sleep, timeout};
+use raft::{
+    state::{MoveNode, NodeId},
+    ticks::next_tick,
+};
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Status};
 use trust::tls::server::PeerRole;
 
@@ -138,12 +141,12 @@ pub async fn renew_leases(node: Arc<Node>) {
             join_all(moved.map(|other| renew_with(&node, other))).await;
         }
         let pause = match node.cluster.clock.is_known() {
-            true => RENEWAL,
+            true => node.cluster.interval(RENEWAL),
             false => RENEWAL_AT_FIRST,
         };
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = sleep(pause) => {}
+            () = next_tick(pause) => {}
         }
     }
 }

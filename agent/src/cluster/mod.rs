@@ -16,6 +16,7 @@ use raft::{
     state::{
         Actor, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Rejection, RequestKey, State,
     },
+    ticks::IDLE_TICK,
 };
 use tokio::{
     sync::OnceCell,
@@ -257,6 +258,16 @@ impl Cluster {
         tokio::select! {
             () = self.cancel.cancelled() => {}
             _ = self.caught_up.get_or_init(caught_up) => {}
+        }
+    }
+
+    /// The interval of a task that serves other nodes or high availability: `usual`, or [`IDLE_TICK`] if the cluster
+    /// has neither.
+    pub fn interval(&self, usual: Duration) -> Duration {
+        let state = self.state();
+        match state.nodes.len() == 1 && state.nodes_with_ha().is_empty() {
+            true => IDLE_TICK,
+            false => usual,
         }
     }
 

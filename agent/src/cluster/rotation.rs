@@ -20,8 +20,9 @@ use raft::{
         Command, Fingerprint, NodeId, NodeTrust, Replacement, ReplacementPhase, ReportTrust,
         SignWithNewAuthority, State,
     },
+    ticks::next_tick,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use trust::{
     TrustError,
@@ -95,7 +96,7 @@ pub async fn run(
             goes_on = news => if !goes_on {
                 return;
             },
-            () = sleep(PAUSE) => {}
+            () = next_tick(PAUSE) => {}
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use raft::state::{ForgetNewcomers, Millis, State};
+use raft::{
+    state::{ForgetNewcomers, Millis, State},
+    ticks::next_tick,
+};
 use tokio::time::Instant;
 
 use crate::node::Node;
@@ -17,7 +20,7 @@ pub async fn forget_late(node: Arc<Node>) {
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = tokio::time::sleep(PAUSE) => {}
+            () = next_tick(PAUSE) => {}
         }
         let leads = node.cluster.raft.status().leader == Some(node.cluster.here());
         if leads && is_one_late(&node.cluster.state(), node.cluster.now()) {

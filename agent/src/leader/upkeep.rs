@@ -3,8 +3,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use raft::state::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, State};
-use tokio::time::{Instant, sleep};
+use raft::{
+    state::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, State},
+    ticks::next_tick,
+};
+use tokio::time::Instant;
 
 use crate::node::Node;
 
@@ -22,7 +25,7 @@ pub async fn run(node: Arc<Node>) {
     loop {
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = sleep(PAUSE) => {}
+            () = next_tick(PAUSE) => {}
         }
         if node.cluster.raft.status().leader != Some(node.cluster.here()) {
             leads_since = None;

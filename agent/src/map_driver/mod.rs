@@ -62,7 +62,8 @@ async fn follow(node: Arc<Node>, calls: Within) {
         let state = Arc::clone(&published.borrow_and_update().view);
         drives.retain(|_, drive| !drive.is_finished());
         // The state at the start of the agent may be outdated: its maps may have another driver by now.
-        if node.cluster.has_caught_up() {
+        let has_caught_up = node.cluster.has_caught_up();
+        if has_caught_up {
             for map in driven_by(&state, node.cluster.here()) {
                 drives.entry(map.id).or_insert_with(|| {
                     let (node, calls) = (Arc::clone(&node), calls.clone());
@@ -73,7 +74,7 @@ async fn follow(node: Arc<Node>, calls: Within) {
         tokio::select! {
             () = node.cancel.cancelled() => break,
             changed = published.changed() => if changed.is_err() { break },
-            () = sleep(PAUSE) => {}
+            () = sleep(PAUSE), if !has_caught_up || !drives.is_empty() => {}
         }
         sleep(PAUSE / 20).await;
     }

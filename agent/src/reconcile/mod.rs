@@ -19,6 +19,7 @@ use std::{
 
 use raft::{
     state::{ReportPorts, ReportSteps, State},
+    ticks::next_tick,
     version::SECOND,
 };
 use tokio::time::sleep;
@@ -34,7 +35,7 @@ use crate::{
     },
 };
 
-/// Minimum pause between two rounds.
+/// Minimum pause after a round that news have caused.
 const PACE: Duration = Duration::from_millis(10);
 /// Interval of rounds without news.
 const TICK: Duration = Duration::from_secs(1);
@@ -127,6 +128,7 @@ fn report_ports(node: &Arc<Node>, state: &State) {
 /// Reconciles until the agent ends.
 pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
+    let mut had_news = true;
     loop {
         let begun = Instant::now();
         let (state, observed) =
@@ -154,12 +156,14 @@ pub async fn run(node: Arc<Node>) {
             .forget_stale(&node.hypervisor, &state)
             .await;
         // Collect further changes for one round. Otherwise, under many writes, each change would cause its own round.
-        sleep(PACE).await;
-        tokio::select! {
-            () = node.cancel.cancelled() => return,
-            changed = published.changed() => if changed.is_err() { return },
-            () = node.wake.notified() => {}
-            () = sleep(TICK) => {}
+        if had_news {
+            sleep(PACE).await;
         }
+        had_news = tokio::select! {
+            () = node.cancel.cancelled() => return,
+            changed = published.changed() => if changed.is_ok() { true } else { return },
+            () = node.wake.notified() => true,
+            () = next_tick(TICK) => false,
+        };
     }
 }

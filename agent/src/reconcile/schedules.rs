@@ -6,8 +6,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use raft::state::{Actor, Millis, OperationId, TakeScheduled, VmId};
-use tokio::time::{Instant, sleep};
+use raft::{
+    state::{Actor, Millis, OperationId, TakeScheduled, VmId},
+    ticks::{IDLE_TICK, next_tick},
+};
+use tokio::time::Instant;
 use ulid::Ulid;
 
 use crate::node::Node;
@@ -27,9 +30,16 @@ const CAPTURE_PATIENCE: Millis = 60_000;
 pub async fn run(node: Arc<Node>) {
     let mut refused: BTreeMap<VmId, Instant> = BTreeMap::new();
     loop {
+        let here = node.cluster.here();
+        let has_schedules = node
+            .cluster
+            .state()
+            .vms
+            .of(here)
+            .any(|vm| vm.schedule.is_some());
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            () = sleep(PAUSE) => {}
+            () = next_tick(if has_schedules { PAUSE } else { IDLE_TICK }) => {}
         }
         // Right after its start, this node's state may be old, and show snapshots as due that were taken long ago.
         if !node.cluster.has_caught_up() {
@@ -38,7 +48,7 @@ pub async fn run(node: Arc<Node>) {
         refused.retain(|_, at| at.elapsed() < REFUSED_PAUSE);
         let state = node.cluster.state();
         let but = refused.keys().copied().collect();
-        for vm in state.snapshots_due(node.cluster.here(), node.cluster.now(), AT_ONCE, &but) {
+        for vm in state.snapshots_due(here, node.cluster.now(), AT_ONCE, &but) {
             if !begin(&node, vm).await {
                 refused.insert(vm, Instant::now());
             }

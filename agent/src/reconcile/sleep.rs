@@ -4,8 +4,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use qemu::process::cpu_time;
-use raft::state::{Actor, CaptureMode, Millis, OperationId, Phase, Power, SuspendVm, Vm, VmId};
-use tokio::time::{Instant, sleep};
+use raft::{
+    state::{Actor, CaptureMode, Millis, OperationId, Phase, Power, SuspendVm, Vm, VmId},
+    ticks::next_tick,
+};
+use tokio::time::Instant;
 use ulid::Ulid;
 
 use crate::node::Node;
@@ -57,7 +60,7 @@ pub async fn run(node: Arc<Node>) {
     node.cluster.catch_up().await;
     let mut watched = BTreeMap::new();
     loop {
-        sleep(PAUSE).await;
+        next_tick(PAUSE).await;
         watched = check(&node, &watched).await;
     }
 }

@@ -14,10 +14,10 @@ use proto::peer::HearLeaderRequest;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{health::Health, peers::Peers};
+use super::{alone::Alone, health::Health, peers::Peers};
 use crate::types::Raft;
 
-/// Interval at which the task checks if a leader is heard.
+/// Interval at which the task checks if a leader is heard, while none is.
 const LOOK: Duration = Duration::from_millis(50);
 
 /// Time limit for the other voters' answers. openraft's election timers continue meanwhile.
@@ -29,18 +29,23 @@ pub(super) struct Elections {
     pub(super) raft: Raft,
     pub(super) peers: Arc<Peers>,
     pub(super) health: Arc<Health>,
+    pub(super) alone: Alone,
     pub(super) stop: CancellationToken,
 }
 
 impl Elections {
-    pub(super) async fn run(self) {
+    pub(super) async fn run(mut self) {
         // A node that has just started has not heard from a leader yet.
         let mut allowed = self.none_is_heard().await;
         loop {
             self.raft.runtime_config().elect(allowed);
+            let pause = match self.health.leader_heard_for() {
+                Some(left) if !allowed => left,
+                _ => LOOK,
+            };
             tokio::select! {
                 () = self.stop.cancelled() => return,
-                () = sleep(LOOK) => {}
+                () = self.alone.pause(sleep(pause)) => {}
             }
             allowed = match self.health.hears_leader() {
                 true => false,

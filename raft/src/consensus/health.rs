@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{log::Durable, types::LogId};
+use crate::{log::Durable, ticks::IDLE_TICK, types::LogId};
 
 /// Interval at which the time since the last contact is checked.
 const LOOK: Duration = Duration::from_millis(250);
@@ -102,7 +102,13 @@ impl Health {
 
     /// Returns true if this node has just heard from the leader or, as the leader, from a majority.
     pub(super) fn hears_leader(&self) -> bool {
-        self.heard.load(Ordering::Relaxed) && self.silence() < self.lease
+        self.leader_heard_for().is_some()
+    }
+
+    /// How long [`Health::hears_leader`] stays true without another contact. `None` if it is false.
+    pub(super) fn leader_heard_for(&self) -> Option<Duration> {
+        let left = self.lease.saturating_sub(self.silence());
+        (self.heard.load(Ordering::Relaxed) && !left.is_zero()).then_some(left)
     }
 
     pub(super) fn is_fine(&self) -> bool {
@@ -152,6 +158,8 @@ pub(super) struct Observer {
     pub(super) health: Arc<Health>,
     pub(super) status: watch::Sender<Status>,
     pub(super) fatal: watch::Sender<Option<Arc<str>>>,
+    /// Reports to [`super::alone::Alone`].
+    pub(super) alone: watch::Sender<bool>,
     /// Reports failures of the log.
     pub(super) durable: Durable,
     pub(super) stop: CancellationToken,
@@ -170,13 +178,17 @@ impl Observer {
                 }
                 return;
             }
+            let limit = match *self.alone.borrow() {
+                true => IDLE_TICK * 2,
+                false => LOOK,
+            };
             let changed = tokio::select! {
                 () = self.stop.cancelled() => return,
                 reason = self.durable.failed() => {
                     unwritten = Some(reason);
                     continue;
                 }
-                changed = timeout(LOOK, self.metrics.changed()) => changed,
+                changed = timeout(limit, self.metrics.changed()) => changed,
             };
             if matches!(changed, Ok(Err(_))) && !self.stop.is_cancelled() {
                 self.fatal
@@ -194,13 +206,18 @@ impl Observer {
         if let Err(fatal) = &metrics.running_state {
             return Some(fatal.to_string().into());
         }
+        let is_alone = is_leader(&metrics) && metrics.membership_config.nodes().count() == 1;
+        self.alone
+            .send_if_modified(|was| std::mem::replace(was, is_alone) != is_alone);
         if is_leader(&metrics)
             && let Some(age) = metrics.millis_since_quorum_ack
             && news
         {
             let age = Duration::from_millis(age);
             if let Some(at) = Instant::now().checked_sub(age) {
-                self.health.good_at(at);
+                // A node that is alone gets new metrics only at each idle tick, so its silence begins after that time.
+                self.health
+                    .good_at(if is_alone { at + IDLE_TICK } else { at });
             }
         }
         let now = Seen {

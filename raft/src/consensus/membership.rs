@@ -6,18 +6,19 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt as _, RaftMetrics};
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{
+    alone::Alone,
     app::Members,
     health::is_leader,
     peers::Peers,
     reads,
     voters::{self, Ids, Situation},
 };
-use crate::types::Raft;
+use crate::{ticks::next_tick, types::Raft};
 
 /// Interval at which the membership is checked, in addition to checks after changes of the state.
 const LOOK: Duration = Duration::from_millis(250);
@@ -133,6 +134,7 @@ pub(super) struct Membership {
     pub(super) members: watch::Receiver<Members>,
     pub(super) reads: mpsc::Sender<reads::Waiting>,
     pub(super) stop: CancellationToken,
+    pub(super) alone: Alone,
     /// See [`super::Config::away`].
     pub(super) away: Duration,
     pub(super) past: Past,
@@ -144,7 +146,7 @@ impl Membership {
         loop {
             let pause = async {
                 tokio::select! {
-                    () = sleep(LOOK) => {}
+                    () = self.alone.pause(next_tick(LOOK)) => {}
                     Ok(()) = self.members.changed() => {}
                 }
             };

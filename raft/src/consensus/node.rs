@@ -14,6 +14,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
+    alone::Alone,
     app::App,
     core::Core,
     elections::Elections,
@@ -188,18 +189,19 @@ pub async fn start_on<A: App, B: LogBackend>(
         stop.clone(),
     ));
     let durable = opened.log.durable();
-    let raft = Raft::new(
+    let (alone_tx, alone) = Alone::channel();
+    let start = Raft::new(
         config.node_id,
         for_openraft,
         Factory::new(config.node_id, Arc::clone(&peers), durable.clone()),
         opened.log,
         opened.machine,
-    )
-    .await
-    .map_err(|e| StartError::Raft(Box::new(e)))?;
+    );
+    let raft = alone.clone().scope(start).await;
+    let raft = raft.map_err(|e| StartError::Raft(Box::new(e)))?;
     Ok(assemble(
         &config,
-        raft,
+        (raft, alone_tx, alone),
         peers,
         opened.outlets,
         (opened.guard, durable),
@@ -211,7 +213,7 @@ pub async fn start_on<A: App, B: LogBackend>(
 /// Starts the tasks around openraft.
 fn assemble<A: App>(
     config: &Config,
-    raft: Raft,
+    (raft, alone_tx, alone): (Raft, watch::Sender<bool>, Alone),
     peers: Arc<Peers>,
     outlets: Outlets<A>,
     (guard, durable): (LogGuard, Durable),
@@ -233,6 +235,7 @@ fn assemble<A: App>(
         health: Arc::clone(&health),
         status: status_tx,
         fatal: fatal_tx,
+        alone: alone_tx,
         durable: durable.clone(),
         stop: stop.clone(),
     };
@@ -258,6 +261,7 @@ fn assemble<A: App>(
         members,
         reads: reads_tx.clone(),
         stop: stop.clone(),
+        alone: alone.clone(),
         away: config.away,
         past: Past::default(),
     };
@@ -266,6 +270,7 @@ fn assemble<A: App>(
         raft: raft.clone(),
         peers: Arc::clone(&peers),
         health: Arc::clone(&health),
+        alone,
         stop: stop.clone(),
     };
     tasks.spawn(observer.run());

@@ -9,6 +9,7 @@
 use std::{
     fs::{self, File},
     io::ErrorKind,
+    num::NonZeroU64,
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
@@ -18,12 +19,16 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use rustix::thread::{current_timer_slack, set_current_timer_slack};
 
 use super::{
     Key, LogBackend, LogError, described,
     reserve::{self, Reserve},
     slots::Slots,
 };
+
+/// How late the timeouts of sled's threads may fire, in nanoseconds.
+const TIMER_SLACK: u64 = 60_000_000_000;
 
 /// Largest part of a record under one key, in bytes.
 const PART: usize = 6 << 10;
@@ -71,7 +76,7 @@ impl SledBackend {
         let mark = Mutex::new(Slots::open(&dir.join(MARK))?);
         let file = open_file(dir).map_err(|e| failed(e.into()))?;
         if create {
-            db.flush().map_err(|e| failed(e.into()))?;
+            with_timer_slack(|| db.flush()).map_err(|e| failed(e.into()))?;
             sync_new(dir).map_err(|e| failed(e.into()))?;
         }
         Ok(Self {
@@ -240,6 +245,24 @@ fn release_reserve(dir: &Path) -> Result<(), LogError> {
         .map_err(|e| LogError::io("opened", e))
 }
 
+/// Runs `io` with a large timer slack, which new threads inherit. sled starts seven threads at its first I/O: when it
+/// opens a database, or flushes a new one. Each waits for work with a timeout of a second, and then only waits again.
+/// The slack makes these timeouts rare. Work still wakes the threads at once.
+fn with_timer_slack<T>(io: impl FnOnce() -> T) -> T {
+    let Ok(before) = current_timer_slack() else {
+        return io();
+    };
+    let set = |slack| {
+        if let Err(error) = set_current_timer_slack(NonZeroU64::new(slack)) {
+            tracing::debug!(%error, "cannot set the timer slack");
+        }
+    };
+    set(TIMER_SLACK);
+    let result = io();
+    set(before);
+    result
+}
+
 fn open_patiently(dir: &Path) -> Result<sled::Db, LogError> {
     let deadline = Instant::now() + LOCK_PATIENCE;
     let mut has_reserve = true;
@@ -249,7 +272,8 @@ fn open_patiently(dir: &Path) -> Result<sled::Db, LogError> {
             .cache_capacity(CACHE)
             .flush_every_ms(None);
         // sled panics at some kinds of damage.
-        let opened = catch_unwind(AssertUnwindSafe(|| config.open())).map_err(|panic| {
+        let open = || catch_unwind(AssertUnwindSafe(|| config.open()));
+        let opened = with_timer_slack(open).map_err(|panic| {
             let told = described(&*panic);
             LogError::Damaged(format!("{} cannot be read ({told})", dir.display()))
         })?;

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use raft::{
     node::Leading,
     state::{Candidate, Command, NodeId, RestoreVms},
+    ticks::next_tick,
 };
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -52,7 +53,7 @@ pub async fn lead(
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = sleep(PAUSE) => {}
+            () = next_tick(cluster.interval(PAUSE)) => {}
         }
         let stood_still = looked.elapsed() > STOOD_STILL;
         looked = Instant::now();

@@ -34,6 +34,7 @@ use qemu::{machine::Engine, names::VmName, process::ProcessId};
 use raft::{
     node::{Leading, Published},
     state::{GuardVms, Ha, NodeId, State, VmId},
+    ticks::next_tick,
 };
 use rustix::time::{ClockId, clock_gettime};
 use tokio::{
@@ -43,7 +44,7 @@ use tokio::{
         unix::{OwnedReadHalf, OwnedWriteHalf},
     },
     sync::{Notify, watch},
-    time::{Instant, sleep, timeout, timeout_at},
+    time::{Instant, sleep, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -354,7 +355,6 @@ pub async fn run(
         if let Err(error) = compare(&fence, &cluster, &look).await {
             tracing::warn!(%error, "cannot watch all VMs with high availability");
         }
-        let deadline = Instant::now() + TICK;
         let news = async {
             tokio::select! {
                 () = fence.rung.notified() => {}
@@ -363,10 +363,10 @@ pub async fn run(
         };
         tokio::select! {
             () = cancel.cancelled() => return,
-            // Checks at least once in every [`TICK`]. [`PACE`] limits the checks when many changes arrive.
-            _ = timeout_at(deadline, news) => {}
+            () = next_tick(cluster.interval(TICK)) => {}
+            // Limits the checks when many changes arrive.
+            () = news => sleep(PACE).await,
         }
-        sleep(PACE).await;
     }
 }
 

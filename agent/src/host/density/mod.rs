@@ -25,10 +25,11 @@ use qemu::{
     ksm::{self, Ksm, Pace},
     sys::PAGE,
 };
+use raft::ticks::next_tick;
 use tokio::{
     sync::watch,
     task::{JoinError, spawn_blocking},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -227,6 +228,7 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
     let mut judge = Judge::new(host.density.bounds);
     let mut merger = Merger::new(&host, begun);
     let mut merge_at = begun;
+    let mut was_woken = false;
     loop {
         look(&host.density, &mut judge, begun);
         let processes = pids();
@@ -234,12 +236,15 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
         host.engine.priorities.settle(&all, nice_here(all.len()));
         if merge_at <= Instant::now() {
             merger = merger.step(&host, processes).await;
-            merge_at = Instant::now() + MERGING_TICK;
+            // Half a tick early, so that the step is not missed by a moment.
+            merge_at = Instant::now() + MERGING_TICK - TICK / 2;
         }
         let woken = async {
             match &trigger {
                 Some(trigger) => {
-                    sleep(QUIET).await;
+                    if was_woken {
+                        sleep(QUIET).await;
+                    }
                     if let Err(error) = trigger.wait().await {
                         tracing::warn!(%error, "waiting for memory pressure failed");
                         sleep(TICK).await;
@@ -248,11 +253,11 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
                 None => std::future::pending().await,
             }
         };
-        tokio::select! {
+        was_woken = tokio::select! {
             () = cancel.cancelled() => break,
-            () = woken => {}
-            () = sleep_until(Instant::now() + TICK) => {}
-        }
+            () = woken => true,
+            () = next_tick(TICK) => false,
+        };
     }
     if let Some(driver) = &mut merger.driver
         && let Err(error) = driver.end()

@@ -15,7 +15,10 @@ use std::{
 
 use futures::future::join_all;
 use qemu::{checksum::CheckedStream, failpoint};
-use raft::state::{SnapshotId, State, VmId};
+use raft::{
+    state::{SnapshotId, State, VmId},
+    ticks::next_tick,
+};
 use tokio::{
     sync::Notify,
     task::JoinSet,
@@ -41,7 +44,7 @@ pub use self::blank::Blank;
 const RECENT: Duration = Duration::from_secs(120);
 /// Interval between two checks without news, because memory may have become short.
 const TICK: Duration = Duration::from_secs(1);
-/// Minimum pause between two checks.
+/// Minimum pause after a check that news have caused.
 const PACE: Duration = Duration::from_millis(20);
 /// How long no forks of a snapshot are prepared after one failed or ended unexpectedly.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
@@ -301,20 +304,24 @@ fn lock<T>(what: &Mutex<T>) -> MutexGuard<'_, T> {
 pub async fn run(hypervisor: Arc<Hypervisor>) {
     let mut published = hypervisor.cluster.raft.published();
     let mut pressure = hypervisor.host.density.pressure();
+    let mut had_news = true;
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
         if step(&hypervisor, &state).await {
             continue;
         }
         // The pool is not urgent, so collect further changes for one check.
-        sleep(PACE).await;
-        tokio::select! {
-            () = hypervisor.cancel.cancelled() => return,
-            changed = published.changed() => if changed.is_err() { return },
-            changed = pressure.changed() => if changed.is_err() { return },
-            () = hypervisor.pool.changed.notified() => {}
-            () = sleep(TICK) => {}
+        if had_news {
+            sleep(PACE).await;
         }
+        had_news = tokio::select! {
+            () = hypervisor.cancel.cancelled() => return,
+            changed = published.changed() => if changed.is_ok() { true } else { return },
+            () = hypervisor.pool.changed.notified() => true,
+            // The pressure is published at each of its own checks, which are rare enough.
+            changed = pressure.changed() => if changed.is_ok() { false } else { return },
+            () = next_tick(TICK) => false,
+        };
     }
 }
 
