@@ -7,6 +7,7 @@ usage() {
 usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh raft|state|store|planner|hosts [--quick] [--out DIR]
        deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--out DIR]
+       deploy/bench.sh work [--only SCENARIO] [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
 
@@ -38,6 +39,9 @@ Commands:
                      emulated host (deploy/test-hosts.sh), where only ratios mean anything; up to 30
                      minutes a pass. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
                      products, also writes its tables into docs/benchmarks.md
+  work               measures guests that work between their forks, on one node: a Debian guest that runs six
+                     commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s
+                     (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
@@ -52,6 +56,7 @@ Options:
                      ready, inside, burst, many, yardstick
   --only PRODUCTS    with kvm: measure only these of fp (Forky Pig), msb (microsandbox) and smol (smolvm),
                      separated by commas
+  --only SCENARIO    with work: run only this one of job, first, writer and history
   --out DIR          write the results to DIR (default: target/bench)
   --prototypes DIR   also run the prototypes fork_floor.py and tracked_capture.py in DIR
                      (default: ../shared/prototypes, if it exists)
@@ -78,16 +83,17 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | failover | http) what=$1; shift ;;
+    raft | state | store | planner | hosts | kvm | work | failover | http) what=$1; shift ;;
 esac
 out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
         failover*) usage >&2; exit 2 ;;
+        work--quick) usage >&2; exit 2 ;;
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
-        forks--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
+        forks--only | work--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
         kvm--only) select_products "${2:?--only needs products}"; shift ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
         *) usage >&2; exit 2 ;;
@@ -112,6 +118,17 @@ if [ "$what" = kvm ]; then
     [ ${#arguments[@]} = 0 ] || passes=1
     [ ${#products[@]} != 0 ] || products=(fp msb smol)
     exec "$repo/deploy/bench/kvm.sh" "$out" "$passes" "${products[@]}"
+fi
+
+if [ "$what" = work ]; then
+    "$repo/deploy/deps.sh" --test
+    hash -r
+    mkdir -p "$out/images"
+    for image in tiny debian; do
+        FP_PACKAGES="nodejs sqlite3" "$repo/deploy/build-image.sh" $image "$out/images/$image"
+    done
+    find_fpagent "${FP_PROFILE:-dist}"
+    PYTHONPATH=$repo/tests/bench exec python3 -Bu -m work "$fpagent" "$out/images" "$out" "${arguments[@]}"
 fi
 
 if [ "$what" = http ]; then

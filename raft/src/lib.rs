@@ -12,6 +12,7 @@
 #[cfg(test)]
 extern crate self as raft;
 
+mod alone;
 pub mod codec;
 pub mod consensus;
 pub mod features;

@@ -24,7 +24,7 @@ openraft::declare_raft_types!(
         NodeId = u64,
         Node = EmptyNode,
         SnapshotData = SnapshotBytes,
-        AsyncRuntime = crate::consensus::Runtime,
+        AsyncRuntime = crate::alone::Runtime,
 );
 
 /// A position in the log.

@@ -23,8 +23,8 @@ use tokio::time::sleep;
 use super::Storage;
 use crate::blocking::blocking;
 
-/// While other threads wait for a processor, the work rests this many times as long as it has computed. The agent has
-/// priority over guests, so it would otherwise take a whole processor from them.
+/// While forks are new and other threads wait for a processor, the work rests this many times as long as it has
+/// computed. The agent has priority over guests, so it would otherwise take a whole processor from them.
 const REST: u32 = 4;
 /// Number of page checksums that are kept: those of 32 GiB, in 32 MiB.
 const KEPT_SUMS: usize = 8 << 20;
@@ -125,11 +125,13 @@ impl Storage {
         let mut work = blocking(begin).await?;
         loop {
             self.store.way_is_free().await;
+            let has_new_forks = self.store.has_new_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {
                 let begun = thread_time();
                 let result = step(&mut work)?;
-                let rest = is_host_busy()?.then(|| thread_time().saturating_sub(begun) * REST);
+                let rest = (has_new_forks && is_host_busy()?)
+                    .then(|| thread_time().saturating_sub(begun) * REST);
                 Ok((work, result, rest))
             })
             .await?;

@@ -14,7 +14,8 @@ use proto::peer::HearLeaderRequest;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{alone::Alone, health::Health, peers::Peers};
+use super::{health::Health, peers::Peers};
+use crate::alone::Alone;
 use crate::types::Raft;
 
 /// Interval at which the task checks if a leader is heard, while none is.

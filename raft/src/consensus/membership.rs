@@ -11,14 +11,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    alone::Alone,
     app::Members,
     health::is_leader,
     peers::Peers,
     reads,
     voters::{self, Ids, Situation},
 };
-use crate::{ticks::next_tick, types::Raft};
+use crate::{alone::Alone, ticks::next_tick, types::Raft};
 
 /// Interval at which the membership is checked, in addition to checks after changes of the state.
 const LOOK: Duration = Duration::from_millis(250);

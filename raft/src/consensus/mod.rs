@@ -3,7 +3,6 @@
 //! Knows the replicated state only through the trait [`App`]. [`start`] returns a [`Handle`] for proposals and
 //! linearizable reads from any node, with the published state and the gRPC service for other members.
 
-mod alone;
 mod app;
 mod core;
 mod elections;
@@ -26,7 +25,6 @@ mod voters;
 pub mod wire;
 
 pub use self::{
-    alone::Runtime,
     app::{App, AppError, Member, Members, Published},
     errors::{BeginError, InitializeError, ProposeError, ReadError, StartError},
     handle::{Handle, Leading, Proposed},

@@ -14,7 +14,6 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
-    alone::Alone,
     app::App,
     core::Core,
     elections::Elections,
@@ -30,6 +29,7 @@ use super::{
     snapshots::Snapshots,
 };
 use crate::{
+    alone::Alone,
     log::{Durable, Identity, LogBackend, LogError, LogGuard, LogStore, sled::SledBackend},
     types::{LogId, Raft},
 };

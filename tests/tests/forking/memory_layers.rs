@@ -137,7 +137,7 @@ fn wait_private(cluster: &Cluster, vm: &str, bytes: u64) -> anyhow::Result<()> {
 }
 
 fn private(cluster: &Cluster, vm: &str) -> anyhow::Result<u64> {
-    cluster.vm(1, vm)?["memory"]["privateBytes"]
+    cluster.vm(1, vm)?["memoryUse"]["privateBytes"]
         .as_u64()
         .context("no memory")
 }

@@ -23,7 +23,10 @@ use qemu::{
 };
 use raft::state::{Content, SnapshotId};
 use serde::{Deserialize, Serialize};
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 
 use super::errors::Unusable;
 use crate::storage::names::{base_name, layer_name, stream_name};
@@ -54,6 +57,9 @@ pub enum Look {
 /// write its snapshots to disk.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
+/// How long forks count as new.
+const NEW_FORKS: Duration = Duration::from_secs(5);
+
 /// The condition of this node's snapshot files.
 #[derive(Debug)]
 pub struct Store {
@@ -64,6 +70,8 @@ pub struct Store {
     busy: AtomicBool,
     /// Number of running operations. Work on files pauses while there are any.
     operations: watch::Sender<usize>,
+    /// When forks were last started.
+    forked_at: Mutex<Option<Instant>>,
 }
 
 /// A running operation, see [`Store::give_way`].
@@ -105,6 +113,7 @@ impl Store {
             damaged: Mutex::default(),
             busy: AtomicBool::new(false),
             operations: watch::Sender::new(0),
+            forked_at: Mutex::default(),
         };
         store.save(&store.kept())?;
         Ok(store)
@@ -198,6 +207,23 @@ impl Store {
     pub fn give_way(&self) -> Way<'_> {
         self.operations.send_modify(|count| *count += 1);
         Way(self)
+    }
+
+    /// Records that forks have started now.
+    pub fn note_forks(&self) {
+        *self
+            .forked_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    /// True while clients probably wait for the first answers of forks.
+    pub fn has_new_forks(&self) -> bool {
+        let forked_at = *self
+            .forked_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
     }
 
     /// Waits until no operation is running, or until [`LONGEST_PAUSE`] is over.

@@ -315,6 +315,7 @@ impl Run {
 
 /// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.
 pub(super) fn expect_requests(hypervisor: &Arc<Hypervisor>) {
+    hypervisor.storage.store.note_forks();
     let context = Arc::clone(hypervisor);
     hypervisor.tasks.spawn(async move {
         let _way = context.storage.store.give_way();

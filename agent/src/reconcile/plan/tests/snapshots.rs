@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use proptest::prelude::*;
-use raft::state::{CaptureReport, Captured, Content, Snapshot, Tombstone};
+use raft::state::{CaptureReport, Captured, Content, FileUse, LastCapture, Snapshot, Tombstone};
 
 use super::*;
 
@@ -226,4 +226,65 @@ fn files_of_prepared_forks_are_not_collected() {
     observed.held.clear();
     let collect = Action::Collect(vec![ObjectId::Snapshot(id)]);
     assert_eq!(plan(&state, NODE, 50, &observed), [collect]);
+}
+
+#[test]
+fn a_node_trims_only_files_of_which_it_knows_all_uses() {
+    let layered = |id, files: &[u128], node| {
+        let mut snapshot = snapshot(id, on_disk());
+        let memory = files.iter().map(|file| FileUse {
+            file: *file,
+            bytes: 1,
+        });
+        snapshot.content.as_mut().unwrap().files.memory = memory.collect();
+        snapshot.nodes = [node].into();
+        snapshot
+    };
+    let known = |snapshots: &[&Snapshot], vm: Option<&Vm>| -> Vec<u128> {
+        let mut state = State::new();
+        for snapshot in snapshots {
+            state
+                .snapshots
+                .insert(snapshot.id, Arc::new((*snapshot).clone()));
+        }
+        if let Some(vm) = vm {
+            state.vms.insert(vm.id, Arc::new(vm.clone()));
+        }
+        let files = crate::reconcile::trim::known_files(&state, NODE).into_iter();
+        files
+            .map(|file| file.0.parse::<VmId>().unwrap().0)
+            .collect()
+    };
+    let (first, second) = (layered(11, &[1, 2], NODE), layered(12, &[1, 3], NODE));
+    assert_eq!(known(&[&first, &second], None), [1, 2, 3]);
+    assert_eq!(
+        known(&[&first, &layered(12, &[1, 3], 2)], None),
+        [2],
+        "a snapshot elsewhere"
+    );
+    assert_eq!(
+        known(&[&first, &snapshot(1, on_disk())], None),
+        [2],
+        "a flat snapshot"
+    );
+
+    let mut writer = vm(1, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let files = second.content.clone().unwrap().files;
+    writer.last_capture = Some(Arc::new(LastCapture {
+        boot: 1,
+        snapshot: second.id,
+        files,
+    }));
+    assert_eq!(
+        known(&[&first], Some(&writer)),
+        [1, 2, 3],
+        "its record is here"
+    );
+    writer.node = 2;
+    assert_eq!(known(&[&first, &second], Some(&writer)), [1, 2, 3]);
+    assert_eq!(
+        known(&[&first], Some(&writer)),
+        [2],
+        "its last snapshot was deleted"
+    );
 }

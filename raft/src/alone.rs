@@ -20,22 +20,22 @@ tokio::task_local! {
 
 /// Says whether this node is the leader and the only member.
 #[derive(Clone, Debug)]
-pub(super) struct Alone(watch::Receiver<bool>);
+pub(crate) struct Alone(watch::Receiver<bool>);
 
 impl Alone {
     /// Also returns the sender through which changes are reported.
-    pub(super) fn channel() -> (watch::Sender<bool>, Self) {
+    pub(crate) fn channel() -> (watch::Sender<bool>, Self) {
         let (sender, receiver) = watch::channel(false);
         (sender, Self(receiver))
     }
 
     /// Runs `start`, so that the tasks that openraft spawns in it follow this value.
-    pub(super) async fn scope<T>(self, start: impl Future<Output = T>) -> T {
+    pub(crate) async fn scope<T>(self, start: impl Future<Output = T>) -> T {
         ALONE.scope(self, start).await
     }
 
     /// Waits for `usual`. A node that is alone waits for the next idle tick instead, or until it is no longer alone.
-    pub(super) async fn pause(&mut self, usual: impl Future<Output = ()>) {
+    pub(crate) async fn pause(&mut self, usual: impl Future<Output = ()>) {
         if !*self.0.borrow_and_update() {
             return usual.await;
         }

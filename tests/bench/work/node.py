@@ -1,0 +1,121 @@
+"""A cluster of one agent, used through its command line, and what it takes of the host."""
+
+import json
+import os
+import re
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+MIB = 1 << 20
+LIMIT = 1800
+"""Seconds that one command may take."""
+
+
+def timed(work: Callable[..., object], *arguments: str) -> float:
+    """Returns the seconds that a call takes."""
+    begun = time.monotonic()
+    work(*arguments)
+    return time.monotonic() - begun
+
+
+class Node:
+    """An agent with the data directory `data`."""
+
+    def __init__(self, program: Path, data: Path) -> None:
+        self.program = program
+        self.data = data
+        self.socket = data.parent / "agent.sock"
+
+    def call(self, *arguments: str) -> str:
+        """Runs a command of `fpagent`, and returns its output."""
+        command = [str(self.program), "--addr", f"unix://{self.socket}", "--timeout", f"{LIMIT}s", *arguments]
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        if done.returncode != 0:
+            raise RuntimeError(f"fpagent {' '.join(arguments)}: {done.stdout}{done.stderr}")
+        return done.stdout
+
+    def json(self, *arguments: str) -> dict[str, Any]:
+        """Runs a command of `fpagent`, and returns its result."""
+        result: dict[str, Any] = json.loads(self.call(*arguments, "-o", "json"))
+        return result
+
+    def shell(self, vm: str, script: str) -> str:
+        """Runs a script in a guest."""
+        return self.call("exec", vm, "--", "sh", "-ec", script)
+
+    def boot(self, name: str, image: Path, memory: str, words: str = "") -> None:
+        """Boots a VM from the image in a folder. `words` are added to the kernel's command line."""
+        if all(known["name"] != image.name for known in self.json("image", "ls")["items"]):
+            settings = dict(re.findall(r'(\w+)="(.*)"', (image / "image.env").read_text()))
+            files = (f"--kernel={image}/vmlinuz", f"--initrd={image}/initrd", f"--disk={image}/disk.qcow2")
+            lines = (f"--cmdline={settings['CMDLINE']}", f"--ready-line={settings['READY_LINE']}")
+            self.call("image", "import", image.name, *files, *lines, "--boot-timeout=10m")
+        self.call("vm", "create", name, "--image", image.name, "--memory", memory, f"--cmdline={words}", "--wait")
+        deadline = time.monotonic() + LIMIT
+        while "fp.fill" in words and "fp.fill done" not in self.call("logs", name):
+            if time.monotonic() > deadline:
+                raise TimeoutError(f"{name} did not fill its memory")
+            time.sleep(0.2)
+
+    def snapshot(self, vm: str, name: str) -> None:
+        """Creates a snapshot, and waits until it is on disk."""
+        self.call("snapshot", "create", vm, name, "--replicas", "1", "--wait")
+
+    def fork_and_ask(self, parent: str, name: str) -> None:
+        """Forks a VM or a snapshot, and waits until the fork has answered a command."""
+        self.call("fork", parent, "--name", name)
+        self.call("exec", name, "--", "true")
+
+    def remove_vms(self) -> None:
+        """Deletes all VMs."""
+        if vms := [vm["id"] for vm in self.json("vm", "ls")["items"]]:
+            self.call("vm", "rm", "--force", *vms)
+
+    def disk(self) -> float:
+        """Returns the MiB that the data directory takes."""
+        used = subprocess.run(["du", "-skx", self.data], capture_output=True, text=True, check=False).stdout
+        return int(used.split()[0]) / 1024
+
+    def memory(self) -> float:
+        """Returns the MiB that all VMs take: their private memory, each mapped page once, and shared memory."""
+        total = kibibytes(Path("/proc/meminfo"), "Shmem")
+        for vm in self.json("vm", "ls")["items"]:
+            total += kibibytes(Path(f"/proc/{vm['pid']}/smaps_rollup"), "Pss_Anon|Pss_File")
+        return total / 1024
+
+
+def kibibytes(path: Path, names: str) -> int:
+    """Adds up some lines of a file in `/proc`."""
+    return sum(int(size) for size in re.findall(rf"^(?:{names}): +(\d+) kB", path.read_text(), re.MULTILINE))
+
+
+@contextmanager
+def running(program: Path, folder: Path) -> Iterator[Node]:
+    """Runs an agent in a new directory in `folder`. Prepared forks are off, so that every fork maps its memory."""
+    with tempfile.TemporaryDirectory(dir=folder) as home:
+        node = Node(program, Path(home) / "data")
+        where = ["--data-dir", str(node.data)]
+        create = [str(program), "init", *where, "--name", "bench", "--listen", "127.0.0.1:7881"]
+        subprocess.run(create, check=True, capture_output=True)
+        command = [str(program), "run", *where, "--socket", str(node.socket), "--ready-forks", "0"]
+        with (
+            (folder / "work.log").open("a") as log,
+            subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True) as agent,
+        ):
+            try:
+                while agent.poll() is None and not node.socket.exists():
+                    time.sleep(0.1)
+                # The leader enables the agent's features.
+                time.sleep(3)
+                yield node
+            finally:
+                try:
+                    node.remove_vms()
+                finally:
+                    agent.terminate()
+        os.sync()
