@@ -220,7 +220,7 @@ fi
 
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
-    gather "$work/in" fp-qemu:engine:{forks,chains,stream,echo}:: fp-tests:guests:lifecycle::
+    gather "$work/in" fp-qemu:engine:{forks,layers,chains,stream,echo}:: fp-tests:guests:lifecycle::
     for name in noble trixie sid; do
         make_root "$name"
         say "testing the engine with $name's QEMU"
@@ -260,9 +260,9 @@ fi
 if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else
-    gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,echo}::
+    gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
-    tracking=marks gather "$work/in-older" fp-qemu:engine:forks:: fp-qemu:engine:exact::a_microvm_with_one_processor
+    tracking=marks gather "$work/in-older" fp-qemu:engine:{forks,layers}:: fp-qemu:engine:exact::a_microvm_with_one_processor
 fi
 if has_kvm; then
     say "testing with this machine's KVM"

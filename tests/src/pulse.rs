@@ -16,6 +16,32 @@ use guest::{
 use qemu::{disk, layout::Layout, names::VmName, record::VmRecord, spec};
 use serde_json::Value;
 
+/// Finds a guest's memory in `/proc/PID/maps`: `size` bytes of adjacent writable mappings before QEMU's guard page.
+fn start_of_memory(maps: &str, size: u64) -> Option<u64> {
+    let (mut writable, mut end) = (0, 0);
+    for line in maps.lines() {
+        let (range, rights) = line.split_once(' ')?;
+        let (from, to) = range.split_once('-')?;
+        let (from, to) = (
+            u64::from_str_radix(from, 16).ok()?,
+            u64::from_str_radix(to, 16).ok()?,
+        );
+        if from != end {
+            writable = 0;
+        }
+        if rights.starts_with("---") && writable >= size {
+            return Some(from - size);
+        }
+        writable = if rights.starts_with("rw-") {
+            writable + (to - from)
+        } else {
+            0
+        };
+        end = to;
+    }
+    None
+}
+
 /// Passes a VM's memory to `take`, one MiB at a time. The VM must be paused.
 fn read_memory(
     vm: &Value,
@@ -27,18 +53,7 @@ fn read_memory(
         .context("the VM has no process")?;
     let size = vm["memoryBytes"].as_u64().context("no size")?;
     let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
-    let start = maps
-        .lines()
-        .filter_map(|line| {
-            let (from, to) = line.split_once(' ')?.0.split_once('-')?;
-            Some((
-                u64::from_str_radix(from, 16).ok()?,
-                u64::from_str_radix(to, 16).ok()?,
-            ))
-        })
-        .find(|(from, to)| to - from == size)
-        .context("the guest's memory is not one mapping")?
-        .0;
+    let start = start_of_memory(&maps, size).context("the process has no memory of this size")?;
     let memory = File::open(format!("/proc/{pid}/mem"))?;
     let mut buffer = vec![0; 1 << 20];
     for at in (0..size).step_by(buffer.len()) {

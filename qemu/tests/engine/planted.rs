@@ -38,7 +38,8 @@ struct Captures {
 
 impl Captures {
     async fn new(machine: MachineType) -> anyhow::Result<Self> {
-        let mut host = Host::new()?;
+        // The stream of a flat snapshot has all pages that differ from the base.
+        let mut host = Host::flat()?;
         host.disk = DISK + (4 << 20);
         let shape = Shape { machine, cpus: 1 };
         let mut parent = host
