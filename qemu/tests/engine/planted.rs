@@ -60,7 +60,7 @@ impl Captures {
             .await?;
         assert!(
             !captured.report.new_base,
-            "a new base was created, so the stream has too few pages"
+            "a new base was created, so the stream has too few pages: {captured:?}"
         );
         let stream = fs::read(host.engine.layout.stream(&StreamName("second".into())))?;
         Ok(Self {

@@ -88,8 +88,11 @@ impl Copier<'_> {
         if !lost.is_empty() {
             changes.written = PageSet::of(&[lost, changes.written].concat()).runs();
         }
-        let has_files = !self.prepared.draft.map.files().is_empty();
-        self.store(changes, has_files && !self.guest.is_delta_exact())
+        let draft = &self.prepared.draft;
+        // Pages that were only read for the first time can count as written. Comparing is cheaper than a new base.
+        let sift = !self.guest.is_delta_exact() || draft.needs_flat_base(&changes.written);
+        let has_files = !draft.map.files().is_empty();
+        self.store(changes, has_files && sift)
     }
 
     /// With `sift`, skips pages that were reported as written but have not changed.

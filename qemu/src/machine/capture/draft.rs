@@ -11,7 +11,7 @@ use crate::{
     memory::{Changes, Memory},
     memory_map::MemoryMap,
     names::BaseName,
-    page_set::{PageSet, push, split},
+    page_set::{PageSet, page_count, push, split},
     preload::BLOCK_PAGES,
     sparse::{self, CHUNK_PAGES},
     stream::Pages,
@@ -74,6 +74,11 @@ impl Draft {
     /// Whether the capture has written a base or a layer.
     pub(super) fn has_file(&self) -> bool {
         self.file.is_some()
+    }
+
+    /// Whether the snapshot is flat, and `written` are too many pages for its stream.
+    pub(super) fn needs_flat_base(&self, written: &[Range<u32>]) -> bool {
+        !self.target.has_layers && page_count(written) > FLAT_STREAM_PAGES
     }
 
     /// Removes files from the map that were deleted. Returns their pages, which the guest still has.
