@@ -61,9 +61,9 @@ def first(node: Node, images: Path) -> None:
     for name, memory, words in [("idle", "256M", ""), ("full", "8G", "fp.fill=6144")]:
         node.boot(name, images / "tiny", memory, words)
         begun = time.monotonic()
-        capture = node.json("fork", name, "--name", f"{name}-1")["capture"]
+        pause = node.json("fork", name, "--name", f"{name}-1")["pauseMs"]
         node.call("exec", f"{name}-1", "--", "true")
-        print(f"first fork, {name}: answers after {time.monotonic() - begun:.2f} s, pause {capture['pauseMs']} ms")
+        print(f"first fork, {name}: answers after {time.monotonic() - begun:.2f} s, pause {pause:.1f} ms")
         node.remove_vms()
 
 
@@ -71,14 +71,15 @@ def writer(node: Node, images: Path) -> None:
     """A guest with 1 GiB in use writes 100 MiB/s, and is forked every two seconds."""
     node.boot("parent", images / "tiny", "2G", "fp.fill=1024 fp.rate=100")
     node.snapshot("parent", "start")
-    captures, times = [], []
+    forks, times = [], []
     for _ in range(11):
         time.sleep(2)
         begun = time.monotonic()
-        captures.append(node.json("fork", "parent", "--name", "child", "--paused")["capture"])
+        forks.append(node.json("fork", "parent", "--name", "child", "--paused"))
         times.append(time.monotonic() - begun)
         node.call("vm", "rm", "--force", "child")
-    copied, pause = (median(capture[key] for capture in captures[1:]) for key in ("aheadBytes", "pauseMs"))
+    copied = median(int(fork["capture"]["aheadBytes"]) for fork in forks[1:])
+    pause = median(fork["pauseMs"] for fork in forks[1:])
     print(f"writer: fork {median(times[1:]):.2f} s, {copied / MIB:.0f} MiB copied, pause {pause:.1f} ms")
 
 

@@ -33,7 +33,7 @@ use clap::{Parser, Subcommand};
 #[derive(Debug, Parser)]
 #[command(
     after_help = "Examples:\n  bench run --quick --json target/bench.json\n  bench raft --json target/bench.json\n  \
-                  bench draw docs/benchmarks.json docs/benchmarks.svg"
+                  bench draw target/bench.json target/bench.svg"
 )]
 struct Arguments {
     #[command(subcommand)]
