@@ -91,6 +91,10 @@ async fn pages_that_nobody_needs_are_freed_and_the_rest_stays_exact() -> anyhow:
         shared_descriptor(pid)?.context("no shared memory")?
     );
     let in_memory = || anyhow::Ok(allocated_bytes(&std::fs::metadata(&shared)?));
+    while in_memory()? < 110 * MIB {
+        ensure!(Instant::now() < deadline, "the guest fills too little");
+        sleep(Duration::from_millis(100)).await;
+    }
     sleep(Duration::from_secs(3)).await;
     let (first, mut child) = fork(&host, &mut vm, "first").await?;
     let base = &first.memory[0].0;
@@ -117,7 +121,8 @@ async fn pages_that_nobody_needs_are_freed_and_the_rest_stays_exact() -> anyhow:
     for (file, used) in map.files().iter().zip(map.used_pages()) {
         host.engine.bases.trim(file, &PageSet::of(&used))?;
     }
-    assert!(on_disk()? < whole - 8 * MIB);
+    let left = on_disk()?;
+    assert!(left < whole - 8 * MIB, "{left} of {whole} bytes are left");
     vm.resume().await?;
     fork(&host, &mut vm, "after").await?.1.kill().await?;
     vm.kill().await?;
