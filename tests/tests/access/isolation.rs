@@ -17,8 +17,9 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::is_alive,
+    cluster::{PATIENCE, is_alive},
     probe::{Attempt, Outcome, Report, status_field},
+    wait_for,
 };
 use rustix::io::Errno;
 
@@ -149,6 +150,15 @@ fn an_escaped_guest_reaches_only_files_of_its_lineage() -> anyhow::Result<()> {
         BTreeSet::from(users).len() == users.len(),
         "two VMs have the same user"
     );
+    // Until then, a base is a link to memory that only the agent can open.
+    wait_for("all snapshots to be on disk", PATIENCE, || {
+        let listed = node.cluster.node(1).json(&["snapshot", "ls"])?;
+        let items = listed["items"].as_array().context("no items")?;
+        Ok(items
+            .iter()
+            .all(|snapshot| snapshot["safety"] == "disk")
+            .then_some(()))
+    })?;
     let all = all_attempts(&node, &vms)?;
     let root = node.attempts_by_root(&all)?;
     // Layers that are written now or next are not shared: only the VM's own process has them open.

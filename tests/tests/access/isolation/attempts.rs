@@ -25,8 +25,11 @@ pub(super) fn all_attempts(node: &ProbedNode, vms: &[&str]) -> anyhow::Result<Ve
         })
     };
     for file in files {
-        // Files named `*.new` are temporary: they are renamed over the final file.
-        if file.extension().is_some_and(|ending| ending == "new") {
+        // Files named `*.new` and `*.part` are temporary: they are renamed over the final file.
+        if file
+            .extension()
+            .is_some_and(|ending| ending == "new" || ending == "part")
+        {
             continue;
         }
         let file = relative(&file)?;
