@@ -13,7 +13,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("fpagent", type=Path)
     parser.add_argument("images", type=Path, help="the folder with the images tiny and debian")
-    parser.add_argument("out", type=Path, help="the folder for the agent's data and log")
+    parser.add_argument("out", type=Path, help="the folder for the agent's log")
     parser.add_argument("--only", choices=SCENARIOS, action="append")
     options = parser.parse_args()
     for name in options.only or SCENARIOS:

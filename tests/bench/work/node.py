@@ -96,8 +96,10 @@ def kibibytes(path: Path, names: str) -> int:
 
 @contextmanager
 def running(program: Path, folder: Path) -> Iterator[Node]:
-    """Runs an agent in a new directory in `folder`. Prepared forks are off, so that every fork maps its memory."""
-    with tempfile.TemporaryDirectory(dir=folder) as home:
+    """Runs an agent that logs to `folder`. Prepared forks are off, so that every fork maps its memory."""
+    # /tmp may be in memory. Guests run as other users, and must be able to reach their files.
+    with tempfile.TemporaryDirectory(prefix="fpb.", dir="/var/tmp") as home:
+        os.chmod(home, 0o711)
         node = Node(program, Path(home) / "data")
         where = ["--data-dir", str(node.data)]
         create = [str(program), "init", *where, "--name", "bench", "--listen", "127.0.0.1:7881"]
