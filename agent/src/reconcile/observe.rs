@@ -65,10 +65,10 @@ fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, Files> {
     ours.filter_map(|snapshot| {
         let content = snapshot.content.as_ref()?;
         // Snapshots of one history have most files in common.
-        let whole = files_of(content).into_iter().all(|file| {
+        let whole = files_of(content).all(|file| {
             *exists
                 .entry(file)
-                .or_insert_with_key(|file| layout.root().join(file).exists())
+                .or_insert_with_key(|file| file.path(layout).exists())
         });
         let files = match node.storage.store.look(content) {
             _ if !whole => Files::Gone,

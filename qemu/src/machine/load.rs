@@ -122,7 +122,9 @@ impl Machine {
     }
 
     async fn load_stream(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+        let begun = Instant::now();
         self.map_memory(stream).await?;
+        tracing::debug!(dir = %self.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
         let uri = format!("file:{}", layout::stream(stream.name()));
         // QEMU reports the end of a load as an event only with this capability.
         let events = MigrateSetCapabilities {

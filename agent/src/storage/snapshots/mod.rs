@@ -28,8 +28,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::errors::Unusable;
-use crate::storage::names::{base_name, layer_name, stream_name};
+use super::{errors::Unusable, transfer::FileName};
 
 /// Name of the stored list in the data directory.
 const KEPT: &str = "unverified.json";
@@ -133,12 +132,15 @@ impl Store {
 
     /// Returns the condition of a snapshot's files. Does not check whether the files exist.
     pub fn look(&self, content: &Content) -> Look {
-        let files = files_of(content);
-        let damaged = self.damaged();
+        let (damaged, kept) = (self.damaged(), self.kept());
+        // The reconciler asks for every snapshot in every round, and a snapshot can have hundreds of files.
+        if damaged.is_empty() && kept.unverified.is_empty() {
+            return Look::Good;
+        }
+        let files: Vec<_> = files_of(content).map(FileName::relative).collect();
         if let Some(reason) = files.iter().find_map(|file| damaged.get(file)) {
             return Look::Damaged(reason.clone());
         }
-        let kept = self.kept();
         if files.iter().any(|file| kept.unverified.contains(file)) {
             Look::Unverified
         } else {
@@ -234,19 +236,12 @@ impl Store {
     }
 }
 
-/// The paths of a snapshot's files.
-pub fn files_of(content: &Content) -> Vec<String> {
-    let memory = content
-        .memory()
-        .map(|used| layout::base(&base_name(used.file)));
-    let layers = content
-        .layers
-        .iter()
-        .map(|layer| layout::layer(&layer_name(*layer)));
+/// The files of a snapshot.
+pub fn files_of(content: &Content) -> impl Iterator<Item = FileName> {
+    let memory = content.memory().map(|used| FileName::Base(used.file));
     memory
-        .chain([layout::stream(&stream_name(content.stream))])
-        .chain(layers)
-        .collect()
+        .chain([FileName::Stream(content.stream)])
+        .chain(content.layers.iter().copied().map(FileName::Layer))
 }
 
 fn all_files(layout: &Layout) -> io::Result<BTreeSet<String>> {

@@ -26,6 +26,7 @@ mod wanted;
 
 pub use self::{
     errors::Unfetched,
+    file::FileName,
     moving::{Goods, Stock},
     obtain::Until,
     send::{Parts, describe, read},
@@ -42,7 +43,7 @@ use raft::state::SnapshotId;
 use tokio::sync::Semaphore;
 use tokio_util::sync::DropGuard;
 
-use self::{file::FileName, pace::Pace, quiet::Quiet};
+use self::{pace::Pace, quiet::Quiet};
 use super::errors::StorageError;
 use crate::{
     helpers::lazy_files::Arriving,
