@@ -36,8 +36,8 @@ Commands:
   kvm                compares forks and snapshots of a guest that writes to its memory with those of
                      microsandbox and smolvm, which pip installs in .local/peers. Makes three passes in
                      changing order, or one with --quick. Needs root. On a machine without KVM, all run in an
-                     emulated host (deploy/test-hosts.sh), where only ratios mean anything; up to 45
-                     minutes a pass. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
+                     emulated host (deploy/test-hosts.sh), where only ratios mean anything, and a pass
+                     of msb can take an hour. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
                      products, also writes its tables into docs/benchmarks.md
   work               measures guests that work between their forks, on one node: a Debian guest that runs six
                      commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s

@@ -11,9 +11,12 @@ system partition, cloud-init and OpenSSH. Does nothing if the disks are up to da
 about a minute.
 
 Files in OUT_DIR:
-  cloud.raw   starts with a BIOS and with UEFI
-  uefi.raw    the same disk, without the boot loader for a BIOS
-  plain.raw   the same system as cloud.raw, without cloud-init. The user root has the password "test"
+  cloud.raw     starts with a BIOS and with UEFI
+  uefi.raw      the same disk, without the boot loader for a BIOS
+  networkd.raw  the same system as cloud.raw, whose cloud-init writes settings for systemd-networkd
+  plain.raw     the same system, without cloud-init. The user root has the password "test"
+  openrc.raw    the same system, with OpenRC and busybox's init instead of systemd, as Alpine has
+  bare.raw      the same system, with an init that only prints a login prompt
 USAGE
 }
 
@@ -29,7 +32,7 @@ for tool in mmdebstrap sfdisk grub-mkimage mcopy mkfs.vfat mke2fs; do
 done
 packages=linux-image-cloud-amd64,systemd-sysv,udev,dbus,cloud-init,cloud-guest-utils,netplan.io,systemd-resolved
 # With zstd, the initrd is packed and unpacked much faster than with gzip.
-packages+=,openssh-server,sudo,iproute2,e2fsprogs,python3,zstd
+packages+=,openssh-server,sudo,iproute2,e2fsprogs,python3,zstd,grub-common,busybox
 stamp=$({ cat "$0" && printf '%s' "$packages"; } | sha256sum)
 [ "$(cat "$out/.stamp" 2>/dev/null)" != "$stamp" ] || { say "the disks in $out are up to date"; exit 0; }
 work=$(mktemp -d)
@@ -38,20 +41,41 @@ trap 'exit 130' INT TERM
 
 root=$work/root uuid=5f0a1c5e-1f4c-4c7e-9a53-6a3f2b6f0001
 say "installing Debian with cloud-init"
-# The locale and the language of apt are set, because cloud-init would otherwise create them in the first boot.
 mmdebstrap --quiet --variant=apt --include="$packages" --aptopt='APT::Install-Recommends "false"' \
     --dpkgopt=force-unsafe-io bookworm "$root" "deb [trusted=yes] $(mirror bookworm) bookworm main" >&2
 printf 'UUID=%s / ext4 defaults 0 1\n' $uuid >"$root/etc/fstab"
 printf 'debian\n' >"$root/etc/hostname"
 : >"$root/etc/machine-id"
+# The disk has no locales.
+echo 'locale: false' >"$root/etc/cloud/cloud.cfg.d/90-locale.cfg"
 rm -rf "$root"/var/cache/apt/* "$root"/var/lib/apt/lists/* "$root"/usr/share/{doc,man,locale}/* "$root"/etc/ssh/ssh_host_*
 mkdir -p "$root/boot/grub"
-# The last two parameters only shorten the boot.
-cat >"$root/boot/grub/grub.cfg" <<GRUB
-linux /boot/$(basename "$root"/boot/vmlinuz-*) root=UUID=$uuid ro console=tty0 console=ttyS0,115200 cryptomgr.notests noreplace-smp
-initrd /boot/$(basename "$root"/boot/initrd.img-*)
-boot
+cp "$root/usr/share/grub/unicode.pf2" "$root/boot/grub/"
+# The settings of Debian's cloud images. The last two parameters only shorten the boot.
+cat >"$root/etc/default/grub" <<GRUB
+GRUB_TIMEOUT=0
+GRUB_TERMINAL_OUTPUT="gfxterm serial"
+GRUB_SERIAL_COMMAND="serial --speed=115200"
+GRUB_CMDLINE_LINUX="console=tty0 console=ttyS0,115200 cryptomgr.notests noreplace-smp"
 GRUB
+# grub-mkconfig asks about the disk, which does not exist yet. It wants to see a disk's UUID in /dev.
+mv "$root/usr/sbin/grub-probe" "$work/"
+cat >"$root/usr/sbin/grub-probe" <<PROBE
+#!/bin/sh
+case \$* in
+    *=device*) echo /dev/vda1 ;;
+    *=fs_uuid*) echo $uuid ;;
+    *=fs\ * | *=fs | *-t\ fs\ *) echo ext2 ;;
+    *=partmap*) echo gpt ;;
+esac
+PROBE
+chmod 755 "$root/usr/sbin/grub-probe"
+mkdir -p "$root/dev/disk/by-uuid"
+: >"$root/dev/disk/by-uuid/$uuid"
+unshare --mount sh -c 'mount -t proc proc "$0/proc" && chroot "$0" grub-mkconfig' "$root" >"$root/boot/grub/grub.cfg"
+mv "$work/grub-probe" "$root/usr/sbin/"
+rm -r "$root/dev/disk"
+cp -r /usr/lib/grub/{i386-pc,x86_64-efi} "$root/boot/grub/"
 
 # Writes the boot loader for one kind of firmware.
 loader() { # FORMAT FILE [MODULE...]
@@ -111,6 +135,11 @@ file_system
 disk "$out/uefi.raw"
 disk "$out/cloud.raw" bios
 
+echo 'system_info: {network: {renderers: [networkd], activators: [networkd]}}' >"$root/etc/cloud/cloud.cfg.d/99-test.cfg"
+chroot "$root" systemctl --quiet enable systemd-networkd
+file_system
+disk "$out/networkd.raw" bios
+
 chroot "$root" dpkg --purge --force-depends cloud-init >/dev/null
 rm -rf "$root"/etc/cloud "$root"/var/lib/cloud
 chroot "$root" sh -c 'echo root:test | chpasswd; ssh-keygen -A' >/dev/null
@@ -120,6 +149,25 @@ NET
 chmod 600 "$root/etc/netplan/all.yaml"
 file_system
 disk "$out/plain.raw" bios
+
+# Debian cannot install OpenRC beside systemd's init.
+(cd "$work" && apt-get download -qq -o APT::Sandbox::User=root openrc libeinfo1 librc1)
+for deb in "$work"/*.deb; do dpkg-deb --fsys-tarfile "$deb" | tar -x --keep-directory-symlink -C "$root"; done
+ln -sf /bin/busybox "$root/sbin/init"
+cat >"$root/etc/inittab" <<'INIT'
+::sysinit:/bin/mount -o remount,rw /
+::sysinit:/sbin/openrc sysinit
+::wait:/sbin/openrc default
+::respawn:/sbin/agetty ttyS0
+INIT
+file_system
+disk "$out/openrc.raw" bios
+
+rm "$root/sbin/init" "$root"/{sbin/openrc-run,lib/systemd/systemd}
+printf '#!/bin/sh\nprintf "login: " >/dev/ttyS0\nexec sleep infinity\n' >"$root/sbin/init"
+chmod 755 "$root/sbin/init"
+file_system
+disk "$out/bare.raw" bios
 
 printf '%s\n' "$stamp" >"$out/.stamp"
 say "$out: $(cd "$out" && du -h ./*.raw | awk '{printf "%s %s  ", $2, $1}')"

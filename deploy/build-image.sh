@@ -22,6 +22,8 @@ Files in OUT_DIR:
   vmlinuz       this distribution's kernel for virtual machines, unpacked
   initrd        static busybox and the virtio modules; continues from the disk if there is one
   disk.qcow2    the root disk, with an ext4 file system
+  modules.tar.zst
+                only for tiny: kernel modules that each container image gets
   image.env     shell variables for `fpagent image import`: CMDLINE, the kernel command line, and
                 READY_LINE, the line that the guest prints on its console when it has booted
 
@@ -116,10 +118,11 @@ cat >"$work/image.env" <<ENV
 CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0 noreplace-smp$cmdline_more"
 READY_LINE="forkypig-guest ready"
 ENV
-[ "$kind" != tiny ] || echo CONTAINERS=yes >>"$work/image.env"
+[ "$kind" != tiny ] || echo CONTAINERS=2 >>"$work/image.env"
 
 rm -f "$out/.stamp"
-for file in vmlinuz initrd disk.qcow2 image.env; do
+for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
+    [ -e "$work/$file" ] || continue
     chmod 644 "$work/$file"
     mv "$work/$file" "$out/$file"
 done

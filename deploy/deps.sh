@@ -41,7 +41,8 @@ done
 
 # Required commands and files, each with the Debian package that contains it.
 needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util-linux lz4:lz4 mke2fs:e2fsprogs
-    mkfs.erofs:erofs-utils qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86 xz:xz-utils zstd:zstd)
+    mkfs.erofs:erofs-utils modprobe:kmod qemu-img:qemu-utils qemu-system-x86_64:qemu-system-x86
+    xz:xz-utils zstd:zstd)
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools flake8:flake8 git:git ip:iproute2 jq:jq mypy:mypy shellcheck:shellcheck
         ssh-keyscan:openssh-client strace:strace)
@@ -49,7 +50,7 @@ if [ "$with_tests" = 1 ]; then
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        modprobe:kmod mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo unzip:unzip
+        mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
 fi

@@ -119,6 +119,7 @@ failed() { # NODE MESSAGE
 # The agent that is installed in guests of cloud images. Building a guest image builds it.
 guest_program=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest
 if [ -z "${FPAGENT_GUEST_PROGRAM:-}" ] && [ -x "$guest_program" ]; then export FPAGENT_GUEST_PROGRAM=$guest_program; fi
+[ ! -d "$repo/.local/image/tiny" ] || export FPAGENT_GUEST=${FPAGENT_GUEST:-$repo/.local/image/tiny}
 
 start() { # NODE
     agent_pid "$1" >/dev/null && return

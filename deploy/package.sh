@@ -42,7 +42,7 @@ root=$work/root
 install -D -m 755 "$fpagent" "$root/usr/bin/fpagent"
 strip --strip-unneeded "$root/usr/bin/fpagent"
 install -D -m 755 "$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest" "$root/usr/share/fpagent/fpguest"
-for file in vmlinuz initrd disk.qcow2 image.env; do
+for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do
     install -D -m 644 "$image/$file" "$root/usr/share/fpagent/tiny/$file"
 done
 install -D -m 644 "$repo/deploy/package/fpagent.service" "$root/usr/lib/systemd/system/fpagent.service"
@@ -74,7 +74,7 @@ Architecture: amd64
 Maintainer: The Forky Pig developers <fpagent@localhost>
 Section: admin
 Priority: optional
-Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, e2fsprogs
+Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, e2fsprogs, init-system-helpers, kmod
 Recommends: ovmf, ca-certificates, erofs-utils, pci.ids
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Description: forks running virtual machines as fork(2) forks processes

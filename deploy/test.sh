@@ -103,6 +103,7 @@ build_images() {
     is_complete || return 0
     "$repo/deploy/build-image.sh" debian "$debian"
     "$repo/deploy/build-cloud-disk.sh" "$cloud"
+    "$repo/deploy/build-container.sh" "$repo/.local/image/container"
 }
 
 "$repo/deploy/deps.sh"
@@ -194,7 +195,7 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
     say "$1"
     # No backtraces: only the end of a long output is shown, and it should say what failed.
     RUST_BACKTRACE=0 FP_TEST_RUN=$work TMPDIR=$work FP_TEST_IMAGE=$image FP_TEST_DEBIAN=$debian FP_TEST_CLOUD=$cloud \
-        FPAGENT=$fpagent FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
+        FPAGENT=$fpagent FPAGENT_GUEST=$image FPAGENT_GUEST_PROGRAM=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest \
         cargo nextest run "${packages[@]}" --profile "$size" --test-threads $threads "${@:2}"
 }
 

@@ -46,6 +46,8 @@ pub struct Node {
     pub metrics: PrometheusHandle,
     /// Path of `fpguest`, which is installed in guests that boot from their disk.
     pub guest_program: PathBuf,
+    /// Folder with the tiny image, whose kernel installs `fpguest` on disks without cloud-init.
+    pub guest: PathBuf,
     /// Path of `qemu-img`.
     pub qemu_img: PathBuf,
     /// User and group id for programs that read files from users.

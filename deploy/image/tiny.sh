@@ -12,7 +12,31 @@ cmdline_more=" initcall_blacklist=$unused"
 # Reduces the kernel's periodic work, which wakes idle guests. The kernel then no longer reports a processor that hangs.
 cmdline_more+=" nowatchdog tsc=nowatchdog sysctl.vm.compaction_proactiveness=0 sysctl.vm.stat_interval=60"
 
-check_host() { :; }
+# Modules for the programs of container images: firewalls, virtual networks, and file systems. Names and folders.
+container_modules="net/netfilter net/ipv4/netfilter net/ipv6/netfilter net/bridge
+binfmt_misc dummy fuse inet_diag ipvlan loop macvlan overlay squashfs tcp_diag tun udp_diag unix_diag veth vxlan wireguard"
+
+check_host() {
+    command -v depmod >/dev/null || die "depmod is missing; deploy/deps.sh installs it"
+}
+
+# Writes an archive with these modules and all that they need. It has no folders, since /lib is a link in many images.
+pack_modules() {
+    local version from to one
+    version=$(basename "$work"/kernel/lib/modules/*)
+    from=$work/kernel/lib/modules/$version to=$work/modules/lib/modules/$version
+    mkdir -p "$to"
+    depmod -b "$work/kernel" "$version"
+    for one in $container_modules; do
+        if [[ $one == */* ]]; then find "$from/kernel/$one" -name '*.ko' -printf '%f\n'; else echo "$one.ko"; fi
+    done | sed 's/\.ko$//' | xargs modprobe -C /dev/null -d "$work/kernel" -S "$version" --quiet --all --show-depends |
+        awk -v from="$from/" '$1 == "insmod" { print substr($2, length(from) + 1) }' | sort -u |
+        tar -c -C "$from" -T - | tar -x -C "$to"
+    cp "$from"/modules.{builtin,builtin.modinfo,order} "$to/"
+    depmod -b "$work/modules" "$version"
+    (cd "$work/modules" && find lib -type f | LC_ALL=C sort |
+        tar -c --zstd --owner=0 --group=0 --mode=644 --mtime=@0 -f "$work/modules.tar.zst" -T -)
+}
 
 build_image() {
     local root=$work/root
@@ -28,4 +52,5 @@ build_image() {
     make_initrd "$root"
     rm "$root/init"
     make_disk "$root" 1G 16384
+    pack_modules
 }

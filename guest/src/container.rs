@@ -4,6 +4,8 @@ use std::{collections::BTreeMap, fs, io};
 
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::channel::message::ContainerSettings;
+
 /// The file with the [`Config`], on the guest's disk.
 pub const CONFIG: &str = "/etc/forkypig/container.json";
 /// `fpguest`. The initrd copies it to this path, which is in memory.
@@ -12,6 +14,16 @@ pub const PROGRAM: &str = "/dev/.forkypig/fpguest";
 pub const BUSYBOX: &str = "/dev/.forkypig/busybox";
 /// The search path of programs, unless the image sets one.
 pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// The word on the kernel's command line with which the initrd starts a container image.
+pub const WORD: &str = "fp.container";
+/// The same for an initrd whose agent applies [`ContainerSettings`].
+pub const WORD_WITH_SETTINGS: &str = "fp.container=2";
+
+/// Returns whether a guest with this kernel command line applies [`ContainerSettings`].
+pub fn takes_settings(cmdline: &str) -> bool {
+    cmdline.split(' ').any(|word| word == WORD_WITH_SETTINGS)
+}
 
 /// How an image is run: the object `config` of its OCI configuration.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -62,6 +74,47 @@ impl Config {
         }
     }
 
+    /// Applies settings as `docker run` does.
+    pub fn change(&mut self, settings: &ContainerSettings) {
+        for (name, value) in settings.env.iter().filter_map(|one| one.split_once('=')) {
+            self.set_variable(name, value);
+        }
+        if let Some(entrypoint) = &settings.entrypoint {
+            (self.entrypoint, self.cmd) = (vec![entrypoint.clone()], Vec::new());
+        }
+        if !settings.command.is_empty() {
+            self.cmd.clone_from(&settings.command);
+        }
+    }
+
+    /// The program and its arguments. Empty if the image has none.
+    pub fn program(&self) -> Vec<&str> {
+        let words = self.entrypoint.iter().chain(&self.cmd).map(String::as_str);
+        // `ENTRYPOINT [""]` removes an inherited entry point.
+        words.skip_while(|word| word.is_empty()).collect()
+    }
+
+    /// The number of the signal that asks the program to end. `None` if the image names an unknown one.
+    pub fn stop_signal(&self) -> Option<i32> {
+        const NAMES: &str = "HUP INT QUIT ILL TRAP ABRT BUS FPE KILL USR1 SEGV USR2 PIPE ALRM TERM STKFLT CHLD CONT \
+            STOP TSTP TTIN TTOU URG XCPU XFSZ VTALRM PROF WINCH IO PWR SYS";
+        let name = self.stop_signal.to_ascii_uppercase();
+        let name = name.strip_prefix("SIG").unwrap_or(&name);
+        // Docker counts the real-time signals as glibc does.
+        let (first, offset) = match (name.strip_prefix("RTMIN"), name.strip_prefix("RTMAX")) {
+            _ if name.is_empty() => (libc::SIGTERM, ""),
+            (Some(offset), _) => (34, offset),
+            (_, Some(offset)) => (64, offset),
+            _ => match (1..).zip(NAMES.split(' ')).find(|known| known.1 == name) {
+                Some((number, _)) => (number, ""),
+                None => (0, name),
+            },
+        };
+        let offset = if offset.is_empty() { "0" } else { offset };
+        Some(first + i32::from(offset.parse::<i8>().ok()?))
+            .filter(|number| (1..=64).contains(number))
+    }
+
     /// The working directory.
     pub fn folder(&self) -> &str {
         match self.working_dir.as_str() {
@@ -80,5 +133,46 @@ impl Config {
         let start = format!("{name}=");
         self.env.retain(|one| !one.starts_with(&start));
         self.env.push(start + value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signals_are_named_as_in_docker() {
+        let number = |name: &str| {
+            let stop_signal = name.to_owned();
+            Config {
+                stop_signal,
+                ..Config::default()
+            }
+            .stop_signal()
+        };
+        let known = ["", "SIGQUIT", "winch", "9", "SIGRTMIN+3", "RTMAX-1", "SYS"];
+        assert_eq!(known.map(number), [15, 3, 28, 9, 37, 63, 31].map(Some));
+        assert_eq!(["SIGNONE", "0", "RTMAX+1"].map(number), [None; 3]);
+    }
+
+    #[test]
+    fn a_new_entry_point_drops_the_images_command() {
+        let program = |entrypoint: Option<&str>, command: &[&str]| {
+            let mut config = Config {
+                entrypoint: vec!["entry".into()],
+                cmd: vec!["cmd".into()],
+                ..Config::default()
+            };
+            config.change(&ContainerSettings {
+                env: Vec::new(),
+                entrypoint: entrypoint.map(Into::into),
+                command: command.iter().map(ToString::to_string).collect(),
+            });
+            config.program().join(" ")
+        };
+        assert_eq!(program(None, &[]), "entry cmd");
+        assert_eq!(program(None, &["a", "b"]), "entry a b");
+        assert_eq!(program(Some("sh"), &[]), "sh");
+        assert_eq!(program(Some(""), &["a"]), "a");
     }
 }

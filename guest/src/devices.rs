@@ -52,7 +52,18 @@ pub fn find_use(device: &Path) -> io::Result<Option<InUse>> {
             files.push(Path::new("/dev").join(name));
         }
     }
+    files.extend(nvidia_file(device));
     find_opener(&files)
+}
+
+/// NVIDIA's own driver does not list its device files in `/sys`.
+fn nvidia_file(device: &Path) -> Option<PathBuf> {
+    let about = Path::new("/proc/driver/nvidia/gpus").join(device.file_name()?);
+    let text = fs::read_to_string(about.join("information")).ok()?;
+    let minor = text
+        .lines()
+        .find_map(|line| line.strip_prefix("Device Minor:"))?;
+    Some(format!("/dev/nvidia{}", minor.trim()).into())
 }
 
 fn is_up(flags: &str) -> bool {

@@ -24,3 +24,6 @@ mod forkypig {
 
 /// Encoded file descriptors of all packages, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
+
+/// Start of the names of all VMs, snapshots and images that `fpagent image build` creates for itself.
+pub const BUILD_PREFIX: &str = "fpbuild-";

@@ -160,6 +160,9 @@ pub enum Device {
     Shelf,
     /// Lets the guest report free memory, which then returns to the host. The balloon is never inflated.
     Balloon,
+    /// A VGA card that nobody looks at, for a disk that boots with a BIOS. Without one, GRUB cannot start Linux if it
+    /// has the setting `terminal_output gfxterm`.
+    Display,
 }
 
 /// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU loads
@@ -183,6 +186,7 @@ impl Device {
             Self::Generation => "vmgenid",
             Self::Shelf => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
+            Self::Display => "vga",
         }
     }
 }

@@ -261,6 +261,11 @@ impl VmDir {
         format!("{}/{SHELF}", self.relative)
     }
 
+    /// Path of a copy of a kernel, relative to the data directory.
+    pub fn kernel_for_qemu(&self) -> String {
+        format!("{}/kernel", self.relative)
+    }
+
     /// Path of a padded copy of the initrd, relative to the data directory.
     pub fn initrd_for_qemu(&self) -> String {
         format!("{}/initrd", self.relative)

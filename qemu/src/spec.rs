@@ -309,6 +309,10 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
                 balloon["page-poison"] = json!(false);
                 devices.push(balloon);
             }
+            // With the least memory, because streams contain it.
+            (Device::Display, _) => {
+                devices.push(json!({"driver": "VGA", "id": "display", "vgamem_mb": 1}));
+            }
             (Device::Rng, _) => devices.push(virtio("rng", "rng")),
             (Device::Port | Device::QemuPort, _) => {
                 let name = match device {

@@ -16,6 +16,10 @@ inventory::submit!(Feature(SERVING_EVENTS));
 /// The memory of a snapshot can consist of several files, and new VMs have a balloon device.
 pub const MEMORY_LAYERS: &str = "memory-layers";
 
+/// VMs that boot from their disk with a BIOS have a display card, which older agents cannot create for a fork.
+pub const DISPLAY_CARD: &str = "display-card";
+inventory::submit!(Feature(DISPLAY_CARD));
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -177,6 +177,7 @@ fn some_first_boot() -> FirstBoot {
         password: "$6$salt$hash".into(),
         user_data: "#cloud-config\n".into(),
         installs_agent: true,
+        container: None,
     }
 }
 
@@ -241,6 +242,24 @@ fn the_second_version_is_read_as_it_was_written() {
     assert_eq!(second(), golden, "{HINT}");
 }
 
+/// The request for a VM with the feature `container-settings`.
+fn container_proposal() -> Option<(String, Proposal)> {
+    samples::proposals().into_iter().find_map(|(_, mut one)| {
+        let Command::CreateVm(create) = &mut one.command else {
+            return None;
+        };
+        create.first_boot = Some(FirstBoot {
+            container: Some(raft::state::ContainerSettings {
+                env: vec!["A=1".into()],
+                entrypoint: Some("sh".into()),
+                command: vec!["-c".into(), "true".into()],
+            }),
+            ..some_first_boot()
+        });
+        Some(("container-settings".to_owned(), one))
+    })
+}
+
 fn third_proposals() -> Vec<(String, Proposal)> {
     let mut all = samples::proposals();
     let second = second_proposals().into_iter();
@@ -262,6 +281,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     };
     all.push(("enable-features".to_owned(), enable));
     all.extend(samples::memory_layers::proposals());
+    all.extend(container_proposal());
     all
 }
 

@@ -63,6 +63,15 @@ pub fn save(folder: &Path, file: &str, architecture: &str, config: &Value) -> an
 
 /// Runs `fpagent image WORDS` in the cluster's folder, which also has the credentials. Fails if temporary files remain.
 pub fn image(cluster: &Cluster, words: &str) -> anyhow::Result<Answer> {
+    image_with(cluster, words, &[])
+}
+
+/// Like [`image`], with further environment variables.
+pub fn image_with(
+    cluster: &Cluster,
+    words: &str,
+    variables: &[(&str, &str)],
+) -> anyhow::Result<Answer> {
     let temporary = tempfile::tempdir_in(cluster.folder())?;
     let mut command = fpagent::command(None, Some(&cluster.node(1).address()), &["image"]);
     command
@@ -70,9 +79,11 @@ pub fn image(cluster: &Cluster, words: &str) -> anyhow::Result<Answer> {
         .current_dir(cluster.folder())
         .env("FPAGENT_GUEST", Image::Tiny.folder())
         .env("DOCKER_CONFIG", cluster.folder())
+        .env("XDG_CACHE_HOME", cluster.folder().join("cache"))
         .env("REGISTRY_AUTH_FILE", "")
         .env("NO_PROXY", "127.0.0.1")
-        .env("TMPDIR", temporary.path());
+        .env("TMPDIR", temporary.path())
+        .envs(variables.iter().copied());
     let answer = command.output()?.into();
     anyhow::ensure!(
         fs::read_dir(&temporary)?.next().is_none(),

@@ -65,6 +65,21 @@ pub(crate) fn inside(path: &Path) -> io::Result<PathBuf> {
     Ok(clean)
 }
 
+/// Like [`inside`], but `..` in the root stays there.
+pub(crate) fn clamped(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => {
+                clean.pop();
+            }
+            _ => {}
+        }
+    }
+    clean
+}
+
 /// Adds a path to an error.
 pub(crate) fn about(path: &Path, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{path:?}: {error}"))

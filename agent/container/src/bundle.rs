@@ -10,9 +10,11 @@ use std::{
 use tar::{EntryType, Header};
 
 use crate::{
-    archive::{self, about, inside},
+    archive::{self, about, clamped, inside, invalid},
     context::Context,
     digest::{self, Hashing},
+    ignore::Ignore,
+    mode,
     scratch::Scratch,
 };
 
@@ -120,6 +122,69 @@ impl Bundle {
         )
     }
 
+    /// Adds a download. With `unpacks`, a tar archive counts as a folder.
+    pub fn add_download(
+        &mut self,
+        name: &str,
+        file: PathBuf,
+        unpacks: bool,
+        scratch: &Scratch,
+    ) -> io::Result<()> {
+        match unpacks && is_archive(&file) {
+            true => self.add_archive(&file, true, scratch),
+            false => self.add_file(name.as_ref(), file, Some(0o600)),
+        }
+    }
+
+    /// Removes the files that `ignore` names.
+    pub fn exclude(&mut self, ignore: &Ignore) {
+        self.items.retain(|item| !ignore.ignores(&item.path));
+    }
+
+    /// Keeps the folders above the files, for `COPY --parents`. The bundle has the file or the content of the folder
+    /// `path`, which matched `pattern`. In the pattern, `/./` marks where the kept folders begin.
+    pub fn keep_parents(&mut self, path: &Path, pattern: &str) {
+        let dropped = pattern.split_once("/./").map_or("", |(start, _)| start);
+        let dropped = clamped(dropped.as_ref()).iter().count();
+        let mut parents: PathBuf = clamped(path).iter().skip(dropped).collect();
+        if !std::mem::replace(&mut self.has_folder, true) {
+            parents.pop();
+        }
+        for item in &mut self.items {
+            item.path = parents.join(&item.path);
+            if item.kind == EntryType::Link {
+                item.source = parents.join(&item.source);
+            }
+        }
+        let modified = self.items.first().map_or(0, |item| item.modified);
+        let folders = parents
+            .ancestors()
+            .filter(|path| path.file_name().is_some());
+        let mut folders: Vec<_> = folders
+            .map(|path| Item {
+                path: path.to_owned(),
+                kind: EntryType::Directory,
+                source: PathBuf::new(),
+                mode: 0o755,
+                owner: (0, 0),
+                modified,
+            })
+            .collect();
+        folders.reverse();
+        self.items.splice(..0, folders);
+    }
+
+    /// Adds the files of another bundle.
+    pub fn append(&mut self, other: Self) {
+        self.has_folder |= other.has_folder;
+        self.items.extend(other.items);
+    }
+
+    /// True if the bundle has no files.
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
     /// True if the bundle is one file. Then the destination may be its new name.
     pub fn is_one_file(&self) -> bool {
         !self.has_folder && self.items.len() == 1
@@ -150,11 +215,11 @@ impl Bundle {
         Ok(digest::of(&list))
     }
 
-    /// Writes the archive. `owner` and `mode` replace those of all files.
+    /// Writes the archive. `owner` and [`mode`] apply to all files.
     pub fn write(
         &self,
         owner: Option<(u64, u64)>,
-        mode: Option<u32>,
+        mode: Option<&str>,
         scratch: &Scratch,
     ) -> io::Result<PathBuf> {
         let (file, path) = scratch.create()?;
@@ -162,7 +227,10 @@ impl Bundle {
         for item in &self.items {
             let (mut header, (uid, gid)) = (Header::new_gnu(), owner.unwrap_or(item.owner));
             header.set_entry_type(item.kind);
-            header.set_mode(mode.unwrap_or(item.mode));
+            let changed = |text| mode::changed(text, item.mode, item.kind.is_dir());
+            let mode = mode.map_or(Some(item.mode), changed);
+            header
+                .set_mode(mode.ok_or_else(|| invalid("--chmod needs a mode such as 755 or u+x"))?);
             header.set_uid(uid);
             header.set_gid(gid);
             header.set_mtime(item.modified);
@@ -179,10 +247,7 @@ impl Bundle {
                     let mut content = content.take(size);
                     archive.append_data(&mut header, &item.path, &mut content)?;
                     if content.limit() > 0 {
-                        return Err(about(
-                            &item.source,
-                            &archive::invalid("the file became shorter"),
-                        ));
+                        return Err(about(&item.source, &invalid("the file became shorter")));
                     }
                     scratch.advance(size)?;
                 }

@@ -5,50 +5,28 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use glob::{MatchOptions, Pattern};
+use glob::Pattern;
 
-use crate::archive::{about, inside, invalid};
-
-const MATCHING: MatchOptions = MatchOptions {
-    case_sensitive: true,
-    require_literal_separator: true,
-    require_literal_leading_dot: false,
+use crate::{
+    archive::{about, invalid},
+    ignore::{Ignore, MATCHING, pattern},
 };
 
 /// The folder of a build. All paths are relative to it.
 #[derive(Debug)]
 pub struct Context {
     root: PathBuf,
-    rules: Vec<Rule>,
-}
-
-#[derive(Debug)]
-struct Rule {
-    pattern: Pattern,
-    /// False for a line that begins with `!`.
-    ignores: bool,
+    ignore: Ignore,
 }
 
 impl Context {
     /// `ignore` is the text of `.dockerignore`.
     pub fn new(root: &Path, ignore: &str) -> io::Result<Self> {
-        let mut rules = Vec::new();
-        for (number, line) in (1..).zip(ignore.lines().map(str::trim)) {
-            if line.is_empty() || line.starts_with('#') {
-                continue;
-            }
-            let exception = line.strip_prefix('!');
-            let pattern = pattern(exception.unwrap_or(line).trim()).map_err(|error| {
-                io::Error::other(format!(".dockerignore, line {number}: {error}"))
-            })?;
-            rules.push(Rule {
-                pattern,
-                ignores: exception.is_none(),
-            });
-        }
+        let ignore = Ignore::new(ignore.lines())
+            .map_err(|error| io::Error::other(format!(".dockerignore: {error}")))?;
         Ok(Self {
             root: root.canonicalize()?,
-            rules,
+            ignore,
         })
     }
 
@@ -67,7 +45,7 @@ impl Context {
                 continue;
             }
             let path = path.strip_prefix(&self.root).map_err(io::Error::other)?;
-            if !self.is_ignored(path) || !self.below(path)?.is_empty() {
+            if !self.ignore.ignores(path) || !self.below(path)?.is_empty() {
                 found.push(path.to_owned());
             }
         }
@@ -87,7 +65,7 @@ impl Context {
             .canonicalize()?
             .strip_prefix(&self.root)
         {
-            Ok(real) if real == path || !self.is_ignored(real) => Ok(real.to_owned()),
+            Ok(real) if real == path || !self.ignore.ignores(real) => Ok(real.to_owned()),
             _ => Err(invalid(
                 "the link leads out of the folder of the build, or to an excluded file",
             )),
@@ -101,8 +79,7 @@ impl Context {
     /// Lists all that is below `path`, sorted. Follows no links.
     pub(crate) fn below(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
         let mut all = Vec::new();
-        let is_wanted =
-            !self.is_ignored(path) || self.rules.iter().any(|rule| rule.may_keep_below(path));
+        let is_wanted = !self.ignore.ignores(path) || self.ignore.may_keep_below(path);
         if !is_wanted || !self.absolute(path).symlink_metadata()?.is_dir() {
             return Ok(all);
         }
@@ -112,47 +89,13 @@ impl Context {
         children.sort();
         for child in children {
             let below = self.below(&child)?;
-            if !below.is_empty() || !self.is_ignored(&child) {
+            if !below.is_empty() || !self.ignore.ignores(&child) {
                 all.push(child);
                 all.extend(below);
             }
         }
         Ok(all)
     }
-
-    /// The last rule that matches the path, or a folder above it, decides.
-    fn is_ignored(&self, path: &Path) -> bool {
-        let matches = |rule: &&Rule| {
-            let mut named = path.ancestors().filter(|path| path.file_name().is_some());
-            named.any(|path| rule.pattern.matches_with(&path.to_string_lossy(), MATCHING))
-        };
-        self.rules
-            .iter()
-            .rfind(matches)
-            .is_some_and(|rule| rule.ignores)
-    }
-}
-
-impl Rule {
-    /// Ignored folders are often large or unreadable, so they are entered only if an exception can apply in them.
-    fn may_keep_below(&self, folder: &Path) -> bool {
-        let text = self.pattern.as_str();
-        !self.ignores && (text.contains("**") || text.split('/').count() > folder.iter().count())
-    }
-}
-
-/// Converts a pattern of Docker.
-fn pattern(text: &str) -> io::Result<Pattern> {
-    let path = inside(text.as_ref())?;
-    let text = path.to_string_lossy().replace("[^", "[!");
-    // The library accepts `**` only as a whole name.
-    let name = |name: &str| match name.strip_prefix("**") {
-        Some("") => name.to_owned(),
-        Some(rest) => format!("**/*{}", rest.replace("**", "*")),
-        None => name.replace("**", "*"),
-    };
-    let names: Vec<_> = text.split('/').map(name).collect();
-    Pattern::new(&names.join("/")).map_err(io::Error::other)
 }
 
 #[cfg(test)]
@@ -176,7 +119,11 @@ mod tests {
             fs::write(root.join(file), "").unwrap();
         }
         std::os::unix::fs::symlink("../private", root.join("link")).unwrap();
-        let context = Context::new(&root, "# comment\n\n*.md \n**.log\n/out/\n!out/keep").unwrap();
+        let context = Context::new(
+            &root,
+            "# comment\n\n*.md \n**.log\n/out/\n!out/keep\n../.env",
+        )
+        .unwrap();
 
         let kept = [".env", "link", "out", "out/keep", "src", "src/b.md"];
         assert_eq!(context.below("".as_ref()).unwrap(), kept.map(Path::new));
@@ -185,6 +132,7 @@ mod tests {
             ("./src/*", "src/b.md"),
             (".*", ".env"),
             ("out/", "out"),
+            ("../.env", ".env"),
         ] {
             assert_eq!(
                 context.find(source).unwrap(),

@@ -135,25 +135,30 @@ impl Tools {
         .report())
     }
 
-    /// Reads 64 KiB of a file in a VM, as `text` or else as `base64`. If `more` is true, read the next part.
+    /// Reads 64 KiB of a file in a VM, as `text` or else as `base64`. If `more` is true, read the next part. Text
+    /// ends with a whole character, so the next part skips the rest of that character (`skippedBytes`).
     #[tool(annotations(read_only_hint = true))]
     async fn read_file(&self, Parameters(asked): Parameters<Read>) -> Result<String, Error> {
         let script = format!(
             r#"dd if="$0" bs={MOST} skip={} count=1 iflag=fullblock"#,
             asked.part.unwrap_or(0)
         );
-        let content = run(
-            &self.0,
-            &asked.vm,
-            &["sh", "-c", &script, &asked.path],
-            b"",
-            PATIENCE,
-        )
-        .await?
-        .successful()?
-        .output;
-        let more = content.len() == MOST;
-        Ok(match str::from_utf8(&content) {
+        let read = async |script: &str| {
+            let argv = ["sh", "-c", script, &asked.path];
+            let ran = run(&self.0, &asked.vm, &argv, b"", PATIENCE).await?;
+            Ok::<_, Error>(ran.successful()?.output)
+        };
+        let content = read(&script).await?;
+        let (more, part) = (content.len() == MOST, u64::from(asked.part.unwrap_or(0)));
+        let skipped = begun_earlier(&content, part > 0);
+        let mut whole = content[skipped..].to_vec();
+        if more && str::from_utf8(&whole).is_err_and(|error| error.error_len().is_none()) {
+            let next = (part + 1) * MOST as u64;
+            let start = read(&format!(r#"dd if="$0" bs=1 skip={next} count=3"#)).await?;
+            whole.extend(&start[..begun_earlier(&start, true)]);
+        }
+        Ok(match str::from_utf8(&whole) {
+            Ok(text) if skipped > 0 => json!({"text": text, "more": more, "skippedBytes": skipped}),
             Ok(text) => json!({"text": text, "more": more}),
             Err(_) => json!({"base64": BASE64_STANDARD.encode(&content), "more": more}),
         }
@@ -243,11 +248,20 @@ fn brief(object: &Value) -> Value {
         .collect()
 }
 
-/// Describes the objects of a list that have a name.
+/// Returns how many bytes at the start of a part belong to the last character of the part before it.
+fn begun_earlier(part: &[u8], has_part_before: bool) -> usize {
+    let continues = |byte: &&u8| has_part_before && **byte & 0xc0 == 0x80;
+    part.iter().take(3).take_while(continues).count()
+}
+
+/// Describes the objects of a list that have a name, except the cache of builds.
 fn briefs(list: &Value) -> impl Iterator<Item = Value> {
     list.as_array()
         .into_iter()
         .flatten()
-        .filter(|one| one["name"].is_string())
+        .filter(|one| {
+            let name = one["name"].as_str();
+            name.is_some_and(|name| !name.starts_with(proto::BUILD_PREFIX))
+        })
         .map(brief)
 }

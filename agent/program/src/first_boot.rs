@@ -1,10 +1,11 @@
-//! Reads the options for the first boot of a VM: SSH keys, a password, and data for cloud-init.
+//! Reads the options for the first boot of a VM: SSH keys, a password, data for cloud-init, and the program of a
+//! container image.
 
 use std::{fs, path::Path};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use client::failure::Failure;
-use proto::v1::FirstBoot;
+use proto::v1::{ContainerSettings, FirstBoot};
 use sha_crypt::{PasswordHasher as _, ShaCrypt};
 
 use crate::{
@@ -37,6 +38,7 @@ pub fn read(args: &FirstBootArgs) -> Result<Option<FirstBoot>, Failure> {
     }
     let mut first = FirstBoot {
         no_agent: args.no_agent,
+        container: container_settings(args)?,
         ..FirstBoot::default()
     };
     for path in &args.ssh_keys {
@@ -50,6 +52,23 @@ pub fn read(args: &FirstBootArgs) -> Result<Option<FirstBoot>, Failure> {
         first.password = password(from)?;
     }
     Ok(Some(first))
+}
+
+fn container_settings(args: &FirstBootArgs) -> Result<Option<ContainerSettings>, Failure> {
+    let assignment = |text: &String| match (text.contains('='), std::env::var(text)) {
+        (true, _) => Ok(text.clone()),
+        (false, Ok(value)) => Ok(format!("{text}={value}")),
+        (false, Err(error)) => Err(Failure::usage(
+            format!("--env {text}: {error}"),
+            "write NAME=VALUE",
+        )),
+    };
+    let settings = ContainerSettings {
+        env: args.env.iter().map(assignment).collect::<Result<_, _>>()?,
+        entrypoint: args.entrypoint.clone(),
+        command: args.command.clone(),
+    };
+    Ok((settings != ContainerSettings::default()).then_some(settings))
 }
 
 fn text(path: &Path) -> Result<String, Failure> {
@@ -181,7 +200,7 @@ mod tests {
                 b"hunter2\r\n",
             ))),
             user_data: Some(file(folder.path(), "data", data.as_bytes())),
-            no_agent: false,
+            ..FirstBootArgs::default()
         });
         let first = first.unwrap().unwrap();
         assert_eq!(

@@ -34,6 +34,18 @@ pub fn clean(bytes: Vec<u8>) -> Vec<u8> {
     unix
 }
 
+/// Splits a text into lines that each end with `\n`, whatever their ends were. Drops empty lines at the end of the text.
+pub fn lines(bytes: Vec<u8>) -> Vec<Vec<u8>> {
+    let text = clean(bytes);
+    let end = if text.contains(&b'\n') { b'\n' } else { b'\r' };
+    let mut lines: Vec<_> = text
+        .split(|byte| *byte == end)
+        .map(|line| [line.strip_suffix(b"\r").unwrap_or(line), b"\n"].concat())
+        .collect();
+    while lines.pop_if(|line| line == b"\n").is_some() {}
+    lines
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -56,6 +68,14 @@ mod tests {
         ] {
             assert_eq!(clean(saved.clone()), text.as_bytes(), "{saved:?}");
         }
+    }
+
+    #[test]
+    fn lines_are_the_same_however_they_end() {
+        for text in ["a\n\nb", "a\r\n\nb\n", "a\n\nb\r\n\r\n\n", "a\r\rb\r"] {
+            assert_eq!(lines(text.into()), [&b"a\n"[..], b"\n", b"b\n"], "{text:?}");
+        }
+        assert!(lines(b"\n\n".into()).is_empty());
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::{
 };
 
 use client::failure::Failure;
+use guest::container::{WORD, WORD_WITH_SETTINGS};
 
 /// A folder with the tiny image.
 pub struct Tiny {
@@ -15,8 +16,10 @@ pub struct Tiny {
     pub disk: PathBuf,
     pub cmdline: String,
     pub ready_line: String,
-    /// False for other images, and for those of earlier versions.
-    pub starts_containers: bool,
+    /// The word on the kernel's command line that starts a container image. `None` if the initrd cannot do that.
+    pub container_word: Option<&'static str>,
+    /// The archive with the kernel's modules for container images. Earlier versions have none.
+    pub modules: Option<PathBuf>,
 }
 
 impl Tiny {
@@ -47,7 +50,11 @@ impl Tiny {
             disk: folder.join("disk.qcow2"),
             cmdline: value("CMDLINE").ok_or_else(incomplete)?,
             ready_line: value("READY_LINE").ok_or_else(incomplete)?,
-            starts_containers: value("CONTAINERS").is_some(),
+            container_word: value("CONTAINERS").map(|version| match &*version {
+                "yes" => WORD,
+                _ => WORD_WITH_SETTINGS,
+            }),
+            modules: Some(folder.join("modules.tar.zst")).filter(|file| file.exists()),
         })
     }
 }

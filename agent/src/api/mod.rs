@@ -11,6 +11,7 @@ mod console;
 mod console_log;
 mod device;
 mod event;
+mod first_boot;
 mod follow;
 mod fork;
 mod gateway;

@@ -136,10 +136,22 @@ pub(super) async fn observe_with_guests(node: &Node, wanted: &[String]) -> Obser
         if let Some(handle) = handle.filter(|_| observed.pid != 0) {
             let is_paused = observed.state() == VmState::Paused;
             observed.guest = guest::look(handle.guest(), is_paused).await;
+            let warning = observed.guest.as_ref().and_then(oom_warning);
+            observed.warnings.extend(warning);
         }
     });
     join_all(reports).await;
     response
+}
+
+fn oom_warning(guest: &proto::v1::GuestInfo) -> Option<String> {
+    (guest.oom_kills > 0).then(|| {
+        format!(
+            "its guest ran out of memory: the kernel killed {} of its processes, last [{}]",
+            guest.oom_kills,
+            guest.oom_victims.join(", ")
+        )
+    })
 }
 
 /// Returns what this node knows of the VMs in `wanted`, or of all its VMs if `wanted` is empty.

@@ -44,6 +44,10 @@ use crate::{
     errors::ApiError,
 };
 
+/// The warning for a VM whose guest has not got an agent.
+const NO_AGENT: &str = "the guest agent could not be installed, so `exec`, `cp` and `forward` do not work: it needs \
+    cloud-init, or a root file system with ext4 and systemd, OpenRC or runit; `fpagent logs` may say more";
+
 #[tonic::async_trait]
 impl VmService for Api {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
@@ -69,6 +73,11 @@ impl VmService for Api {
             .await?;
         let boots_from_disk = self.boots_from_disk(&by, &request.image, deadline).await?;
         let spec = spec::of_request(&request, boots_from_disk.is_some(), &attach)?;
+        let first = request.first_boot.as_ref();
+        if let Some(settings) = first.and_then(|first| first.container.as_ref()) {
+            self.check_container_settings(&by, &request.image, settings, deadline)
+                .await?;
+        }
         let first_boot = match (boots_from_disk, request.first_boot.take()) {
             (Some(agent), first) => Some(spec::first_boot(first.unwrap_or_default(), agent)),
             (None, first) => first.map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
@@ -81,6 +90,10 @@ impl VmService for Api {
             )
             .await?;
         }
+        let installs_agent = boots_from_disk.is_some()
+            && first_boot
+                .as_ref()
+                .is_some_and(|first| first.installs_agent);
         let command = CreateVm {
             id: VmId(Ulid::new().0),
             name: request.name,
@@ -104,14 +117,15 @@ impl VmService for Api {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+        let mut lacks_agent = false;
         if request.wait {
             self.wait_for_power_state(id, deadline).await?;
             self.wait_for_layers(id, deadline).await?;
+            lacks_agent = installs_agent && !self.wait_for_first_boot(id, deadline).await?;
         }
-        self.vm_message(&by, id)
-            .await
-            .map(Response::new)
-            .map_err(Status::from)
+        let mut vm = self.vm_message(&by, id).await?;
+        vm.warnings.extend(lacks_agent.then(|| NO_AGENT.to_owned()));
+        Ok(Response::new(vm))
     }
 
     type ListVmsStream = Answers<ListVmsResponse>;

@@ -16,7 +16,7 @@ use crate::{
     errors::ApiError,
     node::Node,
     vms::guest::{
-        Unheard,
+        Guest, Unheard,
         wait::{self, Waited},
     },
 };
@@ -99,7 +99,7 @@ impl Api {
 
     /// Waits for at most [`TURN`] for a condition inside a running VM. Returns false if it was not met: the caller must
     /// then check that the VM still runs.
-    async fn turn_inside(
+    pub(super) async fn turn_inside(
         &self,
         id: VmId,
         name: &str,
@@ -160,9 +160,24 @@ pub(super) async fn in_guest(node: &Node, vm: VmId, port: u32, deadline: Instant
     };
     match port {
         _ if handle.guest().is_absent() => Waited::Absent,
-        0 => wait::settled(handle.guest(), deadline).await,
+        0 => match wait::settled(handle.guest(), deadline).await {
+            Waited::Met => steps_reported(node, vm, handle.guest(), deadline).await,
+            other => other,
+        },
         port => wait::listens(handle.guest(), port, deadline).await,
     }
+}
+
+/// Waits until the replicated state has the steps that failed in a guest, so that the answer shows them.
+async fn steps_reported(node: &Node, vm: VmId, guest: &Guest, deadline: Instant) -> Waited {
+    let failed = guest.session().map(|session| session.failed_steps());
+    let Some(failed) = failed.ok().filter(|failed| !failed.is_empty()) else {
+        return Waited::Met;
+    };
+    let reported = node.cluster.wait_for(deadline, |state| {
+        (state.vms.get(&vm)?.failed_steps == failed).then_some(Waited::Met)
+    });
+    reported.await.unwrap_or(Waited::Open)
 }
 
 fn runs(vm: &model::Vm) -> Option<Result<(), ApiError>> {

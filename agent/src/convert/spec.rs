@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use proto::v1;
 use raft::state::{
-    Accelerator, Attach, FirstBoot, GuestAgent, Ha, Limits, Machine, Network, RestartPolicy,
-    Schedule, ScheduleChange, Unready, Vm, VmSpec,
+    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits, Machine, Network,
+    RestartPolicy, Schedule, ScheduleChange, Unready, Vm, VmSpec,
 };
 
 use crate::errors::ApiError;
@@ -90,6 +90,11 @@ pub fn first_boot(first: v1::FirstBoot, agent: GuestAgent) -> FirstBoot {
         ssh_keys: first.ssh_keys,
         password: first.password,
         user_data: first.user_data,
+        container: first.container.map(|settings| ContainerSettings {
+            env: settings.env,
+            entrypoint: settings.entrypoint,
+            command: settings.command,
+        }),
     }
 }
 

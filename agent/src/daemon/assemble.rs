@@ -196,6 +196,7 @@ pub(super) async fn assemble(
         audit: Arc::new(audit),
         metrics: metrics::install()?,
         guest_program: options.guest_program.clone(),
+        guest: options.guest.clone(),
         qemu_img: options.qemu_img.clone(),
         helper_user: Some(helper),
         activity: Default::default(),

@@ -138,6 +138,14 @@ pub struct RunOptions {
         default_value = "/usr/share/fpagent/fpguest"
     )]
     pub guest_program: PathBuf,
+    /// Directory with the tiny image. Its kernel installs fpguest on disks that have no cloud-init.
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "FPAGENT_GUEST",
+        default_value = "/usr/share/fpagent/tiny"
+    )]
+    pub guest: PathBuf,
     /// Whether the kernel tracks writes to guests' memory.
     #[arg(long, value_enum, default_value_t)]
     pub write_tracking: WriteTracking,

@@ -224,6 +224,8 @@ fn boot_command(
         launch = launch::on_disk(launch, disk);
     }
     launch.seed = launch::seed(state, spec, &node.guest_program)?;
+    let fitness = node.host.fitness.now();
+    let installer = launch::installer(spec, &launch, &fitness, &node.guest, &node.guest_program)?;
     node.host.admit(admission::boot(spec.spec.memory_bytes))?;
     let patience = launch::image(state, &spec.spec).map(launch::patience)?;
     Ok(Command::Boot {
@@ -232,6 +234,7 @@ fn boot_command(
         equipment: Equipment {
             shelf: launch::shelf(state, &spec.spec.attachments.layers),
             devices: state.devices_of(vm, spec.node),
+            installer,
         },
     })
 }

@@ -24,6 +24,8 @@ pub struct Equipment {
     pub shelf: Shelf,
     /// Its devices. The firmware reserves addresses only for devices that it finds.
     pub devices: Vec<HostDevice>,
+    /// Installs the guest agent on its disk.
+    pub installer: Option<qemu::machine::Rescue>,
 }
 
 /// What the guest of a loaded process does next.

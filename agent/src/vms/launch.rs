@@ -17,7 +17,7 @@ use qemu::{
     hardware::{Accelerator, Device, Hardware},
     kvm::KvmProblem,
     layout,
-    machine::Launch,
+    machine::{Launch, Rescue},
     names::LayerName,
     past::Past,
     port::Line,
@@ -227,6 +227,40 @@ pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>
         false => Vec::new(),
     };
     Ok(Some(Arc::new(first_boot::disk(vm, first, &agent))))
+}
+
+/// Returns the system that installs the guest agent on a disk without cloud-init, if this boot is the disk's first.
+/// `tiny` is the folder with the tiny image. Without that, only cloud-init can install the agent.
+pub fn installer(
+    vm: &Vm,
+    launch: &Launch,
+    fitness: &Fitness,
+    tiny: &Path,
+    program: &Path,
+) -> Result<Option<Rescue>, Unfit> {
+    let installs = vm.first_boot.as_ref().is_some_and(|it| it.installs_agent);
+    if !installs || launch.start != Start::Firmware || launch.has_run {
+        return Ok(None);
+    }
+    let (kernel, initrd) = (tiny.join("vmlinuz"), tiny.join("initrd"));
+    if !kernel.exists() {
+        tracing::warn!(
+            vm = vm.name, folder = %tiny.display(),
+            "there is no tiny image (--guest), so only cloud-init can install the guest agent"
+        );
+        return Ok(None);
+    }
+    let agent = fs::read(program).map_err(|_| Unfit::NoGuestProgram(program.to_owned()))?;
+    let mut cmdline = first_boot::INSTALLER_CMDLINE.to_owned();
+    if let (Accelerator::Tcg, Some(khz)) = (launch.hardware.accelerator, fitness.tsc_khz) {
+        cmdline = format!("{cmdline} {}", spec::counter_words(khz));
+    }
+    Ok(Some(Rescue {
+        kernel,
+        initrd,
+        archive: first_boot::installer(&agent),
+        cmdline,
+    }))
 }
 
 /// Changes `launch` for a VM that has never run on this node, and whose disk came from another node.

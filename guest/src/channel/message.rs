@@ -152,4 +152,13 @@ pub struct Looks {
     /// The guest's clock, in nanoseconds since the epoch.
     #[prost(uint64, tag = "6")]
     pub clock_ns: u64,
+    /// Number of processes that the kernel has killed for lack of memory.
+    #[prost(uint64, tag = "7")]
+    pub oom_kills: u64,
+    /// The last of these processes, as "NAME (PID)". At most [`OOM_VICTIMS`].
+    #[prost(string, repeated, tag = "8")]
+    pub oom_victims: Vec<String>,
 }
+
+/// Limit for [`Looks::oom_victims`].
+pub const OOM_VICTIMS: usize = 5;

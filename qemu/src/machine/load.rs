@@ -13,7 +13,8 @@ use super::{Machine, MachineError, in_thread, log_tail, system};
 use crate::{
     checksum::CheckedStream,
     disk, failpoint, layout,
-    names::{LayerName, VmName},
+    memory_map::MemoryMap,
+    names::{LayerName, StreamName, VmName},
     oom,
     qmp::{
         BlockdevAdd, BlockdevSetActive, Capability, Cont, Event, ExitPreconfig, MigrateIncoming,
@@ -36,6 +37,9 @@ pub struct Shape {
     pub below: Vec<LayerName>,
     /// Size of the disk, bytes.
     pub disk_bytes: u64,
+    /// The stream that the machine will load, if it exists already. Its memory is then mapped while QEMU creates the
+    /// devices, which write nothing to the memory of a machine that waits for a stream.
+    pub stream: Option<StreamName>,
 }
 
 impl Machine {
@@ -70,11 +74,36 @@ impl Machine {
             }
         };
         // QEMU reads the second command while it executes the first. The first error causes the second.
-        let (added, made) = tokio::join!(biased; add, self.qmp.run(ExitPreconfig));
+        let (added, made, mapped) = tokio::join!(
+            biased;
+            add,
+            self.qmp.run(ExitPreconfig),
+            self.map_ahead(shape.stream)
+        );
         added?;
         made?;
+        self.mapped_ahead = mapped?;
         failpoint::reached("shape.taken");
         Ok(())
+    }
+
+    /// Maps the memory of a stream, and returns its map. Leaves flat and unreadable streams to [`Self::load`].
+    async fn map_ahead(
+        &self,
+        stream: Option<StreamName>,
+    ) -> Result<Option<MemoryMap>, MachineError> {
+        let Some(stream) = stream else {
+            return Ok(None);
+        };
+        let (bases, library) = (self.engine.bases.clone(), self.library());
+        in_thread("cannot map the snapshot's memory", move || {
+            let Ok(Some(map)) = bases.map_of(&stream) else {
+                return Ok(None);
+            };
+            library.map(&map, &bases.read_all(&map)?)?;
+            Ok(Some(map))
+        })
+        .await
     }
 
     /// Creates the machine's own overlay. Returns the block nodes of its disk.
@@ -112,11 +141,20 @@ impl Machine {
             .filter(|map| map.pages() == self.record.memory_pages());
         let map =
             map.ok_or_else(|| MachineError::Load("its memory has another size".to_owned()))?;
-        let (bases, library) = (self.engine.bases.clone(), self.library());
-        in_thread("cannot map the snapshot's memory", move || {
-            library.map(&map, &bases.read_all(&map)?)
-        })
-        .await?;
+        match self.mapped_ahead.take() {
+            Some(mapped) if mapped == map => {}
+            Some(_) => {
+                let problem = "the process has the memory of another snapshot";
+                return Err(MachineError::Load(problem.to_owned()));
+            }
+            None => {
+                let (bases, library) = (self.engine.bases.clone(), self.library());
+                in_thread("cannot map the snapshot's memory", move || {
+                    library.map(&map, &bases.read_all(&map)?)
+                })
+                .await?;
+            }
+        }
         failpoint::reached_by("restore.mapped", self.process.id().pid);
         Ok(())
     }

@@ -11,6 +11,7 @@ mod initrd;
 mod load;
 pub mod merge;
 mod network;
+mod rescue;
 mod resize;
 mod rest;
 mod seed;
@@ -31,7 +32,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-pub use self::{end::Ending, load::Shape, rest::freeze_disk, start::Launch};
+pub use self::{end::Ending, load::Shape, rescue::Rescue, rest::freeze_disk, start::Launch};
 use crate::{
     bases::Bases,
     console::Console,
@@ -203,6 +204,8 @@ pub struct Machine {
     pub(crate) qmp: Qmp,
     pub(crate) events: mpsc::Receiver<Event>,
     pub(crate) memory: Option<Arc<Mutex<Memory>>>,
+    /// The memory that was mapped before the stream is loaded: see [`Shape::stream`].
+    mapped_ahead: Option<crate::memory_map::MemoryMap>,
     /// The memory that the guest was booted on, once it was needed.
     pub(crate) shared_memory: Option<Arc<SharedMemory>>,
     /// When to search that memory for unused pages.

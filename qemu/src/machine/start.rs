@@ -308,6 +308,7 @@ impl Machine {
             qmp,
             events,
             memory: None,
+            mapped_ahead: None,
             spare: None,
             known_disk_bytes: None,
             prepared: None,

@@ -42,6 +42,12 @@ def test_an_assistant_tries_a_step_and_goes_back(key):
             assert "needs the role operator" in await viewer("run", vm=vm, command="true")
             for name in copy["name"], vm:
                 assert await call("read_file", vm=name, path=path, part=1) == {"text": "grüß", "more": False}
+            await call("snapshot", vm=vm, snapshot=f"fpbuild-{vm}")
+            assert "fpbuild-" not in str(await call("list"))
+            await call("delete", name=f"@fpbuild-{vm}")
+            await call("run", vm=vm, command="{ head -c 65535 /dev/zero | tr '\\0' a; printf €b; } >/cut")
+            parts = [await call("read_file", vm=vm, path="/cut", part=part) for part in (0, 1)]
+            assert [part["text"] for part in parts] == ["a" * 65535 + "€", "b"]
             for name in copy["name"], vm, f"@{vm}":
                 assert await call("delete", name=name) == {"completed": True}
 

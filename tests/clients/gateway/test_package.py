@@ -19,10 +19,10 @@ def cluster():
 
 def test_the_example_in_its_documentation(capsys, cluster):
     example = re.search(r"```python\n(.*?)```", (REPOSITORY / "clients/python/README.md").read_text(), re.DOTALL)[1]
-    exec(example.replace("fork(10", "fork(2"), {})
-    assert capsys.readouterr().out.split() == ["demo-1", "s3cret", "demo-2", "s3cret"]
-    assert not [vm for vm in cluster.vms() if vm.name.startswith("demo")]
-    cluster.snapshot("before").delete()
+    for _ in range(2):
+        exec(example.replace("fork(10", "fork(2"), {})
+        assert capsys.readouterr().out.split() == ["demo-1", "s3cret", "demo-2", "s3cret"]
+        assert not [vm for vm in cluster.vms() if vm.name.startswith("demo")]
 
 
 def test_both_clients_have_the_same_methods():

@@ -192,7 +192,7 @@ fn map_returns_each_result_and_leaves_nothing() -> anyhow::Result<()> {
     answer.success()?;
     let mut printed: Vec<&str> = answer.out.lines().collect();
     printed.sort_unstable();
-    assert_eq!(printed, ["0: 2", "1: 3", "2: 3", "3"]);
+    assert_eq!(printed, ["0: 2", "1: 3", "2: 4", "3"]);
     assert!(answer.err.contains("3 items in"), "{}", answer.err);
     for (index, line) in ["A\n", "BB\n", "CCC"].iter().enumerate() {
         let collected = into.join(index.to_string()).join("line");

@@ -42,8 +42,8 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
     anyhow::ensure!(Command::new("ssh-keygen").args(keygen).status()?.success());
     fs::write(path("password"), "hunter2\n")?;
     // As an editor on Windows saves it.
-    let data =
-        "\u{feff}#cloud-config\r\nwrite_files: [{path: /etc/made, content: by the user}]\r\n";
+    let data = "\u{feff}#cloud-config\r\nwrite_files: [{path: /etc/made, content: by the user}]\r\n\
+                runcmd: [sleep 20, 'echo >>/etc/made']\r\n";
     fs::write(path("data"), data)?;
     let (guide, _) = Page::read("guides/images.md")?.split("deploy/build-image.sh")?;
     let settings = format!("key.pub --password @password --user-data data --timeout {BOOT}");
@@ -61,7 +61,7 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
         &cluster,
         1,
         "web",
-        "hostname; cat /etc/made; echo; df --output=size -BM / | tail -n 1; lsblk -dno NAME,SERIAL | grep -v forkypig-layers",
+        "hostname; cat /etc/made; df --output=size -BM / | tail -n 1; lsblk -dno NAME,SERIAL | grep -v forkypig-layers",
     )?;
     let lines: Vec<&str> = found.lines().map(str::trim).collect();
     anyhow::ensure!(
@@ -117,41 +117,83 @@ fn a_cloud_disk_boots_with_its_settings_and_is_forked() -> anyhow::Result<()> {
 }
 
 #[test]
-fn disks_without_cloud_init_or_with_uefi_boot() -> anyhow::Result<()> {
+fn a_failure_of_cloud_init_is_reported_and_other_renderers_get_a_network() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let node = cluster.node(1);
+    node.fp(&["image", "import", "a", &disk("networkd")])?
+        .success()?;
+    let data = cluster.folder().join("data").display().to_string();
+    fs::write(&data, "#!/bin/sh\nexit 3\n")?;
+    let create = format!("vm create v --image a --wait --timeout {BOOT} --user-data {data}");
+    let created = node.fp(&create.split(' ').collect::<Vec<_>>())?;
+    assert!(
+        created.code == 1 && created.err.contains("scripts-user"),
+        "{created:?}"
+    );
+    let look = "cat /run/systemd/netif/leases/* /etc/systemd/network/*; ls /etc/cloud";
+    let found = shell(&cluster, 1, "v", look)?;
+    for (text, is_there) in [
+        ("ADDRESS=10.0.2.15", true),
+        ("MACAddress", false),
+        ("init.disabled", true),
+    ] {
+        assert_eq!(found.contains(text), is_there, "{text}: {found}");
+    }
+    Ok(())
+}
+
+#[test]
+fn disks_without_cloud_init_or_with_uefi_get_an_agent() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let node = cluster.node(1);
     let more = env::var(MORE_DISKS).unwrap_or_default();
-    for name in ["plain"].into_iter().chain(more.split_whitespace()) {
+    for name in ["plain", "openrc"]
+        .into_iter()
+        .chain(more.split_whitespace())
+    {
         node.fp(&["image", "import", name, &disk(name)])?
             .success()?;
-        let create = [
-            "vm",
-            "create",
-            name,
-            "--image",
-            name,
-            "--wait",
-            "--timeout",
-            BOOT,
-        ];
-        node.fp(&create)?.success()?;
-        let log = node.fp(&["logs", name])?;
-        anyhow::ensure!(log.out.contains("login:"), "{}", log.out);
-        // Without cloud-init there is no agent in the guest, but forks need none.
-        let forked = node.fp(&["fork", name])?;
-        forked.success()?;
-        assert_eq!(forked.err.contains("no guest agent"), name == "plain");
-        for vm in ["plain", "plain-1"].into_iter().filter(|_| name == "plain") {
-            for words in [
-                &["exec", vm, "--", "true"][..],
-                &["vm", "wait", vm, "--for", "ready"],
-            ] {
-                node.fp(words)?
-                    .refused(&["has no agent", "`fpguest agent`"])?;
-            }
+        let create = format!("vm create {name} --image {name} --wait --timeout {BOOT}");
+        node.fp(&create.split(' ').collect::<Vec<_>>())?.success()?;
+        node.fp(&["fork", name, "--name", "copy"])?.success()?;
+        assert_eq!(shell(&cluster, 1, "copy", "hostname")?.trim(), "copy");
+        node.fp(&["vm", "rm", "--force", name, "copy"])?.success()?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_disk_that_cannot_get_an_agent_is_forked_with_a_warning() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let node = cluster.node(1);
+    node.fp(&["image", "import", "a", &disk("bare")])?
+        .success()?;
+    let created = node.fp(&[
+        "vm",
+        "create",
+        "v",
+        "--image",
+        "a",
+        "--wait",
+        "--timeout",
+        BOOT,
+    ])?;
+    created.success()?;
+    assert!(
+        created.err.contains("could not be installed"),
+        "{created:?}"
+    );
+    let forked = node.fp(&["fork", "v"])?;
+    forked.success()?;
+    assert!(forked.err.contains("no guest agent"), "{forked:?}");
+    for vm in ["v", "v-1"] {
+        for words in [
+            &["exec", vm, "--", "true"][..],
+            &["vm", "wait", vm, "--for", "ready"],
+        ] {
+            node.fp(words)?
+                .refused(&["has no agent", "`fpguest agent`"])?;
         }
-        node.fp(&["vm", "rm", "--force", name, &format!("{name}-1")])?
-            .success()?;
     }
     Ok(())
 }

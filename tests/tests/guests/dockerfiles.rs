@@ -97,3 +97,56 @@ fn a_build_is_warm_and_repeats_only_what_changed() -> anyhow::Result<()> {
     fp("snapshot create warm mine")?;
     image(&cluster, "build app -t mine")?.refused(&["was not made by a build"])
 }
+
+const WITH_MOUNTS: &str = r#"
+FROM docker-archive:base.tar AS base
+COPY --parents --exclude=*.log --chmod=+x src/./**/* /tree/
+ONBUILD RUN echo triggered >/seen
+
+FROM base
+WORKDIR /w
+RUN --mount=type=cache,target=/cache --mount=source=src/a/one,target=file --mount=type=tmpfs,target=/new/tmp \
+    cat file >/cache/kept && touch /new/tmp/gone && ! touch file 2>&-
+RUN --mount=type=cache,target=/cache --mount=from=base,source=/tree,target=/from --network=none <<END cat >>/seen && \
+    cat /cache/kept /from/a/one >>/seen && ! ip route | grep -q default
+document
+END
+COPY --from=base --parents /tree/./**/two /copy/
+RUN --mount=type=secret,id=key,required --mount=type=secret,id=key,env=KEY --mount=type=secret,id=other \
+    test "$KEY" = "$(cat /run/secrets/key)" && echo ${#KEY} >>/seen
+"#;
+
+#[test]
+fn mounts_and_secrets_are_there_only_for_their_step() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let folder = cluster.folder();
+    save(folder, "base.tar", "amd64", &json!({"Cmd": ["sh"]}))?;
+    script(
+        folder,
+        "mkdir -p app/src/a/b; cd app/src/a; echo one >one; touch b/two x.log; printf s3cret-of-a-build >../../../key",
+    )?;
+    fs::write(folder.join("app/Dockerfile"), WITH_MOUNTS)?;
+    let build = "build app --memory 128M --disk 64M";
+    let failed = image(&cluster, build)?;
+    assert!(
+        failed.code == 1 && failed.err.contains("--secret id=key"),
+        "{failed:?}"
+    );
+    image(&cluster, &format!("{build} --secret id=key,src=key"))?.success()?;
+    cluster
+        .node(1)
+        .fp(&["fork", "@app", "--name", "v"])?
+        .success()?;
+    let look = "cat /seen; find /copy /tree /w /cache /from /new /run/secrets /.forkypig-mounts -perm -1 2>&- | sort";
+    let found = shell(&cluster, 1, "v", look)?;
+    let expected = "triggered document one one 17 /copy /copy/a /copy/a/b /copy/a/b/two \
+                    /tree /tree/a /tree/a/b /tree/a/b/two /tree/a/one /w";
+    assert_eq!(
+        found.split_whitespace().collect::<Vec<_>>().join(" "),
+        expected
+    );
+    // This also reads the memory that is not on disk yet, through its link.
+    let search = "grep -RlF s3cret-of-a-build */bases */streams */layers */raft */*.log || true";
+    assert_eq!(script(folder, search)?, "");
+    Ok(())
+}

@@ -3,6 +3,7 @@
 mod agent_restart;
 mod cloud;
 mod console;
+mod container_programs;
 mod containers;
 mod debian;
 mod disks;
@@ -26,4 +27,5 @@ mod pages;
 mod qemu_agent;
 mod qemu_upgrades;
 mod reconnecting;
+mod registries;
 mod selffork;

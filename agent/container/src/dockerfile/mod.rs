@@ -1,10 +1,15 @@
 //! Reads Dockerfiles. A [`Scope`] turns their instructions into actions. Pure.
 
+mod lines;
+mod mount;
 mod parse;
 mod scope;
 mod words;
 
-pub use self::scope::{Action, Scope, Variables};
+pub use self::{
+    mount::{Mount, MountKind},
+    scope::{Action, Run, Scope, Variables},
+};
 
 /// A Dockerfile. Its variables are not replaced yet.
 #[derive(Debug, PartialEq)]
@@ -49,11 +54,16 @@ enum Kind {
     Expose(Vec<String>),
     Volume(Vec<String>),
     Shell(Vec<String>),
-    Run(Command),
+    Run {
+        command: Command,
+        mounts: Vec<String>,
+        is_offline: bool,
+    },
     Cmd(Command),
     Entrypoint(Command),
     Ready(Command),
     Copy(Transfer),
+    OnBuild(String),
     /// Means nothing for a VM, such as `LABEL`.
     Ignored,
 }
@@ -67,7 +77,7 @@ enum Command {
 }
 
 /// `COPY` or `ADD`.
-#[derive(Debug, Default, PartialEq, serde::Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, serde::Serialize)]
 pub struct Transfer {
     /// True for `ADD`, which also downloads files and unpacks archives.
     pub is_add: bool,
@@ -83,15 +93,25 @@ pub struct Transfer {
     pub mode: Option<String>,
     /// `--checksum`
     pub checksum: Option<String>,
+    /// `--exclude`
+    pub excludes: Vec<String>,
+    /// `--parents`
+    pub keeps_parents: bool,
+    /// `--unpack`. By default, `ADD` unpacks local archives and not downloads.
+    pub unpacks: Option<bool>,
+    /// `--keep-git-dir`
+    pub keeps_git_folder: bool,
 }
 
 /// A source of a [`Transfer`].
-#[derive(Debug, PartialEq, serde::Serialize)]
+#[derive(Debug, Clone, PartialEq, serde::Serialize)]
 pub enum Source {
     /// A path with wildcards, or a URL.
     Path(String),
     /// A here-document.
     Text {
+        /// The name of the file in a folder.
+        name: String,
         /// The content of the file.
         content: String,
         /// Whether the content has variables.
@@ -102,9 +122,6 @@ pub enum Source {
 /// Why a Dockerfile cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SyntaxError {
-    /// The parser's error, which names the line.
-    #[error(transparent)]
-    Parser(#[from] parse_dockerfile::Error),
     /// A problem in this line.
     #[error("line {0}: {1}")]
     Line(usize, Problem),
@@ -116,6 +133,15 @@ pub enum Problem {
     /// Docker has this feature, and we do not.
     #[error("{0} is not supported")]
     Unsupported(String),
+    /// The first word is no instruction.
+    #[error("unknown instruction {0:?}")]
+    UnknownInstruction(String),
+    /// Something else must stand here.
+    #[error("expected {0}")]
+    Expected(&'static str),
+    /// The file ends inside a here-document.
+    #[error("the here-document does not end with a line {0:?}")]
+    UnendedDocument(String),
     /// A quote or a brace is not closed.
     #[error("a closing {0} is missing")]
     Unclosed(char),

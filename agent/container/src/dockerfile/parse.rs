@@ -1,206 +1,226 @@
-//! Converts the result of the parser library, and adds `READY`.
-
-use parse_dockerfile::{self as parsed, Flag, JsonOrStringArray, UnescapedString};
+//! Parses the arguments of instructions.
 
 use super::{
     Command, Dockerfile, Instruction, Kind, Problem, Source, Stage, SyntaxError, Transfer,
+    lines::{self, Line, words},
 };
-
-const READY: &str = "READY";
 
 impl Dockerfile {
     /// Parses a Dockerfile. Refuses options and instructions that a build cannot carry out.
     pub fn parse(text: &str) -> Result<Self, SyntaxError> {
-        // The library would count positions from after the mark.
         let text = text.trim_start_matches('\u{feff}');
-        let known = without_ready(text);
-        let parsed = parsed::parse(&known)?;
-        let escape = parsed.parser_directives.escape.as_ref();
         let mut file = Self {
             globals: Vec::new(),
             stages: Vec::new(),
-            escape: escape.map_or('\\', |escape| escape.value.value),
+            escape: lines::escape(text)?,
         };
-        let line_at = |offset: usize| text[..offset].matches('\n').count() + 1;
-        for instruction in &parsed.instructions {
-            if let parsed::Instruction::From(from) = instruction {
-                let line = line_at(from.from.span.start);
-                let [platform] = options(&from.options, ["platform"])
-                    .map_err(|problem| SyntaxError::Line(line, problem))?;
-                file.stages.push(Stage {
-                    line,
-                    name: from.as_.as_ref().map(|(_, name)| word(name)),
-                    instructions: Vec::new(),
-                    base: word(&from.image),
-                    platform,
-                });
+        for line in lines::split(text, file.escape)? {
+            let at = |problem| SyntaxError::Line(line.number, problem);
+            if line.keyword == "FROM" {
+                file.stages.push(stage(&line, file.escape).map_err(at)?);
                 continue;
             }
-            let (start, kind) = convert(instruction, file.escape);
-            let (line, rest) = (line_at(start), &text[start..]);
-            let kind = match kind.map_err(|problem| SyntaxError::Line(line, problem))? {
-                Kind::Run(command) if is_ready(rest) => Kind::Ready(command),
-                other => other,
-            };
-            let text = rest.lines().next().unwrap_or_default().trim().to_owned();
-            let list = file
-                .stages
-                .last_mut()
-                .map_or(&mut file.globals, |stage| &mut stage.instructions);
-            list.push(Instruction { line, text, kind });
+            let instruction = instruction(&line, file.escape).map_err(at)?;
+            match file.stages.last_mut() {
+                Some(stage) => stage.instructions.push(instruction),
+                None if line.keyword == "ARG" => file.globals.push(instruction),
+                None => return Err(at(Problem::Expected("FROM"))),
+            }
         }
-        Ok(file)
+        match file.stages.is_empty() {
+            true => Err(SyntaxError::Line(1, Problem::Expected("FROM"))),
+            false => Ok(file),
+        }
     }
 }
 
-/// Replaces each `READY` by a `RUN` of the same length. The parser's errors tell where an instruction begins, so the
-/// word stays unchanged in continued lines and here-documents.
-fn without_ready(text: &str) -> String {
-    let mut text = text.to_owned();
-    while let Some(error) = parsed::parse(&text).err() {
-        let before = text
-            .split_inclusive('\n')
-            .take(error.line().saturating_sub(1));
-        let rest = text[before.map(str::len).sum()..].trim_start();
-        if !is_ready(rest) {
-            break;
+impl Instruction {
+    /// Parses an instruction that `ONBUILD` has stored in an image.
+    pub fn trigger(text: &str) -> Result<Self, Problem> {
+        let lines = lines::split(text, '\\').map_err(|SyntaxError::Line(_, problem)| problem)?;
+        match &lines[..] {
+            [line] if !["FROM", "ONBUILD"].contains(&&*line.keyword) => instruction(line, '\\'),
+            _ => Err(Problem::Expected(
+                "one instruction other than FROM and ONBUILD",
+            )),
         }
-        let start = text.len() - rest.len();
-        text.replace_range(start..start + READY.len(), "RUN  ");
     }
-    text
 }
 
-fn is_ready(text: &str) -> bool {
-    let first = text.split(char::is_whitespace).next();
-    first.is_some_and(|first| first.eq_ignore_ascii_case(READY))
-}
-
-/// Returns also the instruction's position.
-fn convert(instruction: &parsed::Instruction<'_>, escape: char) -> (usize, Result<Kind, Problem>) {
-    use parsed::Instruction as Is;
-    let (keyword, kind) = match instruction {
-        Is::Arg(one) => (&one.arg, Ok(Kind::Arg(word(&one.arguments)))),
-        Is::Env(one) => (&one.env, Ok(Kind::Env(word(&one.arguments)))),
-        Is::Workdir(one) => (&one.workdir, Ok(Kind::Workdir(word(&one.arguments)))),
-        Is::User(one) => (&one.user, Ok(Kind::User(word(&one.arguments)))),
-        Is::Stopsignal(one) => (&one.stopsignal, Ok(Kind::StopSignal(word(&one.arguments)))),
-        Is::Expose(one) => (&one.expose, Ok(Kind::Expose(words(&one.arguments)))),
-        Is::Shell(one) => (&one.shell, Ok(Kind::Shell(words(&one.arguments)))),
-        Is::Volume(one) => match &one.arguments {
-            JsonOrStringArray::Json(list) => (&one.volume, Ok(Kind::Volume(words(&list.value)))),
-            JsonOrStringArray::String(list) => (&one.volume, Ok(Kind::Volume(words(list)))),
-        },
-        Is::Cmd(one) => (&one.cmd, command(&one.arguments, escape).map(Kind::Cmd)),
-        Is::Entrypoint(one) => (
-            &one.entrypoint,
-            command(&one.arguments, escape).map(Kind::Entrypoint),
-        ),
-        Is::Run(one) => (&one.run, run(one, escape).map(Kind::Run)),
-        Is::Copy(one) => (
-            &one.copy,
-            transfer(false, &one.options, &one.src, &one.dest),
-        ),
-        Is::Add(one) => (&one.add, transfer(true, &one.options, &one.src, &one.dest)),
-        Is::Label(one) => (&one.label, Ok(Kind::Ignored)),
-        Is::Maintainer(one) => (&one.maintainer, Ok(Kind::Ignored)),
-        Is::Healthcheck(one) => (&one.healthcheck, Ok(Kind::Ignored)),
-        Is::Onbuild(one) => (&one.onbuild, unsupported("ONBUILD")),
-        _ => return (0, unsupported("an instruction of this file")),
+fn stage(line: &Line, escape: char) -> Result<Stage, Problem> {
+    let (mut options, rest) = Options::split(&line.rest, escape);
+    let platform = options.one("platform");
+    options.end()?;
+    let (base, name) = match words(rest, escape).collect::<Vec<_>>()[..] {
+        [base] => (base, None),
+        [base, word, name] if word.eq_ignore_ascii_case("as") => (base, Some(name.to_owned())),
+        _ => return Err(Problem::Expected("FROM IMAGE [AS NAME]")),
     };
-    (keyword.span.start, kind)
-}
-
-fn unsupported<T>(what: &str) -> Result<T, Problem> {
-    Err(Problem::Unsupported(what.to_owned()))
-}
-
-fn word(word: &UnescapedString<'_>) -> String {
-    word.value.to_string()
-}
-
-fn words(list: &[UnescapedString<'_>]) -> Vec<String> {
-    list.iter().map(word).collect()
-}
-
-/// Returns the values of the `known` options. Fails if there are others.
-fn options<const N: usize>(
-    given: &[Flag<'_>],
-    known: [&str; N],
-) -> Result<[Option<String>; N], Problem> {
-    let mut values = [const { None }; N];
-    for Flag { name, value, .. } in given {
-        let Some(place) = known.iter().position(|known| *known == name.value) else {
-            return unsupported(&format!("--{}", name.value));
-        };
-        values[place] = Some(value.as_ref().map(word).unwrap_or_default());
-    }
-    Ok(values)
-}
-
-fn command(command: &parsed::Command<'_>, escape: char) -> Result<Command, Problem> {
-    match command {
-        parsed::Command::Exec(list) => Ok(Command::Exec(words(&list.value))),
-        parsed::Command::Shell(text) => {
-            // Docker joins continued lines itself, and drops comments and empty lines between them.
-            let is_kept = |line: &&str| !matches!(line.trim().chars().next(), None | Some('#'));
-            let lines = text.value.lines().filter(is_kept);
-            let parts = lines.map(|line| line.trim_end().strip_suffix(escape).unwrap_or(line));
-            Ok(Command::Shell(parts.collect()))
-        }
-        _ => unsupported("this form of a command"),
-    }
-}
-
-fn run(run: &parsed::RunInstruction<'_>, escape: char) -> Result<Command, Problem> {
-    let [] = options(&run.options, [])?;
-    let command = command(&run.arguments, escape)?;
-    let (Command::Shell(rest), [document]) = (&command, &run.here_docs[..]) else {
-        return Ok(command);
-    };
-    let body = document.value.to_string();
-    Ok(match rest.trim() {
-        "" if body.starts_with("#!") => Command::Script(body),
-        "" => Command::Shell(body),
-        // The library does not keep the delimiter.
-        rest => {
-            let quote = if document.expand { "" } else { "'" };
-            Command::Shell(format!(
-                "<<{quote}FORKYPIG_END{quote} {rest}\n{body}FORKYPIG_END\n"
-            ))
-        }
+    Ok(Stage {
+        line: line.number,
+        name,
+        instructions: Vec::new(),
+        base: base.to_owned(),
+        platform,
     })
 }
 
-fn transfer(
-    is_add: bool,
-    given: &[Flag<'_>],
-    sources: &[parsed::Source<'_>],
-    destination: &UnescapedString<'_>,
-) -> Result<Kind, Problem> {
-    // `--link` only changes how Docker caches layers.
-    let own = if is_add { "checksum" } else { "from" };
-    let [own, owner, mode, _link] = options(given, [own, "chown", "chmod", "link"])?;
-    let (checksum, from) = if is_add { (own, None) } else { (None, own) };
-    let source = |source: &parsed::Source<'_>| match source {
-        parsed::Source::Path(path) => Ok(Source::Path(word(path))),
-        parsed::Source::HereDoc(text)
-            if sources.len() == 1 && !destination.value.ends_with('/') =>
-        {
-            Ok(Source::Text {
-                content: text.value.to_string(),
-                expands: text.expand,
-            })
+fn instruction(line: &Line, escape: char) -> Result<Instruction, Problem> {
+    let rest = line.rest.clone();
+    let kind = match &*line.keyword {
+        "CMD" => Kind::Cmd(command(line, &rest)),
+        "ENTRYPOINT" => Kind::Entrypoint(command(line, &rest)),
+        "ARG" => Kind::Arg(rest),
+        "ENV" => Kind::Env(rest),
+        "WORKDIR" => Kind::Workdir(rest),
+        "USER" => Kind::User(rest),
+        "STOPSIGNAL" => Kind::StopSignal(rest),
+        "EXPOSE" => Kind::Expose(list(&rest, escape)),
+        "VOLUME" => Kind::Volume(list(&rest, escape)),
+        "SHELL" => {
+            let shell = json(&rest).filter(|shell| !shell.is_empty());
+            Kind::Shell(shell.ok_or(Problem::Expected("a JSON list of words"))?)
         }
-        _ => unsupported("a here-document that is copied into a folder"),
+        "RUN" => run(line, escape)?,
+        "READY" => Kind::Ready(command(line, &rest)),
+        "COPY" | "ADD" => Kind::Copy(transfer(line, escape)?),
+        "ONBUILD" => {
+            let trigger = line.with_documents(&rest);
+            Instruction::trigger(&trigger)?;
+            Kind::OnBuild(trigger)
+        }
+        "LABEL" | "MAINTAINER" | "HEALTHCHECK" => Kind::Ignored,
+        other => return Err(Problem::UnknownInstruction(other.to_owned())),
     };
-    Ok(Kind::Copy(Transfer {
-        is_add,
-        sources: sources.iter().map(source).collect::<Result<_, _>>()?,
-        destination: word(destination),
-        from,
-        owner,
-        mode,
-        checksum,
-    }))
+    if line.rest.is_empty() && !matches!(kind, Kind::Cmd(_) | Kind::Entrypoint(_)) {
+        return Err(Problem::Expected("an argument"));
+    }
+    Ok(Instruction {
+        line: line.number,
+        text: line.first.clone(),
+        kind,
+    })
+}
+
+fn json(text: &str) -> Option<Vec<String>> {
+    serde_json::from_str(text).ok()
+}
+
+fn list(text: &str, escape: char) -> Vec<String> {
+    json(text).unwrap_or_else(|| words(text, escape).map(str::to_owned).collect())
+}
+
+fn command(line: &Line, text: &str) -> Command {
+    match (json(text), &line.documents[..]) {
+        (Some(words), _) => Command::Exec(words),
+        (None, [document]) if document.word == text => match document.content() {
+            script if script.starts_with("#!") => Command::Script(script),
+            commands => Command::Shell(commands),
+        },
+        (None, _) if text.is_empty() => Command::Exec(Vec::new()),
+        (None, _) => Command::Shell(line.with_documents(text)),
+    }
+}
+
+fn run(line: &Line, escape: char) -> Result<Kind, Problem> {
+    let (mut options, rest) = Options::split(&line.rest, escape);
+    let mounts = options.all("mount");
+    let is_offline = match options.one("network").as_deref() {
+        None | Some("default" | "host") => false,
+        Some("none") => true,
+        Some(_) => return Err(Problem::Expected("--network=default, none or host")),
+    };
+    // Root may do anything in a VM.
+    options.one("security");
+    options.end()?;
+    Ok(Kind::Run {
+        command: command(line, rest),
+        mounts,
+        is_offline,
+    })
+}
+
+fn transfer(line: &Line, escape: char) -> Result<Transfer, Problem> {
+    let (mut options, rest) = Options::split(&line.rest, escape);
+    let mut paths = list(rest, escape);
+    let destination = paths.pop().filter(|_| !paths.is_empty());
+    let mut documents = line.documents.iter().peekable();
+    let source = |path: String| match documents.next_if(|document| document.word == path) {
+        None => Source::Path(path),
+        Some(document) => Source::Text {
+            name: document.name.clone(),
+            content: document.content(),
+            expands: document.expands(),
+        },
+    };
+    let mut transfer = Transfer {
+        is_add: line.keyword == "ADD",
+        sources: paths.into_iter().map(source).collect(),
+        destination: destination.ok_or(Problem::Expected("a source and a destination"))?,
+        owner: options.one("chown"),
+        mode: options.one("chmod"),
+        excludes: options.all("exclude"),
+        ..Transfer::default()
+    };
+    if transfer.is_add {
+        transfer.checksum = options.one("checksum");
+        transfer.unpacks = options.switch("unpack")?;
+        transfer.keeps_git_folder = options.switch("keep-git-dir")? == Some(true);
+    } else {
+        transfer.from = options.one("from");
+        transfer.keeps_parents = options.switch("parents")? == Some(true);
+    }
+    // This only changes how Docker caches layers.
+    options.switch("link")?;
+    options.end().map(|()| transfer)
+}
+
+/// The options of an instruction that nobody has taken yet: names and values.
+struct Options<'a>(Vec<(&'a str, &'a str)>);
+
+impl<'a> Options<'a> {
+    /// Returns also the text after the options.
+    fn split(mut text: &'a str, escape: char) -> (Self, &'a str) {
+        let mut all = Vec::new();
+        while let Some(word) = words(text, escape).next()
+            && let Some(option) = word.strip_prefix("--")
+        {
+            text = text[word.len()..].trim_start();
+            if option.is_empty() {
+                break;
+            }
+            all.push(option.split_once('=').unwrap_or((option, "")));
+        }
+        (Self(all), text)
+    }
+
+    fn all(&mut self, name: &str) -> Vec<String> {
+        let taken = self.0.extract_if(.., |option| option.0 == name);
+        taken.map(|(_, value)| value.to_owned()).collect()
+    }
+
+    fn one(&mut self, name: &str) -> Option<String> {
+        self.all(name).pop()
+    }
+
+    fn switch(&mut self, name: &str) -> Result<Option<bool>, Problem> {
+        self.one(name).as_deref().map(boolean).transpose()
+    }
+
+    /// Fails if an option is left.
+    fn end(self) -> Result<(), Problem> {
+        match self.0.first() {
+            Some((name, _)) => Err(Problem::Unsupported(format!("--{name}"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Parses the value of a switch. A switch without a value is on.
+pub(super) fn boolean(text: &str) -> Result<bool, Problem> {
+    match &*text.to_ascii_lowercase() {
+        "" | "true" | "1" => Ok(true),
+        "false" | "0" => Ok(false),
+        _ => Err(Problem::Expected("true or false")),
+    }
 }

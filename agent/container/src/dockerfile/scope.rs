@@ -5,9 +5,10 @@ use std::{collections::BTreeMap, path::Path};
 use guest::container::{BUSYBOX, Config, PATH};
 
 use super::{
-    Command, Dockerfile, Instruction, Kind, Problem, Source, Stage, SyntaxError, Transfer,
+    Command, Dockerfile, Instruction, Kind, Mount, Problem, Source, Stage, SyntaxError, Transfer,
     words::Words,
 };
+use crate::archive::clamped;
 
 /// Names and values.
 pub type Variables = BTreeMap<String, String>;
@@ -24,11 +25,22 @@ pub enum Action {
     /// Nothing: it has no meaning for a VM.
     Ignored,
     /// Run a program.
-    Run(Vec<String>),
+    Run(Run),
     /// Create these folders, if they are missing.
     Folders(Vec<String>),
     /// Copy files to an absolute path.
     Copy(Transfer),
+}
+
+/// The work of `RUN`.
+#[derive(Debug, Default, PartialEq, serde::Serialize)]
+pub struct Run {
+    /// The program and its arguments.
+    pub words: Vec<String>,
+    /// `--mount`, with absolute targets.
+    pub mounts: Vec<Mount>,
+    /// `--network=none`
+    pub is_offline: bool,
 }
 
 /// The state of a stage.
@@ -80,7 +92,7 @@ impl Scope {
     /// Returns the name of the image or stage from which `stage` starts.
     pub fn base_of(&self, stage: &Stage) -> Result<String, Problem> {
         match self.optional(stage.platform.as_deref())? {
-            Some(other) if other != PLATFORM => {
+            Some(other) if !is_ours(&other) => {
                 Err(Problem::Unsupported(format!("the platform {other}")))
             }
             _ => self.word(&stage.base),
@@ -133,7 +145,21 @@ impl Scope {
     pub fn apply(&mut self, instruction: &Instruction) -> Result<Action, Problem> {
         match &instruction.kind {
             Kind::Ignored => return Ok(Action::Ignored),
-            Kind::Run(command) => return Ok(Action::Run(self.program(command))),
+            Kind::Run {
+                command,
+                mounts,
+                is_offline,
+            } => {
+                let mounts = mounts
+                    .iter()
+                    .filter_map(|text| self.mount(text).transpose());
+                return Ok(Action::Run(Run {
+                    words: self.program(command),
+                    mounts: mounts.collect::<Result<_, _>>()?,
+                    is_offline: *is_offline,
+                }));
+            }
+            Kind::OnBuild(trigger) => self.config.on_build.push(trigger.clone()),
             Kind::Copy(transfer) => return self.transfer(transfer).map(Action::Copy),
             Kind::Volume(paths) => {
                 let paths = paths.iter().map(|path| self.path(path));
@@ -146,7 +172,11 @@ impl Scope {
             Kind::Arg(text) => self.declare(text)?,
             Kind::Env(text) => self.assign(text)?,
             Kind::User(user) => self.config.user = self.word(user)?,
-            Kind::StopSignal(signal) => self.config.stop_signal = self.word(signal)?,
+            Kind::StopSignal(signal) => {
+                self.config.stop_signal = self.word(signal)?;
+                let known = self.config.stop_signal();
+                known.ok_or(Problem::Expected("the name or number of a signal"))?;
+            }
             Kind::Shell(shell) => self.config.shell.clone_from(shell),
             Kind::Ready(command) => self.ready = Some(self.program(command)),
             Kind::Expose(ports) => {
@@ -214,32 +244,38 @@ impl Scope {
         }
     }
 
+    fn mount(&self, text: &str) -> Result<Option<Mount>, Problem> {
+        let mut mount = Mount::parse(&self.word(text)?)?;
+        if let Some(mount) = mount.as_mut().filter(|mount| !mount.target.is_empty()) {
+            mount.target = self.absolute(&mount.target);
+            if mount.target == "/" {
+                return Err(Problem::Expected("a target other than /"));
+            }
+        }
+        Ok(mount)
+    }
+
     fn transfer(&self, written: &Transfer) -> Result<Transfer, Problem> {
         let source = |source: &Source| {
-            let content = match source {
-                Source::Path(path) => return self.word(path).map(Source::Path),
-                Source::Text {
-                    content,
-                    expands: false,
-                } => content.clone(),
+            let mut source = source.clone();
+            match &mut source {
+                Source::Path(path) => *path = self.word(path)?,
+                Source::Text { expands: false, .. } => {}
                 Source::Text { content, .. } => {
-                    Words::new(content, &self.variables(), self.escape).document()?
+                    *content = Words::new(content, &self.variables(), self.escape).document()?;
                 }
-            };
-            Ok(Source::Text {
-                content,
-                expands: false,
-            })
+            }
+            Ok(source)
         };
+        let excludes = written.excludes.iter().map(|text| self.word(text));
         let mut destination = self.path(&written.destination)?;
         if matches!(
             self.word(&written.destination)?.rsplit('/').next(),
             Some("" | "." | "..")
         ) {
-            destination.push('/');
+            destination = format!("{}/", destination.trim_end_matches('/'));
         }
         Ok(Transfer {
-            is_add: written.is_add,
             sources: written
                 .sources
                 .iter()
@@ -250,17 +286,18 @@ impl Scope {
             owner: self.optional(written.owner.as_deref())?,
             mode: self.optional(written.mode.as_deref())?,
             checksum: self.optional(written.checksum.as_deref())?,
+            excludes: excludes.collect::<Result<_, _>>()?,
+            ..*written
         })
     }
 
-    /// Makes a path absolute.
     fn path(&self, text: &str) -> Result<String, Problem> {
-        let path = Path::new(self.config.folder()).join(self.word(text)?);
-        Ok(path
-            .components()
-            .collect::<std::path::PathBuf>()
-            .display()
-            .to_string())
+        Ok(self.absolute(&self.word(text)?))
+    }
+
+    fn absolute(&self, path: &str) -> String {
+        let path = Path::new(self.config.folder()).join(path);
+        Path::new("/").join(clamped(&path)).display().to_string()
     }
 
     fn word(&self, text: &str) -> Result<String, Problem> {
@@ -270,4 +307,12 @@ impl Scope {
     fn optional(&self, text: Option<&str>) -> Result<Option<String>, Problem> {
         text.map(|text| self.word(text)).transpose()
     }
+}
+
+/// Returns whether a platform is Linux on amd64, in any of the spellings that Docker knows.
+fn is_ours(platform: &str) -> bool {
+    let platform = platform.to_ascii_lowercase();
+    let rest = platform.strip_prefix("linux/").unwrap_or(&platform);
+    let architecture = rest.split('/').next().unwrap_or_default();
+    ["", "linux", "amd64", "x86_64", "x86-64"].contains(&architecture)
 }

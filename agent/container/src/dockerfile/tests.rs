@@ -25,7 +25,10 @@ fn evaluate(text: &str) -> Result<(Scope, Vec<Action>), SyntaxError> {
 }
 
 fn shell(text: &str) -> Action {
-    Action::Run(vec!["/bin/sh".into(), "-c".into(), text.into()])
+    Action::Run(Run {
+        words: vec!["/bin/sh".into(), "-c".into(), text.into()],
+        ..Run::default()
+    })
 }
 
 #[test]
@@ -88,10 +91,116 @@ fn destinations_start_at_the_working_directory() {
 }
 
 #[test]
+fn an_empty_list_removes_the_entry_point() {
+    let config = evaluate("FROM a\nENTRYPOINT a\nENTRYPOINT []\nCMD [ ]")
+        .unwrap()
+        .0
+        .config;
+    assert!(config.entrypoint.is_empty() && config.cmd.is_empty());
+}
+
+#[test]
+fn parts_of_values_are_removed_and_replaced() {
+    for (word, meant) in [
+        ("${V%%.*}", "3"),
+        ("${V%.*}", "3.11"),
+        ("${V#*.}", "11.é*"),
+        ("${V##*.}", "é*"),
+        ("${V%\\*}", "3.11.é"),
+        ("${V#x}", "3.11.é*"),
+        ("${V/./-}", "3-11.é*"),
+        ("${V//.}", "311é*"),
+        ("${V//1?/$TWO}", "3.2.é*"),
+        ("${NONE%%.*}", ""),
+    ] {
+        let variables =
+            [("V", "3.11.é*"), ("TWO", "2")].map(|(name, value)| (name.into(), value.into()));
+        let found = Words::new(word, &variables.into(), '\\').whole();
+        assert_eq!(found.as_deref(), Ok(meant), "{word}");
+    }
+}
+
+#[test]
+fn here_documents_stand_anywhere_in_a_command() {
+    for command in [
+        "python3 <<EOF\n# no comment\n\nprint(1)\nEOF",
+        "cat <<-'A' >a && cat << B >b\n\t$x\nA\nb\nB",
+        "echo '<<A' $(( 1 << 2 )) <<<a",
+    ] {
+        let (_, actions) = evaluate(&format!("FROM a\nRUN {command}\nUSER b")).unwrap();
+        assert_eq!(actions, [shell(command), Action::Set]);
+    }
+    let (_, actions) =
+        evaluate("FROM a\nARG V=1\nCOPY <<a <<-\"b\" /to/\n$V\na\n\t$V\n\tb").unwrap();
+    let Action::Copy(copy) = &actions[1] else {
+        panic!("{actions:?}");
+    };
+    let text = |name: &str, content: &str, expands| Source::Text {
+        name: name.into(),
+        content: content.into(),
+        expands,
+    };
+    assert_eq!(
+        copy.sources,
+        [text("a", "1\n", true), text("b", "$V\n", false)]
+    );
+}
+
+#[test]
+fn mounts_have_dockers_defaults() {
+    let text = "FROM a\nWORKDIR /w\nARG U=7\nRUN --mount=src=a,dst=b --mount=type=cache,target=/c,uid=$U \\\n\
+                --mount=type=secret,id=s --mount=type=ssh --network=none x";
+    let (_, actions) = evaluate(text).unwrap();
+    let Action::Run(run) = &actions[2] else {
+        panic!("{actions:?}");
+    };
+    let found = run.mounts.iter();
+    let found = found.map(|one| (&*one.target, one.is_writable, &*one.owner, &*one.mode));
+    let expected = [
+        ("/w/b", false, "0:0", "755"),
+        ("/c", true, "7:0", "755"),
+        ("/run/secrets/s", false, "0:0", "400"),
+    ];
+    assert_eq!(found.collect::<Vec<_>>(), expected);
+    assert!(run.is_offline && run.words[2] == "x");
+}
+
+#[test]
+fn amd64_has_several_spellings() {
+    let accepts = |platform: &str| {
+        let file = Dockerfile::parse(&format!("FROM --platform={platform} a")).unwrap();
+        let global = Scope::global(&file, Variables::new()).unwrap();
+        global.base_of(&file.stages[0]).is_ok()
+    };
+    let ours = [
+        "linux/x86_64",
+        "amd64",
+        "Linux/amd64/v2",
+        "linux",
+        "$BUILDPLATFORM",
+    ];
+    assert!(ours.into_iter().all(accepts));
+    assert!(!["linux/arm64", "windows/amd64"].into_iter().any(accepts));
+}
+
+#[test]
+fn a_directive_changes_the_escape_character() {
+    let (_, actions) = evaluate("# syntax=x\n# escape=`\nFROM a\nRUN a\\ `\n b").unwrap();
+    assert_eq!(actions, [shell("a\\  b")]);
+}
+
+#[test]
 fn errors_name_their_line() {
     for (text, problem) in [
-        ("RUN --mount=type=secret x", "--mount is not supported"),
-        ("ONBUILD RUN x", "ONBUILD is not supported"),
+        ("RUN --mount=type=secret x", "the id of the secret"),
+        ("RUN --mount=type=cache,target=/a,x=1 x", "\"x\" in --mount"),
+        ("RUN --mount=type=ssh,required x", "type=secret"),
+        ("RUN --mount=from=a x", "a target other than /"),
+        ("RUN --device=gpu x", "--device is not supported"),
+        ("RUN cat <<END", "does not end"),
+        ("COPY a", "a source and a destination"),
+        ("ONBUILD FROM x", "other than FROM"),
+        ("STOPSIGNAL SIGNONE", "a signal"),
         ("RUM x", "unknown instruction"),
         ("ENV A=\"x", "closing \""),
         ("ENV A=x y", "NAME=VALUE"),
@@ -106,7 +215,7 @@ fn errors_name_their_line() {
 
 const PIECES: &[&str] = &[
     "\nREADY ", "\nRUN ", "\nENV ", "\nARG ", "\nCOPY ", "\n", "\r", " ", "\\", "\"", "'", "$",
-    "${", "}", ":-", "=", "é", "A", "<<A", "#", "[", "\u{feff}",
+    "${", "}", ":-", "=", "é", "A", "<<A", "#", "%", "/", "*", "--mount=", "[", "\u{feff}",
 ];
 
 proptest! {

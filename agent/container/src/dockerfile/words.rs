@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeMap, iter::Peekable, str::Chars};
 
+use glob::Pattern;
+
 use super::Problem;
 
 /// Limit for `${…}` in `${…}`.
@@ -49,18 +51,26 @@ impl<'a> Words<'a> {
     fn until(&mut self, ends: fn(char) -> bool) -> Result<String, Problem> {
         let mut word = String::new();
         while let Some(next) = self.rest.next_if(|next| !ends(*next)) {
-            match next {
-                '$' => word += &self.variable()?,
-                '"' => word += &self.quoted(Some('"'))?,
-                '\'' => {
-                    word += &self.take(|next| next != '\'');
-                    self.rest.next().ok_or(Problem::Unclosed('\''))?;
-                }
-                _ if next == self.escape => word.extend(self.rest.next()),
-                _ => word.push(next),
-            }
+            word += &self.piece(next)?;
         }
         Ok(word)
+    }
+
+    /// Reads the piece of a word that begins with `first`.
+    fn piece(&mut self, first: char) -> Result<String, Problem> {
+        match first {
+            '$' => self.variable(),
+            '"' => self.quoted(Some('"')),
+            '\'' => {
+                let text = self.take(|next| next != '\'');
+                self.rest
+                    .next()
+                    .map(|_| text)
+                    .ok_or(Problem::Unclosed('\''))
+            }
+            _ if first == self.escape => Ok(self.rest.next().into_iter().collect()),
+            _ => Ok(first.into()),
+        }
     }
 
     /// Reads up to the quote `end`, or to the end of the text.
@@ -100,15 +110,79 @@ impl<'a> Words<'a> {
             return Err(Problem::Unsupported("such deep nesting".to_owned()));
         }
         self.depth += 1;
-        let other = self.until(|next| next == '}')?;
-        self.depth -= 1;
-        self.rest.next().ok_or(Problem::Unclosed('}'))?;
-        match operator {
-            '-' => Ok(value.unwrap_or(other)),
-            '+' => Ok(value.map(|_| other).unwrap_or_default()),
-            '?' => value.ok_or(Problem::Unset(name, other)),
+        let result = match operator {
+            '#' | '%' | '/' => self.edit(operator, &value.unwrap_or_default()),
+            '-' => self.operand().map(|other| value.unwrap_or(other)),
+            '+' => self
+                .operand()
+                .map(|other| value.map(|_| other).unwrap_or_default()),
+            '?' => self
+                .operand()
+                .and_then(|other| value.ok_or(Problem::Unset(name, other))),
             _ => Err(Problem::Unsupported(format!("${{{name}{operator}…}}"))),
+        };
+        self.depth -= 1;
+        result
+    }
+
+    /// Reads the rest of `${…}`.
+    fn operand(&mut self) -> Result<String, Problem> {
+        let word = self.until(|next| next == '}')?;
+        self.rest.next().map(|_| word).ok_or(Problem::Unclosed('}'))
+    }
+
+    /// Reads the rest of `${NAME#…}`, `${NAME%…}` or `${NAME/…/…}`, and applies it to `value`.
+    fn edit(&mut self, operator: char, value: &str) -> Result<String, Problem> {
+        let is_doubled = self.rest.next_if_eq(&operator).is_some();
+        let pattern = self.pattern(operator == '/')?;
+        self.rest.next_if_eq(&'/');
+        let replacement = self.operand()?;
+        let cuts = || (0..=value.len()).filter(|at| value.is_char_boundary(*at));
+        if operator == '#' {
+            let mut ends = cuts().filter(|end| pattern.matches(&value[..*end]));
+            let end = if is_doubled {
+                ends.next_back()
+            } else {
+                ends.next()
+            };
+            return Ok(value[end.unwrap_or(0)..].to_owned());
         }
+        if operator == '%' {
+            let mut starts = cuts().filter(|start| pattern.matches(&value[*start..]));
+            let start = if is_doubled {
+                starts.next()
+            } else {
+                starts.next_back()
+            };
+            return Ok(value[..start.unwrap_or(value.len())].to_owned());
+        }
+        let (mut edited, mut done) = (String::new(), 0);
+        for start in cuts() {
+            let mut ends = cuts().rev().take_while(|end| *end > start && start >= done);
+            if let Some(end) = ends.find(|end| pattern.matches(&value[start..*end])) {
+                edited.extend([&value[done..start], &replacement]);
+                done = end;
+                if !is_doubled {
+                    break;
+                }
+            }
+        }
+        Ok(edited + &value[done..])
+    }
+
+    /// Reads a pattern with the wildcards `*` and `?`.
+    fn pattern(&mut self, ends_at_slash: bool) -> Result<Pattern, Problem> {
+        let mut pattern = String::new();
+        let is_end = |next: &char| *next == '}' || ends_at_slash && *next == '/';
+        while let Some(next) = self.rest.next_if(|next| !is_end(next)) {
+            match next {
+                // The library has another meaning for `**`.
+                '*' if pattern.ends_with('*') => {}
+                '*' | '?' => pattern.push(next),
+                _ => pattern += &Pattern::escape(&self.piece(next)?),
+            }
+        }
+        Pattern::new(&pattern).map_err(|_| Problem::Expected("a pattern"))
     }
 
     fn take(&mut self, fits: fn(char) -> bool) -> String {

@@ -19,6 +19,15 @@ pub enum ImageError {
     /// The registry wants other credentials.
     #[error("the registry denies access")]
     Denied(#[source] Option<LoginError>),
+    /// The server that the registry names for access tokens has failed, with this answer.
+    #[error("the registry's token server failed: {0:?}")]
+    TokenServer(String),
+    /// The registry answers with the status 429.
+    #[error("the registry limits the number of requests")]
+    RateLimit,
+    /// A download broke off.
+    #[error("a download was interrupted")]
+    Interrupted(#[source] io::Error),
     /// Any other failure of the registry.
     #[error("the registry failed")]
     Registry(#[source] OciDistributionError),
@@ -56,11 +65,30 @@ pub enum LoginError {
 }
 
 impl ImageError {
+    /// Whether another attempt may succeed.
+    pub(super) fn may_pass(&self) -> bool {
+        match self {
+            Self::Unreachable(_)
+            | Self::TokenServer(_)
+            | Self::RateLimit
+            | Self::Interrupted(_) => true,
+            Self::Registry(OciDistributionError::ServerError { code, .. }) => {
+                crate::http::is_temporary(*code)
+            }
+            _ => false,
+        }
+    }
+
     /// What the user can do; may be empty.
     pub fn advice(&self) -> &'static str {
         match self {
             Self::Reference(_) => "write it as REGISTRY/NAME:TAG, with NAME in small letters",
             Self::Unreachable(_) => "check its address, and HTTPS_PROXY if you need a proxy",
+            Self::TokenServer(_) => "try again later",
+            Self::RateLimit => {
+                "try again later, log in with `docker login`, or use --registry-mirror"
+            }
+            Self::Interrupted(_) => "repeat the command, which continues the download",
             Self::Unknown => "check the name and the tag",
             Self::Denied(_) => "check the image's name, and log in with `docker login REGISTRY`",
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",
@@ -77,19 +105,40 @@ impl ImageError {
 impl From<OciDistributionError> for ImageError {
     fn from(error: OciDistributionError) -> Self {
         use OciDistributionError as Oci;
-        use OciErrorCode::{Denied, ManifestUnknown, NameUnknown, NotFound, Unauthorized};
+        use OciErrorCode::{
+            Denied, ManifestUnknown, NameUnknown, NotFound, Toomanyrequests, Unauthorized,
+        };
         match error {
             Oci::RequestError(error) => Self::Unreachable(error.without_url()),
+            Oci::AuthenticationFailure(answer) if !is_denial(&answer) => {
+                Self::TokenServer(answer.trim().chars().take(200).collect())
+            }
+            Oci::ServerError { code: 429, .. } => Self::RateLimit,
             Oci::UnauthorizedError { .. } | Oci::AuthenticationFailure(_) => Self::Denied(None),
             Oci::ServerError { code: 404, .. } => Self::Unknown,
             Oci::RegistryError { ref envelope, .. } => {
                 match envelope.errors.first().map(|first| &first.code) {
                     Some(ManifestUnknown | NameUnknown | NotFound) => Self::Unknown,
                     Some(Denied | Unauthorized) => Self::Denied(None),
+                    Some(Toomanyrequests) => Self::RateLimit,
                     _ => Self::Registry(error),
                 }
             }
             _ => Self::Registry(error),
         }
     }
+}
+
+/// The library keeps only the text of a token server's answer, and not its status.
+fn is_denial(answer: &str) -> bool {
+    let answer = answer.to_ascii_lowercase();
+    let words = [
+        "unauthorized",
+        "denied",
+        "forbidden",
+        "password",
+        "credentials",
+        "auth failed",
+    ];
+    words.iter().any(|word| answer.contains(word))
 }

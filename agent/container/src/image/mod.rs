@@ -1,5 +1,6 @@
 //! Finds a container image in a registry, a folder or an archive.
 
+mod cache;
 mod documents;
 mod errors;
 mod files;
@@ -15,7 +16,7 @@ use self::{
     files::Files,
     registry::Registry,
 };
-pub use self::{errors::ImageError, files::Blob};
+pub use self::{errors::ImageError, files::Blob, registry::Pull};
 use crate::{digest, scratch::Scratch};
 
 /// Number of layers that are downloaded at a time.
@@ -84,10 +85,14 @@ impl Default for Blobs {
 
 impl Image {
     /// Reads the description of an image for Linux on amd64.
-    pub async fn find(location: &Location, scratch: &Scratch) -> Result<Self, ImageError> {
+    pub async fn find(
+        location: &Location,
+        pull: &Pull,
+        scratch: &Scratch,
+    ) -> Result<Self, ImageError> {
         match location {
             Location::Registry(reference) => {
-                let (registry, top) = Registry::connect(reference).await?;
+                let (registry, top) = Registry::open(reference, pull, scratch).await?;
                 let manifest = resolve(top, async |next| registry.manifest(next).await).await?;
                 let config = registry.download(&manifest.config, scratch).await?;
                 Self::new(&config, Blobs::Remote(registry.into(), manifest.layers))

@@ -1,22 +1,24 @@
-//! Downloads the parts of an image from a registry. The library compares them with their digests.
+//! Downloads the parts of an image from a registry or a mirror, unless the cache has them.
 
-use std::net::IpAddr;
+use std::{fs::File, net::IpAddr, path::Path};
 
 use docker_credential::DockerCredential;
 use futures::TryStreamExt as _;
 use oci_client::{
-    Client, Reference,
-    client::{ClientConfig, ClientProtocol},
+    Client, Reference, RegistryOperation,
+    client::{BlobResponse, Certificate, CertificateEncoding, ClientConfig, ClientProtocol},
     manifest,
     secrets::RegistryAuth,
 };
+use tokio::sync::OnceCell;
 
 use super::{
+    cache::Cache,
     documents::Descriptor,
     errors::{ImageError, LoginError},
     files::Blob,
 };
-use crate::{http, scratch::Scratch};
+use crate::{digest, http, scratch::Scratch};
 
 const MANIFEST_TYPES: [&str; 4] = [
     manifest::OCI_IMAGE_INDEX_MEDIA_TYPE,
@@ -25,23 +27,142 @@ const MANIFEST_TYPES: [&str; 4] = [
     manifest::IMAGE_MANIFEST_MEDIA_TYPE,
 ];
 
+/// How images are pulled.
+#[derive(Debug, Clone)]
+pub struct Pull {
+    /// Whether to ask the registry for a tag that was pulled before.
+    pub refreshes: bool,
+    /// URLs of mirrors of Docker Hub, in the order in which they are tried.
+    pub mirrors: Vec<String>,
+    /// Tells the user of a problem that the pull gets around.
+    pub warn: fn(&str, &dyn std::error::Error),
+}
+
 /// One image's repository in a registry.
 pub(super) struct Registry {
-    client: Client,
     image: Reference,
-    login: RegistryAuth,
+    pull: Pull,
+    cache: Cache,
+    /// Opened when the cache lacks something.
+    connection: OnceCell<Connection>,
 }
 
 impl Registry {
-    /// Returns also the image's manifest or index. Like Docker, accepts a registry without TLS only on loopback.
-    pub async fn connect(reference: &str) -> Result<(Self, Vec<u8>), ImageError> {
+    /// Returns also the image's manifest or index.
+    pub async fn open(
+        reference: &str,
+        pull: &Pull,
+        scratch: &Scratch,
+    ) -> Result<(Self, Vec<u8>), ImageError> {
+        let cache = Cache::of_user().or_else(|error| {
+            (pull.warn)("downloads are not kept", &error);
+            Cache::open(&scratch.folder().join("cache"))
+        });
+        let registry = Self {
+            image: reference.parse()?,
+            pull: pull.clone(),
+            cache: cache?,
+            connection: OnceCell::new(),
+        };
+        let key = registry.image.whole();
+        if let Some(top) = registry.cache.document(&key).filter(|_| !pull.refreshes) {
+            return Ok((registry, top));
+        }
+        let top = registry.connection().await?.top.clone();
+        registry.cache.store(&key, &top)?;
+        Ok((registry, top))
+    }
+
+    async fn connection(&self) -> Result<&Connection, ImageError> {
+        let connect = async || {
+            let is_on_hub = self.image.registry() == "docker.io";
+            for mirror in self.pull.mirrors.iter().filter(|_| is_on_hub) {
+                let (scheme, host) = mirror.split_once("://").unwrap_or(("https", mirror));
+                let mut image = self.image.clone();
+                image.set_mirror_registry(host.trim_end_matches('/').to_owned());
+                match Connection::open(&image, scheme == "http").await {
+                    Ok(connection) => return Ok(connection),
+                    Err(error) => (self.pull.warn)(&format!("{mirror} is skipped"), &error),
+                }
+            }
+            let attempt = async || Connection::open(&self.image, false).await;
+            http::repeat(ImageError::may_pass, attempt).await
+        };
+        self.connection.get_or_try_init(connect).await
+    }
+
+    pub async fn manifest(&self, wanted: &Descriptor) -> Result<Vec<u8>, ImageError> {
+        let kept = self.cache.document(&wanted.digest);
+        if let Some(document) = kept.filter(|kept| digest::of(kept) == wanted.digest) {
+            return Ok(document);
+        }
+        let connection = self.connection().await?;
+        let image = connection.image.clone_with_digest(wanted.digest.clone());
+        let attempt = async || connection.document(&image).await;
+        let document = http::repeat(ImageError::may_pass, attempt).await?;
+        self.cache.store(&wanted.digest, &document)?;
+        Ok(document)
+    }
+
+    /// Continues where an earlier download has stopped.
+    pub async fn download(
+        &self,
+        wanted: &Descriptor,
+        scratch: &Scratch,
+    ) -> Result<Blob, ImageError> {
+        let (file, path) = self.cache.lock(&wanted.digest).await?;
+        let length = || file.metadata().map(|about| about.len());
+        if length()? >= wanted.size && !is_whole(&path, wanted)? {
+            file.set_len(0)?;
+        }
+        scratch.advance(length()?)?;
+        while length()? < wanted.size {
+            let (connection, before) = (self.connection().await?, length()?);
+            let attempt = async || connection.append(wanted, &file, scratch).await;
+            match http::repeat(ImageError::may_pass, attempt).await {
+                // A slow link may break more often, as long as the file grows.
+                Err(error) if error.may_pass() && length()? > before => {}
+                Err(error) => return Err(error),
+                Ok(())
+                    if !wanted.digest.starts_with(digest::PREFIX) || is_whole(&path, wanted)? => {}
+                Ok(()) => {
+                    file.set_len(0)?;
+                    return Err(ImageError::Damaged("a layer does not match its digest"));
+                }
+            }
+        }
+        Ok(Blob::whole(path)?)
+    }
+}
+
+fn is_whole(file: &Path, wanted: &Descriptor) -> std::io::Result<bool> {
+    Ok(http::digest_of(file)? == wanted.digest && file.metadata()?.len() == wanted.size)
+}
+
+/// A registry that has the image.
+struct Connection {
+    client: Client,
+    image: Reference,
+    login: RegistryAuth,
+    /// The image's manifest or index.
+    top: Vec<u8>,
+}
+
+impl Connection {
+    /// Like Docker, accepts a registry without TLS on loopback, and else only if `is_plain`.
+    async fn open(image: &Reference, is_plain: bool) -> Result<Self, ImageError> {
         http::prepare_tls();
-        let image: Reference = reference.parse()?;
-        let login = login(image.resolve_registry());
+        let host = image.resolve_registry();
+        let (login, authorities) = (login(host), http::more_authorities(host)?);
         let attempt = async |protocol| {
-            let registry = Self {
+            let authorities = authorities.iter().map(|one| Certificate {
+                encoding: CertificateEncoding::Der,
+                data: one.to_vec(),
+            });
+            let mut connection = Self {
                 client: Client::try_from(ClientConfig {
                     protocol,
+                    extra_root_certificates: authorities.collect(),
                     connect_timeout: Some(http::CONNECT_PATIENCE),
                     read_timeout: Some(http::READ_PATIENCE),
                     ..ClientConfig::default()
@@ -49,25 +170,30 @@ impl Registry {
                 image: image.clone(),
                 // Public images need no credentials.
                 login: login.as_ref().cloned().unwrap_or(RegistryAuth::Anonymous),
+                top: Vec::new(),
             };
-            let top = registry.document(&image).await?;
-            Ok((registry, top))
+            // Other calls would hide a failure of the token server.
+            let Self { client, login, .. } = &connection;
+            client.auth(image, login, RegistryOperation::Pull).await?;
+            connection.top = connection.document(image).await?;
+            Ok(connection)
         };
-        let mut connected = attempt(ClientProtocol::Https).await;
-        if matches!(connected, Err(ImageError::Unreachable(_))) && is_loopback(image.registry()) {
-            connected = attempt(ClientProtocol::Http).await;
-        }
+        let connected = match is_plain {
+            true => attempt(ClientProtocol::Http).await,
+            false => match attempt(ClientProtocol::Https).await {
+                Err(ImageError::Unreachable(_)) if is_loopback(host) => {
+                    attempt(ClientProtocol::Http).await
+                }
+                other => other,
+            },
+        };
         match connected {
             Err(ImageError::Denied(_)) => Err(ImageError::Denied(login.err())),
             other => other,
         }
     }
 
-    pub async fn manifest(&self, wanted: &Descriptor) -> Result<Vec<u8>, ImageError> {
-        let image = self.image.clone_with_digest(wanted.digest.clone());
-        self.document(&image).await
-    }
-
+    /// The library compares a document with the digest in `image`.
     async fn document(&self, image: &Reference) -> Result<Vec<u8>, ImageError> {
         let pulled = self
             .client
@@ -75,26 +201,53 @@ impl Registry {
         Ok(pulled.await?.0.into())
     }
 
-    pub async fn download(
+    /// Appends the rest of a blob to `file`.
+    async fn append(
         &self,
         wanted: &Descriptor,
+        file: &File,
         scratch: &Scratch,
-    ) -> Result<Blob, ImageError> {
-        let pulled = self
-            .client
-            .pull_blob_stream(&self.image, wanted.digest.as_str());
-        let mut stream = pulled.await?.stream;
-        let ((file, path), mut size) = (scratch.create()?, 0);
-        while let Some(bytes) = stream.try_next().await? {
-            size += bytes.len() as u64;
-            if size > wanted.size {
-                return Err(ImageError::Damaged(
-                    "a layer is larger than its manifest says",
-                ));
+    ) -> Result<(), ImageError> {
+        let (client, image, name) = (&self.client, &self.image, wanted.digest.as_str());
+        let mut size = file.metadata()?.len();
+        // Only the library can check other digests than SHA-256, and only of a whole download.
+        let answer = match 0 < size && size < wanted.size && name.starts_with(digest::PREFIX) {
+            true => {
+                client
+                    .pull_blob_stream_partial(image, name, size, None)
+                    .await?
             }
-            scratch.append(&file, &bytes)?;
+            false => BlobResponse::Full(client.pull_blob_stream(image, name).await?),
+        };
+        let mut stream = match answer {
+            BlobResponse::Partial(rest) => rest.stream,
+            BlobResponse::Full(whole) => {
+                size = 0;
+                file.set_len(0)?;
+                whole.stream
+            }
+        };
+        loop {
+            match stream.try_next().await {
+                Ok(Some(bytes)) if size + bytes.len() as u64 <= wanted.size => {
+                    size += bytes.len() as u64;
+                    scratch.append(file, &bytes)?;
+                }
+                Ok(None) if size == wanted.size => return Ok(()),
+                Ok(_) => {
+                    return Err(ImageError::Damaged(
+                        "a layer has another size than its manifest says",
+                    ));
+                }
+                Err(error) => {
+                    if size == wanted.size {
+                        // The library has found a wrong digest.
+                        file.set_len(0)?;
+                    }
+                    return Err(ImageError::Interrupted(error));
+                }
+            }
         }
-        Ok(Blob::whole(path)?)
     }
 }
 

@@ -1,8 +1,12 @@
 //! Writes a tree as an ext4 file system, with `mke2fs` and `debugfs`.
+//!
+//! debugfs finds a name by reading its whole folder, so filling a large folder would take quadratic time. Most entries of
+//! such a folder are therefore created in small *staging folders*. Then `e2fsck` indexes the folder, and `ln` moves the
+//! entries there: it is the only command that uses the index.
 
 use std::{
     env,
-    ffi::OsStr,
+    ffi::{OsStr, OsString},
     fs,
     io::{self, BufWriter, Write},
     os::unix::ffi::OsStrExt as _,
@@ -10,7 +14,7 @@ use std::{
     process::{Command, ExitStatus, Stdio},
 };
 
-use super::tree::{Id, Kind, Node, ROOT, Tree};
+use super::tree::{Child, Id, Kind, Node, ROOT, Tree};
 use crate::{
     archive::{about, invalid},
     scratch::Scratch,
@@ -25,6 +29,8 @@ const JOURNAL_MIB: u64 = 32;
 const LONGEST_COMMAND: usize = 8000;
 /// Number of entries that fit into a block of a folder, whatever their names.
 const ENTRIES_PER_BLOCK: usize = 15;
+/// Entries that are created in one folder at most. They must fill more than a block, or the folder gets no index.
+const DIRECT_ENTRIES: usize = 512;
 
 /// Why a disk was not written.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +53,9 @@ pub(super) fn write(tree: &Tree, free: u64, scratch: &Scratch) -> Result<PathBuf
     let (file, disk) = scratch.create()?;
     // Inodes and bitmaps take less than a tenth.
     file.set_len((used + used / 10).saturating_add(free) >> 20 << 20)?;
-    let inodes = names.iter().filter(|count| **count > 0).count() as u64 + free / BYTES_PER_INODE;
+    let inodes =
+        names.iter().filter(|count| **count > 0).count() + tree.nodes.len() / DIRECT_ENTRIES;
+    let inodes = inodes as u64 + free / BYTES_PER_INODE;
     let number = disk.file_name().unwrap_or_default().display();
     // Without lazy initialization, which would write to the disk of every fork.
     let options = format!(
@@ -55,7 +63,8 @@ pub(super) fn write(tree: &Tree, free: u64, scratch: &Scratch) -> Result<PathBuf
          -E root_owner=0:0,lazy_itable_init=0,lazy_journal_init=0 {number}"
     );
     run("mke2fs", &options, scratch, |_| Ok(()))?;
-    run("debugfs", &format!("-w -f - {number}"), scratch, |out| {
+    let (debugfs, mut staged) = (format!("-w -f - {number}"), Vec::new());
+    let script = |out: &mut dyn Write, staged: &mut Vec<Staging>| {
         let first = vec![None; names.len()];
         Script {
             tree,
@@ -63,10 +72,40 @@ pub(super) fn write(tree: &Tree, free: u64, scratch: &Scratch) -> Result<PathBuf
             out,
             names,
             first,
+            staged,
         }
-        .folder(ROOT, "/".as_ref())
-    })?;
+        .folder(ROOT, "/".as_ref(), "/".as_ref())
+    };
+    run("debugfs", &debugfs, scratch, |out| script(out, &mut staged))?;
+    if !staged.is_empty() {
+        run("e2fsck", &format!("-fyD {number}"), scratch, |_| Ok(()))?;
+        run("debugfs", &debugfs, scratch, |out| {
+            staged.iter().try_for_each(|staging| staging.empty(out))
+        })?;
+        // Corrects `..` in the folders that have moved, and the numbers of links of their parents.
+        run("e2fsck", &format!("-fy {number}"), scratch, |_| Ok(()))?;
+    }
     Ok(disk)
+}
+
+/// A staging folder.
+struct Staging {
+    path: PathBuf,
+    names: Vec<OsString>,
+    /// The folder to which the entries belong. It may be in a staging folder that is emptied later.
+    destination: PathBuf,
+}
+
+impl Staging {
+    fn empty(&self, out: &mut dyn Write) -> io::Result<()> {
+        command(out, "cd", &[&self.path])?;
+        for name in &self.names {
+            let here = Path::new(".").join(name);
+            command(out, "ln", &[&here, &self.destination])?;
+            command(out, "unlink", &[&here])?;
+        }
+        command(out, "rmdir", &[&self.path])
+    }
 }
 
 /// Returns the space that a node and its descendants need at most, and counts the names of each.
@@ -112,7 +151,9 @@ fn run(
     let errors = String::from_utf8_lossy(&errors);
     let is_debugfs = program == "debugfs";
     let complaint = errors.trim().lines().nth(is_debugfs.into());
-    if !status.success() || (is_debugfs && complaint.is_some()) {
+    // e2fsck ends with 1 if it has changed something.
+    let has_succeeded = status.success() || program == "e2fsck" && status.code() == Some(1);
+    if !has_succeeded || (is_debugfs && complaint.is_some()) {
         return Err(DiskError::Tool(
             program,
             status,
@@ -131,20 +172,47 @@ struct Script<'a> {
     names: Vec<u32>,
     /// For each node with several names, the path at which it was created.
     first: Vec<Option<PathBuf>>,
+    /// The staging folders, each after those inside it.
+    staged: &'a mut Vec<Staging>,
 }
 
 impl Script<'_> {
-    /// Fills the current folder of debugfs, which is at `path`.
-    fn folder(&mut self, id: Id, path: &Path) -> io::Result<()> {
+    /// Fills the current folder of debugfs, which is at `place` now, and at `path` in the end.
+    fn folder(&mut self, id: Id, place: &Path, path: &Path) -> io::Result<()> {
         let Kind::Folder(children) = &self.tree.nodes[id].kind else {
             return Ok(());
         };
-        let mut links = Vec::new();
-        for (name, child) in children {
-            // mke2fs has created it.
-            if id == ROOT && name == "lost+found" {
+        // mke2fs has created it.
+        let is_new = |(name, _): &(&OsString, _)| id != ROOT || *name != "lost+found";
+        let children: Vec<_> = children.iter().filter(is_new).collect();
+        for (number, entries) in children.chunks(DIRECT_ENTRIES).enumerate() {
+            if number == 0 {
+                self.entries(entries, place, path)?;
                 continue;
             }
+            let staging = PathBuf::from(format!("/lost+found/{id}.{number}"));
+            self.command("mkdir", &[&staging])?;
+            self.command("cd", &[&staging])?;
+            self.entries(entries, &staging, path)?;
+            self.command("cd", &[&place])?;
+            self.staged.push(Staging {
+                path: staging,
+                names: entries.iter().map(|(name, _)| (*name).clone()).collect(),
+                destination: place.to_owned(),
+            });
+        }
+        Ok(())
+    }
+
+    /// Creates entries in the current folder of debugfs.
+    fn entries(
+        &mut self,
+        entries: &[(&OsString, &Child)],
+        place: &Path,
+        path: &Path,
+    ) -> io::Result<()> {
+        let mut links = Vec::new();
+        for (name, child) in entries {
             // debugfs would read a bare name such as `<2>` as the number of an inode.
             let (path, here) = (path.join(name), Path::new(".").join(name));
             if let Some(first) = &self.first[child.id] {
@@ -156,14 +224,14 @@ impl Script<'_> {
                 .map_err(|error| about(&path, &error))?;
             if node.kind.is_folder() {
                 self.command("cd", &[&here])?;
-                self.folder(child.id, &path)?;
+                self.folder(child.id, &place.join(name), &path)?;
                 self.command("cd", &[&".."])?;
             } else if self.names[child.id] > 1 {
                 self.command(
                     "sif",
                     &[&here, &"links_count", &self.names[child.id].to_string()],
                 )?;
-                self.first[child.id] = Some(path);
+                self.first[child.id] = Some(place.join(name));
             }
         }
         // Unlike the other commands, `ln` does not enlarge a full folder.
@@ -228,27 +296,31 @@ impl Script<'_> {
         Ok(())
     }
 
-    /// Writes one command. This is the only place where text from a layer reaches debugfs, which can also read and write
-    /// the user's files. So an argument must never end its quotes or its line.
     fn command(&mut self, name: &str, arguments: &[&dyn AsRef<OsStr>]) -> io::Result<()> {
-        let mut line = name.as_bytes().to_vec();
-        for argument in arguments {
-            line.extend(b" \"");
-            for byte in argument.as_ref().as_bytes() {
-                match byte {
-                    b'\n' | b'\r' | 0 => {
-                        return Err(invalid("names with line breaks or NUL are not supported"));
-                    }
-                    b'"' => line.extend(b"\"\""),
-                    _ => line.push(*byte),
-                }
-            }
-            line.push(b'"');
-        }
-        if line.len() > LONGEST_COMMAND {
-            return Err(invalid("the path is too long"));
-        }
-        line.push(b'\n');
-        self.out.write_all(&line)
+        command(self.out, name, arguments)
     }
+}
+
+/// Writes one command. This is the only place where text from a layer reaches debugfs, which can also read and write
+/// the user's files. So an argument must never end its quotes or its line.
+fn command(out: &mut dyn Write, name: &str, arguments: &[&dyn AsRef<OsStr>]) -> io::Result<()> {
+    let mut line = name.as_bytes().to_vec();
+    for argument in arguments {
+        line.extend(b" \"");
+        for byte in argument.as_ref().as_bytes() {
+            match byte {
+                b'\n' | b'\r' | 0 => {
+                    return Err(invalid("names with line breaks or NUL are not supported"));
+                }
+                b'"' => line.extend(b"\"\""),
+                _ => line.push(*byte),
+            }
+        }
+        line.push(b'"');
+    }
+    if line.len() > LONGEST_COMMAND {
+        return Err(invalid("the path is too long"));
+    }
+    line.push(b'\n');
+    out.write_all(&line)
 }

@@ -26,11 +26,20 @@ const LONGEST_PATH: usize = 4095;
 /// Limit for the names and values of a file's extended attributes, in bytes: ext4 stores them in one block.
 const ATTRIBUTE_BYTES: usize = 4096;
 
-pub(super) fn apply(tree: &mut Tree, layer: &Layer, scratch: &Scratch) -> io::Result<()> {
+/// Applies an archive as a new layer. Returns its digest without compression.
+pub(super) fn unpack(
+    tree: &mut Tree,
+    file: impl io::Read,
+    scratch: &Scratch,
+) -> io::Result<String> {
     tree.begin_layer();
-    let mut content = Hashing::new(archive::decompress(layer.blob.open()?)?);
+    let mut content = Hashing::new(archive::decompress(file)?);
     archive::for_each(&mut content, |path, entry| add(tree, path, entry, scratch))?;
-    match content.digest() == layer.digest {
+    Ok(content.digest())
+}
+
+pub(super) fn apply(tree: &mut Tree, layer: &Layer, scratch: &Scratch) -> io::Result<()> {
+    match unpack(tree, layer.blob.open()?, scratch)? == layer.digest {
         true => Ok(()),
         false => Err(invalid(
             "its checksum is wrong; save or copy the image again",

@@ -7,7 +7,11 @@ mod ext4;
 mod layer;
 mod tree;
 
-use std::{io, path::PathBuf};
+use std::{
+    fs::File,
+    io,
+    path::{Path, PathBuf},
+};
 
 use guest::container::{CONFIG, Config, PROGRAM};
 
@@ -73,6 +77,11 @@ impl Root {
             put(path, Node::new(Kind::Link(target.into()), 0o777))?;
         }
         Ok(())
+    }
+
+    /// Adds the files of an archive that is not part of the image, such as the kernel's modules.
+    pub fn add(&mut self, archive: &Path, scratch: &Scratch) -> io::Result<()> {
+        layer::unpack(&mut self.0, File::open(archive)?, scratch).map(drop)
     }
 
     /// Writes a raw disk with about `free` bytes of free space.

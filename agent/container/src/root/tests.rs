@@ -156,6 +156,43 @@ fn endless_names_and_padding_are_refused() {
 }
 
 #[test]
+fn large_folders_keep_all_kinds_of_entries() {
+    let scratch = Scratch::new().unwrap();
+    // `big/z` is large itself, and is created in a staging folder.
+    let mut entries = vec![
+        "big/z/sub/deep=text".to_owned(),
+        "link=>big/z/sub/deep".to_owned(),
+    ];
+    for number in 0..600 {
+        entries.extend([
+            format!("big/{number}={number}"),
+            format!("big/z/{number}->a"),
+        ]);
+    }
+    let entries: Vec<_> = entries.iter().map(String::as_str).collect();
+    let root = unpack(&[&entries], &scratch).unwrap();
+    let disk = root.write_disk(64 << 20, &scratch).unwrap();
+    let run = |program: &str, arguments: &[&str]| {
+        let ran = Command::new(program)
+            .args(arguments)
+            .arg(&disk)
+            .output()
+            .unwrap();
+        assert!(ran.status.success(), "{ran:?}");
+        String::from_utf8(ran.stdout).unwrap()
+    };
+    run("/sbin/e2fsck", &["-fn"]);
+    let ask = |command: &str| run("/sbin/debugfs", &["-R", command]);
+    assert_eq!(ask("cat /big/z/sub/../../99") + &ask("cat /link"), "99text");
+    let counts = ["/big", "/big/z", "/lost+found"].map(|folder| {
+        let listed = ask(&format!("ls -p {folder}"));
+        let is_entry = |line: &&str| line.starts_with('/') && !line.starts_with("/0/");
+        listed.lines().filter(is_entry).count() - 2
+    });
+    assert_eq!(counts, [601, 601, 0]);
+}
+
+#[test]
 fn the_disk_is_sound_and_has_names_owners_and_links() {
     let scratch = Scratch::new().unwrap();
     let links: Vec<_> = (0..300)

@@ -14,10 +14,11 @@ pub const BUILD_EXAMPLES: &str = "\
 Examples:
   fpagent image build -t db .
   fpagent image build -t web -f docker/Dockerfile --build-arg VERSION=2 --publish 80 .
+  fpagent image build -t app --pull --secret id=token,env=TOKEN .
   fpagent fork @db -n 10
   fpagent vm create cold --image db --memory 1G";
 
-/// The option `--guest`.
+/// The options `--guest` and `--registry-mirror`.
 #[derive(Debug, Args)]
 pub struct TinyArg {
     /// Directory with the kernel and initrd for container images, as built by `deploy/build-image.sh tiny`.
@@ -28,6 +29,14 @@ pub struct TinyArg {
         default_value = "/usr/share/fpagent/tiny"
     )]
     pub folder: PathBuf,
+    /// URL of a mirror of Docker Hub; repeatable [default: those in /etc/docker/daemon.json].
+    #[arg(
+        long = "registry-mirror",
+        value_name = "URL",
+        env = "FPAGENT_REGISTRY_MIRRORS",
+        value_delimiter = ','
+    )]
+    pub mirrors: Vec<String>,
 }
 
 /// Arguments of `image build`.
@@ -51,6 +60,14 @@ pub struct BuildArgs {
     /// Run all instructions, also unchanged ones.
     #[arg(long)]
     pub no_cache: bool,
+    /// Ask the registry for the images of FROM, also if they were pulled before.
+    #[arg(long)]
+    pub pull: bool,
+    /// Secret for `RUN --mount=type=secret`; repeatable. By default, it is in the variable or the file with its id.
+    ///
+    /// The VM reboots after such a step, so that no snapshot has the secret in its memory.
+    #[arg(long = "secret", value_name = "id=ID[,src=FILE|env=NAME]")]
+    pub secrets: Vec<String>,
     /// Time for which the snapshot of a step is kept after its last use.
     #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "7d")]
     pub cache_ttl: Duration,

@@ -43,6 +43,7 @@ Examples:
   fpagent vm create web --image tiny --publish 80 443 --no-egress
   fpagent vm create web2 --image tiny --publish 8080:80    # forwards port 8080 of the node
   fpagent vm create try --image tiny --ttl 2h
+  fpagent vm create pg --image postgres --env POSTGRES_PASSWORD=test -- postgres -c fsync=off
   fpagent vm create db --image tiny --group app    # shares a network with group app
   fpagent vm create job --image tiny --allow-self-fork 39    # the guest may fork its own VM
   fpagent vm create db2 --image tiny --where zone=west --apart-from db1    # restricts the nodes
@@ -377,7 +378,7 @@ pub struct CreateArgs {
     /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
-    /// Wait until the VM runs. Without this, the command returns as soon as the VM is registered.
+    /// Wait until the VM runs, and cloud-init has finished. Without this, the command returns as soon as the VM is registered.
     #[arg(long)]
     pub wait: bool,
     /// The option `--request-id`.
@@ -456,6 +457,15 @@ pub struct FirstBootArgs {
     /// Do not install Forky Pig's agent in the guest. `exec`, `cp` and `forward` need it.
     #[arg(long)]
     pub no_agent: bool,
+    /// Variable for the programs of a container image; repeatable. Without a value, takes it from the environment.
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    pub env: Vec<String>,
+    /// Program that replaces the entry point of a container image. Also removes the image's command.
+    #[arg(long, value_name = "PROGRAM")]
+    pub entrypoint: Option<String>,
+    /// Command that replaces that of a container image.
+    #[arg(last = true, value_name = "COMMAND")]
+    pub command: Vec<String>,
 }
 
 /// Arguments of `vm start`, `stop`, `pause`, `resume` and `restart`.

@@ -7,7 +7,7 @@ use client::{
     reach::Reach,
 };
 use container::{
-    image::{Image, ImageError, Location},
+    image::{Image, ImageError, Location, Pull},
     root::Root,
     scratch::Scratch,
 };
@@ -18,14 +18,12 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 use super::upload::{self, LocalFile};
 use crate::{progress::Progress, signals::Ending, tiny::Tiny, views::image::ImageView};
 
-/// The word on the kernel's command line with which the initrd starts a container image.
-pub(super) const WORD: &str = "fp.container";
 /// Free space on the disk of an imported image, in bytes. `vm create --disk` adds more.
 pub(super) const FREE_BYTES: u64 = 2 << 30;
 
 /// Reads the folder with the kernel and the initrd.
 pub(super) fn kernel(folder: &Path) -> Result<Tiny, Failure> {
-    let tiny = Some(Tiny::read(folder)?).filter(|tiny| tiny.starts_containers);
+    let tiny = Some(Tiny::read(folder)?).filter(|tiny| tiny.container_word.is_some());
     tiny.ok_or_else(|| {
         Failure::refused(
             format!(
@@ -35,6 +33,23 @@ pub(super) fn kernel(folder: &Path) -> Result<Tiny, Failure> {
             "build a new one with `deploy/build-image.sh tiny DIR`",
         )
     })
+}
+
+/// Returns how to pull images. Without `mirrors`, uses those of Docker's daemon.
+pub(super) fn pull(mirrors: &[String], refreshes: bool) -> Pull {
+    let of_docker = || {
+        let text = std::fs::read("/etc/docker/daemon.json").ok()?;
+        let mut settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
+        serde_json::from_value(settings.get_mut("registry-mirrors")?.take()).ok()
+    };
+    Pull {
+        refreshes,
+        mirrors: match mirrors {
+            [] => of_docker().unwrap_or_default(),
+            given => given.to_vec(),
+        },
+        warn: |what, error| eprintln!("warning: {what}: {}", chain(error)),
+    }
 }
 
 /// Drops `work` at SIGINT or SIGTERM, so that its temporary files are deleted.
@@ -143,18 +158,18 @@ impl Container {
         })
     }
 
-    pub async fn find(location: &Location) -> Result<Self, Failure> {
+    pub async fn find(location: &Location, pull: Pull) -> Result<Self, Failure> {
         let (work, location) = (Work::new()?, location.clone());
         let what = "reading the image";
         let found = match location {
             Location::Registry(_) => {
-                work.shown(what, 0, Image::find(&location, work.scratch()))
+                work.shown(what, 0, Image::find(&location, &pull, work.scratch()))
                     .await
             }
             // This blocks while it decompresses an archive.
             _ => {
                 work.aside(what, move |scratch| {
-                    Handle::current().block_on(Image::find(&location, scratch))
+                    Handle::current().block_on(Image::find(&location, &pull, scratch))
                 })
                 .await?
             }
@@ -184,6 +199,10 @@ impl Container {
         let mut root = work
             .run("unpacking", move |scratch| Root::unpack(&layers, scratch))
             .await?;
+        if let Some(modules) = &tiny.modules {
+            root.add(modules, work.scratch())
+                .map_err(|error| about(modules.display(), &refused(error)))?;
+        }
         root.make_bootable(config, work.scratch())
             .map_err(refused)?;
         let disk = work
@@ -193,10 +212,14 @@ impl Container {
             .await?;
         let disk = LocalFile::check(ImageFileKind::Disk, &disk).await?;
 
-        header.cmdline = [&tiny.cmdline, WORD, &header.cmdline]
-            .join(" ")
-            .trim()
-            .to_owned();
+        header.cmdline = [
+            &tiny.cmdline,
+            tiny.container_word.unwrap_or_default(),
+            &header.cmdline,
+        ]
+        .join(" ")
+        .trim()
+        .to_owned();
         if header.ready_line.is_empty() {
             header.ready_line.clone_from(&tiny.ready_line);
         }

@@ -23,11 +23,16 @@ shift 2
 [ -z "$dir" ] || cd "$dir" || exit 126
 command -v "$1" >/dev/null || { echo "$1: there is no such program" >&2; exit 127; }
 : >"$log" || exit 126
-if command -v setsid >/dev/null; then
-    setsid "$@" </dev/null >>"$log" 2>&1 &
+setsid=$(command -v setsid)
+# A program that opens /dev/stderr would truncate a file, so it gets a pipe.
+if mkfifo "$log.pipe" 2>/dev/null; then
+    $setsid cat >>"$log" 2>&1 <"$log.pipe" &
+    exec 3>"$log.pipe"
+    rm "$log.pipe"
 else
-    "$@" </dev/null >>"$log" 2>&1 &
+    exec 3>>"$log"
 fi
+$setsid "$@" </dev/null >&3 2>&3 3>&- &
 echo $!
 "#;
 

@@ -1,6 +1,6 @@
 //! `fpagent image`: imports, shows, copies and deletes images.
 
-use std::{path::Path, time::Duration};
+use std::time::Duration;
 
 use container::image::Location;
 use proto::v1::{
@@ -187,12 +187,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
                 "NAME@sha256:HEX selects an image by its digest",
             ));
         }
-        let imported = interruptible(import_container(
-            context,
-            header,
-            &location,
-            &args.tiny.folder,
-        ));
+        let imported = interruptible(import_container(context, header, &location, &args.tiny));
         return context.one(imported.await.map_err(|failure| about(source, &failure))?);
     }
     let files = [
@@ -221,10 +216,11 @@ async fn import_container(
     context: &Context,
     header: ImportImageHeader,
     location: &Location,
-    tiny: &Path,
+    options: &crate::args::build::TinyArg,
 ) -> Result<ImageView, Failure> {
-    let (tiny, reach) = (kernel(tiny)?, context.reach_for(COPIED_WITHIN)?);
-    let container = Container::find(location).await?;
+    let (tiny, reach) = (kernel(&options.folder)?, context.reach_for(COPIED_WITHIN)?);
+    let container =
+        Container::find(location, super::container::pull(&options.mirrors, true)).await?;
     let config = &container.image.config;
     let image = container
         .import(&reach, &tiny, header, config, FREE_BYTES)

@@ -165,15 +165,24 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
     let text = format!("creating {}", args.name);
     let progress = Progress::spinner(text.clone());
     let request = args.request(first_boot);
-    if !request.wait || progress.is_hidden() {
-        return context.one(send_create(context, &request).await?);
-    }
+    let shows_console = request.wait && !progress.is_hidden();
     let created = tokio::select! {
         created = send_create(context, &request) => created?,
-        never = boot_progress::show(context, &request.name, &text, &progress) => match never {},
+        never = boot_progress::show(context, &request.name, &text, &progress), if shows_console => match never {},
     };
     drop(progress);
-    context.one(created)
+    for warning in created.warnings.iter().filter(|_| request.wait) {
+        eprintln!("warning: {}: {warning}", created.name);
+    }
+    let mut failed = created.failed_steps.iter();
+    let failure = failed
+        .find(|step| step.starts_with("cloud-init"))
+        .map(|step| {
+            let problem = format!("{} runs, but its setup has failed: {step}", created.name);
+            Failure::refused(problem, "`fpagent logs` shows the guest's output")
+        });
+    context.one(created)?;
+    failure.map_or(Ok(()), Err)
 }
 
 async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmView, Failure> {

@@ -122,10 +122,7 @@ fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
             "pass it in files, with `fpagent cp` or in the image",
         ));
     }
-    let lines: Vec<_> = text::clean(text)
-        .split_inclusive(|byte| *byte == b'\n')
-        .map(|line| Some(line.to_vec()))
-        .collect();
+    let lines: Vec<_> = text::lines(text).into_iter().map(Some).collect();
     match lines.is_empty() {
         true => Err(Failure::refused(
             format!("{} is empty", path.display()),

@@ -18,6 +18,8 @@ pub struct GuestView {
     pub addresses: Vec<String>,
     pub memory_bytes: u64,
     pub available_bytes: u64,
+    pub oom_kills: u64,
+    pub oom_victims: Vec<String>,
 }
 
 impl From<v1::GuestInfo> for GuestView {
@@ -31,6 +33,8 @@ impl From<v1::GuestInfo> for GuestView {
             addresses: guest.addresses,
             memory_bytes: guest.memory_bytes,
             available_bytes: guest.available_bytes,
+            oom_kills: guest.oom_kills,
+            oom_victims: guest.oom_victims,
         }
     }
 }

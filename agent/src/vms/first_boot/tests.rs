@@ -26,6 +26,7 @@ fn the_disk_has_the_settings_for_cloud_init() {
         password: "$6$salt$hash".to_owned(),
         user_data: "#cloud-config\npackages: [tree]\n".to_owned(),
         installs_agent: true,
+        container: None,
     };
     let agent: Vec<u8> = (0..5_000u32).map(|n| n as u8).collect();
     let vm = vm();

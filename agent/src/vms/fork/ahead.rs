@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use qemu::machine::Shape;
+use qemu::{machine::Shape, names::StreamName};
 use raft::state::{CaptureMode, OperationId, State, VmId, VmSpec};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
@@ -31,7 +31,7 @@ pub(super) async fn prepare(
     mut children: Vec<u32>,
     mode: CaptureMode,
 ) -> Result<Prepared, OperationError> {
-    let (mut capture, mut ready, mut parent_first) = (None, None, None);
+    let (mut capture, mut ready, mut parent_first, mut existing) = (None, None, None, None);
     let (parts, hardware, spec) = match source {
         Source::Vm(id) => {
             let vm = state.vms.get(&id).ok_or("the VM is not known here yet")?;
@@ -81,6 +81,7 @@ pub(super) async fn prepare(
             hypervisor.storage.store.check_usable(id, content)?;
             let hardware =
                 launch::snapshot_hardware(&snapshot.spec, content, &hypervisor.host.fitness.now());
+            existing = Some(names::stream_name(content.stream));
             ready = Some((id, hypervisor.pool.take(id, children.len() as u32)));
             (
                 Parts::of(hypervisor, content)?,
@@ -97,10 +98,10 @@ pub(super) async fn prepare(
             spec: spec.clone(),
         };
         let (context, parts, hardware) = (Arc::clone(hypervisor), parts.clone(), hardware.clone());
-        let with = parts.clone();
+        let (with, stream) = (parts.clone(), existing.clone());
         let started = hypervisor
             .tasks
-            .spawn(async move { start_child(&context, &child, hardware, &with).await });
+            .spawn(async move { start_child(&context, &child, hardware, &with, stream).await });
         let starting = Starting {
             parts,
             disk_bytes: spec.disk_bytes,
@@ -148,8 +149,10 @@ async fn give_shape(
     blank: &Blank,
     child: &Child,
     parts: &Parts,
+    stream: Option<StreamName>,
 ) -> Result<(), OperationError> {
     let shape = Shape {
+        stream,
         below: parts.layers.clone(),
         disk_bytes: child.spec.disk_bytes,
     };
@@ -167,11 +170,13 @@ async fn give_shape(
 }
 
 /// Starts a child's process, which then waits for its stream. Uses a process that was started in advance, if one fits.
+/// `stream` is given if all files of the snapshot are on this node.
 pub async fn start_child(
     hypervisor: &Arc<Hypervisor>,
     child: &Child,
     hardware: qemu::hardware::Hardware,
     parts: &Parts,
+    stream: Option<StreamName>,
 ) -> Result<(), OperationError> {
     let _turn = hypervisor.forks.turn().await?;
     let state = hypervisor.cluster.state();
@@ -183,7 +188,7 @@ pub async fn start_child(
         &hypervisor.host.fitness.now(),
     )?;
     if let Some(blank) = hypervisor.pool.take_blank(&kind) {
-        match give_shape(hypervisor, &blank, child, parts).await {
+        match give_shape(hypervisor, &blank, child, parts, stream).await {
             Ok(()) => return Ok(()),
             Err(problem) => {
                 tracing::warn!(vm = %child.id, problem = problem.reason(), "cannot use a waiting process; starting another");

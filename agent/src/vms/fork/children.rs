@@ -144,7 +144,7 @@ pub(super) async fn load_child(
                 .storage
                 .fetch_image_disk(child.spec.image)
                 .await?;
-            start_child(hypervisor, child, hardware, parts).await?;
+            start_child(hypervisor, child, hardware, parts, None).await?;
         }
         Ok::<_, OperationError>(())
     };

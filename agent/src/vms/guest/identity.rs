@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use guest::{
-    channel::message::{FirstBoot, Identity, Mount, Network, Origin},
+    channel::message::{ContainerSettings, FirstBoot, Identity, Mount, Network, Origin},
     group,
 };
 use prost::Message as _;
@@ -56,7 +56,18 @@ pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&Given>) -> I
         asked_for: asked_for(state, vm),
         group: vm.group.as_ref().map(group_network),
         mounts: mounts(&state.layers_in(vm, boot)),
+        container: container_settings(vm),
     }
+}
+
+/// They are part of the identity, because the entry point starts as soon as the guest has that.
+fn container_settings(vm: &Vm) -> Option<ContainerSettings> {
+    let settings = vm.first_boot.as_ref()?.container.clone()?;
+    Some(ContainerSettings {
+        env: settings.env,
+        entrypoint: settings.entrypoint,
+        command: settings.command,
+    })
 }
 
 /// Describes layers to a guest.

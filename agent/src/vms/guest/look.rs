@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use guest::channel::message::{Look, Looks, request};
+use guest::channel::message::{Look, Looks, OOM_VICTIMS, request};
 use proto::v1::{GuestAgent, GuestInfo};
 use tokio::time::timeout;
 
@@ -46,6 +46,13 @@ pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
             .collect(),
         memory_bytes: looks.memory_total,
         available_bytes: looks.memory_available,
+        oom_kills: looks.oom_kills,
+        oom_victims: looks
+            .oom_victims
+            .iter()
+            .take(OOM_VICTIMS)
+            .map(|victim| shown(victim, LONGEST))
+            .collect(),
     })
 }
 

@@ -6,7 +6,7 @@ use qemu::{
     hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
     program::{Program, Wanted},
 };
-use raft::features::MEMORY_LAYERS;
+use raft::features::{DISPLAY_CARD, MEMORY_LAYERS};
 use raft::state::{
     Accelerator, Content, Firmware, GuestAgent, Machine, Network, State, Vm, VmSpec, compatible,
 };
@@ -37,6 +37,9 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
     if state.has_feature(MEMORY_LAYERS) {
         hardware.devices.push(Device::Balloon);
     }
+    if image.firmware == Some(Firmware::Bios) && state.has_feature(DISPLAY_CARD) {
+        hardware.devices.push(Device::Display);
+    }
     Ok(hardware)
 }
 
@@ -44,9 +47,9 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
 pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Unfit> {
     let mut hardware = hardware(state, &vm.spec, fitness)?;
     if vm.group.is_some() {
-        let before_shelf = hardware
-            .devices
-            .partition_point(|device| ![Device::Shelf, Device::Balloon].contains(device));
+        let before_shelf = hardware.devices.partition_point(|device| {
+            ![Device::Shelf, Device::Balloon, Device::Display].contains(device)
+        });
         hardware.devices.insert(before_shelf, Device::GroupNetwork);
     }
     Ok(hardware)
@@ -143,6 +146,7 @@ pub fn snapshot_hardware(
         Device::Generation,
         Device::Shelf,
         Device::Balloon,
+        Device::Display,
     ];
     let devices = content
         .devices

@@ -13,7 +13,10 @@ use qemu::{
     shelf::Shelf,
     spec::Start,
 };
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
 
 use super::{ASK_AGAIN, Next, VmTask, devices};
 use crate::{
@@ -28,6 +31,9 @@ use crate::{
 
 /// Number of attempts to boot. Under emulation on a busy host, a guest's kernel sometimes hangs early.
 const BOOT_ATTEMPTS: u32 = 2;
+
+/// How long after a login prompt a new guest agent may answer. OpenRC starts it just before the prompt.
+const AGENT_AFTER_LOGIN: Duration = Duration::from_secs(15);
 
 /// Reasons why a started process cannot run its guest.
 #[derive(Debug, thiserror::Error)]
@@ -77,8 +83,15 @@ impl Boot {
                 None => pending().await,
             }
         };
+        let says = async {
+            let says = self.ready.wait_for(|ready| *ready).await.is_ok();
+            if says && self.launch.ready_line == console::ReadyLine::Login {
+                sleep(AGENT_AFTER_LOGIN).await;
+            }
+            says
+        };
         let is_ready = tokio::select! {
-            says = self.ready.wait_for(|ready| *ready) => says.is_ok(),
+            says = says => says,
             answers = answers => answers,
         };
         if !is_ready {
@@ -110,14 +123,20 @@ impl VmTask {
 
     pub(super) async fn begin_boot(
         &mut self,
-        launch: Launch,
-        equipment: Equipment,
+        mut launch: Launch,
+        mut equipment: Equipment,
         patience: Duration,
         attempt: u32,
     ) {
         let boot = launch.boot;
         self.publish(VmPhase::Booting { boot });
         let started = async {
+            if let Some(installer) = equipment.installer.take() {
+                if !installer.run(&self.engine, &launch).await? {
+                    tracing::warn!(vm = %self.name, "the installer of the guest agent did not end; booting anyway");
+                }
+                launch.new_layer = false;
+            }
             let mut machine = Machine::launch(&self.engine, launch.clone()).await?;
             let equipped = async {
                 // The VM may have been resized while it was stopped.

@@ -6,7 +6,9 @@
 //! failed VM. The code therefore does not panic. Failed system calls are written to the kernel log,
 //! and the process continues.
 
+mod container;
 mod end;
+pub mod entrypoint;
 mod mounts;
 mod plan;
 mod start;
@@ -18,9 +20,10 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use rustix::process::{WaitOptions, wait};
+use rustix::process::{WaitOptions, WaitStatus, wait};
 use rustix::system::{RebootCommand, reboot};
 
+use container::Container;
 use plan::{Next, Plan};
 use sys::Signals;
 use system::System;
@@ -43,7 +46,8 @@ pub fn run() -> ExitCode {
     }
     let signals = Signals::block();
     let system = System::find();
-    mounts::all(system.run);
+    mounts::all(system.run, system.is_container);
+    start::raise_limits();
     start::take_console();
     // Ctrl-Alt-Del then sends a signal to this process instead of resetting the machine.
     start::or_tell(
@@ -51,13 +55,28 @@ pub fn run() -> ExitCode {
         reboot(RebootCommand::CadOff),
     );
 
+    let mut container = None;
+    if system.is_container {
+        // Outside the container, so that it can signal this process.
+        start::script("/dev/.forkypig/power-button");
+        container = start::or_tell("cannot start the container", Container::create());
+    }
     let begun = Instant::now();
     let mut plan = Plan::new(start::script(system.rc), agent::is_wanted());
-    if !system.has_shell {
+    if system.is_container {
         plan.omit_shell();
     }
     let ending = loop {
-        reap(|pid| plan.ended(pid, begun.elapsed()));
+        let mut ending = None;
+        reap(|pid, status| {
+            plan.ended(pid, begun.elapsed());
+            if let Some(container) = container.take_if(|container| container.first == pid) {
+                ending = container.ended(status);
+            }
+        });
+        if let Some(ending) = ending {
+            break ending;
+        }
         let pause = loop {
             match plan.next(begun.elapsed()) {
                 Next::Start(service) => {
@@ -74,15 +93,15 @@ pub fn run() -> ExitCode {
             break ending;
         }
     };
-    end::machine(ending, system.stop, plan.shell(), &signals)
+    end::machine(ending, container, plan.shell(), &signals)
 }
 
 /// Reaps all processes that have ended, including orphans, and passes each to `ended`. Returns
 /// whether any child process is left.
-fn reap(mut ended: impl FnMut(plan::Process)) -> bool {
+fn reap(mut ended: impl FnMut(plan::Process, WaitStatus)) -> bool {
     loop {
         match wait(WaitOptions::NOHANG) {
-            Ok(Some((process, _))) => ended(process),
+            Ok(Some((process, status))) => ended(process, status),
             Ok(None) => return true,
             Err(rustix::io::Errno::INTR) => {}
             Err(_) => return false,

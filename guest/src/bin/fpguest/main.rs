@@ -8,7 +8,6 @@ mod ask;
 mod beat;
 mod churn;
 mod echo;
-mod entrypoint;
 mod fill;
 mod hostile;
 mod init;
@@ -60,7 +59,7 @@ hostile
        the real agent; name uses the VM's name as the kind
 init   runs as the first process of a guest; the kernel starts it as /sbin/init
 entrypoint
-       runs the program of a container image, and ends this VM with its exit code
+       is process 1 of a container image until it becomes the image's program; init starts it
 ";
 
 fn main() -> ExitCode {
@@ -78,7 +77,7 @@ fn main() -> ExitCode {
     }
     let outcome = options::parse(command, rest).map(|command| match command {
         options::Command::Agent => agent::run(),
-        options::Command::Entrypoint => entrypoint::run(),
+        options::Command::Entrypoint => init::entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Up => ask::wait_until_known(),
         options::Command::Pulse(pulse) => pulse::run(&pulse),

@@ -92,6 +92,23 @@ pub struct Identity {
     /// The application layers.
     #[prost(message, repeated, tag = "15")]
     pub mounts: Vec<super::attach::Mount>,
+    /// Changes to the program of a container image, in the VM's first boot.
+    #[prost(message, optional, tag = "16")]
+    pub container: Option<ContainerSettings>,
+}
+
+/// What a VM runs instead of the defaults of its container image.
+#[derive(Clone, PartialEq, Message)]
+pub struct ContainerSettings {
+    /// Variables to add or replace, as `NAME=VALUE`.
+    #[prost(string, repeated, tag = "1")]
+    pub env: Vec<String>,
+    /// Replaces the image's entry point, and removes its command.
+    #[prost(string, optional, tag = "2")]
+    pub entrypoint: Option<String>,
+    /// Replaces the image's command, unless it is empty.
+    #[prost(string, repeated, tag = "3")]
+    pub command: Vec<String>,
 }
 
 impl fmt::Debug for Identity {

@@ -128,6 +128,19 @@ pub struct FirstBoot {
     pub user_data: String,
     /// Whether Forky Pig's agent is installed in the guest.
     pub installs_agent: bool,
+    /// Changes to the program of a container image.
+    pub container: Option<ContainerSettings>,
+}
+
+/// What a VM runs instead of the defaults of its container image.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerSettings {
+    /// Variables to add or replace, as `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// Replaces the image's entry point and removes its command.
+    pub entrypoint: Option<String>,
+    /// Replaces the image's command, unless it is empty.
+    pub command: Vec<String>,
 }
 
 /// A VM's network. Networks are never shared between VMs.
@@ -191,7 +204,8 @@ layouts! {
         1: attachments in base,
     }
     struct Attachments { layers, devices }
-    struct FirstBoot { ssh_keys, password, user_data, installs_agent }
+    struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }
+    struct ContainerSettings { env, entrypoint, command }
     enum Network { 0: None, 1: User { egress } }
     enum Unready { 0: Run, 1: Hold }
     enum RestartPolicy { 0: Never, 1: OnFailure, 2: Always }

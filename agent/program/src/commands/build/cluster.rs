@@ -3,17 +3,21 @@
 use std::time::Duration;
 
 use client::{failure::Failure, map::lease::Lease, reach::Reach};
+use guest::container::BUSYBOX;
 use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
 
-use crate::commands::machine::Machine;
+use crate::commands::machine::{Machine, tool};
 
-/// Start of the names of all that a build creates for itself.
-pub(super) const PREFIX: &str = "fpbuild-";
+pub(super) use proto::BUILD_PREFIX as PREFIX;
+
 /// Marks the images of builds on their kernel's command line.
 pub(super) const MARK: &str = "fp.built";
 /// Time for which a replaced snapshot stays, because another build may be about to fork it.
 const REPLACED_TTL: Duration = Duration::from_secs(600);
+
+/// Time from the end of an entry point to that of its VM, on a busy host.
+const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
 /// Makes a call that changes nothing.
 macro_rules! ask {
@@ -88,6 +92,34 @@ impl<'a> Cluster<'a> {
             }
         )
         .map(drop)
+    }
+
+    /// Shuts a VM down, and boots it in a new process.
+    pub async fn reboot(self, machine: &Machine<'_>) -> Result<(), Failure> {
+        // The VM is ended by force if its shutdown takes too long.
+        machine.run(tool(&[BUSYBOX, "sync"])).await?;
+        for action in [v1::PowerAction::Stop, v1::PowerAction::Start] {
+            change!(
+                self,
+                vms.set_vm_power,
+                SetVmPowerRequest {
+                    vm: machine.id.clone(),
+                    action: action.into()
+                }
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a VM has ended, or ends soon.
+    pub async fn ends(self, machine: &Machine<'_>) -> bool {
+        let request = v1::WaitVmRequest {
+            vm: machine.id.clone(),
+            until: v1::WaitFor::Exit.into(),
+            port: 0,
+        };
+        let ended = async { ask!(self, vms.wait_vm, request.clone()) };
+        matches!(tokio::time::timeout(ENDS_WITHIN, ended).await, Ok(Ok(_)))
     }
 
     /// Finds a snapshot of the build's owner.

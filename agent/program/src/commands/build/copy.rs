@@ -1,15 +1,17 @@
 //! The steps that create files: `COPY`, `ADD`, `WORKDIR` and `VOLUME`.
 
-use std::sync::Arc;
+use std::{io, sync::Arc};
 
 use client::failure::Failure;
 use container::{
     bundle::Bundle,
     context::Context,
     dockerfile::{Source, Transfer},
-    http,
+    git, http,
+    ignore::Ignore,
+    scratch::Scratch,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     cluster::{Cluster, new_name},
@@ -41,92 +43,161 @@ pub(super) async fn folders(
     steps.step(json!(["folders", paths, user]), create).await
 }
 
-/// Copies files of the build's folder, downloads and here-documents. Their content decides whether the step has changed.
-pub(super) async fn from_context(
-    steps: &mut Steps<'_>,
-    transfer: &Transfer,
-    files: &Arc<Context>,
-) -> Result<(), Failure> {
-    let (work, mut bundle) = (Work::new()?, Bundle::default());
-    for source in &transfer.sources {
-        match source {
-            Source::Path(url)
-                if transfer.is_add && (url.contains("://") || url.starts_with("git@")) =>
-            {
-                download(&mut bundle, url, transfer, &work)
-                    .await
-                    .map_err(|failure| about(url, &failure))?;
-            }
-            _ if transfer.checksum.is_some() => {
-                return Err(Failure::refused("--checksum needs a URL", ""));
-            }
-            Source::Text { content, .. } => {
-                let (file, path) = work.scratch().create()?;
-                work.scratch().append(&file, content.as_bytes())?;
-                bundle.add_file("text".as_ref(), path, Some(0o644))?;
-            }
-            Source::Path(pattern) => {
-                let (files, pattern, unpacks) =
-                    (Arc::clone(files), pattern.clone(), transfer.is_add);
-                let listed = work.run("listing files", move |scratch| {
-                    let mut paths = files.find(&pattern)?.into_iter();
-                    paths
-                        .try_for_each(|path| bundle.add_local(&files, &path, unpacks, scratch))
-                        .map(|()| bundle)
-                });
-                bundle = listed.await?;
-            }
-        }
-    }
-    let read = work.run("reading files", move |scratch| {
-        bundle.digest(scratch).map(|digest| (bundle, digest))
-    });
-    let (bundle, digest) = read.await?;
-    let copy = async |machine: &Machine<'_>| unpack(machine, bundle, transfer, &work).await;
-    steps.step(json!(["copy", transfer, digest]), copy).await
+/// The files of a `COPY`, an `ADD` or a bind mount.
+pub(super) struct Files {
+    transfer: Transfer,
+    origin: Origin,
 }
 
-async fn download(
-    bundle: &mut Bundle,
-    url: &str,
+enum Origin {
+    /// Files on this machine, and their digest.
+    Here(Bundle, String, Work),
+    /// The last snapshot of another stage. It is forked only if the step has to run.
+    Snapshot(String),
+}
+
+impl Files {
+    /// Collects files of the build's folder, downloads and here-documents.
+    pub async fn here(transfer: Transfer, context: &Arc<Context>) -> Result<Self, Failure> {
+        let (work, mut bundle) = (Work::new()?, Bundle::default());
+        for source in &transfer.sources {
+            bundle.append(match source {
+                Source::Path(url) if transfer.is_add && is_remote(url) => {
+                    let fetched = fetch(url, &transfer, &work).await;
+                    fetched.map_err(|failure| about(url, &failure))?
+                }
+                _ if transfer.checksum.is_some() => {
+                    return Err(Failure::refused("--checksum needs a URL", ""));
+                }
+                Source::Text { name, content, .. } => {
+                    let ((file, path), mut one) = (work.scratch().create()?, Bundle::default());
+                    work.scratch().append(&file, content.as_bytes())?;
+                    one.add_file(name.as_ref(), path, Some(0o644))?;
+                    one
+                }
+                Source::Path(pattern) => {
+                    let (context, pattern, transfer) =
+                        (Arc::clone(context), pattern.clone(), transfer.clone());
+                    let list =
+                        move |scratch: &Scratch| list(&context, &pattern, &transfer, scratch);
+                    work.run("listing files", list).await?
+                }
+            });
+        }
+        let read = work.run("reading files", move |scratch| {
+            bundle.digest(scratch).map(|digest| (bundle, digest))
+        });
+        let (bundle, digest) = read.await?;
+        let origin = Origin::Here(bundle, digest, work);
+        Ok(Self { transfer, origin })
+    }
+
+    /// Refers to files of another stage.
+    pub fn in_snapshot(transfer: Transfer, snapshot: String) -> Self {
+        let origin = Origin::Snapshot(snapshot);
+        Self { transfer, origin }
+    }
+
+    /// Changes whenever the result of [`Self::deliver`] may change.
+    pub fn key(&self) -> Value {
+        let (Origin::Here(_, id, _) | Origin::Snapshot(id)) = &self.origin;
+        json!(["copy", self.transfer, id])
+    }
+
+    /// Copies the files into a VM.
+    pub async fn deliver(self, machine: &Machine<'_>, cluster: Cluster<'_>) -> Result<(), Failure> {
+        let (bundle, work) = match self.origin {
+            Origin::Here(bundle, _, work) => (bundle, work),
+            Origin::Snapshot(snapshot) => {
+                let (work, other) = (Work::new()?, cluster.fork(&snapshot, new_name()).await?);
+                let bundle = pack(&other, &self.transfer, &work).await?;
+                cluster.remove(other).await?;
+                (bundle, work)
+            }
+        };
+        unpack(machine, bundle, &self.transfer, &work).await
+    }
+}
+
+fn is_remote(source: &str) -> bool {
+    source.contains("://") || git::is_repository(source)
+}
+
+fn list(
+    context: &Context,
+    pattern: &str,
     transfer: &Transfer,
-    work: &Work,
-) -> Result<(), Failure> {
-    let path = url.split(['?', '#']).next().unwrap_or(url);
-    if path.ends_with(".git") || !path.starts_with("http") {
-        return Err(Failure::refused(
-            "ADD downloads only files, by HTTP or HTTPS",
-            "clone a repository with RUN",
-        ));
+    scratch: &Scratch,
+) -> io::Result<Bundle> {
+    let mut all = Bundle::default();
+    for path in context.find(pattern)? {
+        let mut one = Bundle::default();
+        let unpacks = transfer.unpacks.unwrap_or(transfer.is_add);
+        one.add_local(context, &path, unpacks, scratch)?;
+        all.append(selected(one, &path, pattern, transfer)?);
+    }
+    Ok(all)
+}
+
+/// Applies `--exclude` and `--parents` to the files of `path`, which has matched `pattern`.
+fn selected(
+    mut files: Bundle,
+    path: &std::path::Path,
+    pattern: &str,
+    transfer: &Transfer,
+) -> io::Result<Bundle> {
+    let (excludes, was_empty) = (
+        Ignore::new(transfer.excludes.iter().map(String::as_str))?,
+        files.is_empty(),
+    );
+    files.exclude(&excludes);
+    if transfer.keeps_parents && (was_empty || !files.is_empty()) {
+        files.keep_parents(path, pattern);
+        // A pattern may also name the folders that are kept.
+        files.exclude(&excludes);
+    }
+    Ok(files)
+}
+
+/// Downloads a file or a repository.
+async fn fetch(url: &str, transfer: &Transfer, work: &Work) -> Result<Bundle, Failure> {
+    if git::is_repository(url) {
+        let (url, transfer) = (url.to_owned(), transfer.clone());
+        let checked_out = work.run("fetching", move |scratch| {
+            let commit = transfer.checksum.as_deref().unwrap_or_default();
+            let (root, folder) = git::check_out(&url, commit, scratch)?;
+            let ignore = if transfer.keeps_git_folder {
+                ""
+            } else {
+                "**/.git"
+            };
+            let mut files = Bundle::default();
+            files.add_local(&Context::new(&root, ignore)?, &folder, false, scratch)?;
+            selected(files, &folder, "", &transfer)
+        });
+        return checked_out.await;
     }
     let file = http::download(url, transfer.checksum.as_deref(), work.scratch());
     let file = work.shown("downloading", 0, file).await.map_err(refused)?;
-    let name = path
-        .rsplit('/')
-        .find(|name| !name.is_empty())
-        .unwrap_or(path);
-    Ok(bundle.add_file(name.as_ref(), file, Some(0o600))?)
+    let path = url.split(['?', '#']).next().unwrap_or(url);
+    let name = path.rsplit('/').find(|name| !name.is_empty());
+    let (name, unpacks) = (
+        name.unwrap_or(path).to_owned(),
+        transfer.unpacks == Some(true),
+    );
+    let read = work.run("reading files", move |scratch| {
+        let mut files = Bundle::default();
+        files
+            .add_download(&name, file, unpacks, scratch)
+            .map(|()| files)
+    });
+    read.await
 }
 
-/// Copies files out of a fork of another stage.
-pub(super) async fn from_snapshot(
-    steps: &mut Steps<'_>,
-    transfer: &Transfer,
-    cluster: Cluster<'_>,
-    snapshot: &str,
-) -> Result<(), Failure> {
-    let copy = async |machine: &Machine<'_>| {
-        let (work, other) = (Work::new()?, cluster.fork(snapshot, new_name()).await?);
-        let bundle = pack(&other, &transfer.sources, &work).await?;
-        cluster.remove(other).await?;
-        unpack(machine, bundle, transfer, &work).await
-    };
-    steps.step(json!(["copy", transfer, snapshot]), copy).await
-}
-
-async fn pack(machine: &Machine<'_>, sources: &[Source], work: &Work) -> Result<Bundle, Failure> {
-    let mut bundle = Bundle::default();
-    for source in sources {
+/// Fetches the files of `--from` out of a fork of their stage.
+async fn pack(machine: &Machine<'_>, transfer: &Transfer, work: &Work) -> Result<Bundle, Failure> {
+    let mut all = Bundle::default();
+    for source in &transfer.sources {
         let Source::Path(pattern) = source else {
             return Err(Failure::refused(
                 "a here-document cannot be copied with --from",
@@ -149,14 +220,13 @@ async fn pack(machine: &Machine<'_>, sources: &[Source], work: &Work) -> Result<
             check(work.shown("fetching files", 0, packed).await?)?;
             let is_folder = path.ends_with('/');
             let read = work.run("reading files", move |scratch| {
-                bundle
-                    .add_archive(&archive, is_folder, scratch)
-                    .map(|()| bundle)
+                let mut one = Bundle::default();
+                one.add_archive(&archive, is_folder, scratch).map(|()| one)
             });
-            bundle = read.await?;
+            all.append(selected(read.await?, path.as_ref(), pattern, transfer)?);
         }
     }
-    Ok(bundle)
+    Ok(all)
 }
 
 async fn unpack(
@@ -165,15 +235,7 @@ async fn unpack(
     transfer: &Transfer,
     work: &Work,
 ) -> Result<(), Failure> {
-    let mode = transfer.mode.as_ref().map(|mode| {
-        let number = u32::from_str_radix(mode, 8)
-            .ok()
-            .filter(|mode| *mode <= 0o7777);
-        number.ok_or_else(|| {
-            Failure::refused(format!("--chmod={mode} is no octal mode such as 755"), "")
-        })
-    });
-    let mode = mode.transpose()?;
+    let mode = transfer.mode.clone();
     let owner = match &transfer.owner {
         None => None,
         Some(owner) => Some(match owner.parse() {
@@ -184,7 +246,7 @@ async fn unpack(
     let count = if bundle.is_one_file() { "one" } else { "many" };
     let archive = work
         .run("packing files", move |scratch| {
-            bundle.write(owner, mode, scratch)
+            bundle.write(owner, mode.as_deref(), scratch)
         })
         .await?;
     let _progress = Progress::spinner("copying files");

@@ -69,9 +69,10 @@ pub(super) async fn finish(
             BUSYBOX,
             "sh",
             "-c",
-            r#"printf %s "$1" >"$0" && sync"#,
+            r#"printf %s "$1" >"$0" && rm -rf "$2" && sync"#,
             CONFIG,
             &config,
+            super::run::STORE,
         ]))
         .await?;
     // The image gets the disk as it is before the entry point has run.
@@ -89,12 +90,14 @@ pub(super) async fn finish(
                 if let Err(unread) = machine.show_console().await {
                     eprintln!("{}", unread.line());
                 }
-                return Err(match failure.reason {
-                    Reason::GuestUnheard => Failure::refused(
+                // The guest agent ends with the entry point, and then another one ends the VM.
+                let is_late = failure.kind == FailureKind::TimedOut;
+                return Err(match !is_late && cluster.ends(&machine).await {
+                    true => Failure::refused(
                         "the VM has ended before READY succeeded",
                         "with READY, the entry point must keep running",
                     ),
-                    _ => about("READY", &failure),
+                    false => about("READY", &failure),
                 });
             }
         }

@@ -3,6 +3,8 @@
 mod cluster;
 mod copy;
 mod finish;
+mod run;
+mod secrets;
 mod stage;
 mod steps;
 
@@ -11,7 +13,7 @@ use std::{env, fs, io, path::Path, time::Duration};
 use client::{failure::Failure, map::lease::Lease};
 use container::dockerfile::{Dockerfile, Scope, Variables};
 
-use self::{cluster::Cluster, stage::Stages};
+use self::{cluster::Cluster, secrets::Secrets, stage::Stages};
 use super::container::{about, interruptible, kernel, name_ports, refused};
 use crate::{args::build::BuildArgs, context::Context, text, views::snapshot::SnapshotView};
 
@@ -43,6 +45,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             .ok_or_else(|| in_file(Failure::usage(format!("there is no stage {name:?}"), "")))?,
     };
     let files = files(&args.context, &path)?;
+    let secrets = Secrets::read(&args.secrets)?;
     let (name, tiny) = (name(&args)?, kernel(&args.tiny.folder)?);
 
     let (quick, reach) = (context.reach()?, context.reach_for(PATIENCE)?);
@@ -53,7 +56,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     };
     let build = async {
         finish::check_name(cluster, &name).await?;
-        let mut stages = Stages::new(cluster, &args, &file, global, files, tiny);
+        let mut stages = Stages::new(cluster, &args, &file, global, files, secrets, tiny);
         let built = stages.build(target).await.map_err(in_file)?;
         name_ports(&built.scope.config);
         finish::finish(cluster, built, &name, args.ready_timeout).await

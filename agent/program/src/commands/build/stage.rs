@@ -6,7 +6,7 @@ use client::failure::Failure;
 use container::{
     context::Context,
     digest,
-    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage},
+    dockerfile::{Action, Dockerfile, Instruction, Scope, Stage, Transfer},
     image::Location,
 };
 use guest::container::Config;
@@ -16,13 +16,14 @@ use ulid::Ulid;
 
 use super::{
     cluster::{Cluster, MARK, cache_name},
-    copy,
+    copy::{self, Files},
+    run,
+    secrets::Secrets,
     steps::Steps,
 };
-use crate::commands::machine::program;
 use crate::{
     args::build::BuildArgs,
-    commands::container::{Container, about, refused},
+    commands::container::{Container, about, pull, refused},
     tiny::Tiny,
 };
 
@@ -39,6 +40,7 @@ pub(super) struct Stages<'a> {
     file: &'a Dockerfile,
     global: Scope,
     files: Arc<Context>,
+    secrets: Secrets,
     tiny: Tiny,
     /// The scope and the last snapshot of the stages that others have needed.
     done: BTreeMap<usize, (Scope, String)>,
@@ -51,6 +53,7 @@ impl<'a> Stages<'a> {
         file: &'a Dockerfile,
         global: Scope,
         files: Context,
+        secrets: Secrets,
         tiny: Tiny,
     ) -> Self {
         Self {
@@ -59,6 +62,7 @@ impl<'a> Stages<'a> {
             file,
             global,
             files: Arc::new(files),
+            secrets,
             tiny,
             done: BTreeMap::new(),
         }
@@ -74,6 +78,21 @@ impl<'a> Stages<'a> {
             .map_err(at(stage.line))?;
         eprintln!("==> {}: FROM {base}", stage.line);
         let mut built = self.open(&base, index).await.map_err(at(stage.line))?;
+        for text in std::mem::take(&mut built.scope.config.on_build) {
+            let in_trigger =
+                |failure| at(stage.line)(about(format_args!("ONBUILD {text:?}"), &failure));
+            let trigger = Instruction::trigger(&text)
+                .map_err(refused)
+                .map_err(in_trigger)?;
+            eprintln!(
+                "==> {}: ONBUILD {}",
+                stage.line,
+                trigger.text.escape_debug()
+            );
+            self.apply(&trigger, &mut built, index)
+                .await
+                .map_err(in_trigger)?;
+        }
         for instruction in &stage.instructions {
             eprintln!("==> {}: {}", instruction.line, instruction.text);
             self.apply(instruction, &mut built, index)
@@ -96,29 +115,31 @@ impl<'a> Stages<'a> {
                 eprintln!("    ignored");
                 Ok(())
             }
-            Action::Run(words) => {
-                let inputs = json!([
-                    "run",
-                    words,
-                    scope.variables(),
-                    scope.config.user,
-                    scope.config.folder()
-                ]);
-                steps
-                    .step(inputs, async |machine| {
-                        machine.run(program(&words, scope)).await
-                    })
-                    .await
+            Action::Run(work) => {
+                let mut files = Vec::new();
+                for transfer in run::transfers(&work) {
+                    files.push(self.files(transfer, index).await?);
+                }
+                run::step(steps, self.cluster, &work, scope, files, &self.secrets).await
             }
             Action::Folders(paths) => copy::folders(steps, &paths, &scope.config.user).await,
-            Action::Copy(transfer) => match &transfer.from {
-                None => copy::from_context(steps, &transfer, &self.files).await,
-                Some(name) => {
-                    let source = self.open(name, index).await?.steps.end().await?;
-                    copy::from_snapshot(steps, &transfer, self.cluster, &source).await
-                }
-            },
+            Action::Copy(transfer) => {
+                let (files, cluster) = (self.files(transfer, index).await?, self.cluster);
+                let key = files.key();
+                steps
+                    .step(key, async |machine| files.deliver(machine, cluster).await)
+                    .await
+            }
         }
+    }
+
+    /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary.
+    async fn files(&mut self, transfer: Transfer, index: usize) -> Result<Files, Failure> {
+        let Some(name) = &transfer.from else {
+            return Files::here(transfer, &self.files).await;
+        };
+        let snapshot = self.open(name, index).await?.steps.end().await?;
+        Ok(Files::in_snapshot(transfer, snapshot))
     }
 
     /// Returns the result of one of the first `before` stages, or else of booting an image.
@@ -146,18 +167,13 @@ impl<'a> Stages<'a> {
 
     /// Imports an image without its entry point, unless an earlier build has, and boots it.
     async fn boot(&self, name: &str) -> Result<Built<'a>, Failure> {
+        let pull = pull(&self.args.tiny.mirrors, self.args.pull);
         let container = match Location::parse(name) {
             _ if name == "scratch" => Container::empty()?,
-            Some(location) => Container::find(&location).await?,
-            None => Container::find(&Location::Registry(name.to_owned())).await?,
+            Some(location) => Container::find(&location, pull).await?,
+            None => Container::find(&Location::Registry(name.to_owned()), pull).await?,
         };
         let config = container.image.config.clone();
-        if !config.on_build.is_empty() {
-            return Err(Failure::refused(
-                "the image uses ONBUILD, which is not supported",
-                "",
-            ));
-        }
         // The initrd contains the kernel's modules, so it changes with the kernel.
         let initrd = fs::read(&self.tiny.initrd)
             .map_err(|error| about(self.tiny.initrd.display(), &refused(error)))?;

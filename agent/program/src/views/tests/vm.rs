@@ -78,6 +78,8 @@ fn a_vm_is_printed() {
             addresses: vec!["10.0.2.15".into()],
             memory_bytes: 9,
             available_bytes: 8,
+            oom_kills: 1,
+            oom_victims: vec!["dd (7)".into()],
         }),
         ports: vec![v1::PublishedPort {
             guest_port: 80,
@@ -131,7 +133,8 @@ fn a_vm_is_printed() {
         "network": {"kind": "user", "noEgress": true}, "publish": [22, 80], "selfFork": 9, "unready": "hold",
         "settings": {"role": "db"}, "index": 0, "count": 3, "failedSteps": ["clock: refused"],
         "guest": {"agent": "forkypig", "agentVersion": "0.1.0", "os": "tiny", "kernel": "6.12", "hostname": "demo-1",
-                  "addresses": ["10.0.2.15"], "memoryBytes": 9, "availableBytes": 8},
+                  "addresses": ["10.0.2.15"], "memoryBytes": 9, "availableBytes": 8,
+                  "oomKills": 1, "oomVictims": ["dd (7)"]},
         "ports": [{"guestPort": 80, "address": "10.0.0.2", "port": 40_001}],
         "family": "01B", "byGuest": true, "snapshots": {"everyMs": 300_000, "keep": 3, "replicas": 2, "nextAt": null},
         "group": "app", "groupNumber": 2, "groupAddress": "10.87.0.2",

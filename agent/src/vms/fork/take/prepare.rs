@@ -138,6 +138,7 @@ impl Run {
     /// Gives the waiting process its disk. It then waits for its stream.
     fn shape(&self, vm: &Vm, parts: Parts, handle: VmHandle) -> Starting {
         let shape = Shape {
+            stream: None,
             below: parts.layers.clone(),
             disk_bytes: vm.spec.disk_bytes,
         };

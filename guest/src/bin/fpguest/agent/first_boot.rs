@@ -1,5 +1,5 @@
-//! Applies the settings of a VM's first boot in a guest without cloud-init. They are for root, because such a guest has
-//! no default user.
+//! A VM's first boot: waits for cloud-init, or applies the settings in a guest without it. They are then for root,
+//! because such a guest has no default user.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -7,10 +7,11 @@ use std::{
     os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _},
     path::Path,
     process::Stdio,
+    time::Duration,
 };
 
 use fp_guest::container::Config;
-use tokio::process::Command;
+use tokio::{process::Command, time::sleep};
 
 use super::{identity::Root, users::User};
 
@@ -18,11 +19,43 @@ use super::{identity::Root, users::User};
 const SCRIPT: &str = "run/forkypig/user-data";
 /// The script's output.
 const LOG: &str = "/var/log/forkypig-user-data.log";
+/// Pause between two looks for cloud-init's result.
+const CLOUD_INIT_PAUSE: Duration = Duration::from_millis(250);
 
 /// Returns whether cloud-init applies the settings of the VM with this id, or has done so.
 pub fn has_cloud_init(root: &Root, id: &str) -> bool {
     root.file("run/cloud-init/enabled").exists()
         || root.file("var/lib/cloud/instances").join(id).exists()
+}
+
+/// If cloud-init has installed this agent in this boot, waits until it has finished, and turns it off. Later boots have no
+/// disk with settings, and on some systems cloud-init would take them for the first boot of a new machine.
+///
+/// # Errors
+/// Returns the errors that cloud-init reports.
+pub async fn wait_for_cloud_init(root: &Root) -> io::Result<()> {
+    let mark = root.file("run/forkypig/cloud-init");
+    if !mark.exists() {
+        return Ok(());
+    }
+    let result: serde_json::Value = loop {
+        match fs::read(root.file("run/cloud-init/result.json")) {
+            Ok(text) => break serde_json::from_slice(&text)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => sleep(CLOUD_INIT_PAUSE).await,
+            Err(error) => return Err(error),
+        }
+    };
+    fs::write(root.file("etc/cloud/cloud-init.disabled"), "")?;
+    fs::remove_file(mark)?;
+    // Each begins with the name of its module. The host shows only a short text.
+    let errors = result["v1"]["errors"].as_array().into_iter().flatten();
+    let errors = errors.map(|error| format!("{:.60}", error.as_str().unwrap_or("an error")));
+    match &*errors.collect::<Vec<_>>().join("; ") {
+        "" => Ok(()),
+        errors => Err(io::Error::other(format!(
+            "see /var/log/cloud-init.log: {errors}"
+        ))),
+    }
 }
 
 /// Lets root log in with these SSH keys.

@@ -14,7 +14,10 @@ use std::{
     time::Duration,
 };
 
-use fp_guest::channel::message::{Failed, Hello, Identity, Network};
+use fp_guest::{
+    channel::message::{ContainerSettings, Failed, Hello, Identity, Network},
+    container::{CONFIG, Config},
+};
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 
 use self::network::{CARD_PATIENCE, CARDS, all_cards, configure, first_card, wait_for_card};
@@ -67,6 +70,9 @@ impl Tools {
         }
         if let Some(group) = &identity.group {
             step("group-network", self.set_group(Path::new(CARDS), group));
+        }
+        if let Some(settings) = &identity.container {
+            step("container", change_container(settings));
         }
         step(
             "incarnation",
@@ -184,6 +190,17 @@ impl Tools {
         // line.
         file.write_all_at(format!("{incarnation}\n").as_bytes(), 0)
     }
+}
+
+/// Stores settings on the disk, for this boot and all later ones.
+fn change_container(settings: &ContainerSettings) -> io::Result<()> {
+    let mut config = Config::load()?.ok_or(io::ErrorKind::NotFound)?;
+    config.change(settings);
+    let new = format!("{CONFIG}.new");
+    fs::write(&new, serde_json::to_vec(&config)?)?;
+    fs::rename(new, CONFIG)?;
+    rustix::fs::sync();
+    Ok(())
 }
 
 /// Opens a small file that is rewritten in place repeatedly.

@@ -11,6 +11,10 @@ use std::{
 
 use std::os::unix::process::CommandExt as _;
 
+use rustix::{
+    fs::{FileType, fstat},
+    stdio::{stderr, stdin, stdout},
+};
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// `RNDADDENTROPY`, see random(4).
@@ -321,7 +325,24 @@ pub fn with_terminal(command: &mut Command) {
     }
 }
 
-/// Runs a program as this user, with these groups.
+/// Lets the kernel kill a program when memory is short, which it may not do to the agent.
+pub fn as_ordinary_process(command: &mut Command) {
+    use rustix::fs::{Mode, OFlags, open};
+    // SAFETY: these system calls are safe between fork and exec and allocate no memory.
+    unsafe {
+        command.pre_exec(|| {
+            // Without /proc, the agent has no protection either.
+            let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+            if let Ok(score) = open(c"/proc/self/oom_score_adj", flags, Mode::empty()) {
+                let _unchanged = rustix::io::write(score, b"0");
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Runs a program as this user, with these groups. The user gets the program's pipes, so that it can open them as
+/// `/dev/stdout` and the like.
 pub fn with_user(command: &mut Command, uid: u32, gid: u32, groups: Vec<u32>) {
     // `Command::uid` and `Command::gid` are not used: they take effect before this closure runs,
     // and the program could then no longer set its groups.
@@ -329,6 +350,11 @@ pub fn with_user(command: &mut Command, uid: u32, gid: u32, groups: Vec<u32>) {
     // before the fork.
     unsafe {
         command.pre_exec(move || {
+            for stream in [stdin(), stdout(), stderr()] {
+                if FileType::from_raw_mode(fstat(stream)?.st_mode) == FileType::Fifo {
+                    check(libc::fchown(stream.as_raw_fd(), uid, gid))?;
+                }
+            }
             check(libc::setgroups(groups.len(), groups.as_ptr()))?;
             check(libc::setgid(gid))?;
             check(libc::setuid(uid))?;

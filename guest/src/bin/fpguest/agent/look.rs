@@ -12,7 +12,10 @@ use rustix::time::{ClockId, clock_gettime};
 pub fn look() -> io::Result<Looks> {
     let memory = fs::read_to_string("/proc/meminfo")?;
     let now = clock_gettime(ClockId::Realtime);
+    let (oom_kills, oom_victims) = super::oom::kills();
     Ok(Looks {
+        oom_kills,
+        oom_victims,
         memory_total: field(&memory, "MemTotal:"),
         memory_available: field(&memory, "MemAvailable:"),
         addresses: addresses(&fs::read_to_string("/proc/net/fib_trie").unwrap_or_default()),

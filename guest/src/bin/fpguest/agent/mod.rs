@@ -2,6 +2,7 @@
 //! Serves requests of the host ([`exec`], [`files`], [`forward`], [`look`]) and of programs in the
 //! guest ([`local`]).
 
+mod connections;
 mod devices;
 mod exec;
 mod files;
@@ -13,9 +14,11 @@ pub mod kernel;
 mod layers;
 pub mod local;
 mod look;
+mod oom;
 mod port;
 mod sandbox;
 mod settle;
+mod tcp;
 mod terminal;
 pub mod users;
 
@@ -149,7 +152,13 @@ fn wants_agent(command_line: &str) -> bool {
 pub fn run() -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
+        // Without any such thread, the runtime would panic when the guest has no process id left for one.
+        .thread_keep_alive(Duration::from_secs(u32::MAX.into()))
         .build()?;
+    if let Err(error) = oom::protect() {
+        eprintln!("fpguest agent: the kernel may kill this agent when memory is short: {error}");
+    }
+    drop(runtime.spawn_blocking(|| ()));
     let failed_growth = grow::at_boot();
     runtime.block_on(async {
         let agent = Arc::new(Agent::new(Root::default()));
@@ -253,6 +262,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
             *link = Some(Link::new(Side::Guest, frame.session));
         }
         agent.link.send_replace(link.clone());
+        tokio::spawn(end_lost_connections());
     }
     let me = agent.me();
     let (incarnation, failed) = me.became.clone().unwrap_or_default();
@@ -276,6 +286,23 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     };
     // The frame has a few hundred bytes, so sending cannot fail.
     let _short_enough = wire.send(&answer);
+}
+
+/// A new session may mean a new QEMU process.
+async fn end_lost_connections() {
+    // The host waits for the answer to its greeting.
+    sleep(Duration::from_millis(50)).await;
+    if let Err(error) = connections::probe_all() {
+        eprintln!("fpguest agent: cannot end the connections that this VM has lost: {error}");
+    }
+}
+
+/// Keeps the next agent from running the follow-up steps of the current identity, such as hooks.
+pub fn skip_follow_up() -> io::Result<()> {
+    let root = Root::default();
+    identity::remembered_incarnation(&root).map_or(Ok(()), |incarnation| {
+        identity::remember_settled(&root, &incarnation)
+    })
 }
 
 fn os_name(root: &Root) -> String {

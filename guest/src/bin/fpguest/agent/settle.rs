@@ -16,6 +16,7 @@ use tokio::{process::Command, time::timeout};
 use super::{
     first_boot,
     identity::{self, Root},
+    kernel,
 };
 
 /// The folder with the hooks that run in each fork, in the order of their names.
@@ -76,6 +77,8 @@ pub async fn settle(
             note(step.to_owned(), result.map_err(StepError::Io));
         }
     }
+    let finished = first_boot::wait_for_cloud_init(root).await;
+    note("cloud-init".to_owned(), finished.map_err(StepError::Io));
     if identity.origin() == Origin::Fork {
         match hooks(&root.file(HOOKS)) {
             Ok(hooks) => {
@@ -144,7 +147,9 @@ fn environment(identity: &Identity) -> Vec<(&'static str, OsString)> {
 
 /// Runs one hook.
 pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Result<(), StepError> {
-    let child = Command::new(hook)
+    let mut command = std::process::Command::new(hook);
+    kernel::as_ordinary_process(&mut command);
+    let child = Command::from(command)
         .args(arguments)
         .envs(environment(identity))
         .current_dir("/")

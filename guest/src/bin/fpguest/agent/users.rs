@@ -56,8 +56,10 @@ impl User {
             .env("USER", &self.name)
             .env("LOGNAME", &self.name)
             .env("SHELL", &self.shell)
+            .envs(container.map(|_| ("HOSTNAME", hostname())))
             .envs(container.into_iter().flat_map(Config::variables))
             .current_dir(container.map_or(&*self.home, Config::folder));
+        kernel::as_ordinary_process(&mut command);
         if self.uid != 0 || self.gid != 0 {
             kernel::with_user(&mut command, self.uid, self.gid, self.groups.clone());
         }
@@ -71,6 +73,11 @@ impl User {
     pub fn own(&self, file: &File) -> io::Result<()> {
         fchown(file, Some(self.uid), Some(self.gid))
     }
+}
+
+fn hostname() -> String {
+    let names = rustix::system::uname();
+    names.nodename().to_string_lossy().into_owned()
 }
 
 fn resolve(passwd: &str, groups: &str, wanted: &str) -> Option<User> {

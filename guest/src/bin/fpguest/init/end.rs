@@ -1,6 +1,7 @@
 //! Shuts the machine down: asks all processes to end, kills the remaining ones, and leaves the disk
 //! in a clean state.
 
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -9,36 +10,57 @@ use rustix::mount::{MountFlags, mount_remount};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use rustix::system::{RebootCommand, reboot};
 
+use super::container::Container;
 use super::plan::{Ending, Process};
 use super::reap;
 use super::start::{or_tell, script};
 use super::sys::Signals;
 
-/// Timeout for the image's own stop script.
+/// The optional script of the tiny image that runs before the machine is shut down.
+const STOP: &str = "/etc/init.d/stop";
+/// Timeout for that script, and for an entry point.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 /// How long processes may take to end after SIGTERM.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long processes may take to end after SIGKILL. A process may be waiting for a disk.
 const KILL_PATIENCE: Duration = Duration::from_secs(1);
 
-/// Runs the script `stop`, if it exists, and shuts the machine down.
+/// Lets the entry point of a container end, or runs [`STOP`] if it exists. Then shuts the machine down.
 /// The shell gets SIGHUP in addition, because an interactive shell ignores SIGTERM.
-pub fn machine(ending: Ending, stop: &str, shell: Option<Process>, signals: &Signals) -> ! {
-    if std::path::Path::new(stop).exists()
-        && let Some(stop) = script(stop)
-    {
+pub fn machine(
+    ending: Ending,
+    container: Option<Container>,
+    shell: Option<Process>,
+    signals: &Signals,
+) -> ! {
+    let stopping = match &container {
+        Some(container) => container.stop().then_some(container.first),
+        None => Path::new(STOP).exists().then(|| script(STOP)).flatten(),
+    };
+    if let Some(stopping) = stopping {
         let mut runs = true;
         wait_until(STOP_PATIENCE, signals, || {
-            reap(|ended| runs &= ended != stop);
+            reap(|ended, _| runs &= ended != stopping);
             !runs
         });
+    } else if let Some(container) = &container {
+        // The entry point would outlast SIGTERM. The other processes get their time first.
+        let _none = kill_process_group(Pid::INIT, Signal::TERM);
+        let begun = Instant::now();
+        // The ends of the entry point's children send no signal to this process.
+        while reap(|_, _| ()) && !Container::is_first_alone() && begun.elapsed() < GRACE {
+            signals.wait(Some(Duration::from_millis(50)));
+        }
+        let _none = kill_process(container.first, Signal::KILL);
     }
+    // This process can start no thread while its children start in another namespace.
+    container.inspect(Container::leave);
     // These calls fail if no such process is left.
     let _none = kill_process_group(Pid::INIT, Signal::TERM);
     let _none = shell.map(|shell| kill_process(shell, Signal::HUP));
-    wait_until(GRACE, signals, || !reap(|_| ()));
+    wait_until(GRACE, signals, || !reap(|_, _| ()));
     let _none = kill_process_group(Pid::INIT, Signal::KILL);
-    wait_until(KILL_PATIENCE, signals, || !reap(|_| ()));
+    wait_until(KILL_PATIENCE, signals, || !reap(|_, _| ()));
 
     sync();
     let clean = mount_remount("/", MountFlags::RDONLY, "");

@@ -31,7 +31,7 @@ const fn of(
 }
 
 /// Flags for file systems without programs and devices.
-const DATA: MountFlags = MountFlags::NOSUID
+pub const DATA: MountFlags = MountFlags::NOSUID
     .union(MountFlags::NODEV)
     .union(MountFlags::NOEXEC);
 
@@ -56,8 +56,15 @@ const MOUNTS: [Mount; 5] = [
     ),
 ];
 
+/// Further file systems that programs in containers expect.
+const OF_CONTAINERS: [Mount; 2] = [
+    of("/sys/fs/cgroup", "cgroup2", DATA, c""),
+    of("/dev/mqueue", "mqueue", DATA, c""),
+];
+
 /// Mounts the missing file systems, and one in memory at `run`.
-pub fn all(run: &'static str) {
+pub fn all(run: &'static str, is_container: bool) {
+    let more = OF_CONTAINERS.into_iter().filter(|_| is_container);
     let run = of(
         run,
         "tmpfs",
@@ -69,7 +76,7 @@ pub fn all(run: &'static str) {
         kind,
         flags,
         options,
-    } in MOUNTS.into_iter().chain([run])
+    } in MOUNTS.into_iter().chain([run]).chain(more)
     {
         if !is_mounted(Path::new(folder)) {
             // The folder may exist. If it cannot be created, mounting fails and reports the reason.

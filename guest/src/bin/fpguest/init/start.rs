@@ -8,6 +8,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use rustix::fs::OFlags;
+use rustix::process::{Resource, Rlimit, setrlimit};
 use rustix::stdio::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::termios::{
     ControlModes, InputModes, LocalModes, OptionalActions, OutputModes, tcgetattr, tcsetattr,
@@ -17,7 +18,7 @@ use super::plan::{Process, Service};
 use super::sys::lead_session;
 
 const SHELL: &str = "/bin/sh";
-const TERMINAL: &str = "/dev/ttyS0";
+pub const TERMINAL: &str = "/dev/ttyS0";
 /// The environment of all programs. Parameters of the kernel command line are not passed on.
 const ENVIRONMENT: [(&str, &str); 6] = [
     ("PATH", "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin"),
@@ -91,7 +92,8 @@ fn attach(command: &mut Command) -> io::Result<()> {
     Ok(())
 }
 
-fn spawn(command: &mut Command) -> Option<Process> {
+/// Starts a program in a session of its own. Returns `None` if it could not be started.
+pub fn spawn(command: &mut Command) -> Option<Process> {
     command.env_clear().envs(ENVIRONMENT).current_dir("/");
     let started = lead_session(command).spawn();
     let child = or_tell(&command.get_program().to_string_lossy(), started)?;
@@ -100,7 +102,7 @@ fn spawn(command: &mut Command) -> Option<Process> {
 }
 
 /// Opens a terminal without making it the controlling terminal.
-fn open(terminal: &str) -> io::Result<File> {
+pub fn open(terminal: &str) -> io::Result<File> {
     let flags = i32::try_from(OFlags::NOCTTY.bits()).unwrap_or(0);
     let mut options = OpenOptions::new();
     options.read(true).write(true).custom_flags(flags);
@@ -122,4 +124,15 @@ fn tell(what: &str, error: &dyn Display) {
 
 fn open_log() -> io::Result<File> {
     OpenOptions::new().write(true).open("/dev/kmsg")
+}
+
+/// Gives all programs the limits that they have in Docker.
+pub fn raise_limits() {
+    for (resource, limit) in [(Resource::Nofile, Some(1 << 20)), (Resource::Nproc, None)] {
+        let both = Rlimit {
+            current: limit,
+            maximum: limit,
+        };
+        or_tell("cannot raise a limit", setrlimit(resource, both));
+    }
 }

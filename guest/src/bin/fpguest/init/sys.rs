@@ -1,17 +1,23 @@
-//! Functions of the first process that have no safe wrapper: waiting for signals, and starting
-//! sessions. All of its unsafe code is in this file.
+//! Functions of the first process that have no safe wrapper: signals, sessions and
+//! namespaces. All of its unsafe code is in this file.
 
+use std::io;
 use std::mem::MaybeUninit;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 use std::ptr;
 use std::time::Duration;
 
-use rustix::process::{ioctl_tiocsctty, setsid};
+use rustix::mount::mount;
+use rustix::process::{Pid, ioctl_tiocsctty, setsid};
 use rustix::stdio::stdin;
 
-/// The signals to wait for: the end of a child process, and requests to shut the machine down.
-const AWAITED: [i32; 5] = [
+/// The signal that starts the entry point of a container image. Other programs ignore it.
+pub const START: i32 = libc::SIGWINCH;
+
+/// The signals to wait for: the end of a child process, and requests to start or to shut down.
+const AWAITED: [i32; 6] = [
+    START,
     libc::SIGCHLD,
     libc::SIGINT,
     libc::SIGTERM,
@@ -74,4 +80,31 @@ pub fn lead_session(command: &mut Command) -> &mut Command {
     };
     // SAFETY: between fork and exec, the closure only makes system calls and uses no shared memory.
     unsafe { command.pre_exec(in_child) }
+}
+
+/// Starts the first process of a new PID namespace, and mounts that namespace's `/proc` over the old one. Later children
+/// of this process start in it, too. The program inherits the blocked signals, so none is lost.
+pub fn spawn_in_new_pid_namespace(command: &mut Command) -> io::Result<Pid> {
+    // SAFETY: this flag changes nothing in the calling process itself.
+    if unsafe { libc::unshare(libc::CLONE_NEWPID) } != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    let in_child = || {
+        Ok(mount(
+            c"proc",
+            c"/proc",
+            c"proc",
+            super::mounts::DATA,
+            None,
+        )?)
+    };
+    // SAFETY: between fork and exec, the closure only makes a system call.
+    let child = unsafe { command.pre_exec(in_child) }.spawn()?;
+    Ok(Pid::from_child(&child))
+}
+
+/// Sends a signal, which may be a real-time signal. Returns whether that succeeded.
+pub fn send(process: Pid, signal: i32) -> bool {
+    // SAFETY: kill accesses no memory.
+    unsafe { libc::kill(process.as_raw_pid(), signal) == 0 }
 }

@@ -10,29 +10,25 @@ pub struct System {
     pub program: &'static str,
     /// The start script.
     pub rc: &'static str,
-    /// The optional script that runs before the machine is shut down.
-    pub stop: &'static str,
     /// The folder that is kept in memory. It contains the agent's socket and secrets.
     pub run: &'static str,
-    /// Whether a shell runs on the console, after the start script.
-    pub has_shell: bool,
+    /// Whether the console belongs to an entry point. Otherwise a shell runs on it, after the start script.
+    pub is_container: bool,
 }
 
 const TINY: System = System {
     program: "/bin/fpguest",
     rc: "/etc/init.d/rc",
-    stop: "/etc/init.d/stop",
     run: "/run",
-    has_shell: true,
+    is_container: false,
 };
 
 /// A container image has files of its own in `/run`, and its entry point gets the console.
 const CONTAINER: System = System {
     program: container::PROGRAM,
     rc: "/dev/.forkypig/rc",
-    stop: "/dev/.forkypig/stop",
     run: "/run/forkypig",
-    has_shell: false,
+    is_container: true,
 };
 
 impl System {

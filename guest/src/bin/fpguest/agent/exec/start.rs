@@ -66,6 +66,8 @@ pub enum StartError {
     Container(io::Error),
     #[error("{0}: the program or its working directory does not exist")]
     NotFound(String),
+    #[error("{0}: the guest has too many processes")]
+    TooManyProcesses(String),
     #[error("{0}: {1}")]
     Spawn(String, io::Error),
 }
@@ -101,6 +103,7 @@ pub fn start(request: &Exec) -> Result<Program, StartError> {
         let name = String::from_utf8_lossy(name).into_owned();
         match error.kind() {
             io::ErrorKind::NotFound => StartError::NotFound(name),
+            io::ErrorKind::WouldBlock => StartError::TooManyProcesses(name),
             _ => StartError::Spawn(name, error),
         }
     })

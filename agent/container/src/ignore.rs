@@ -1,0 +1,76 @@
+//! Patterns of paths, as in `.dockerignore` and `COPY --exclude`.
+
+use std::{io, path::Path};
+
+use glob::{MatchOptions, Pattern};
+
+use crate::archive::{clamped, inside};
+
+pub(crate) const MATCHING: MatchOptions = MatchOptions {
+    case_sensitive: true,
+    require_literal_separator: true,
+    require_literal_leading_dot: false,
+};
+
+/// Rules that leave files out.
+#[derive(Debug)]
+pub struct Ignore(Vec<Rule>);
+
+#[derive(Debug)]
+struct Rule {
+    pattern: Pattern,
+    /// False for a line that begins with `!`.
+    ignores: bool,
+}
+
+impl Ignore {
+    /// Each line is a pattern or a comment.
+    pub fn new<'a>(lines: impl IntoIterator<Item = &'a str>) -> io::Result<Self> {
+        let mut rules = Vec::new();
+        for line in lines.into_iter().map(str::trim) {
+            let exception = line.strip_prefix('!');
+            let text = exception.unwrap_or(line).trim();
+            // A pattern that leaves the folder matches nothing in it.
+            if text.is_empty() || line.starts_with('#') || inside(text.as_ref()).is_err() {
+                continue;
+            }
+            let named = |error| io::Error::other(format!("{line:?}: {error}"));
+            rules.push(Rule {
+                pattern: pattern(text).map_err(named)?,
+                ignores: exception.is_none(),
+            });
+        }
+        Ok(Self(rules))
+    }
+
+    /// The last rule that matches the path, or a folder above it, decides.
+    pub(crate) fn ignores(&self, path: &Path) -> bool {
+        let matches = |rule: &&Rule| {
+            let mut named = path.ancestors().filter(|path| path.file_name().is_some());
+            named.any(|path| rule.pattern.matches_with(&path.to_string_lossy(), MATCHING))
+        };
+        let last = self.0.iter().rfind(matches);
+        last.is_some_and(|rule| rule.ignores)
+    }
+
+    /// Ignored folders are often large or unreadable, so they are entered only if an exception can apply in them.
+    pub(crate) fn may_keep_below(&self, folder: &Path) -> bool {
+        let exceptions = self.0.iter().filter(|rule| !rule.ignores);
+        exceptions
+            .map(|rule| rule.pattern.as_str())
+            .any(|text| text.contains("**") || text.split('/').count() > folder.iter().count())
+    }
+}
+
+/// Converts a pattern of Docker.
+pub(crate) fn pattern(text: &str) -> io::Result<Pattern> {
+    let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
+    // The library accepts `**` only as a whole name.
+    let name = |name: &str| match name.strip_prefix("**") {
+        Some("") => name.to_owned(),
+        Some(rest) => format!("**/*{}", rest.replace("**", "*")),
+        None => name.replace("**", "*"),
+    };
+    let names: Vec<_> = text.split('/').map(name).collect();
+    Pattern::new(&names.join("/")).map_err(io::Error::other)
+}

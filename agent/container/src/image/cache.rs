@@ -1,0 +1,81 @@
+//! Keeps what was downloaded from registries, in the user's folder for caches.
+
+use std::{
+    env,
+    fs::{self, DirBuilder, File, TryLockError},
+    io::{self, Write as _},
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use crate::{archive::about, digest};
+
+/// Files that were not used for this long are deleted.
+const KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Pause between two looks at a file that another download writes.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A folder with one file for each key: a digest, or the name of an image.
+pub(super) struct Cache(PathBuf);
+
+impl Cache {
+    /// Opens `fpagent/images` in `$XDG_CACHE_HOME` or `~/.cache`.
+    pub fn of_user() -> io::Result<Self> {
+        let given = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty());
+        let caches = given.map(PathBuf::from);
+        let caches = caches.or_else(|| Some(env::home_dir()?.join(".cache")));
+        let caches = caches.ok_or_else(|| io::Error::other("HOME is not set"))?;
+        let folder = caches.join("fpagent/images");
+        Self::open(&folder).map_err(|error| about(&folder, &error))
+    }
+
+    /// Creates the folder, or deletes its old files.
+    pub fn open(folder: &Path) -> io::Result<Self> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(folder)?;
+        // Fails if the folder is not writable.
+        tempfile::tempfile_in(folder)?;
+        for entry in fs::read_dir(folder)?.flatten() {
+            let used = entry.metadata().and_then(|about| about.modified());
+            if used.is_ok_and(|used| used.elapsed().is_ok_and(|age| age > KEPT)) {
+                let _another_was_faster = fs::remove_file(entry.path());
+            }
+        }
+        Ok(Self(folder.to_owned()))
+    }
+
+    fn path(&self, key: &str) -> PathBuf {
+        self.0
+            .join(&digest::of(key.as_bytes())[digest::PREFIX.len()..])
+    }
+
+    /// Returns a document of [`Self::store`].
+    pub fn document(&self, key: &str) -> Option<Vec<u8>> {
+        let file = File::open(self.path(key)).ok()?;
+        file.set_modified(SystemTime::now()).ok()?;
+        fs::read(self.path(key)).ok()
+    }
+
+    pub fn store(&self, key: &str, document: &[u8]) -> io::Result<()> {
+        let mut file = tempfile::NamedTempFile::new_in(&self.0)?;
+        file.write_all(document)?;
+        file.as_file().sync_data()?;
+        Ok(file.persist(self.path(key)).map(drop)?)
+    }
+
+    /// Opens a file for appending, once no other download has it open. It may be empty, incomplete or damaged.
+    pub async fn lock(&self, key: &str) -> io::Result<(File, PathBuf)> {
+        let path = self.path(key);
+        let file = File::options().append(true).create(true).open(&path)?;
+        loop {
+            match file.try_lock() {
+                Ok(()) => return file.set_modified(SystemTime::now()).map(|()| (file, path)),
+                Err(TryLockError::WouldBlock) => tokio::time::sleep(PAUSE).await,
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! The step `RUN`, with its mounts.
+
+use std::{fs::File, io::Write as _, os::fd::AsRawFd as _};
+
+use client::failure::Failure;
+use container::{
+    digest,
+    dockerfile::{Mount, MountKind, Run, Scope, Source, Transfer},
+};
+use proto::v1::ExecStart;
+use rustix::fs::{MemfdFlags, memfd_create};
+use serde_json::json;
+
+use super::{cluster::Cluster, copy::Files, secrets::Secrets, steps::Steps};
+use crate::commands::machine::{Machine, check, program, show, tool};
+
+/// The guest's part: deploy/guest/tiny/etc/container/mount.
+const SCRIPT: &str = "/dev/.forkypig/mount";
+/// The folder in the guest with caches and the files of bind mounts.
+pub(super) const STORE: &str = "/.forkypig-mounts";
+
+/// Returns the copies that give the bind mounts of `run` their files, in the order of these mounts.
+pub(super) fn transfers(run: &Run) -> impl Iterator<Item = Transfer> {
+    let numbered = run.mounts.iter().enumerate();
+    numbered.filter_map(|(number, mount)| match &mount.kind {
+        MountKind::Bind { from, source } => Some(Transfer {
+            sources: vec![Source::Path(source.clone())],
+            destination: bound(number),
+            from: from.clone(),
+            ..Transfer::default()
+        }),
+        _ => None,
+    })
+}
+
+fn bound(number: usize) -> String {
+    format!("{STORE}/bind-{number}")
+}
+
+/// `files` are those of [`transfers`].
+pub(super) async fn step(
+    steps: &mut Steps<'_>,
+    cluster: Cluster<'_>,
+    run: &Run,
+    scope: &Scope,
+    files: Vec<Files>,
+    secrets: &Secrets,
+) -> Result<(), Failure> {
+    let (user, folder) = (&scope.config.user, scope.config.folder());
+    let keys: Vec<_> = files.iter().map(Files::key).collect();
+    // As in Docker, the values of secrets do not count.
+    let inputs = json!(["run", run, scope.variables(), user, folder, keys]);
+    let work = async |machine: &Machine<'_>| {
+        for files in files {
+            files.deliver(machine, cluster).await?;
+        }
+        let (mut start, mut has_secret) = (program(&run.words, scope), false);
+        for (number, one) in run.mounts.iter().enumerate() {
+            has_secret |= mount(machine, number, one, secrets, &mut start).await?;
+        }
+        if run.is_offline {
+            machine.run(tool(&[SCRIPT, "offline"])).await?;
+        }
+        machine.run(start).await?;
+        if run.is_offline || !run.mounts.is_empty() {
+            machine.run(tool(&[SCRIPT, "undo"])).await?;
+        }
+        if has_secret {
+            eprintln!("    rebooting, to remove the secret from memory; running programs end");
+            cluster.reboot(machine).await?;
+        }
+        Ok(())
+    };
+    steps.step(inputs, work).await
+}
+
+/// Returns whether the guest has got a secret.
+async fn mount(
+    machine: &Machine<'_>,
+    number: usize,
+    mount: &Mount,
+    secrets: &Secrets,
+    start: &mut ExecStart,
+) -> Result<bool, Failure> {
+    let Mount {
+        target,
+        owner,
+        mode,
+        ..
+    } = mount;
+    let access = if mount.is_writable { "rw" } else { "ro" };
+    let command = match &mount.kind {
+        MountKind::Bind { .. } => tool(&[SCRIPT, "bind", &bound(number), target, access]),
+        MountKind::Cache { id } => {
+            let name = digest::of(json!([id, owner, mode]).to_string().as_bytes());
+            let folder = format!("{STORE}/{name}");
+            tool(&[SCRIPT, "cache", &folder, target, access, owner, mode])
+        }
+        MountKind::Tmpfs { size } => tool(&[SCRIPT, "tmpfs", target, size]),
+        MountKind::Secret { id, env, required } => {
+            let Some(secret) = secrets.get(id) else {
+                if *required {
+                    let hint = format!("give it with --secret id={id},src=FILE");
+                    return Err(Failure::refused(
+                        format!("the secret {id:?} is required"),
+                        &hint,
+                    ));
+                }
+                eprintln!("    without the secret {id:?}, which was not given");
+                return Ok(false);
+            };
+            let variable = |name: &String| [name.as_bytes(), b"=", secret].concat().into();
+            start.env.extend(env.iter().map(variable));
+            if !target.is_empty() {
+                let memory = memfd_create("secret", MemfdFlags::CLOEXEC);
+                let mut file = File::from(memory.map_err(std::io::Error::from)?);
+                file.write_all(secret)?;
+                let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+                let write = tool(&[SCRIPT, "secret", target, owner, mode]);
+                check(machine.exec(write, Some(path.as_ref()), &mut show).await?)?;
+            }
+            return Ok(true);
+        }
+    };
+    machine.run(command).await.map(|()| false)
+}

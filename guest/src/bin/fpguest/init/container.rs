@@ -1,0 +1,103 @@
+//! The PID namespace of a container image, in which its entry point is process 1.
+//!
+//! All other programs run in this namespace, also the agent, and `/proc` shows it. So process ids mean the same to all of
+//! them. The kernel kills them when the entry point ends. A new agent then tells the host the exit code.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::fd::AsFd as _,
+    process::{Command, Stdio},
+};
+
+use fp_guest::container::{Config, PROGRAM};
+use rustix::{
+    mount::{UnmountFlags, unmount},
+    process::WaitStatus,
+    thread::{LinkNameSpaceType, move_into_link_name_space},
+};
+
+use super::{
+    plan::{Ending, Process},
+    start::{self, or_tell},
+    sys,
+};
+use crate::agent;
+
+/// Exit code for a program that a signal ended, plus the signal's number.
+const BY_SIGNAL: i32 = 128;
+
+/// The namespace.
+pub struct Container {
+    /// Its process 1, by the number that it has outside.
+    pub first: Process,
+    outside: File,
+}
+
+impl Container {
+    /// Creates the namespace. From now on, the children of this process start in it.
+    pub fn create() -> io::Result<Self> {
+        let outside = File::open("/proc/self/ns/pid")?;
+        let mut command = Command::new(PROGRAM);
+        command.arg("entrypoint").stdin(Stdio::null());
+        let first = sys::spawn_in_new_pid_namespace(command.env_clear())?;
+        Ok(Self { first, outside })
+    }
+
+    /// Sends the image's stop signal to the entry point. Returns whether it is worth waiting for: the kernel drops a
+    /// signal to process 1 unless that handles it.
+    pub fn stop(&self) -> bool {
+        let runs = fs::read_link("/proc/1/exe").is_ok_and(|file| file.as_os_str() != PROGRAM);
+        let config = or_tell("cannot read the stop signal", Config::load()).flatten();
+        let signal = config.and_then(|config| config.stop_signal());
+        let signal = signal.unwrap_or(libc::SIGTERM);
+        let status = fs::read_to_string("/proc/1/status").unwrap_or_default();
+        let mask = |name: &str| {
+            let digits = status.lines().find_map(|line| line.strip_prefix(name))?;
+            u64::from_str_radix(digits.trim(), 16).ok()
+        };
+        let handled = mask("SigCgt:").unwrap_or_default() | mask("SigBlk:").unwrap_or_default();
+        // While a process waits for signals, they do not show as blocked.
+        let waits = fs::read_to_string("/proc/1/wchan").is_ok_and(|at| at.contains("sigtimedwait"));
+        runs && sys::send(self.first, signal) && (waits || handled >> (signal - 1) & 1 == 1)
+    }
+
+    /// Returns whether no other process runs beside the entry point. It may not reap those that have ended.
+    pub fn is_first_alone() -> bool {
+        let all = fs::read_dir("/proc").into_iter().flatten().flatten();
+        // Only running processes have a program.
+        all.filter(|entry| fs::read_link(entry.path().join("exe")).is_ok())
+            .count()
+            <= 1
+    }
+
+    /// Makes later children start outside the namespace.
+    pub fn leave(&self) {
+        let kind = Some(LinkNameSpaceType::ProcessID);
+        let left = move_into_link_name_space(self.outside.as_fd(), kind)
+            .and_then(|()| unmount("/proc", UnmountFlags::DETACH));
+        or_tell("cannot leave the container", left);
+    }
+
+    /// Handles the end of the entry point. Returns how to shut the machine down, unless the host does that.
+    pub fn ended(self, status: WaitStatus) -> Option<Ending> {
+        self.leave();
+        let code = match status.terminating_signal() {
+            // These stand for calls of reboot(2) in the namespace.
+            Some(libc::SIGHUP) => return Some(Ending::Reboot),
+            Some(libc::SIGINT) => return Some(Ending::PowerOff),
+            Some(signal) => BY_SIGNAL + signal,
+            None => status.exit_status().unwrap_or_default(),
+        };
+        or_tell("cannot skip the hooks", agent::skip_follow_up());
+        let mut command = Command::new("/dev/.forkypig/exit");
+        command.arg(code.to_string()).stdin(Stdio::null());
+        or_tell(
+            "cannot drain the console",
+            rustix::termios::tcdrain(io::stdout()),
+        );
+        start::spawn(&mut command)
+            .is_none()
+            .then_some(Ending::PowerOff)
+    }
+}

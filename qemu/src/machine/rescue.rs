@@ -1,0 +1,98 @@
+//! Runs a kernel of our own on a VM's disk, before the VM boots. So the host changes a guest's files without mounting them.
+
+use std::{
+    fs::{self, File},
+    io::{self, Write as _},
+    os::unix::fs::{OpenOptionsExt as _, fchown},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::time::timeout;
+
+use super::{Engine, Launch, Machine, MachineError, in_thread, system};
+use crate::{
+    console::ReadyLine,
+    hardware::{Device, Hardware},
+    layout::remove_if_there,
+    spec::Start,
+};
+
+/// Limit for the whole run. It takes ten seconds in emulation.
+const TIMEOUT: Duration = Duration::from_secs(120);
+const MEMORY_BYTES: u64 = 256 << 20;
+
+/// A system that does one job and then switches its machine off.
+#[derive(Debug, Clone)]
+pub struct Rescue {
+    /// The kernel's file.
+    pub kernel: PathBuf,
+    /// The initrd's file.
+    pub initrd: PathBuf,
+    /// A further archive for the initrd, with the job.
+    pub archive: Vec<u8>,
+    /// The kernel's command line.
+    pub cmdline: String,
+}
+
+impl Rescue {
+    /// Runs the system with the disk and the console of `launch`, and no other device. Creates the disk's first layer if
+    /// it is new. The process never becomes the VM, so an agent that restarts kills it. Returns false if the system
+    /// took too long and was ended.
+    pub async fn run(self, engine: &Arc<Engine>, launch: &Launch) -> Result<bool, MachineError> {
+        let (dir, user) = (engine.layout.vm(&launch.vm), launch.user);
+        dir.create(user)
+            .map_err(system("cannot create the VM's folder"))?;
+        // QEMU's user may not be able to read the originals.
+        let (kernel, initrd) = (dir.kernel_for_qemu(), dir.initrd_for_qemu());
+        let copies = [&kernel, &initrd].map(|path| engine.layout.root().join(path));
+        let [kernel_copy, initrd_copy] = copies.clone();
+        in_thread("cannot copy the kernel of the tiny image", move || {
+            copy(&self.kernel, &[], &kernel_copy, user)?;
+            copy(&self.initrd, &self.archive, &initrd_copy, user)
+        })
+        .await?;
+        let launch = Launch {
+            start: Start::Boot {
+                kernel,
+                initrd: Some(initrd),
+                cmdline: self.cmdline,
+            },
+            hardware: Hardware {
+                cpus: 1,
+                memory_bytes: MEMORY_BYTES,
+                devices: vec![Device::Disk],
+                ..launch.hardware.clone()
+            },
+            seed: None,
+            ready_line: ReadyLine::None,
+            ..launch.clone()
+        };
+        let launched = Machine::launch(engine, launch).await;
+        let removed = copies.iter().try_for_each(|copy| remove_if_there(copy));
+        let mut machine = launched?;
+        let job = async {
+            removed.map_err(system("cannot remove the copy of a kernel"))?;
+            machine.cont().await?;
+            timeout(TIMEOUT, machine.ended()).await.ok().transpose()
+        };
+        let ended = job.await;
+        if !matches!(ended, Ok(Some(_))) {
+            machine.kill().await?;
+        }
+        machine.drain_console().await;
+        ended.map(|ending| ending.is_some())
+    }
+}
+
+/// Copies a file for `user`, and appends `more`.
+fn copy(from: &Path, more: &[u8], to: &Path, user: Option<(u32, u32)>) -> io::Result<()> {
+    let mut options = fs::OpenOptions::new();
+    let options = options.write(true).create(true).truncate(true).mode(0o600);
+    let mut copy = options.open(to)?;
+    io::copy(&mut File::open(from)?, &mut copy)?;
+    copy.write_all(more)?;
+    let (uid, gid) = user.unzip();
+    fchown(copy, uid, gid)
+}

@@ -1,0 +1,67 @@
+"""A registry for the OCI layout `layout` that fails each kind of request once. Prints its port, and logs to `requests`.
+
+With --proxy it is an HTTPS proxy, and itself the registry at the other end of each tunnel.
+"""
+
+import json
+import ssl
+import sys
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+failed: set[str] = set()
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+
+
+def fails_first(what: str) -> bool:
+    """Returns true only for the first call with this argument."""
+    is_first = what not in failed
+    failed.add(what)
+    return is_first
+
+
+class Registry(BaseHTTPRequestHandler):
+    def do_CONNECT(self) -> None:
+        self.send_response(200)
+        self.end_headers()
+        try:
+            with tls.wrap_socket(self.connection, server_side=True) as inner:
+                Registry(inner, self.client_address, self.server)
+        except OSError:
+            pass  # The client does not trust the certificate.
+
+    def do_GET(self) -> None:
+        kind, name = self.path.split("?")[0].split("/")[-2:]
+        if name == "token":
+            is_failing = Path("token-server-fails").exists()
+            return self.answer(503, b"Service Unavailable") if is_failing else self.answer(200, b'{"token": "t"}')
+        if self.headers["Authorization"] != "Bearer t":
+            return self.answer(401, b"")
+        if kind == "manifests" and fails_first(kind):
+            return self.answer(429, b"", kind)
+        if not name.startswith("sha256:"):
+            name = json.loads(Path("layout/index.json").read_text())["manifests"][0]["digest"]
+        content = Path("layout/blobs", name.replace(":", "/")).read_bytes()
+        if wanted := self.headers["Range"]:
+            return self.answer(206, content[int(wanted.removeprefix("bytes=").rstrip("-")):], kind)
+        self.answer(200, content, kind, is_cut=kind == "blobs" and fails_first(name))
+
+    def answer(self, status: int, content: bytes, kind: str = "", is_cut: bool = False) -> None:
+        with open("requests", "a") as log:
+            print("cut" if is_cut else status, kind, file=log)
+        scheme = "https" if "--proxy" in sys.argv else "http"
+        self.send_response(status)
+        self.send_header("WWW-Authenticate", f'Bearer realm="{scheme}://{self.headers["Host"]}/token"')
+        self.send_header("Content-Length", str(len(content)))
+        self.end_headers()
+        self.wfile.write(content[:len(content) // 2] if is_cut else content)
+
+    def log_message(self, format: str, *arguments: object) -> None:
+        """Prints nothing."""
+
+
+if "--proxy" in sys.argv:
+    tls.load_cert_chain("ca.crt", "key")
+server = ThreadingHTTPServer(("127.0.0.1", 0), Registry)
+print(server.server_port, flush=True)
+server.serve_forever()
