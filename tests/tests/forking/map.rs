@@ -194,7 +194,7 @@ fn map_returns_each_result_and_leaves_nothing() -> anyhow::Result<()> {
     printed.sort_unstable();
     assert_eq!(printed, ["0: 2", "1: 3", "2: 4", "3"]);
     assert!(answer.err.contains("3 items in"), "{}", answer.err);
-    for (index, line) in ["A\n", "BB\n", "CCC"].iter().enumerate() {
+    for (index, line) in ["A\n", "BB\n", "CCC\n"].iter().enumerate() {
         let collected = into.join(index.to_string()).join("line");
         assert_eq!(fs::read_to_string(collected)?, *line);
     }
