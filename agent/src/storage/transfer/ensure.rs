@@ -1,6 +1,14 @@
 //! Ensures that a file is on this node: fetches the file if it is missing or incomplete.
 
-use std::{convert::Infallible, future::pending, path::Path, sync::Arc, time::Duration};
+use std::{
+    convert::Infallible,
+    future::pending,
+    io,
+    os::unix::fs::{MetadataExt as _, chown},
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
 
 use qemu::write_back::sync_folder;
 use raft::state::{Blob, Image, NodeId};
@@ -49,7 +57,10 @@ impl Storage {
         // Any other link means that the file is incomplete.
         while is_in_memory() || path.exists() && !path.is_symlink() {
             match self.store.check_file(&relative) {
-                Ok(()) => return Ok(()),
+                Ok(()) => {
+                    return give_to(&wanted.readers, &path)
+                        .map_err(file_error("give a file to its lineage"));
+                }
                 // The snapshot of an unverified file is soon either verified or deleted.
                 Err(problem) if Instant::now() > deadline => return Err(problem.into()),
                 Err(_) => sleep(DOUBT_PAUSE).await,
@@ -103,6 +114,16 @@ impl Storage {
         let online = self.cluster.leases.online().unwrap_or_default();
         nodes.retain(|node| *node != self.cluster.here());
         nodes.sort_by_key(|node| !online.contains(node));
+    }
+}
+
+/// A file that is left from an earlier stay of its lineage on this node has the group that the lineage had then.
+fn give_to(readers: &Readers, path: &Path) -> io::Result<()> {
+    match readers {
+        Readers::Lineage(Some(group)) if path.metadata()?.gid() != *group => {
+            chown(path, None, Some(*group))
+        }
+        _ => Ok(()),
     }
 }
 
