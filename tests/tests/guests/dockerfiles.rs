@@ -1,9 +1,9 @@
 //! `image build` runs Dockerfiles in VMs.
 
-use std::fs;
+use std::{fs, process::Command};
 
 use harness::{
-    cluster::Cluster,
+    cluster::{Cluster, free_port},
     containers::{image, save, script},
     guests::shell,
 };
@@ -148,5 +148,47 @@ fn mounts_and_secrets_are_there_only_for_their_step() -> anyhow::Result<()> {
     // This also reads the memory that is not on disk yet, through its link.
     let search = "grep -RlF s3cret-of-a-build */bases */streams */layers */raft */*.log || true";
     assert_eq!(script(folder, search)?, "");
+    Ok(())
+}
+
+#[test]
+fn a_git_repository_is_added_without_its_history() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    let (folder, port) = (cluster.folder(), free_port()?);
+    script(
+        folder,
+        "mkdir -p app repo/sub; cd repo; touch sub/a sub/b.md; git init -q; git add .
+         git -c user.name=ann -c user.email=ann@example.org commit -qm one; git tag v1",
+    )?;
+    let url = format!("git://127.0.0.1:{port}/repo");
+    let text = format!("FROM scratch\nADD {url} /all/\nADD --exclude=*.md {url}#v1:sub /part/");
+    fs::write(folder.join("app/Dockerfile"), text)?;
+    // `git daemon` would leave its child behind when it is killed.
+    let programs = script(folder, "git --exec-path")?;
+    let mut server = Command::new(format!("{}/git-daemon", programs.trim()))
+        .args([
+            "--export-all",
+            "--listen=127.0.0.1",
+            &format!("--port={port}"),
+        ])
+        .arg(format!("--base-path={}", folder.display()))
+        .spawn()?;
+    let built = image(&cluster, "build app --memory 128M --disk 64M");
+    server.kill().and_then(|()| server.wait())?;
+    built?.success()?;
+    let node = cluster.node(1);
+    node.fp(&["fork", "@app", "--name", "v"])?.success()?;
+    let list = [
+        guest::container::BUSYBOX,
+        "find",
+        "/all",
+        "/part",
+        "-type",
+        "f",
+    ];
+    let found = harness::guests::exec(&cluster, 1, "v", &list)?;
+    let mut found: Vec<_> = found.lines().collect();
+    found.sort_unstable();
+    assert_eq!(found, ["/all/sub/a", "/all/sub/b.md", "/part/a"]);
     Ok(())
 }
