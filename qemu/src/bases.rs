@@ -16,26 +16,29 @@ use std::{
     os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _, fchown, symlink},
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        Arc, Weak,
         atomic::{AtomicU32, Ordering},
     },
 };
 
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
-
-use crate::{
+use os::{
     failpoint,
-    layout::{self, Layout, remove_if_there},
-    memory_map::MemoryMap,
-    names::{BaseName, StreamName},
-    page_set::{PageSet, split},
     process::Process,
-    shared_memory::{self, SharedMemory},
-    sparse, stream,
     sys::{
         spawn::{FIRST_FD, Spawn},
         write_back::write_back,
     },
+};
+use parking_lot::Mutex;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, open};
+
+use crate::{
+    layout::{self, Layout, remove_if_there},
+    memory_map::MemoryMap,
+    names::{BaseName, StreamName},
+    page_set::{PageSet, split},
+    shared_memory::{self, SharedMemory},
+    sparse, stream,
 };
 
 /// The keeper's program. `$0` is the path of the link.
@@ -74,14 +77,10 @@ impl Bases {
         &self.layout
     }
 
-    fn sealed(&self) -> MutexGuard<'_, BTreeMap<BaseName, Weak<SharedMemory>>> {
-        self.sealed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Opens a file for reading.
     pub fn read(&self, name: &BaseName) -> io::Result<File> {
         {
-            let sealed = self.sealed();
+            let sealed = self.sealed.lock();
             if let Some(memory) = sealed.get(name).and_then(Weak::upgrade) {
                 let file = memory.reader()?;
                 if lock_for_reading(&file)? {
@@ -133,7 +132,7 @@ impl Bases {
         let target = format!("/proc/{}/fd/{FIRST_FD}", keeper.id().pid);
         tokio::spawn(async move { keeper.wait().await });
         link(&path, &target)?;
-        let mut sealed = self.sealed();
+        let mut sealed = self.sealed.lock();
         sealed.retain(|_, memory| memory.strong_count() > 0);
         sealed.insert(name.clone(), Arc::downgrade(memory));
         Ok(())
@@ -150,7 +149,7 @@ impl Bases {
         if self.is_in_memory(name) {
             return Ok(false);
         }
-        self.sealed().remove(name);
+        self.sealed.lock().remove(name);
         match memory.try_lock() {
             Ok(()) => sparse::punch(memory, runs)
                 .and(memory.unlock())

@@ -14,6 +14,7 @@ use std::{
     path::Path,
 };
 
+use os::PAGE;
 use rustix::fs::{SeekFrom, seek};
 use tokio::task::spawn_blocking;
 
@@ -23,7 +24,7 @@ use crate::{
     names::{BaseName, StreamName},
     page_set::split,
     sparse,
-    sys::{PAGE, vm_read::is_zero},
+    sys::vm_read::is_zero,
 };
 
 /// A CRC-32 checksum.

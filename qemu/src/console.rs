@@ -10,10 +10,11 @@ use std::{
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags, openat, renameat};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -98,8 +99,8 @@ impl Wire {
         })
     }
 
-    fn input(&self) -> std::sync::MutexGuard<'_, Option<Input>> {
-        self.input.lock().unwrap_or_else(PoisonError::into_inner)
+    fn input(&self) -> parking_lot::MutexGuard<'_, Option<Input>> {
+        self.input.lock()
     }
 }
 

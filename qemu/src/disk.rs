@@ -3,6 +3,7 @@
 //! [`format`] and [`import`] handle the disks that users import.
 
 mod complete;
+mod errors;
 pub mod format;
 pub mod import;
 pub mod partitions;
@@ -16,6 +17,7 @@ use std::{
     sync::Arc,
 };
 
+use os::PAGE;
 use tokio::{
     process::Command,
     sync::{Mutex, Semaphore},
@@ -26,7 +28,6 @@ use crate::{
     layout::{self, Layout},
     names::LayerName,
     spec::DiskNode,
-    sys::PAGE,
 };
 
 /// Lets QEMU allocate 2 KiB instead of 64 KiB for a small write, and copy nothing from the layers below.

@@ -5,7 +5,9 @@
 
 use std::{fs, io};
 
-use crate::{preload, sparse::allocated_bytes, sys::PAGE};
+use os::PAGE;
+
+use crate::{preload, sparse::allocated_bytes};
 
 /// Kernel memory for each page that KSM scans, bytes (`struct ksm_rmap_item`).
 const SCAN_ITEM: u64 = 64;

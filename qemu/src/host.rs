@@ -7,12 +7,12 @@ use std::{
     time::{Duration, Instant},
 };
 
+use os::{process::Process, sys::spawn::Spawn};
 use tokio::time::sleep;
 
 use crate::{
     memory::Tracking,
-    process::Process,
-    sys::{page_scan, pagemap, spawn::Spawn, tsc, uffd},
+    sys::{page_scan, pagemap, tsc, uffd},
 };
 
 /// How long a trial process may take to start. Long, because without write tracking every fork pauses its parent for as

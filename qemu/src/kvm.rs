@@ -12,15 +12,14 @@ use std::{
     time::Duration,
 };
 
+use os::{
+    process::{Exit, Process},
+    sys::spawn::{FIRST_FD, Spawn},
+};
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::time::timeout;
 
-use crate::{
-    process::{Exit, Process},
-    program::Program,
-    spec::SANDBOX,
-    sys::spawn::{FIRST_FD, Spawn},
-};
+use crate::{program::Program, spec::SANDBOX};
 
 const DEVICE: &str = "/dev/kvm";
 /// Limit for QEMU to open KVM and exit.

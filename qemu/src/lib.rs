@@ -7,12 +7,9 @@ pub mod bases;
 pub mod checksum;
 pub mod console;
 pub mod disk;
-pub mod failpoint;
 pub mod footprint;
-pub mod groups;
 pub mod hardware;
 pub mod host;
-pub mod ksm;
 pub mod kvm;
 pub mod layout;
 mod leases;
@@ -20,14 +17,10 @@ pub mod machine;
 pub mod memory;
 pub mod memory_map;
 pub mod names;
-pub mod oom;
 pub mod page_set;
 pub mod past;
 pub mod port;
 pub mod preload;
-pub mod priority;
-pub mod process;
-pub mod processor;
 pub mod program;
 pub mod qmp;
 pub mod record;
@@ -37,9 +30,6 @@ pub mod sparse;
 pub mod spec;
 pub mod stream;
 pub mod sys;
-pub mod untrusted;
-pub mod vfio;
-pub mod write_back;
 
 /// Shared library that is preloaded into QEMU. It maps the guest's memory, and opens the userfaultfd through which the
 /// agent tracks writes.

@@ -11,12 +11,13 @@
 
 use std::{fs::File, io, ops::Range, os::fd::OwnedFd};
 
+use os::{PAGE, process::Process};
+
 use crate::{
     page_set::{PageSet, page_count},
     preload::Library,
-    process::Process,
     stream::{Block, Pages},
-    sys::{PAGE, page_scan, pagemap, uffd, vm_read},
+    sys::{page_scan, pagemap, uffd, vm_read},
 };
 
 /// Written pages up to this number are copied during the pause. Removing their marks would take longer.

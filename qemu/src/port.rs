@@ -6,10 +6,11 @@ use std::{
     io,
     path::Path,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     task::{Context, Poll, Waker, ready},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use rustix::{
     io::ioctl_fionread,
     net::{Shutdown, shutdown},
@@ -62,7 +63,7 @@ struct Gate {
 
 fn lock(gate: &Mutex<Gate>) -> MutexGuard<'_, Gate> {
     // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
-    gate.lock().unwrap_or_else(PoisonError::into_inner)
+    gate.lock()
 }
 
 /// A connection to a port. While its [`Port`] is held, reads and writes wait.

@@ -16,13 +16,13 @@ use std::{
     time::Duration,
 };
 
+use os::PAGE;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
 use crate::{
     layout::VmDir,
     memory_map::{MAX_FILES, MemoryMap},
     page_set::push,
-    sys::PAGE,
 };
 
 /// The environment variable with the library's settings.

@@ -19,13 +19,14 @@ use std::{
     io,
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use futures::StreamExt as _;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::{
@@ -169,7 +170,7 @@ struct Waiting(Mutex<Option<Queue>>);
 impl Waiting {
     fn lock(&self) -> MutexGuard<'_, Option<Queue>> {
         // Every change is a single insertion or removal, so a panic cannot leave the queue inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn add(&self, id: u64) -> Option<oneshot::Receiver<Answer>> {

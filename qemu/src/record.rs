@@ -3,6 +3,7 @@
 
 use std::{fs, io, path::Path};
 
+use os::{PAGE, process::ProcessId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -11,8 +12,6 @@ use crate::{
     memory_map::MemoryMap,
     names::{BaseName, LayerName},
     past::Past,
-    process::ProcessId,
-    sys::PAGE,
 };
 
 /// Progress of a VM's process.

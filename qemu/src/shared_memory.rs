@@ -14,6 +14,7 @@ use std::{
     thread,
 };
 
+use os::process::Process;
 use rustix::{
     fs::{Mode, OFlags, fchmod, fstatfs, openat},
     io::Errno,
@@ -24,7 +25,7 @@ use rustix::{
     process::{PidfdGetfdFlags, geteuid, pidfd_getfd},
 };
 
-use crate::{preload, process::Process};
+use crate::preload;
 
 /// A tmpfs with huge pages, which `memfd_create` and `/dev/shm` do not have by default. It is mounted nowhere, and ends
 /// when the last of its files is closed.

@@ -7,6 +7,7 @@ use std::{
     os::unix::fs::{FileExt as _, MetadataExt as _},
 };
 
+use os::PAGE;
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},
     io::Errno,
@@ -14,7 +15,7 @@ use rustix::{
 
 use crate::{
     page_set::{gaps, push, split},
-    sys::{PAGE, vm_read::is_zero},
+    sys::vm_read::is_zero,
 };
 
 /// Pages that are copied at once. Copying through a buffer in the processor's cache is three times as fast as reading

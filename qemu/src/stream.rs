@@ -18,7 +18,9 @@ use std::{
     ops::Range,
 };
 
-use crate::{leases, memory_map::MemoryMap, sys::PAGE};
+use os::PAGE;
+
+use crate::{leases, memory_map::MemoryMap};
 
 /// Magic number and version of a migration stream: "QEVM", 3.
 const FILE_HEADER: [u8; 8] = [b'Q', b'E', b'V', b'M', 0, 0, 0, 3];

@@ -6,12 +6,11 @@
 use std::{pin::Pin, time::Duration};
 
 use openraft::{AsyncRuntime, TokioRuntime};
+use os::ticks::{IDLE_TICK, next_tick};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until},
 };
-
-use crate::ticks::{IDLE_TICK, next_tick};
 
 tokio::task_local! {
     /// Set in openraft's tasks. [`AsyncRuntime`] has no `self`, and a process can contain several members.

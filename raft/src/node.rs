@@ -7,27 +7,27 @@ use std::{
     time::Duration,
 };
 
+use domain::{
+    ClusterId, Node, NodeId, Outcome, Proposal, Published, State, apply,
+    codec::{self, CodecError},
+};
 use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
+};
+
+use crate::{
+    consensus::{self, App, AppError, Member, Members, offline},
+    log::Identity,
 };
 
 pub use crate::consensus::{
     AWAY, BeginError, Caller, Config, DialError, Dialer, InitializeError, Leading, ReadError,
     StartError, Status, offline::Position,
 };
-use crate::{
-    codec::{self, CodecError},
-    consensus::{self, App, AppError, Member, Members, offline},
-    log::Identity,
-    state::{ClusterId, Node, NodeId, Outcome, Proposal, State, apply},
-};
 
 /// How long a proposal waits for nodes that have not reported their features.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The state after an applied batch. `view` is the state, which includes the log up to `index`.
-pub type Published = consensus::Published<Arc<State>>;
 
 /// The gRPC service that the other members call.
 pub type Service = proto::peer::raft_service_server::RaftServiceServer<consensus::Service>;

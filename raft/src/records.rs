@@ -1,7 +1,7 @@
 //! Storage and wire formats of openraft's types. These are separate types, so that a new release of openraft changes
 //! neither. Used by the log, the snapshot files and the transport.
 //!
-//! bincode does not support missing fields, so any change here requires a new version in [`crate::codec`].
+//! bincode does not support missing fields, so any change here requires a new version in [`domain::codec`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -184,7 +184,8 @@ impl From<SnapshotMeta> for types::SnapshotMeta {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{codec, log};
+    use crate::log;
+    use domain::codec;
 
     /// These bytes are already in use on disks and networks. Any change to them requires a new version in [`codec`].
     #[test]

@@ -8,18 +8,19 @@ mod vms;
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use anyhow::Context as _;
-use qemu::{failpoint, groups::Groups};
+use os::{cgroups::Groups, failpoint};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use self::agent::link;
-pub use self::{agent::Agent, members::free_port};
 use crate::{
     fpagent::{self, Answer},
     image::Image,
     network::Network,
     panics, processes, wait_for,
 };
+
+pub use self::{agent::Agent, members::free_port};
 pub use crate::{
     processes::{is_alive, signal},
     timeouts::PATIENCE,

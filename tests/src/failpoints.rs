@@ -6,7 +6,7 @@ use anyhow::Context as _;
 
 use crate::repository;
 
-/// Functions of `qemu::failpoint` whose calls are failpoints.
+/// Functions of `os::failpoint` whose calls are failpoints.
 const CALLS: [&str; 3] = ["reached", "reached_by", "write"];
 
 /// Returns the names of all failpoints. Fails if a name is used twice or is not a string literal.

@@ -6,7 +6,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use qemu::disk::format::Compression;
+use os::compression::Compression;
 
 /// Limit for the headers of one entry, which are read into memory, and for the padding after the last one.
 const HEADER_BYTES: u64 = 4 << 20;

@@ -2,11 +2,8 @@
 
 use std::{net::SocketAddr, sync::Arc};
 
+use domain::{Millis, Published, State, VmId};
 use hyper::{Request, Response};
-use raft::{
-    node::Published,
-    state::{Millis, State, VmId},
-};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},

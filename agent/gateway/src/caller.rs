@@ -7,9 +7,9 @@ use std::{
     task::{Context, Poll},
 };
 
+use domain::{Actor, CertificateId, Millis, Role, State};
 use futures::future::BoxFuture;
 use hyper::{Request, Response};
-use raft::state::{Actor, CertificateId, Millis, Role, State};
 use tonic::body::Body;
 use trust::{
     authority::User,

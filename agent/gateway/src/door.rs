@@ -6,9 +6,9 @@ use std::{
     sync::Arc,
 };
 
+use domain::{CertificateId, State, VmId};
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use hyper::HeaderMap;
-use raft::state::{CertificateId, State, VmId};
 use tonic::Status;
 
 use crate::{

@@ -76,7 +76,7 @@ fn address(text: &str) -> io::Result<SocketAddr> {
 
 fn domain(text: &str) -> io::Result<String> {
     let domain = text.to_ascii_lowercase();
-    match domain.split('.').all(raft::state::names::is_valid) {
+    match domain.split('.').all(domain::names::is_valid) {
         true => Ok(domain),
         false => Err(io::Error::other(
             "must be a name such as vms.example.com, without scheme, wildcard or port",

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft::state::{self, Phase, Power, State, Vm, VmId};
+use domain::{self, Phase, Power, State, Vm, VmId};
 
 use crate::secret::{hex, same, sha256};
 
@@ -12,7 +12,7 @@ pub struct Sandbox {
     /// The VM's id in lower case, and 16 digits that cannot be guessed: this id alone may give access to ports.
     pub id: String,
     pub vm: Arc<Vm>,
-    pub settings: state::Sandbox,
+    pub settings: domain::Sandbox,
 }
 
 /// The VM that the id of a sandbox names. Does not check the rest of the id.

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use raft::state::{CertificateId, State, VmId};
+use domain::{CertificateId, State, VmId};
 use ring::{digest, hmac, rand};
 
 /// The beginning of every key, by which it is kept from guests.
@@ -81,10 +81,10 @@ mod tests {
     fn a_token_fits_one_key_one_sandbox_and_one_purpose() {
         let (mut state, key, other) = (State::new(), CertificateId(1), CertificateId(2));
         for (id, byte) in [(key, 1), (other, 2)] {
-            let record = raft::state::Certificate {
+            let record = domain::Certificate {
                 name: id.to_string(),
                 owner: "ann".into(),
-                role: raft::state::Role::Operator,
+                role: domain::Role::Operator,
                 created_at: 0,
                 expires_at: 1,
                 revoked_at: None,

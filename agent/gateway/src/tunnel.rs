@@ -8,12 +8,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use domain::{State, VmId};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use proto::v1::{
     ForwardRequest, ForwardResponse, ForwardStart, forward_request::Part as In,
     forward_response::Part as Out, guest_service_client::GuestServiceClient,
 };
-use raft::state::{State, VmId};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     sync::mpsc,

@@ -8,10 +8,11 @@ use std::{
     net::SocketAddr,
     os::unix::fs::OpenOptionsExt as _,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::{Duration, Instant, SystemTime},
 };
 
+use parking_lot::{Mutex, MutexGuard};
 use prost_types::Timestamp;
 use serde::Serialize;
 
@@ -125,7 +126,7 @@ impl Audit {
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -277,7 +278,7 @@ pub fn about(subject: impl FnOnce() -> String) {
 
 #[cfg(test)]
 mod tests {
-    use raft::state::{CertificateId, Role};
+    use domain::{CertificateId, Role};
     use serde_json::Value;
 
     use super::*;

@@ -10,7 +10,7 @@ mod subject;
 
 use std::{path::Path, time::SystemTime};
 
-use raft::state::Role;
+use domain::Role;
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SerialNumber,
@@ -20,11 +20,16 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 use time::{Duration, OffsetDateTime};
 use ulid::Ulid;
 
-pub(crate) use self::certificate::spki_of;
 use self::{
     certificate::parse,
     subject::{new_subject, new_user_subject},
 };
+use crate::{
+    TrustError,
+    names::{AGENT_SERVER_NAME, node_server_name},
+};
+
+pub(crate) use self::certificate::spki_of;
 pub use self::{
     certificate::{
         certificate_pem, expiry, expiry_millis, fingerprint, key_hash, load_certificate,
@@ -32,10 +37,6 @@ pub use self::{
     },
     credentials::{Credentials, certificate_request},
     subject::{NODE_ROLE, Subject, User, subject_of, unit_of, user, user_of},
-};
-use crate::{
-    TrustError,
-    names::{AGENT_SERVER_NAME, node_server_name},
 };
 
 /// Lifetime of an authority's certificate, days.

@@ -61,7 +61,7 @@ pub enum TrustError {
     Name(#[from] names::NameError),
     /// A join token is invalid.
     #[error(transparent)]
-    Token(#[from] token::TokenError),
+    Token(#[from] TokenError),
     /// The data directory belongs to another cluster.
     #[error("{} belongs to the cluster {cluster}", path.display())]
     OtherCluster {
@@ -148,4 +148,24 @@ pub enum ContentError {
     /// A certificate is invalid.
     #[error(transparent)]
     Certificate(#[from] TrustError),
+}
+
+/// An invalid join token. The text itself is a secret, and appears in no message.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TokenError {
+    /// The text does not look like a token.
+    #[error(
+        "this is not a join token: a join token begins with \"fpjoin1.\" and comes from `fpagent token create`"
+    )]
+    NotAToken,
+    /// The token has another version.
+    #[error(
+        "this fpagent does not support the version of this join token: use the cluster's version of fpagent"
+    )]
+    OtherVersion,
+    /// The token was truncated or altered.
+    #[error(
+        "this join token is damaged: a part is missing or was changed; copy the whole token again"
+    )]
+    Damaged,
 }

@@ -5,13 +5,11 @@
 use std::{collections::BTreeMap, io, path::Path, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use raft::state::{
-    AuthorityCertificate, Fingerprint, NodeId, Replacement, ReplacementPhase, State,
-};
+use domain::{AuthorityCertificate, Fingerprint, NodeId, Replacement, ReplacementPhase, State};
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use super::{
+use crate::{
     ContentError, TrustError,
     authority::{expiry_millis, fingerprint},
     files::{self, Readers},

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use raft::state::{NodeId, Replacement, ReplacementPhase};
+use domain::{NodeId, Replacement, ReplacementPhase};
 
 use crate::{
     authority::Authority,

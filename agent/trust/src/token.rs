@@ -17,7 +17,7 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use sha2::{Digest as _, Sha256};
 use ulid::Ulid;
 
-use super::{TrustError, authority::Credentials, names};
+use crate::{TokenError, TrustError, authority::Credentials, names};
 
 const PREFIX: &str = "fpjoin1.";
 const FIXED: usize = 16 + 32 + 32;
@@ -30,26 +30,6 @@ const MAX_TEXT: usize = 8_192;
 const ED25519_PKCS8: [u8; 16] = [
     0x30, 0x2e, 0x02, 0x01, 0x00, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x04, 0x22, 0x04, 0x20,
 ];
-
-/// An invalid join token. The text itself is a secret, and appears in no message.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
-    /// The text does not look like a token.
-    #[error(
-        "this is not a join token: a join token begins with \"fpjoin1.\" and comes from `fpagent token create`"
-    )]
-    NotAToken,
-    /// The token has another version.
-    #[error(
-        "this fpagent does not support the version of this join token: use the cluster's version of fpagent"
-    )]
-    OtherVersion,
-    /// The token was truncated or altered.
-    #[error(
-        "this join token is damaged: a part is missing or was changed; copy the whole token again"
-    )]
-    Damaged,
-}
 
 /// A join token. It is a secret: `Debug` prints only its id, and only [`JoinToken::to_text`] reveals it.
 #[derive(Clone, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 use std::{
     fs::File,
+    io::{self, Read, Seek as _},
     os::fd::AsFd,
     thread::sleep,
     time::{Duration, Instant},
@@ -16,7 +17,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::{Have, check, read::checksum};
+use super::{CHUNK, Have, check};
 
 /// The suffix of a partial file's name. The name also begins with a dot.
 pub const PART_ENDING: &str = ".fpcp-part";
@@ -121,6 +122,34 @@ fn own_size(folder: impl AsFd, part: &[u8], file: impl AsFd) -> Result<Option<u6
         && stat.st_uid == rustix::process::geteuid().as_raw()
         && (stat.st_dev, stat.st_ino) == (there.st_dev, there.st_ino);
     Ok(is_own.then_some(u64::try_from(stat.st_size).unwrap_or_default()))
+}
+
+/// Returns the CRC-32 of the file's first `bytes` bytes, or `None` if the file is shorter.
+pub(super) fn checksum(file: &mut File, bytes: u64) -> io::Result<Option<u32>> {
+    file.rewind()?;
+    let mut left = bytes;
+    let mut buffer = vec![0; CHUNK];
+    let mut crc = crc32fast::Hasher::new();
+    while left > 0 {
+        let most = left.min(buffer.len() as u64) as usize;
+        match read(file, &mut buffer[..most])? {
+            0 => return Ok(None),
+            count => {
+                crc.update(&buffer[..count]);
+                left -= count as u64;
+            }
+        }
+    }
+    Ok(Some(crc.finalize()))
+}
+
+pub(super) fn read(reader: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
+    loop {
+        match reader.read(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            other => return other,
+        }
+    }
 }
 
 #[cfg(test)]

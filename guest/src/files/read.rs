@@ -14,6 +14,7 @@ use super::{
     AHEAD, CHUNK, Content, CopyError, Ends, Have, Meter, Piece, PieceKind, Reply, Said, TreeEnd,
     Wanted,
     holes::Extents,
+    part::{checksum, read},
     walk::{Source, Walk},
 };
 
@@ -239,35 +240,7 @@ fn give(
     }
 }
 
-fn read(reader: &mut dyn Read, buffer: &mut [u8]) -> io::Result<usize> {
-    loop {
-        match reader.read(buffer) {
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            other => return other,
-        }
-    }
-}
-
 /// Returns whether the file begins with the bytes that the receiver already has.
 fn begins_so(file: &mut File, have: Have, bytes: u64) -> io::Result<bool> {
     Ok(have.bytes <= bytes && checksum(file, have.bytes)? == Some(have.crc32))
-}
-
-/// Returns the CRC-32 of the file's first `bytes` bytes, or `None` if the file is shorter.
-pub(super) fn checksum(file: &mut File, bytes: u64) -> io::Result<Option<u32>> {
-    file.rewind()?;
-    let mut left = bytes;
-    let mut buffer = vec![0; CHUNK];
-    let mut crc = crc32fast::Hasher::new();
-    while left > 0 {
-        let most = left.min(buffer.len() as u64) as usize;
-        match read(file, &mut buffer[..most])? {
-            0 => return Ok(None),
-            count => {
-                crc.update(&buffer[..count]);
-                left -= count as u64;
-            }
-        }
-    }
-    Ok(Some(crc.finalize()))
 }

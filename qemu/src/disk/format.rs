@@ -2,11 +2,11 @@
 //!
 //! The command line uses this module before an upload, the agent after it.
 
-use std::{
-    fmt,
-    io::{self, Read, Seek, SeekFrom},
-};
+use std::io::{self, Read, Seek, SeekFrom};
 
+use os::compression::Compression;
+
+pub use super::errors::NotADisk;
 use super::{complete, partitions};
 
 /// Bytes from the beginning of a file that [`Format::of_beginning`] needs. The last one that it looks at belongs to the
@@ -28,109 +28,6 @@ pub enum Format {
     Vhd,
     /// Hyper-V.
     Vhdx,
-}
-
-/// Compression of a whole file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Compression {
-    /// `.gz`
-    Gzip,
-    /// `.xz`
-    Xz,
-    /// `.zst`
-    Zstd,
-    /// `.bz2`
-    Bzip2,
-}
-
-impl fmt::Display for Compression {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str(match self {
-            Self::Gzip => "gzip",
-            Self::Xz => "xz",
-            Self::Zstd => "zstd",
-            Self::Bzip2 => "bzip2",
-        })
-    }
-}
-
-impl Compression {
-    /// Recognizes a compressed file by its first bytes.
-    pub fn of_beginning(head: &[u8]) -> Option<Self> {
-        let magics: [(&[u8], Self); 4] = [
-            (b"\x1f\x8b\x08", Self::Gzip),
-            (b"\xfd7zXZ\0", Self::Xz),
-            (b"\x28\xb5\x2f\xfd", Self::Zstd),
-            (b"BZh", Self::Bzip2),
-        ];
-        let found = magics.iter().find(|(magic, _)| head.starts_with(magic));
-        found.map(|(_, compression)| *compression)
-    }
-}
-
-/// The reason why a file cannot become the disk of an image.
-#[derive(Debug, thiserror::Error)]
-pub enum NotADisk {
-    /// The file cannot be read.
-    #[error("the file cannot be read")]
-    Io(#[from] io::Error),
-    /// A compressed file.
-    #[error("the file is compressed with {0}; decompress it first, as `fpagent image import` does")]
-    Compressed(Compression),
-    /// A CD or DVD.
-    #[error(
-        "the file is the image of a CD, such as an installer; import the system's cloud image, or a disk on which the \
-         system is installed"
-    )]
-    Cd,
-    /// An archive that may contain a disk.
-    #[error("the file is {0}; unpack it and import the disk in it")]
-    Archive(&'static str),
-    /// Text, such as the web page of a failed download.
-    #[error("the file contains text, not a disk; if you downloaded it, check the address")]
-    Text,
-    /// The description of a VMDK disk whose data is in other files.
-    #[error(
-        "the file only describes a disk whose data is in other files; combine them with \
-         `qemu-img convert -O qcow2 FROM TO`"
-    )]
-    InOtherFiles,
-    /// The file contains only the changes to another disk.
-    #[error(
-        "the disk has a backing file{}; flatten it with `qemu-img convert -O qcow2 FROM TO`",
-        .0.as_ref().map(|name| format!(" ({name:?})")).unwrap_or_default()
-    )]
-    Backed(Option<String>),
-    /// An encrypted disk.
-    #[error("the disk is encrypted; decrypt it with `qemu-img convert` first")]
-    Encrypted,
-    /// The disk's own format says that it is damaged.
-    #[error("the disk is marked as corrupt; repair it with `qemu-img check -r all`")]
-    Corrupt,
-    /// A known format that cannot be imported.
-    #[error("the disk is in the format {0}; convert it with `qemu-img convert -O qcow2 FROM TO`")]
-    OtherFormat(&'static str),
-    /// The file refers to data behind its end.
-    #[error(
-        "the file is incomplete: it has {has} bytes and refers to data at byte {needs}; download or copy it again"
-    )]
-    Incomplete {
-        /// Size of the file.
-        has: u64,
-        /// Position of the data.
-        needs: u64,
-    },
-    /// A value in the file's own tables is impossible.
-    #[error("the disk's {0} is damaged; download or copy it again")]
-    Damaged(&'static str),
-    /// A disk without content.
-    #[error("the disk has a size of zero")]
-    Empty,
-    /// Nothing known was found in the file.
-    #[error(
-        "the file is no disk: it has no known disk format, no partition table and no file system"
-    )]
-    Unknown,
 }
 
 /// First bytes of disk formats that cannot be imported.

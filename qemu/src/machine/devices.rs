@@ -5,16 +5,18 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use os::{
+    failpoint,
+    vfio::{self, Passed},
+};
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{Machine, MachineError, capture::Early, system};
 use crate::{
-    failpoint,
     qmp::{DeviceAdd, DeviceDel, Event, QmpError, QomList},
     spec::FREE_PORTS,
-    vfio::{self, Passed},
 };
 
 /// Prefix of the ids of the devices. The number of the port follows.

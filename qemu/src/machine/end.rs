@@ -1,7 +1,9 @@
 //! Ends machines, and finds out why they ended.
 
+use os::{cgroups, oom, process::Exit};
+
 use super::{Machine, MachineError, log_tail, system};
-use crate::{groups, oom, process::Exit, qmp::ShutdownCause};
+use crate::qmp::ShutdownCause;
 
 /// How a machine ended.
 #[derive(Debug, Clone)]
@@ -71,7 +73,11 @@ impl Machine {
         if !killed || self.asked_to_end || self.cause.is_some() {
             return None;
         }
-        if self.group.as_deref().is_some_and(groups::ran_out_of_memory) {
+        if self
+            .group
+            .as_deref()
+            .is_some_and(cgroups::ran_out_of_memory)
+        {
             return Some(oom::Cause::Group);
         }
         let id = self.process.id();

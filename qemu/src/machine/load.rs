@@ -2,27 +2,25 @@
 
 use std::{
     fs,
-    sync::PoisonError,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use os::{failpoint, oom, sys::spawn::set_oom_score};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
 
 use super::{Machine, MachineError, in_thread, log_tail, system};
 use crate::{
     checksum::CheckedStream,
-    disk, failpoint, layout,
+    disk, layout,
     memory_map::MemoryMap,
     names::{LayerName, StreamName, VmName},
-    oom,
     qmp::{
         BlockdevAdd, BlockdevSetActive, Capability, Cont, Event, ExitPreconfig, MigrateIncoming,
         MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate,
     },
     record::{Claim, Stage},
     spec,
-    sys::spawn::set_oom_score,
 };
 
 /// Limit for loading a stream.
@@ -215,11 +213,7 @@ impl Machine {
     /// affected, since it does not use the folder's path: it received its sockets as open descriptors.
     pub fn rename(&mut self, vm: &VmName) -> Result<(), MachineError> {
         let dir = self.engine.layout.vm(vm);
-        let _nobody_looks = self
-            .engine
-            .naming
-            .write()
-            .unwrap_or_else(PoisonError::into_inner);
+        let _nobody_looks = self.engine.naming.write();
         fs::rename(self.dir.path(), dir.path()).map_err(system("cannot rename a VM's folder"))?;
         failpoint::reached("restore.folder-renamed");
         self.dir = dir;

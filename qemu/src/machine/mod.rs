@@ -5,9 +5,11 @@ pub mod capture;
 mod denied;
 mod devices;
 mod end;
+mod errors;
 mod events;
 mod firmware;
 mod initrd;
+mod launch;
 mod load;
 pub mod merge;
 mod network;
@@ -23,40 +25,47 @@ use std::{
     fs::File,
     io::{self, Read as _, Seek as _, SeekFrom},
     path::PathBuf,
-    sync::{Arc, Mutex, RwLock, atomic::AtomicBool},
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
+use os::{
+    cgroups::Groups,
+    priority::{ComesFirst, Priorities},
+    process::{Process, ProcessId},
+};
+use parking_lot::{Mutex, RwLock};
 use tokio::{
     sync::{broadcast, mpsc, watch},
     time::{Instant, timeout, timeout_at},
 };
 
-pub use self::{end::Ending, load::Shape, rescue::Rescue, rest::freeze_disk, start::Launch};
+use self::{
+    capture::{Early, EarlyBases, Freeing, prepared::Prepared},
+    errors::system,
+    merge::progress::Merging,
+};
 use crate::{
     bases::Bases,
     console::Console,
-    disk::{DiskError, Overlays},
-    groups::Groups,
+    disk::Overlays,
     layout::{Layout, VmDir},
-    machine::{
-        capture::{Early, EarlyBases, Freeing, Prepared},
-        merge::Merging,
-    },
     memory::{MainMemory, Memory, Tracking},
     names::LayerName,
     port::{Held, Port},
     preload::Library,
-    priority::{ComesFirst, Priorities},
-    process::{Exit, Process, ProcessId},
-    program::{Qemu, QemuProblem, Supports},
+    program::{Qemu, features::Supports},
     qmp::{
         Event, Qmp, QmpError, QueryBlock, QueryBlockstats, QueryRamblock, QueryStatus, RunState,
         ShutdownCause, Stop, SystemPowerdown,
     },
-    record::{RecordError, VmRecord},
+    record::VmRecord,
     shared_memory::{SharedMemory, Tmpfs},
 };
+
+pub use self::errors::MachineError;
+
+pub use self::{end::Ending, launch::Launch, load::Shape, rescue::Rescue, rest::freeze_disk};
 
 /// How long to wait for the process to end after its QMP session has failed.
 const ENDING_PATIENCE: Duration = Duration::from_secs(1);
@@ -64,79 +73,6 @@ const ENDING_PATIENCE: Duration = Duration::from_secs(1);
 const PORT_PATIENCE: Duration = Duration::from_secs(1);
 /// Number of bytes from the end of QEMU's log that are added to an error.
 const LOG_TAIL: u64 = 600;
-
-/// An operation on a machine failed.
-#[derive(Debug, thiserror::Error)]
-pub enum MachineError {
-    /// QEMU ended before it answered.
-    #[error("QEMU did not start ({exit}): {log}")]
-    Start {
-        /// Exit status of QEMU.
-        exit: Exit,
-        /// End of QEMU's log.
-        log: String,
-    },
-    /// The user of the VM may not run QEMU.
-    #[error("cannot start {} as the VM's user {uid}: {advice}", program.display())]
-    Denied {
-        /// Path of QEMU.
-        program: PathBuf,
-        /// User id of the VM.
-        uid: u32,
-        /// The cause, and what to do.
-        advice: String,
-    },
-    /// The migration stream could not be loaded.
-    #[error("the snapshot did not load: {0}")]
-    Load(String),
-    /// The QEMU process ended during an operation.
-    #[error("QEMU ended ({exit}) during {what}{}{log}", if log.is_empty() { "" } else { ": " })]
-    Ended {
-        /// The operation.
-        what: &'static str,
-        /// Exit status of QEMU.
-        exit: Exit,
-        /// End of QEMU's log.
-        log: String,
-    },
-    /// QEMU did not complete an operation in time.
-    #[error("QEMU did not complete {0} in time")]
-    TimedOut(&'static str),
-    /// The guest has not ejected a device.
-    #[error("its kernel has not ejected them within {} s: unload their drivers in a hook in /etc/forkypig/detach.d", .0.as_secs())]
-    DeviceKept(Duration),
-    /// A precondition is not met.
-    #[error("{0}")]
-    NotReady(&'static str),
-    /// QEMU cannot be used on this host.
-    #[error(transparent)]
-    Qemu(#[from] QemuProblem),
-    /// A QMP command failed.
-    #[error(transparent)]
-    Qmp(#[from] QmpError),
-    /// A disk could not be created.
-    #[error(transparent)]
-    Disk(#[from] DiskError),
-    /// The layers of the disk could not be merged.
-    #[error("layers of the disk could not be merged: {0}")]
-    Merge(String),
-    /// The VM's record could not be read or written.
-    #[error(transparent)]
-    Record(#[from] RecordError),
-    /// A system call failed.
-    #[error("{what}")]
-    System {
-        /// The operation.
-        what: &'static str,
-        /// The cause.
-        #[source]
-        source: io::Error,
-    },
-}
-
-pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> MachineError {
-    move |source| MachineError::System { what, source }
-}
 
 /// Runs blocking system calls on a separate thread. `what` describes their failure.
 pub(crate) async fn in_thread<T: Send + 'static>(

@@ -6,16 +6,14 @@
 
 use std::{io, os::fd::OwnedFd};
 
+use os::sys::spawn::FIRST_FD;
 use rustix::{
     net::{AddressFamily, SocketFlags, SocketType, socketpair},
     process::{PidfdGetfdFlags, pidfd_getfd},
 };
 
 use super::{Machine, MachineError, system};
-use crate::{
-    hardware::{Device, Hardware},
-    sys::spawn::FIRST_FD,
-};
+use crate::hardware::{Device, Hardware};
 
 /// Creates the socket pair for a machine with a group network card. Returns the card's end first.
 pub(super) fn pair(hardware: &Hardware) -> io::Result<Option<[OwnedFd; 2]>> {

@@ -8,36 +8,38 @@ use std::{
     time::Duration,
 };
 
+use os::{
+    failpoint, oom, priority,
+    process::Process,
+    sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
+};
 use tokio::sync::mpsc;
 
 use super::{
-    Engine, Machine, MachineError, block_nodes, denied, in_thread, initrd, load::activate_disk,
-    log_tail, network, seed, system, used_node,
+    Engine, Machine, MachineError, block_nodes,
+    capture::{Early, Freeing},
+    denied, in_thread, initrd,
+    launch::Launch,
+    load::activate_disk,
+    log_tail,
+    merge::progress::Merging,
+    network, seed, system, used_node,
 };
 use crate::{
     console::{Console, ReadyLine, Wire},
-    disk, failpoint,
-    groups::Limits,
+    disk,
     hardware::{Accelerator, Hardware},
     kvm,
     layout::{self, VmDir},
-    machine::{
-        capture::{Early, Freeing},
-        merge::Merging,
-    },
     memory::Tracking,
-    names::{LayerName, VmName},
-    oom,
-    past::Past,
+    names::VmName,
     port::{Line, Port},
-    preload, priority,
-    process::Process,
-    program::{Program, Supports},
+    preload,
+    program::{Program, features::Supports},
     qmp::{Event, Qmp},
     record::{RECORD_VERSION, Stage, VmRecord},
     shared_memory::Tmpfs,
-    spec::{self, CommandLine, Descriptors, NetworkLine, Start},
-    sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
+    spec::{self, CommandLine, Descriptors, Start},
 };
 
 /// Limit for a new process to answer on its QMP socket. An idle host needs a few dozen milliseconds; a hundred forks at
@@ -52,47 +54,6 @@ const ALLOCATION: &str = "glibc.malloc.arena_max=1";
 
 /// Name of the socket of a machine's serial port.
 const PORT_SOCKET: &str = "port";
-
-/// Parameters for starting a machine.
-#[derive(Debug, Clone)]
-pub struct Launch {
-    /// Name of the VM.
-    pub vm: VmName,
-    /// Boot number of the VM.
-    pub boot: u64,
-    /// Whether the guest ran in an earlier boot.
-    pub has_run: bool,
-    /// History of the VM's earlier processes.
-    pub past: Past,
-    /// User id and group id of the process. The group is the one of the VM's lineage.
-    pub user: Option<(u32, u32)>,
-    /// Machine type, processors, memory and devices.
-    pub hardware: Hardware,
-    /// Resource limits of the process.
-    pub limits: Limits,
-    /// Whether the guest boots a kernel or loads a stream.
-    pub start: Start,
-    /// Content of a disk that is attached only while the guest boots for the first time.
-    pub seed: Option<Arc<Vec<u8>>>,
-    /// Whether nobody waits for the process. It then starts with the lowest priority, which [`Machine::shape`] raises.
-    pub in_reserve: bool,
-    /// Layers of the disk, the writable one first. Empty without a disk.
-    pub layers: Vec<LayerName>,
-    /// Size of the disk, bytes.
-    pub disk_bytes: u64,
-    /// Whether the first layer is new. If so, [`Machine::launch`] creates it.
-    pub new_layer: bool,
-    /// SHA-256 of the image's disk, which lies below the layers.
-    pub image_disk: Option<String>,
-    /// The console line that says that the guest has booted: see [`Console::open`].
-    pub ready_line: ReadyLine,
-    /// Connects the console with its readers and writer.
-    pub console: Wire,
-    /// Network configuration, for machines with a network card.
-    pub network: NetworkLine,
-    /// Receives the connection to the agent in the guest. With `None` the port is not connected.
-    pub port: Option<Line>,
-}
 
 impl Machine {
     /// Starts a QEMU process and connects to it. The guest is not started yet.

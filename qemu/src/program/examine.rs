@@ -11,7 +11,7 @@ use std::{
 
 use serde::Deserialize;
 
-use super::{OLDEST_QEMU, Program, QemuProblem, Supports};
+use super::{OLDEST_QEMU, Program, QemuProblem, features::Supports};
 use crate::hardware::MachineType;
 
 /// Time limit for the binary to answer. It needs 0.2 s on an idle host.

@@ -3,7 +3,9 @@
 
 use std::{fs::File, io, ops::Range, os::fd::AsRawFd, ptr, slice, sync::LazyLock};
 
-use super::{PAGE, uffd};
+use os::PAGE;
+
+use super::uffd;
 use crate::page_set::push;
 
 /// Argument of the ioctl: `struct pm_scan_arg` of linux/fs.h.
@@ -296,10 +298,8 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        ksm::{Ksm, LEASE, Lease, Pace},
-        record::{self, HOST_BOOT},
-    };
+    use crate::record::{self, HOST_BOOT};
+    use os::ksm::{Ksm, LEASE, Lease, Pace};
 
     const MIB: usize = 1 << 20;
 

@@ -4,9 +4,15 @@
 //! A kernel with `CONFIG_MEM_SOFT_DIRTY` marks the pages that a process writes. The marks survive swapping, and KVM sets
 //! them for a guest's writes (Documentation/admin-guide/mm/soft-dirty.rst).
 
-use std::{fs, fs::File, io, ops::Range, os::unix::fs::FileExt};
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt,
+};
 
-use super::PAGE;
+use os::PAGE;
+
 use crate::page_set::push;
 
 const MARKED: u64 = 1 << 55;

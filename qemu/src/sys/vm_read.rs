@@ -2,7 +2,7 @@
 
 use std::io;
 
-use super::PAGE;
+use os::PAGE;
 
 /// Maximum number of parts in one call (`UIO_MAXIOV`).
 const MAX_PARTS: usize = 1024;

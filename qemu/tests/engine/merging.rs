@@ -11,9 +11,9 @@ use std::{
 };
 
 use anyhow::Context as _;
+use os::ksm::{Ksm, LEASE, Lease, Pace, SETTINGS, Settings};
 use qemu::{
     footprint,
-    ksm::{Ksm, LEASE, Lease, Pace, SETTINGS, Settings},
     machine::{
         Machine,
         capture::{Afterwards, Mode},

@@ -46,12 +46,3 @@ pub struct Member {
 #[derive(Debug, thiserror::Error)]
 #[error("the replicated state cannot be continued")]
 pub struct AppError(#[source] pub Box<dyn Error + Send + Sync>);
-
-/// The state that is published after each applied batch.
-#[derive(Clone, Debug)]
-pub struct Published<V> {
-    /// Log index up to which the state includes the log.
-    pub index: u64,
-    /// The state at this index.
-    pub view: V,
-}

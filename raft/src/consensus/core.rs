@@ -2,13 +2,12 @@
 //! is carried out here, otherwise it is forwarded to the leader. [`super::Handle`] repeats failed attempts;
 //! [`super::service`] makes attempts for other members.
 
-use std::{
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use domain::codec;
 use openraft::LogIdOptionExt as _;
+use parking_lot::Mutex;
 use proto::peer::ReadIndexRequest;
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -21,11 +20,9 @@ use super::{
     peers::{CallError, Peers},
     proposals::{self, Applied, Pending},
     reads,
-    service::says_no_quorum,
     wire::ProposeReply,
 };
 use crate::{
-    codec,
     log::{Durable, LogGuard},
     types::Raft,
 };
@@ -286,20 +283,24 @@ impl Core {
     pub(super) async fn shutdown(&self) {
         self.stop.cancel();
         self.tasks.close();
-        if let Some(log) = &*self.log.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some(log) = &*self.log.lock() {
             log.hurry();
         }
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "openraft did not shut down cleanly");
         }
         self.tasks.wait().await;
-        let log = self
-            .log
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        let log = self.log.lock().take();
         if let Err(error) = spawn_blocking(move || drop(log)).await {
             tracing::error!(%error, "the log was not closed cleanly");
         }
     }
+}
+
+/// Metadata key on the status that a leader without a majority returns.
+pub(super) const NO_QUORUM: &str = "forkypig-no-quorum";
+
+/// Returns true if the leader answered that it has lost its majority.
+pub(super) fn says_no_quorum(status: &tonic::Status) -> bool {
+    status.metadata().contains_key(NO_QUORUM)
 }

@@ -68,7 +68,7 @@ pub enum ProposeError {
         /// True if the proposal was applied or may still be.
         maybe_applied: bool,
     },
-    /// The proposal is larger than [`crate::codec::PROPOSAL_LIMIT`].
+    /// The proposal is larger than [`domain::codec::PROPOSAL_LIMIT`].
     #[error("the request has {size} bytes, more than the limit of {limit}")]
     TooLarge {
         /// Size of the proposal in bytes.

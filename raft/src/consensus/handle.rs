@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, future::pending, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use domain::{Published, codec::PROPOSAL_LIMIT};
 use openraft::{EmptyNode, error::RaftError};
 use proto::peer::raft_service_server::RaftServiceServer;
 use tokio::{
@@ -12,14 +13,13 @@ use tokio::{
 };
 
 use super::{
-    app::{App, Published},
+    app::App,
     core::{Attempt, Core, Unreadable},
     errors::{InitializeError, ProposeError, ReadError},
     health::Status,
     service::Service,
     wire::MESSAGE_LIMIT,
 };
-use crate::codec::PROPOSAL_LIMIT;
 
 /// Delay before the first repeated attempt, and longest delay.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));

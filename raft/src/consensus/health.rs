@@ -4,20 +4,22 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use openraft::{EmptyNode, RaftMetrics, ServerState};
+use os::ticks::IDLE_TICK;
+use parking_lot::Mutex;
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{log::Durable, ticks::IDLE_TICK, types::LogId};
+use crate::{log::Durable, types::LogId};
 
 /// Interval at which the time since the last contact is checked.
 const LOOK: Duration = Duration::from_millis(250);
@@ -86,18 +88,12 @@ impl Health {
 
     fn good_at(&self, at: Instant) {
         self.heard.store(true, Ordering::Relaxed);
-        let mut last = self
-            .last_good
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_good.lock();
         *last = (*last).max(at);
     }
 
     fn silence(&self) -> Duration {
-        self.last_good
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .elapsed()
+        self.last_good.lock().elapsed()
     }
 
     /// Returns true if this node has just heard from the leader or, as the leader, from a majority.

@@ -8,6 +8,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use domain::Published;
 use openraft::{
     AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, Snapshot, StorageIOError,
     storage::RaftStateMachine,
@@ -15,7 +16,7 @@ use openraft::{
 use tokio::{sync::watch, task::spawn_blocking, time::sleep};
 
 use super::{
-    app::{App, AppError, Members, Published},
+    app::{App, AppError, Members},
     snapshots::Snapshots,
 };
 use crate::{

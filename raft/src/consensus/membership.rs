@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use openraft::{ChangeMembers, EmptyNode, LogIdOptionExt as _, RaftMetrics};
+use os::ticks::next_tick;
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, timeout},
@@ -17,7 +18,7 @@ use super::{
     reads,
     voters::{self, Ids, Situation},
 };
-use crate::{alone::Alone, ticks::next_tick, types::Raft};
+use crate::{alone::Alone, types::Raft};
 
 /// Interval at which the membership is checked, in addition to checks after changes of the state.
 const LOOK: Duration = Duration::from_millis(250);

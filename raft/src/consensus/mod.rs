@@ -25,7 +25,7 @@ mod voters;
 pub mod wire;
 
 pub use self::{
-    app::{App, AppError, Member, Members, Published},
+    app::{App, AppError, Member, Members},
     errors::{BeginError, InitializeError, ProposeError, ReadError, StartError},
     handle::{Handle, Leading, Proposed},
     health::Status,

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use domain::codec;
 use futures::stream;
 use openraft::{
     EmptyNode, OptionalSend, RaftNetwork, RaftNetworkFactory, Snapshot,
@@ -13,7 +14,6 @@ use openraft::{
     },
 };
 use proto::peer::SnapshotChunk;
-
 use tokio::time::timeout;
 
 use super::{
@@ -21,7 +21,6 @@ use super::{
     wire,
 };
 use crate::{
-    codec,
     log::{Durable, LogError},
     types::{TypeConfig, Vote},
 };

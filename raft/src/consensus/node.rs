@@ -2,11 +2,12 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use openraft::SnapshotPolicy;
+use parking_lot::Mutex;
 use tokio::{
     sync::{mpsc, watch},
     task::spawn_blocking,

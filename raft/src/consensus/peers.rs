@@ -1,16 +1,15 @@
 //! Calls to other members. Connections are created when needed and kept while the member answers. If it does not, the
 //! [`Dialer`] creates a new connection, because the node may have a new address.
 
-use std::{
-    collections::BTreeMap,
-    error::Error,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, error::Error, sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture, future::Shared};
+use futures::{
+    FutureExt as _,
+    future::{BoxFuture, Shared},
+};
+use parking_lot::{Mutex, MutexGuard};
 use proto::peer::{RaftMessage, raft_service_client::RaftServiceClient};
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -64,7 +63,7 @@ pub(super) enum CallError {
     #[error("node {node}'s response cannot be decoded: {source}")]
     Answer {
         node: u64,
-        source: crate::codec::CodecError,
+        source: domain::codec::CodecError,
     },
 }
 
@@ -179,7 +178,7 @@ impl Peers {
         let answer = self
             .call(node, limit, |client| call(client, message))
             .await?;
-        crate::codec::decode(&answer.payload, crate::codec::NETWORK_LIMIT)
+        domain::codec::decode(&answer.payload, domain::codec::NETWORK_LIMIT)
             .map_err(|source| CallError::Answer { node, source })
     }
 
@@ -284,6 +283,6 @@ impl Peers {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Peer>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use domain::codec;
 use openraft::{
     Snapshot,
     raft::{AppendEntriesResponse, SnapshotResponse},
@@ -15,16 +16,10 @@ use serde::de::DeserializeOwned;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataValue};
 
 use super::{
-    core::{Attempt, Core, Unreadable},
+    core::{Attempt, Core, NO_QUORUM, Unreadable},
     wire::{self, ProposeReply},
 };
-use crate::{
-    codec,
-    types::{SnapshotBytes, TypeConfig, Vote},
-};
-
-/// Metadata key on the status that a leader without a majority returns.
-const NO_QUORUM: &str = "forkypig-no-quorum";
+use crate::types::{SnapshotBytes, TypeConfig, Vote};
 
 /// Id of the calling member. The server derives it from the caller's certificate and stores it in the request's
 /// extensions. A member may speak only for itself.
@@ -210,11 +205,6 @@ fn no_quorum() -> Status {
         .metadata_mut()
         .insert(NO_QUORUM, MetadataValue::from_static("1"));
     status
-}
-
-/// Returns true if the leader answered that it has lost its majority.
-pub(super) fn says_no_quorum(status: &Status) -> bool {
-    status.metadata().contains_key(NO_QUORUM)
 }
 
 /// Receives the bytes of a snapshot and checks their length and checksum.

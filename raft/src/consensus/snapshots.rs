@@ -9,13 +9,14 @@ use std::{
     fs::{self, File},
     io::{self, Write as _},
     path::{Path, PathBuf},
-    sync::{Mutex, MutexGuard, PoisonError},
 };
 
 use bytes::Bytes;
+use domain::codec;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
-    codec, records,
+    records,
     types::{LogId, SnapshotMeta},
 };
 
@@ -146,7 +147,7 @@ impl Snapshots {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<(SnapshotMeta, PathBuf)>> {
-        self.newest.lock().unwrap_or_else(PoisonError::into_inner)
+        self.newest.lock()
     }
 }
 

@@ -1,4 +1,4 @@
-//! Messages between members, encoded by [`crate::codec`]. Used by both ends of the transport.
+//! Messages between members, encoded by [`domain::codec`]. Used by both ends of the transport.
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};

@@ -1,8 +1,9 @@
 //! The interface of a storage engine for the log, and its errors.
 
-use std::{ops::Range, path::PathBuf};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::RwLock;
 
 /// Keys of the single values that are stored besides the records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -153,3 +154,6 @@ impl LogError {
         text
     }
 }
+
+/// The storage engine. `None` after the log was closed.
+pub(super) type SharedBackend = Arc<RwLock<Option<Box<dyn LogBackend>>>>;

@@ -2,11 +2,12 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use domain::codec;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{Key, LogBackend, LogError, Mark, described, frame};
 use crate::{
-    codec, records,
+    records,
     types::{Entry, LogId, Vote},
 };
 

@@ -8,11 +8,12 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::LogError;
@@ -194,6 +195,6 @@ impl Durable {
     }
 }
 
-fn lock(tail: &Mutex<Tail>) -> std::sync::MutexGuard<'_, Tail> {
-    tail.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(tail: &Mutex<Tail>) -> parking_lot::MutexGuard<'_, Tail> {
+    tail.lock()
 }

@@ -6,7 +6,7 @@
 use std::{
     io::{self, ErrorKind},
     sync::{
-        Arc, Mutex, PoisonError, RwLock,
+        Arc,
         atomic::{AtomicBool, Ordering},
         mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel},
     },
@@ -15,10 +15,12 @@ use std::{
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::{
     Key, LogBackend, LogError, Mark,
+    backend::SharedBackend,
     durable::{Durable, Progress, Tail},
     mark::Marker,
 };
@@ -54,9 +56,6 @@ enum Job {
     Committed,
     Stop,
 }
-
-/// The storage engine. `None` after the log was closed.
-pub(super) type SharedBackend = Arc<RwLock<Option<Box<dyn LogBackend>>>>;
 
 /// The newest committed index and its encoded form. Older values are overwritten, because only the newest counts.
 type Committed = Arc<Mutex<Option<(u64, Vec<u8>)>>>;
@@ -141,10 +140,7 @@ impl Writer {
 
     /// Sets the committed index. It is written after its record is on the device, and is not synced.
     pub(super) fn committed(&self, index: u64, record: Vec<u8>) -> Result<(), LogError> {
-        *self
-            .committed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner) = Some((index, record));
+        *self.committed.lock() = Some((index, record));
         self.send(Job::Committed)
     }
 
@@ -161,8 +157,8 @@ impl Writer {
     }
 
     /// Returns the records that were appended and cannot be read from the engine yet.
-    pub(super) fn lock_tail(&self) -> std::sync::MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(super) fn lock_tail(&self) -> parking_lot::MutexGuard<'_, Tail> {
+        self.tail.lock()
     }
 
     fn send(&self, job: Job) -> Result<(), LogError> {
@@ -299,11 +295,7 @@ impl Thread {
     /// without its record.
     fn write_committed(&mut self) {
         let end = self.progress.end();
-        let waiting = self
-            .committed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take_if(|(index, _)| *index < end);
+        let waiting = self.committed.lock().take_if(|(index, _)| *index < end);
         if let Some((_, record)) = waiting {
             match self.guarded(|_, backend| backend.put(Key::Committed, &record)) {
                 Ok(()) => self.dirty = true,
@@ -338,7 +330,6 @@ impl Thread {
                 });
                 self.tail
                     .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
                     .stored(appended.flatten().map(|(index, _)| *index));
                 self.dirty = false;
                 self.progress.reached(end);
@@ -372,7 +363,7 @@ impl Thread {
         let bytes: usize = appended.flatten().map(|(_, record)| record.len()).sum();
         let mut told = false;
         while bytes > 0 && self.poison.is_none() {
-            let guard = self.backend.read().unwrap_or_else(PoisonError::into_inner);
+            let guard = self.backend.read();
             if guard.as_deref().ok_or(LogError::Closed)?.has_room(bytes)? {
                 break;
             }
@@ -469,7 +460,7 @@ impl Thread {
             return Err(LogError::Poisoned(reason.clone()));
         }
         let shared = Arc::clone(&self.backend);
-        let guard = shared.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = shared.read();
         let backend = guard.as_deref().ok_or(LogError::Closed)?;
         let result = work(self, backend);
         if let Err(error) = &result {

@@ -6,15 +6,14 @@
 //! that the log does not wait for it. There are two exceptions. A new vote waits for its mark, because a vote that is
 //! forgotten could be given twice. Truncating the log waits until the mark no longer names the removed records.
 
-use std::{
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
-    thread::JoinHandle,
-    time::Duration,
-};
+use std::{sync::Arc, thread::JoinHandle, time::Duration};
 
-use super::{LogBackend, LogError, io::SharedBackend};
+use domain::codec;
+use parking_lot::{Condvar, Mutex};
+
+use super::{LogBackend, LogError, backend::SharedBackend};
 use crate::{
-    codec, records,
+    records,
     types::{LogId, Vote},
 };
 
@@ -162,20 +161,20 @@ impl Marker {
 
     /// Reports that the log has reached `mark` on the device. The thread writes the mark soon.
     pub(super) fn reached(&self, mark: Mark) {
-        lock(&self.shared.state).next = Some(mark);
+        self.shared.state.lock().next = Some(mark);
         self.shared.changed.notify_one();
     }
 
     /// Writes `mark` at once. Returns when it is on the device.
     pub(super) fn mark(&self, backend: &dyn LogBackend, mark: Mark) -> Result<(), LogError> {
-        let _writing = lock(&self.shared.writing);
-        lock(&self.shared.state).next = None;
+        let _writing = self.shared.writing.lock();
+        self.shared.state.lock().next = None;
         mark.write(backend)
     }
 
     /// Returns an error if a mark could not be written.
     pub(super) fn check(&self) -> Result<(), LogError> {
-        match &lock(&self.shared.state).failed {
+        match &self.shared.state.lock().failed {
             Some(reason) => Err(LogError::Poisoned(reason.clone())),
             None => Ok(()),
         }
@@ -184,7 +183,7 @@ impl Marker {
 
 impl Drop for Marker {
     fn drop(&mut self) {
-        lock(&self.shared.state).stop = true;
+        self.shared.state.lock().stop = true;
         self.shared.changed.notify_one();
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
@@ -198,8 +197,8 @@ impl Shared {
     fn run(&self, backend: &SharedBackend) {
         loop {
             let idle = |state: &mut State| state.next.is_none() && !state.stop;
-            let state = self.changed.wait_while(lock(&self.state), idle);
-            let state = state.unwrap_or_else(PoisonError::into_inner);
+            let mut state = self.state.lock();
+            self.changed.wait_while(&mut state, idle);
             if state.next.is_none() {
                 return;
             }
@@ -207,27 +206,21 @@ impl Shared {
             if let Err(error) = self.write(backend) {
                 let reason = error.chain();
                 tracing::error!(error = reason, "the log's mark cannot be written");
-                lock(&self.state).failed = Some(reason);
+                self.state.lock().failed = Some(reason);
                 return;
             }
             let running = |state: &mut State| !state.stop;
-            let rested = self
-                .changed
-                .wait_timeout_while(lock(&self.state), REST, running);
-            drop(rested.unwrap_or_else(PoisonError::into_inner));
+            self.changed
+                .wait_while_for(&mut self.state.lock(), running, REST);
         }
     }
 
     fn write(&self, backend: &SharedBackend) -> Result<(), LogError> {
-        let _writing = lock(&self.writing);
-        let Some(mark) = lock(&self.state).next.take() else {
+        let _writing = self.writing.lock();
+        let Some(mark) = self.state.lock().next.take() else {
             return Ok(());
         };
-        let guard = backend.read().unwrap_or_else(PoisonError::into_inner);
+        let guard = backend.read();
         mark.write(guard.as_deref().ok_or(LogError::Closed)?)
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

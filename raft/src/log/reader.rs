@@ -4,7 +4,7 @@ use std::{
     fmt::Debug,
     ops::{Bound, Range, RangeBounds},
     sync::{
-        Arc, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
 };
@@ -12,11 +12,7 @@ use std::{
 use bytes::Bytes;
 use openraft::{AnyError, OptionalSend, RaftLogReader, StorageIOError};
 
-use super::{
-    LogError, contents,
-    durable::View,
-    io::{SharedBackend, Writer},
-};
+use super::{LogError, backend::SharedBackend, contents, durable::View, io::Writer};
 use crate::types::{Entry, StorageError, TypeConfig};
 
 /// Largest size in bytes of the entries sent to another member at once. A single larger entry is still sent.
@@ -88,11 +84,7 @@ impl LogReader {
         let mut view = self.0.writer.lock_tail().view(range);
         let Range { start, end } = view.range;
         let unstored = std::mem::take(&mut view.unstored);
-        let guard = self
-            .0
-            .backend
-            .read()
-            .unwrap_or_else(PoisonError::into_inner);
+        let guard = self.0.backend.read();
         let backend = guard.as_deref().ok_or(LogError::Closed)?;
         let stored = unstored.first().map_or(end, |(index, _)| *index);
         let mut records = match start < stored {

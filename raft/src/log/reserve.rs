@@ -5,13 +5,9 @@
 //! On copy-on-write file systems (btrfs, ZFS), reserved space is not guaranteed. If a file system cannot reserve space,
 //! free space is checked instead.
 
-use std::{
-    fs::File,
-    io,
-    os::unix::fs::MetadataExt as _,
-    sync::{Mutex, PoisonError},
-};
+use std::{fs::File, io, os::unix::fs::MetadataExt as _};
 
+use parking_lot::Mutex;
 use rustix::{
     fs::{FallocateFlags, fallocate, fstatvfs},
     io::Errno,
@@ -44,7 +40,7 @@ impl Reserve {
     /// Renews the reserve if possible. Returns true if there is space for `bytes` more bytes of records.
     pub fn has_room(&self, file: &File, bytes: usize) -> io::Result<bool> {
         let needed = LEAST + AMPLIFICATION * bytes as u64;
-        let mut owned = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owned = self.0.lock();
         let (end, space) = measure(file)?;
         if space < owned.space {
             owned.until = end;

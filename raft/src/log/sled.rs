@@ -13,12 +13,12 @@ use std::{
     ops::Range,
     panic::{AssertUnwindSafe, catch_unwind},
     path::Path,
-    sync::{Mutex, PoisonError},
     thread,
     time::{Duration, Instant},
 };
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use rustix::thread::{current_timer_slack, set_current_timer_slack};
 
 use super::{
@@ -199,14 +199,14 @@ impl LogBackend for SledBackend {
     }
 
     fn mark(&self, value: &[u8]) -> Result<(), LogError> {
-        let mut mark = self.mark.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut mark = self.mark.lock();
         mark.0.write(value).map_err(|e| LogError::io("marked", e))?;
         mark.1 = value.to_vec();
         Ok(())
     }
 
     fn marked(&self) -> Result<Vec<u8>, LogError> {
-        let mark = self.mark.lock().unwrap_or_else(PoisonError::into_inner);
+        let mark = self.mark.lock();
         Ok(mark.1.clone())
     }
 }

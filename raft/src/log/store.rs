@@ -1,28 +1,26 @@
 //! Implements openraft's log storage. Opening the log reads and checks every record; later reads check the records that
 //! they return.
 
-use std::{
-    fmt::Debug,
-    ops::RangeBounds,
-    sync::{Arc, PoisonError, RwLock},
-    thread::JoinHandle,
-};
+use std::{fmt::Debug, ops::RangeBounds, sync::Arc, thread::JoinHandle};
 
 use bytes::Bytes;
+use domain::codec;
 use openraft::{
     AnyError, LogState, OptionalSend, RaftLogReader, StorageIOError,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::RwLock;
 
 use super::{
     Contents, Durable, Identity, Key, LogBackend, LogError, LogReader, Mark,
+    backend::SharedBackend,
     contents::framed,
     frame,
-    io::{SharedBackend, Write, Writer},
+    io::{Write, Writer},
     reader::read_failed,
 };
 use crate::{
-    codec, records,
+    records,
     types::{Entry, LogId, StorageError, TypeConfig, Vote},
 };
 
@@ -127,10 +125,7 @@ impl Drop for LogGuard {
         {
             tracing::error!("the log's thread panicked");
         }
-        self.backend
-            .write()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
+        self.backend.write().take();
     }
 }
 

@@ -7,22 +7,22 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use domain::codec;
 use futures::FutureExt as _;
 use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader as _, storage::RaftLogStorage as _};
 use tempfile::TempDir;
 
+use self::disk::{Disk, Faulty, Mood};
 use super::{
     Identity, Key, LogBackend, LogError, LogGuard, LogStore, Mark, frame, sled::SledBackend, store,
 };
 use crate::{
-    codec, records,
+    records,
     types::{Batch, Entry, LogId, StorageError, Vote},
 };
 
 #[path = "../../tests/consensus/support/disk.rs"]
 mod disk;
-
-use disk::{Disk, Faulty, Mood};
 
 fn identity() -> Identity {
     Identity {

@@ -16,14 +16,14 @@ use std::{
 use futures::future::join_all;
 use openraft::{EntryPayload, RaftLogReader as _};
 use raft::log::{Identity, LogError, LogStore, sled::SledBackend};
+use tempfile::TempDir;
+use tokio::time::Instant;
 
 use crate::support::{
     app::Ask,
     cluster::{Cluster, PATIENCE, within},
     device::{Device, Luck, TOLD, random},
 };
-use tempfile::TempDir;
-use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(240);
 const MEMBERS: u64 = 3;
@@ -111,7 +111,7 @@ async fn texts_of(folder: &Path, id: u64) -> Result<Vec<String>, LogError> {
             continue;
         };
         for proposal in &batch.0 {
-            if let Ok(Ask::Text(_, text)) = raft::codec::decode(proposal, 1 << 24) {
+            if let Ok(Ask::Text(_, text)) = domain::codec::decode(proposal, 1 << 24) {
                 texts.push(text.split(' ').next().unwrap().to_owned());
             }
         }

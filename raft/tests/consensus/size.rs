@@ -2,11 +2,9 @@
 
 use std::{fs, io, os::unix::fs::MetadataExt as _, path::Path, sync::Arc, time::Duration};
 
+use domain::{Actor, ClusterId, Command, Found, LabelNode, Labels, Proposal};
 use futures::future::join_all;
-use raft::{
-    node::{self, DialError, Dialer, Handle},
-    state::{Actor, ClusterId, Command, Found, LabelNode, Labels, Proposal},
-};
+use raft::node::{self, DialError, Dialer, Handle};
 use tempfile::TempDir;
 use tokio::time::Instant;
 use tonic::transport::Channel;

@@ -2,16 +2,14 @@
 //! when they are encoded and decoded again. A record with an additional byte must be refused. Decoding must use a
 //! limited amount of memory.
 
+use domain::{self, State, codec, version::NEWEST};
 use raft::{
-    codec,
     consensus::wire::{
         Append, AppendReply, AskVote, ProposeReply, SnapshotHeader, SnapshotReply, VoteReply,
     },
     log::frame,
     records::{Entry, LogId, SnapshotMeta, Vote},
-    state::{self, State},
     types,
-    version::NEWEST,
 };
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -124,7 +122,7 @@ fn proposals(input: &mut Input<'_>, version: u32) {
         let written = codec::encode_proposal(&proposal, version);
         assert!(codec::decode_proposal(&written).is_ok_and(|again| again == proposal));
         let before = state.clone();
-        if state::apply(&mut state, &proposal).is_err() {
+        if domain::apply(&mut state, &proposal).is_err() {
             state.requests = before.requests.clone();
             assert!(
                 state == before,

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, ffi::OsString, fmt::Write as _};
 
-use program::config;
+use cli::config;
 
 use crate::input::Input;
 

@@ -4,10 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use qemu::{
-    stream::{Block, Pages, assemble},
-    sys::PAGE,
-};
+use os::PAGE;
+use qemu::stream::{Block, Pages, assemble};
 
 use crate::input::Input;
 

@@ -9,7 +9,8 @@ use std::{
 };
 
 use anyhow::Context as _;
-use qemu::{failpoint, layout::write_whole};
+use os::failpoint;
+use qemu::layout::write_whole;
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -115,7 +116,10 @@ impl Agent {
             .args(waiting_processes)
             .args(timeouts.flatten())
             .args(rate.into_iter().flatten())
-            .env("RUST_LOG", "info,openraft=off,agent=debug,qemu=debug")
+            .env(
+                "RUST_LOG",
+                "info,openraft=off,agent=debug,qemu=debug,os=debug",
+            )
             .env(failpoint::VARIABLE, self.failpoint())
             .envs(self.variables.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())

@@ -17,8 +17,8 @@ use harness::{
     fpagent::{self, Answer},
     secrecy, wait_for,
 };
+use os::failpoint::KILL;
 use proto::peer::{RenewLeaseRequest, peer_service_client::PeerServiceClient};
-use qemu::failpoint::KILL;
 use serde_json::Value;
 use tonic::{
     Code,

@@ -21,7 +21,7 @@ use harness::{
     requests::Request,
     wait_for,
 };
-use qemu::failpoint::{KILL, STOP};
+use os::failpoint::{KILL, STOP};
 use rustix::process::Signal;
 use serde_json::Value;
 

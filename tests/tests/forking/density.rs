@@ -10,7 +10,7 @@ use harness::{
     lineage::fork,
     wait_for,
 };
-use qemu::ksm::Ksm;
+use os::ksm::Ksm;
 use serde_json::Value;
 
 /// Starts one agent with `options` and a guest `parent`. `words` are added to the guest's kernel command line.

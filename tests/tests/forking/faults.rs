@@ -11,7 +11,7 @@ use harness::{
     soundness::{Acknowledged, Ground, goes_on, items, listed_well, settled, usable},
     wait_for,
 };
-use qemu::failpoint::{END, FULL, STOP};
+use os::failpoint::{END, FULL, STOP};
 use rustix::process::Signal;
 use serde_json::Value;
 

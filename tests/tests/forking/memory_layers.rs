@@ -71,7 +71,7 @@ fn a_snapshot_outlives_its_vm_and_the_agent_before_it_is_on_disk() -> anyhow::Re
     let agent = cluster.node_mut(1);
     agent.set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
     agent.restart_with(&[])?;
-    agent.arm("secure.base-copied", qemu::failpoint::FULL)?;
+    agent.arm("secure.base-copied", os::failpoint::FULL)?;
     agent
         .fp(&["snapshot", "create", "parent", "kept"])?
         .success()?;

@@ -13,7 +13,7 @@ use harness::{
     requests::Request,
     wait_for,
 };
-use qemu::failpoint::KILL;
+use os::failpoint::KILL;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use qemu::disk::format::Compression;
+use os::compression::Compression;
 
 use super::{documents::Descriptor, errors::ImageError};
 use crate::{

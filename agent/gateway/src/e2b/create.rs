@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use domain::{Actor, ImageId, Millis, Network, Snapshot, State, names};
 use guest::sandbox::{Pairs, What};
 use hyper::StatusCode;
 use proto::v1::{
     self, CreateVmRequest, ForkRequest, ForkedVm, set_serving_request::Change,
     vm_service_client::VmServiceClient,
 };
-use raft::state::{Actor, ImageId, Millis, Network, Snapshot, State, names};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tonic::Status;

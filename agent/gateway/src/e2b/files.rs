@@ -3,12 +3,12 @@
 use std::{io, pin::pin};
 
 use bytes::Bytes;
+use domain::VmId;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
 use guest::sandbox::{Pairs, What};
 use hyper::{StatusCode, header};
 use multer::Multipart;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use raft::state::VmId;
 use serde_json::Value;
 use tokio_util::io::ReaderStream;
 use tonic::Status;

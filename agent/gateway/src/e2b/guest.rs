@@ -3,9 +3,9 @@
 use std::{io, pin::pin};
 
 use bytes::{Bytes, BytesMut};
+use domain::VmId;
 use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use guest::sandbox::{self, Failure, Frame, Kind, What};
-use raft::state::VmId;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tokio_util::codec::{Decoder, Encoder, Framed};

@@ -1,5 +1,6 @@
 //! Pauses, resumes and ends sandboxes.
 
+use domain::{Power, VmId, VmSpec};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
@@ -7,7 +8,6 @@ use proto::v1::{
     gateway_service_client::GatewayServiceClient, set_serving_request::Change,
     vm_service_client::VmServiceClient,
 };
-use raft::state::{Power, VmId, VmSpec};
 use serde::Deserialize;
 use tonic::Status;
 

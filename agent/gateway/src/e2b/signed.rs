@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use domain::{CertificateId, State, VmId};
 use hyper::Method;
-use raft::state::{CertificateId, State, VmId};
 use tokio::{sync::Semaphore, task::spawn_blocking};
 use tonic::Status;
 

@@ -1,12 +1,12 @@
 //! Snapshots of sandboxes. Their name is their id for E2B's clients.
 
+use domain::names;
 use hyper::StatusCode;
 use proto::v1::{
     CreateSnapshotRequest, DeleteSnapshotRequest, Keep, SetKeepRequest, TagSnapshotRequest,
     keep::HowLong, lease_service_client::LeaseServiceClient, set_keep_request::Object,
     snapshot_service_client::SnapshotServiceClient,
 };
-use raft::state::names;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::{Code, Status};

@@ -3,8 +3,8 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use domain::{Millis, Network, State};
 use prost_types::Timestamp;
-use raft::state::{Millis, Network, State};
 use serde_json::{Value, json};
 use tonic::Status;
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft::state::{Actor, State, Vm, names};
+use domain::{Actor, State, Vm, names};
 use tonic::Status;
 
 use super::Address;

@@ -1,11 +1,8 @@
 //! Connections to the ports of guests. They are reused for a moment, because a new one costs a round trip to the guest.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
+use domain::{CertificateId, Vm, VmId};
 use http_body_util::{Either, Empty};
 use hyper::{
     Response,
@@ -13,7 +10,7 @@ use hyper::{
     client::conn::http1,
 };
 use hyper_util::rt::TokioIo;
-use raft::state::{CertificateId, Vm, VmId};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout},
@@ -146,7 +143,7 @@ impl Pool {
     }
 
     fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

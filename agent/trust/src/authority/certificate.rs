@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use raft::state::Millis;
+use domain::Millis;
 use rustls::pki_types::{CertificateDer, pem::PemObject as _};
 use sha2::{Digest as _, Sha256};
 use x509_parser::certificate::X509Certificate;

@@ -1,6 +1,6 @@
 //! Whom a certificate belongs to: a node or a user of a cluster.
 
-use raft::state::{CertificateId, Millis, Role};
+use domain::{CertificateId, Millis, Role};
 use rcgen::{DistinguishedName, DnType};
 use rustls::pki_types::CertificateDer;
 use ulid::Ulid;

@@ -3,7 +3,7 @@
 
 use std::{fs, io};
 
-use qemu::failpoint;
+use os::failpoint;
 
 use super::{CERTS, DataDir, prepare::remove_all};
 use crate::{TrustError, authority::Authority, files, replacement::Known};

@@ -1,8 +1,9 @@
 //! The certificate that a node shows as a server and as a client, and the authorities that it trusts. Both can change
 //! while the node runs.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::{
     SignatureScheme,
     client::ResolvesClientCert,
@@ -45,7 +46,7 @@ impl OwnCertificate {
     /// Replaces the certificate with another one of the same authority. Open connections are not affected.
     pub fn set(&self, credentials: &Credentials) -> Result<(), TrustError> {
         let authority = self.authority.read();
-        let authority = authority.unwrap_or_else(PoisonError::into_inner).clone();
+        let authority = authority.clone();
         self.set_under(credentials, authority)
     }
 
@@ -56,17 +57,13 @@ impl OwnCertificate {
         authority: CertificateDer<'static>,
     ) -> Result<(), TrustError> {
         let shown = certified(credentials, &authority, self.trusted.known().as_ref())?;
-        *self
-            .authority
-            .write()
-            .unwrap_or_else(PoisonError::into_inner) = authority;
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = shown;
+        *self.authority.write() = authority;
+        *self.now.write() = shown;
         Ok(())
     }
 
     fn now(&self) -> Arc<CertifiedKey> {
-        // A poisoned lock is harmless: the value is only replaced as a whole.
-        Arc::clone(&self.now.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.now.read())
     }
 }
 

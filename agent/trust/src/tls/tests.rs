@@ -5,12 +5,10 @@ mod join_tokens;
 mod replacement;
 mod unix_socket;
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use futures::StreamExt as _;
+use parking_lot::Mutex;
 use rustls::{
     ClientConfig,
     time_provider::{DefaultTimeProvider, TimeProvider},
@@ -38,7 +36,7 @@ struct Tokens(Mutex<BTreeSet<[u8; 32]>>);
 
 impl TokenLookup for Tokens {
     fn is_valid(&self, key_hash: &[u8; 32]) -> bool {
-        self.0.lock().unwrap().contains(key_hash)
+        self.0.lock().contains(key_hash)
     }
 }
 

@@ -1,11 +1,9 @@
 //! The authorities that a node trusts: its own, and both the old and the new one during a replacement. They can change
 //! while the node runs. The TLS server and the TLS client of a node both use this module.
 
-use std::{
-    fmt,
-    sync::{Arc, PoisonError, RwLock},
-};
+use std::{fmt, sync::Arc};
 
+use parking_lot::RwLock;
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
     client::{
@@ -101,13 +99,12 @@ impl Trusted {
     /// Updates the trusted authorities after a change of the replacement.
     pub fn set(&self, own: &CertificateDer<'_>, known: Known) -> Result<(), TrustError> {
         let anchors = Arc::new(Anchors::new(own, Some(known))?);
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = anchors;
+        *self.0.write() = anchors;
         Ok(())
     }
 
     fn now(&self) -> Arc<Anchors> {
-        // A poisoned lock is harmless: the value is only replaced as a whole.
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.read())
     }
 
     /// Returns the known replacement.

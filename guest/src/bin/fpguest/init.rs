@@ -15,19 +15,17 @@ mod start;
 mod sys;
 mod system;
 
-use std::ffi::OsString;
-use std::path::Path;
-use std::process::ExitCode;
-use std::time::Instant;
+use std::{ffi::OsString, path::Path, process::ExitCode, time::Instant};
 
-use rustix::process::{WaitOptions, WaitStatus, wait};
 use rustix::system::{RebootCommand, reboot};
 
-use container::Container;
-use plan::{Next, Plan};
-use sys::Signals;
-use system::System;
-
+use self::{
+    container::Container,
+    end::reap,
+    plan::{Next, Plan},
+    sys::Signals,
+    system::System,
+};
 use crate::agent;
 
 /// Returns whether the program was started as the first process: under the name `init`, or as
@@ -94,19 +92,6 @@ pub fn run() -> ExitCode {
         }
     };
     end::machine(ending, container, plan.shell(), &signals)
-}
-
-/// Reaps all processes that have ended, including orphans, and passes each to `ended`. Returns
-/// whether any child process is left.
-fn reap(mut ended: impl FnMut(plan::Process, WaitStatus)) -> bool {
-    loop {
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some((process, status))) => ended(process, status),
-            Ok(None) => return true,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(_) => return false,
-        }
-    }
 }
 
 #[cfg(test)]

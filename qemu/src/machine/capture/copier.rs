@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use super::{CaptureError, Prepared, memory, write};
+use super::{CaptureError, memory, prepared::Prepared, write};
 use crate::{
     memory::{Changes, Memory},
     page_set::{PageSet, page_count},

@@ -3,10 +3,11 @@
 
 use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
+use os::{PAGE, failpoint};
+
 use super::plan::{self, ALLOWANCE};
 use crate::{
     bases::Bases,
-    failpoint,
     layout::{Layout, share},
     memory::{Changes, Memory},
     memory_map::MemoryMap,
@@ -15,7 +16,6 @@ use crate::{
     preload::BLOCK_PAGES,
     sparse::{self, CHUNK_PAGES},
     stream::Pages,
-    sys::PAGE,
 };
 
 /// Changed pages up to this number stay in the stream: 4 MiB. The next capture stores them again.

@@ -12,37 +12,32 @@ mod errors;
 mod pause;
 mod plan;
 mod prepare;
+pub(super) mod prepared;
 mod report;
 mod seal;
 mod snapshot;
+mod tasks;
 mod together;
 
-use std::{
-    io,
-    ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
-use tokio::{
-    task::spawn_blocking,
-    time::{Instant, sleep},
-};
+use os::failpoint;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
 
 use self::{
     copier::Copier,
-    draft::Draft,
     errors::{memory, write},
-    seal::Seal,
+    prepared::Prepared,
+    tasks::{blocking, lock},
     together::Stage,
 };
+use super::{Machine, MachineError};
 use crate::{
     checksum::Checksum,
-    failpoint,
     hardware::Hardware,
     layout::remove_if_there,
-    machine::{Machine, MachineError, system},
-    memory::{Changes, Memory},
+    memory::Memory,
     names::{BaseName, LayerName, StreamName},
 };
 
@@ -68,20 +63,6 @@ pub enum Mode {
     Paused,
     /// Copies memory while the guest runs. Fails if writes are not tracked.
     Live,
-}
-
-/// Work done in advance for one capture.
-#[derive(Debug)]
-pub struct Prepared {
-    stream: StreamName,
-    draft: Draft,
-    /// Set if the guest's shared memory is the snapshot's memory, so that nothing is copied.
-    seal: Option<Seal>,
-    /// Changes while the guest ran that were not read yet, although later scans do not return them.
-    unread: Changes,
-    /// Pages that were read during the pause and not compared with the files yet.
-    unsifted: Vec<Range<u32>>,
-    report: Report,
 }
 
 /// The expected result of a capture. Forks may be started with it before the capture. Afterwards it must be compared
@@ -300,20 +281,4 @@ async fn wait_for_others(with: Option<&Ticket>, stage: Stage) -> Result<(), Capt
         Some(ticket) => ticket.come_to(stage).await,
         None => Ok(()),
     }
-}
-
-fn lock(memory: &Mutex<Memory>) -> MutexGuard<'_, Memory> {
-    // A panic while the lock was held can only leave `delta` too large.
-    memory.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Runs blocking work on a separate thread.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, CaptureError> + Send + 'static,
-) -> Result<T, CaptureError> {
-    spawn_blocking(work).await.unwrap_or_else(|panic| {
-        Err(CaptureError::Machine(system(
-            "the capture's thread panicked",
-        )(io::Error::other(panic))))
-    })
 }

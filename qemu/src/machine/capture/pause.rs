@@ -3,11 +3,16 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use os::failpoint;
 use tokio::{sync::oneshot, time::Instant};
 
-use super::{CaptureError, Prepared, Step, blocking, lock, memory};
+use super::{
+    CaptureError, Step, memory,
+    prepared::Prepared,
+    tasks::{blocking, lock},
+};
 use crate::{
-    disk, failpoint,
+    disk,
     machine::{Machine, MachineError},
     names::LayerName,
     qmp::{BlockdevSnapshot, Event, SaveDevicesState, Stop},

@@ -4,18 +4,23 @@
 use std::{
     fs::File,
     io,
-    sync::{Arc, Mutex, atomic::Ordering},
+    sync::{Arc, atomic::Ordering},
 };
 
+use os::failpoint;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
-    CaptureError, Expected, Mode, Prepared, Report, Seal, Step, blocking,
+    CaptureError, Expected, Mode, Report, Step,
     draft::{Draft, Target},
-    lock, memory,
+    memory,
+    prepared::Prepared,
+    seal::Seal,
+    tasks::{blocking, lock},
 };
 use crate::{
-    disk, failpoint,
+    disk,
     hardware::Device,
     machine::{Machine, MachineError, system},
     memory::{Changes, Memory, Tracking},

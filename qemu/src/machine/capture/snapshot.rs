@@ -7,22 +7,28 @@ use std::{
     sync::Arc,
 };
 
+use os::{failpoint, untrusted};
 use tokio::time::Instant;
 
 use super::{
-    CaptureError, Captured, Prepared, blocking, draft::Draft, lock, memory, pause::Moment,
-    report::explain, write,
+    CaptureError, Captured,
+    draft::Draft,
+    memory,
+    pause::Moment,
+    prepared::Prepared,
+    report::explain,
+    tasks::{blocking, lock},
+    write,
 };
 use crate::{
     checksum::{self, Checksum},
-    failpoint,
     layout::share,
     machine::{Machine, MachineError},
     memory::Delta,
     names::BaseName,
     page_set::page_count,
     sparse::{self, allocated_bytes},
-    stream, untrusted,
+    stream,
 };
 
 /// Upper limit for the size of the device state, bytes. Typical are a few hundred KiB.

@@ -10,31 +10,30 @@
 
 mod nodes;
 mod plan;
+pub(super) mod progress;
 mod recovery;
 
 use std::{
-    collections::BTreeSet,
     fs::{self, File},
     io,
     ops::Range,
 };
 
-use tokio::sync::OwnedSemaphorePermit;
+use os::failpoint;
 
-pub use self::plan::plan_merge;
-pub use super::events::Happened;
+use self::progress::{Phase, job_id, replaced};
+use super::{Machine, MachineError, in_thread, system};
 use crate::{
-    disk, failpoint,
-    machine::{Machine, MachineError, in_thread, system},
+    disk,
     names::{LayerName, StreamName},
-    qmp::{
-        BlockStream, BlockdevAdd, Event, Job, JobDismiss, JobFinalize, JobStatus, QmpError,
-        QueryJobs,
-    },
+    qmp::{BlockStream, BlockdevAdd, Job, JobDismiss, JobFinalize, JobStatus, QmpError, QueryJobs},
     record::{Merge, Stage},
     sparse::allocated_bytes,
     spec::backed_node,
 };
+
+pub use self::plan::plan_merge;
+pub use super::events::Happened;
 
 /// Maximum number of frozen layers of a machine that was captured itself. Its forks have one more.
 pub const OWN_LIMIT: usize = 4;
@@ -43,67 +42,6 @@ pub const OWN_LIMIT: usize = 4;
 pub const INHERITED_LIMIT: usize = 6;
 /// Speed limit of a merge, bytes per second. It keeps the load on other guests low.
 const SPEED: u64 = 64 << 20;
-
-/// State of a machine's merges.
-#[derive(Debug, Default)]
-pub(crate) struct Merging {
-    phase: Phase,
-    /// Held while a job runs, because only one machine of a node merges at a time.
-    turn: Option<OwnedSemaphorePermit>,
-    /// Whether a capture has added a layer to the chain, so that this machine itself makes the chain longer.
-    captured: bool,
-    /// The chain whose merge failed. The next attempt waits until the chain has changed.
-    failed: Vec<LayerName>,
-    /// Captures whose snapshots are not in the replicated state yet.
-    pinned: BTreeSet<StreamName>,
-    /// Layers that were merged but may belong to such snapshots.
-    replaced: Vec<(BTreeSet<StreamName>, Vec<LayerName>)>,
-}
-
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-enum Phase {
-    #[default]
-    Idle,
-    /// Waits for its turn.
-    Waiting,
-    /// The job is running.
-    Running,
-    /// The job has copied all data, or has failed.
-    Copied,
-}
-
-impl Merging {
-    /// Processes a QMP event. `merge` is the current merge.
-    pub(crate) fn note(&mut self, event: &Event, merge: Option<&Merge>) {
-        if let (Event::JobStatusChange { id, status }, Some(merge)) = (event, merge)
-            && *status != JobStatus::Other
-            && *id == job_id(&merge.into)
-        {
-            self.phase = Phase::Copied;
-        }
-    }
-
-    /// Returns whether a merge waits for its turn.
-    pub(super) fn is_waiting(&self) -> bool {
-        self.phase == Phase::Waiting
-    }
-
-    /// Returns whether a job has finished copying, so that the chain can be changed.
-    pub(super) fn is_copied(&self) -> bool {
-        self.phase == Phase::Copied
-    }
-
-    /// Lets the waiting merge begin with the next call of [`Machine::go_on_merging`].
-    pub(super) fn take_turn(&mut self, turn: Option<OwnedSemaphorePermit>) {
-        self.turn = turn;
-    }
-
-    /// Records a finished capture. `layer_moved` says whether it added a layer to the chain.
-    pub(crate) fn captured(&mut self, stream: &StreamName, layer_moved: bool) {
-        self.captured |= layer_moved;
-        self.pinned.insert(stream.clone());
-    }
-}
 
 impl Machine {
     /// Requests a merge if the chain is too long, unless merging the same chain has failed. Returns quickly.
@@ -355,16 +293,6 @@ impl Machine {
         }
         Ok(())
     }
-}
-
-/// Returns all layers that were merged but may belong to snapshots that are not in the replicated state yet.
-fn replaced(all: &[(BTreeSet<StreamName>, Vec<LayerName>)]) -> Vec<LayerName> {
-    all.iter().flat_map(|(_, layers)| layers).cloned().collect()
-}
-
-/// Returns the id of the job that creates a layer.
-fn job_id(into: &LayerName) -> String {
-    format!("merge-{into}")
 }
 
 /// Returns the position of the adjacent layers `run` in the chain.

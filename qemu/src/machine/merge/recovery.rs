@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, fs, io};
 
-use super::{Phase, job_id, position};
+use super::{
+    position,
+    progress::{Phase, job_id},
+};
 use crate::{
     disk,
     machine::{Machine, MachineError},

@@ -8,20 +8,19 @@ pub mod records;
 
 use std::{
     fs,
-    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock, RwLock, atomic::Ordering},
+    sync::{Arc, LazyLock, atomic::Ordering},
     time::Duration,
 };
 
 use anyhow::Context as _;
+use os::cgroups::{Groups, Limits, NoGroups};
 use qemu::{
     TRACKING_LIBRARY,
     bases::Bases,
     checksum::{CheckedStream, StreamRef},
     console::{ReadyLine, Wire},
     disk::Overlays,
-    groups::{Groups, Limits, NoGroups},
     hardware::{Accelerator, Device, Hardware, MachineType},
     kvm,
     layout::Layout,
@@ -168,7 +167,7 @@ impl Host {
             groups: Groups::none(NoGroups::NotMounted),
             priorities: Arc::default(),
             host_boot: host_boot(Path::new(HOST_BOOT))?,
-            naming: RwLock::new(()),
+            naming: Default::default(),
         };
         let counter = match *ACCELERATOR {
             Accelerator::Kvm => None,

@@ -29,14 +29,14 @@ pub enum Ask {
 
 impl Ask {
     pub fn bytes(&self) -> Vec<u8> {
-        raft::codec::encode(self)
+        domain::codec::encode(self)
     }
 }
 
 #[derive(Default)]
 pub struct TextApp(Arc<Texts>);
 
-fn failed(error: raft::codec::CodecError) -> AppError {
+fn failed(error: domain::codec::CodecError) -> AppError {
     AppError(Box::new(error))
 }
 
@@ -44,11 +44,11 @@ impl App for TextApp {
     type View = Arc<Texts>;
 
     fn is_readable(proposal: &[u8]) -> bool {
-        raft::codec::decode::<Ask>(proposal, 1 << 24).is_ok()
+        domain::codec::decode::<Ask>(proposal, 1 << 24).is_ok()
     }
 
     fn apply(&mut self, proposal: &[u8]) -> Result<Vec<u8>, AppError> {
-        let ask: Ask = raft::codec::decode(proposal, 1 << 24).map_err(failed)?;
+        let ask: Ask = domain::codec::decode(proposal, 1 << 24).map_err(failed)?;
         let texts = Arc::make_mut(&mut self.0);
         let place = match ask {
             Ask::Poison => return Err(AppError("it is poisoned".into())),
@@ -72,11 +72,11 @@ impl App for TextApp {
     }
 
     fn snapshot(view: &Arc<Texts>) -> Vec<u8> {
-        raft::codec::encode(&**view)
+        domain::codec::encode(&**view)
     }
 
     fn restore(snapshot: &[u8]) -> Result<Self, AppError> {
-        let texts = raft::codec::decode(snapshot, 1 << 30).map_err(failed)?;
+        let texts = domain::codec::decode(snapshot, 1 << 30).map_err(failed)?;
         Ok(Self(Arc::new(texts)))
     }
 

@@ -7,7 +7,7 @@ use harness::{
     soundness::Acknowledged,
     wait_for,
 };
-use qemu::failpoint::KILL;
+use os::failpoint::KILL;
 
 use super::{
     Trigger, failpoints_of,

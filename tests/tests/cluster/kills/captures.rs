@@ -10,7 +10,7 @@ use harness::{
     soundness::Acknowledged,
     wait_for,
 };
-use qemu::failpoint::KILL;
+use os::failpoint::KILL;
 use rustix::process::Signal;
 
 use super::{

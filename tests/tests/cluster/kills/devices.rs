@@ -13,7 +13,7 @@ use harness::{
     requests::Request,
     wait_for,
 };
-use qemu::{failpoint::KILL, sys::spawn::set_nice};
+use os::{failpoint::KILL, sys::spawn::set_nice};
 
 use super::node::{restart_with_failpoints, wait_killed};
 

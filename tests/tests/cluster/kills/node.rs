@@ -10,7 +10,7 @@ use harness::{
     soundness::{Acknowledged, Ground, goes_on, settled, usable},
     wait_for,
 };
-use qemu::failpoint::KILL;
+use os::failpoint::KILL;
 
 /// A node with failpoints, a running guest `parent`, and its snapshot `kept`.
 pub(super) struct Node {

@@ -11,7 +11,7 @@ use harness::{
     soundness::{goes_on, settled},
     wait_for,
 };
-use qemu::failpoint::KILL;
+use os::failpoint::KILL;
 
 use super::{
     Trigger, failpoints_of,

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use raft::state::Role;
+use domain::Role;
 use rustls::ClientConfig;
 use ulid::Ulid;
 

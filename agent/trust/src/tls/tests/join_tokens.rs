@@ -23,13 +23,13 @@ async fn a_token_admits_a_joiner_only_while_it_is_valid() {
         matches!(error, ConnectError::Refused { .. }),
         "unknown: {error:?}"
     );
-    server.tokens.0.lock().unwrap().insert(key_hash);
+    server.tokens.0.lock().insert(key_hash);
     server
         .probe(AGENT_SERVER_NAME, config.clone())
         .await
         .unwrap();
     assert_eq!(server.next_role().await, PeerRole::Joiner { key_hash });
-    server.tokens.0.lock().unwrap().clear();
+    server.tokens.0.lock().clear();
     let error = server.probe(AGENT_SERVER_NAME, config).await.unwrap_err();
     assert!(
         matches!(error, ConnectError::Refused { .. }),
@@ -47,12 +47,7 @@ async fn a_joiner_trusts_only_the_authority_in_its_token() {
     );
     let token =
         JoinToken::generate(Ulid::from_parts(5, 5), other.fingerprint(), &addresses).unwrap();
-    server
-        .tokens
-        .0
-        .lock()
-        .unwrap()
-        .insert(token.key_hash().unwrap());
+    server.tokens.0.lock().insert(token.key_hash().unwrap());
     let error = server
         .probe(AGENT_SERVER_NAME, client::for_joiner(&token).unwrap())
         .await

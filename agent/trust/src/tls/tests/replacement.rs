@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raft::state::{Replacement, ReplacementPhase};
+use domain::{Replacement, ReplacementPhase};
 use rustls::ClientConfig;
 use ulid::Ulid;
 
@@ -47,7 +47,7 @@ async fn both_authorities_are_trusted_during_a_replacement() {
     let ann = user_config(&old, &old.issue_admin("ann").unwrap());
     let token = server.token();
     let key_hash = token.key_hash().unwrap();
-    server.tokens.0.lock().unwrap().insert(key_hash);
+    server.tokens.0.lock().insert(key_hash);
     let joiner = client::for_joiner(&token).unwrap();
     let away = local_node(old.cluster(), old, 2);
     let away = client::for_node(OwnCertificate::new(&away).unwrap(), clock()).unwrap();

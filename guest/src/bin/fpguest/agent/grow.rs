@@ -19,10 +19,9 @@ use fp_guest::channel::{
 use rustix::fs::{StatVfsMountFlags, major, minor, statvfs};
 use tokio::task::spawn_blocking;
 
+use self::partition::{SECTOR, number, unsupported};
 use super::kernel::{resize_btrfs, resize_ext4, resize_xfs};
 
-/// The unit in which the kernel reports the size of a disk, independent of the disk's block size.
-const SECTOR: u64 = 512;
 /// Time limit for the kernel to notice the new size of a disk.
 const SIZE_PATIENCE: Duration = Duration::from_secs(10);
 /// Pause between two checks of a disk's size.
@@ -130,16 +129,6 @@ fn wait_for_size(disk: &Path, bytes: u64) -> io::Result<()> {
         sleep(SIZE_PAUSE);
     }
     Ok(())
-}
-
-/// Reads a numeric attribute of a block device.
-fn number(device: &Path, attribute: &str) -> io::Result<u64> {
-    let text = fs::read_to_string(device.join(attribute))?;
-    text.trim().parse().map_err(io::Error::other)
-}
-
-fn unsupported(why: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::Unsupported, why)
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use tokio::{
     sync::oneshot,
 };
 
-use super::Agent;
+use super::shared::Agent;
 
 /// The path of the socket. Only root has access, because programs can fork and end the VM through
 /// it.
@@ -92,7 +92,7 @@ pub(super) fn listen(agent: &Arc<Agent>) -> io::Result<()> {
                 }
                 Err(error) => {
                     eprintln!("fpguest agent: cannot accept a connection from a program: {error}");
-                    tokio::time::sleep(super::PORT_PAUSE).await;
+                    tokio::time::sleep(super::shared::PORT_PAUSE).await;
                 }
             }
         }

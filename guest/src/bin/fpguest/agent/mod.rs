@@ -18,14 +18,14 @@ mod oom;
 mod port;
 mod sandbox;
 mod settle;
+mod shared;
 mod tcp;
 mod terminal;
 pub mod users;
 
 use std::{
-    collections::BTreeMap,
     fs, io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -41,95 +41,13 @@ use fp_guest::channel::{
     mux::{Broken, Came, Side},
 };
 use prost::Message as _;
-use tokio::{
-    sync::{oneshot, watch},
-    time::sleep,
-};
+use tokio::{sync::oneshot, time::sleep};
 
 use self::{
-    identity::{Root, Tools},
+    identity::Root,
     port::Port,
+    shared::{Agent, PORT_PAUSE},
 };
-
-/// Pause between two attempts to open the port. Its driver may be loaded after the agent has
-/// started.
-const PORT_PAUSE: Duration = Duration::from_millis(200);
-
-/// The state shared by all tasks of the agent.
-#[derive(Debug)]
-struct Agent {
-    root: Root,
-    image: Image,
-    me: Mutex<Me>,
-    /// The current session.
-    link: watch::Sender<Option<Link>>,
-    /// The guest's identity. Subscribers are notified when it changes.
-    identity: watch::Sender<Option<Arc<Identity>>>,
-    /// The programs whose stream the host can continue.
-    calls: exec::Calls,
-    sandbox: sandbox::Service,
-}
-
-/// Properties that are the same in all forks. They are read once, so that answering a greeting
-/// opens no file.
-#[derive(Debug)]
-struct Image {
-    os: String,
-    kernel: String,
-    wants_host_keys: bool,
-}
-
-impl Image {
-    fn of(root: &Root) -> Self {
-        Self {
-            os: os_name(root),
-            kernel: rustix::system::uname()
-                .release()
-                .to_string_lossy()
-                .into_owned(),
-            wants_host_keys: identity::wants_host_keys(root),
-        }
-    }
-}
-
-/// The state of the guest's identity.
-#[derive(Debug, Default)]
-struct Me {
-    /// Open files for applying an identity.
-    tools: Tools,
-    layers: layers::Layers,
-    /// The applied incarnation and its failed steps.
-    became: Option<(String, Vec<Failed>)>,
-    /// Set if the root file system could not grow at boot. Reported with the first identity only.
-    failed_growth: Option<Failed>,
-    /// Whether the follow-up steps of the identity are complete.
-    settled: bool,
-    /// Waiting fork requests of programs, by request id. A child's identity is sent to the program
-    /// that requested the child.
-    forks: BTreeMap<String, oneshot::Sender<Arc<Identity>>>,
-    /// Whether the follow-up steps need SSH host keys.
-    wants_host_keys: bool,
-    /// Passes the host's message to the task that waits to run the follow-up steps.
-    settle: Option<oneshot::Sender<Settle>>,
-}
-
-impl Agent {
-    fn new(root: Root) -> Self {
-        Self {
-            image: Image::of(&root),
-            root,
-            me: Mutex::default(),
-            link: watch::Sender::new(None),
-            identity: watch::Sender::new(None),
-            calls: exec::Calls::default(),
-            sandbox: sandbox::Service::default(),
-        }
-    }
-
-    fn me(&self) -> MutexGuard<'_, Me> {
-        self.me.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// Returns whether the agent should run in this guest.
 pub fn is_wanted() -> bool {
@@ -303,14 +221,6 @@ pub fn skip_follow_up() -> io::Result<()> {
     identity::remembered_incarnation(&root).map_or(Ok(()), |incarnation| {
         identity::remember_settled(&root, &incarnation)
     })
-}
-
-fn os_name(root: &Root) -> String {
-    let text = fs::read_to_string(root.file("etc/os-release")).unwrap_or_default();
-    let name = text
-        .lines()
-        .find_map(|line| line.strip_prefix("PRETTY_NAME="));
-    name.unwrap_or_default().trim_matches('"').to_owned()
 }
 
 /// Applies an identity unless it was already applied. Returns whether this guest had another

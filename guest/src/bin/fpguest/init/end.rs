@@ -1,20 +1,25 @@
 //! Shuts the machine down: asks all processes to end, kills the remaining ones, and leaves the disk
 //! in a clean state.
 
-use std::path::Path;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
 
-use rustix::fs::sync;
-use rustix::mount::{MountFlags, mount_remount};
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use rustix::system::{RebootCommand, reboot};
+use rustix::{
+    fs::sync,
+    mount::{MountFlags, mount_remount},
+    process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, kill_process_group, wait},
+    system::{RebootCommand, reboot},
+};
 
-use super::container::Container;
-use super::plan::{Ending, Process};
-use super::reap;
-use super::start::{or_tell, script};
-use super::sys::Signals;
+use super::{
+    container::Container,
+    plan::{self, Ending, Process},
+    start::{or_tell, script},
+    sys::Signals,
+};
 
 /// The optional script of the tiny image that runs before the machine is shut down.
 const STOP: &str = "/etc/init.d/stop";
@@ -89,5 +94,18 @@ fn wait_until(patience: Duration, signals: &Signals, mut reached: impl FnMut() -
             return;
         };
         signals.wait(Some(left));
+    }
+}
+
+/// Reaps all processes that have ended, including orphans, and passes each to `ended`. Returns
+/// whether any child process is left.
+pub(super) fn reap(mut ended: impl FnMut(Process, WaitStatus)) -> bool {
+    loop {
+        match wait(WaitOptions::NOHANG) {
+            Ok(Some((process, status))) => ended(process, status),
+            Ok(None) => return true,
+            Err(rustix::io::Errno::INTR) => {}
+            Err(_) => return false,
+        }
     }
 }

@@ -12,8 +12,8 @@ use rustix::{
 };
 
 use super::{
+    end::reap,
     plan::{self, Ending},
-    reap,
     start::{TERMINAL, open},
     sys::{START, Signals, lead_session},
 };

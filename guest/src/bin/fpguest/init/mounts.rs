@@ -1,13 +1,10 @@
 //! Mounts the file systems that programs in a guest expect, unless they are already mounted.
 
-use std::ffi::CStr;
-use std::fs;
-use std::os::unix::fs::MetadataExt as _;
-use std::path::Path;
+use std::{ffi::CStr, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use rustix::mount::{MountFlags, mount};
 
-use super::start::or_tell;
+use super::{start::or_tell, sys::DATA};
 
 struct Mount {
     folder: &'static str,
@@ -29,11 +26,6 @@ const fn of(
         options,
     }
 }
-
-/// Flags for file systems without programs and devices.
-pub const DATA: MountFlags = MountFlags::NOSUID
-    .union(MountFlags::NODEV)
-    .union(MountFlags::NOEXEC);
 
 /// The file systems to mount. A mount point inside another file system comes after that file
 /// system.

@@ -1,16 +1,15 @@
 //! Functions of the first process that have no safe wrapper: signals, sessions and
 //! namespaces. All of its unsafe code is in this file.
 
-use std::io;
-use std::mem::MaybeUninit;
-use std::os::unix::process::CommandExt as _;
-use std::process::Command;
-use std::ptr;
-use std::time::Duration;
+use std::{
+    io, mem::MaybeUninit, os::unix::process::CommandExt as _, process::Command, ptr, time::Duration,
+};
 
-use rustix::mount::mount;
-use rustix::process::{Pid, ioctl_tiocsctty, setsid};
-use rustix::stdio::stdin;
+use rustix::{
+    mount::{MountFlags, mount},
+    process::{Pid, ioctl_tiocsctty, setsid},
+    stdio::stdin,
+};
 
 /// The signal that starts the entry point of a container image. Other programs ignore it.
 pub const START: i32 = libc::SIGWINCH;
@@ -89,15 +88,7 @@ pub fn spawn_in_new_pid_namespace(command: &mut Command) -> io::Result<Pid> {
     if unsafe { libc::unshare(libc::CLONE_NEWPID) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    let in_child = || {
-        Ok(mount(
-            c"proc",
-            c"/proc",
-            c"proc",
-            super::mounts::DATA,
-            None,
-        )?)
-    };
+    let in_child = || Ok(mount(c"proc", c"/proc", c"proc", DATA, None)?);
     // SAFETY: between fork and exec, the closure only makes a system call.
     let child = unsafe { command.pre_exec(in_child) }.spawn()?;
     Ok(Pid::from_child(&child))
@@ -108,3 +99,8 @@ pub fn send(process: Pid, signal: i32) -> bool {
     // SAFETY: kill accesses no memory.
     unsafe { libc::kill(process.as_raw_pid(), signal) == 0 }
 }
+
+/// Flags for file systems without programs and devices.
+pub const DATA: MountFlags = MountFlags::NOSUID
+    .union(MountFlags::NODEV)
+    .union(MountFlags::NOEXEC);

@@ -11,13 +11,11 @@ use std::{
 };
 
 use agent::cluster::peers::Peers;
-use proto::peer::peer_service_server::PeerServiceServer;
-use raft::{
-    node::{Dialer, Handle},
-    state::{
-        Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal, ReportNode,
-    },
+use domain::{
+    Accelerator, Actor, Capacity, ClusterId, Command, NodeId, Outcome, Proposal, ReportNode,
 };
+use proto::peer::peer_service_server::PeerServiceServer;
+use raft::node::{Dialer, Handle};
 use tokio::{net::TcpListener, task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -32,6 +30,7 @@ use trust::{
 };
 
 use self::calls::{Calls, renew_leases};
+
 pub use self::vms::{content, line_name};
 
 /// Time limit for a proposal.
@@ -105,9 +104,9 @@ impl FakeHost {
                     accelerators: vec![Accelerator::Tcg],
                     processor: String::new(),
                     agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-                    newest_version: raft::version::NEWEST,
+                    newest_version: domain::version::NEWEST,
                     problems: Vec::new(),
-                    features: raft::features::supported().clone(),
+                    features: domain::features::supported().clone(),
                 },
             }
             .into(),

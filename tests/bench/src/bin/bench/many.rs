@@ -13,8 +13,9 @@ use std::{
 use anyhow::Context as _;
 use futures::{TryStreamExt as _, future::try_join_all};
 use harness::wait_for;
+use os::ksm::Ksm;
 use proto::v1::{ConsoleRequest, ListVmsRequest, Vm, VmState, vm_service_client::VmServiceClient};
-use qemu::{ksm::Ksm, layout::Layout, names::VmName};
+use qemu::{layout::Layout, names::VmName};
 use serde_json::json;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;

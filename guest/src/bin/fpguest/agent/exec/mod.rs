@@ -30,14 +30,15 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-pub use self::calls::Calls;
 use self::{
     calls::{Next, Registered},
     input::Input,
     output::Output,
     start::{Program, set_size, start},
 };
-use super::{Agent, terminal::Terminal};
+use super::{shared::Agent, terminal::Terminal};
+
+pub use self::calls::Calls;
 
 /// Time between SIGTERM and SIGKILL for a program that is to end.
 const GRACE: Duration = Duration::from_secs(2);

@@ -2,8 +2,6 @@
 
 use std::{fs, io, path::Path, process::Command};
 
-use super::{SECTOR, number, unsupported};
-
 /// Sectors that may stay unused at the end of a disk, for alignment and the backup partition table.
 const SLACK: u64 = (4 << 20) / SECTOR;
 
@@ -53,6 +51,19 @@ fn has_room(disk: &Path, partition: &Path) -> io::Result<bool> {
         }
     }
     Ok(number(disk, "size")? > end + SLACK)
+}
+
+/// The unit in which the kernel reports the size of a disk, independent of the disk's block size.
+pub(super) const SECTOR: u64 = 512;
+
+/// Reads a numeric attribute of a block device.
+pub(super) fn number(device: &Path, attribute: &str) -> io::Result<u64> {
+    let text = fs::read_to_string(device.join(attribute))?;
+    text.trim().parse().map_err(io::Error::other)
+}
+
+pub(super) fn unsupported(why: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::Unsupported, why)
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use std::{
 
 use fp_guest::{container::Config, sandbox::Failure};
 
-use super::{at, invalid};
+use super::errors::{at, invalid};
 use crate::agent::users::User;
 
 /// The default user of E2B's templates.

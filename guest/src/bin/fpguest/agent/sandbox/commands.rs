@@ -21,7 +21,13 @@ use tokio::{
     time::timeout,
 };
 
-use super::{account::Account, at, environment, invalid, output::Followers, talk::Talk};
+use super::{
+    account::Account,
+    environment,
+    errors::{at, invalid},
+    output::Followers,
+    talk::Talk,
+};
 use crate::agent::{
     exec::start::{self, Input, Program},
     terminal::Terminal,

@@ -7,7 +7,7 @@ use rustix::fs::{getxattr, listxattr};
 use serde_json::{Value, json};
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::{at, invalid};
+use super::errors::{at, invalid};
 
 /// Prefix of the extended attributes that hold a file's metadata.
 pub const METADATA: &str = "user.e2b.";

@@ -8,7 +8,7 @@ use std::{
 
 use fp_guest::sandbox::Pairs;
 
-use super::invalid;
+use super::errors::invalid;
 
 const FOLDER: &str = "/etc/forkypig";
 const FILE: &str = "/etc/forkypig/sandbox-environment.json";

@@ -13,9 +13,8 @@ use tokio::{
 
 use super::{
     account::Account,
-    at,
     entries::{self, METADATA},
-    invalid,
+    errors::{at, invalid},
     talk::Talk,
 };
 

@@ -6,6 +6,7 @@ mod account;
 mod commands;
 mod entries;
 mod environment;
+mod errors;
 mod files;
 mod metrics;
 mod output;
@@ -96,13 +97,4 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
-}
-
-fn invalid(problem: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidInput, problem.into())
-}
-
-/// Adds a path to an error.
-fn at(path: &std::path::Path) -> impl Fn(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

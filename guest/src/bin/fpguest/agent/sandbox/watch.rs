@@ -21,7 +21,7 @@ use tokio::{
     sync::mpsc,
 };
 
-use super::{account::Account, at, entries::Names, talk::Talk};
+use super::{account::Account, entries::Names, errors::at, talk::Talk};
 use crate::agent::kernel;
 
 /// Number of events that are kept until they are fetched. Further ones wait in the kernel.

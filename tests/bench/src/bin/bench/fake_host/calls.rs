@@ -7,6 +7,7 @@ use agent::cluster::{
     leases::{Leases, RENEWAL},
     peers::Peers,
 };
+use domain::NodeId;
 use futures::Stream;
 use proto::{
     peer::{peer_service_server::PeerService, *},
@@ -15,7 +16,7 @@ use proto::{
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, VmState,
     },
 };
-use raft::{node::Handle, state::NodeId};
+use raft::node::Handle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};

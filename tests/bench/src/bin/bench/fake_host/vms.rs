@@ -2,7 +2,7 @@
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use raft::state::{
+use domain::{
     Accelerator, Blob, Candidate, CaptureMode, CaptureReport, ChildResult, Constraints, Content,
     CreateVm, DeleteVm, DiskBlob, Fork, ForkSource, ImageId, ImportImage, Labels, Life,
     MAX_CHILDREN, ObjectId, OperationId, Phase, Placing, Purged, ReportChildren, ReportVms,

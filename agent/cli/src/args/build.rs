@@ -1,0 +1,95 @@
+//! Arguments of `image build`.
+
+use std::{path::PathBuf, time::Duration};
+
+use clap::Args;
+
+use super::{
+    choices::{Accel, nonzero_size},
+    common::timeout,
+};
+
+/// Help of `image build`.
+pub const BUILD_EXAMPLES: &str = "\
+Examples:
+  fpagent image build -t db .
+  fpagent image build -t web -f docker/Dockerfile --build-arg VERSION=2 --publish 80 .
+  fpagent image build -t app --pull --secret id=token,env=TOKEN .
+  fpagent fork @db -n 10
+  fpagent vm create cold --image db --memory 1G";
+
+/// The options `--guest` and `--registry-mirror`.
+#[derive(Debug, Args)]
+pub struct TinyArg {
+    /// Directory with the kernel and initrd for container images, as built by `deploy/build-image.sh tiny`.
+    #[arg(
+        long = "guest",
+        value_name = "DIR",
+        env = "FPAGENT_GUEST",
+        default_value = "/usr/share/fpagent/tiny"
+    )]
+    pub folder: PathBuf,
+    /// URL of a mirror of Docker Hub; repeatable [default: those in /etc/docker/daemon.json].
+    #[arg(
+        long = "registry-mirror",
+        value_name = "URL",
+        env = "FPAGENT_REGISTRY_MIRRORS",
+        value_delimiter = ','
+    )]
+    pub mirrors: Vec<String>,
+}
+
+/// Arguments of `image build`.
+#[derive(Debug, Args)]
+pub struct BuildArgs {
+    /// Directory with the files for COPY and ADD.
+    #[arg(value_name = "DIR")]
+    pub context: PathBuf,
+    /// The Dockerfile [default: DIR/Dockerfile].
+    #[arg(short, long, value_name = "FILE")]
+    pub file: Option<PathBuf>,
+    /// Name of the snapshot and the image. Replaces those of an earlier build [default: the name of DIR].
+    #[arg(short = 't', long, visible_alias = "tag")]
+    pub name: Option<String>,
+    /// Value for an ARG; repeatable. Without a value, takes it from the environment.
+    #[arg(long = "build-arg", value_name = "NAME[=VALUE]")]
+    pub arguments: Vec<String>,
+    /// Stage to build [default: the last].
+    #[arg(long, value_name = "STAGE")]
+    pub target: Option<String>,
+    /// Run all instructions, also unchanged ones.
+    #[arg(long)]
+    pub no_cache: bool,
+    /// Ask the registry for the images of FROM, also if they were pulled before.
+    #[arg(long)]
+    pub pull: bool,
+    /// Secret for `RUN --mount=type=secret`; repeatable. By default, it is in the variable or the file with its id.
+    ///
+    /// The VM reboots after such a step, so that no snapshot has the secret in its memory.
+    #[arg(long = "secret", value_name = "id=ID[,src=FILE|env=NAME]")]
+    pub secrets: Vec<String>,
+    /// Time for which the snapshot of a step is kept after its last use.
+    #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "7d")]
+    pub cache_ttl: Duration,
+    /// Time within which the command of READY must succeed.
+    #[arg(long, value_name = "TIME", value_parser = timeout, default_value = "5m")]
+    pub ready_timeout: Duration,
+    /// Virtual processors of the VM, and so of its forks.
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    pub cpus: u32,
+    /// Memory of the VM, and so of its forks.
+    #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "1G")]
+    pub memory: u64,
+    /// Free space on the VM's disk after FROM.
+    #[arg(long, value_name = "SIZE", value_parser = nonzero_size, default_value = "10G")]
+    pub disk: u64,
+    /// Accelerator that runs the guest's code.
+    #[arg(long, value_enum, default_value_t)]
+    pub accel: Accel,
+    /// TCP port that the VM and each of its forks publish on a free port of their node; repeatable.
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
+    pub publish: Vec<u32>,
+    /// The option `--guest`.
+    #[command(flatten)]
+    pub tiny: TinyArg,
+}

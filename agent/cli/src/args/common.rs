@@ -1,0 +1,60 @@
+//! Options and values that many commands have.
+
+use std::time::Duration;
+
+use clap::Args;
+use ulid::Ulid;
+
+use super::error::ValueError;
+
+/// The option of commands that change the cluster.
+#[derive(Debug, Clone, Args)]
+pub struct Change {
+    /// Id of this request, which makes the command safe to repeat: requests with the same id are
+    /// carried out once [default: a new id].
+    #[arg(long, value_name = "ID", value_parser = request_id)]
+    request_id: Option<String>,
+}
+
+impl Change {
+    /// Returns the id given by the user, or a new ULID.
+    pub fn id(&self) -> String {
+        self.request_id
+            .clone()
+            .unwrap_or_else(|| Ulid::new().to_string())
+    }
+
+    /// Returns the id of request number `index`, when one command sends `count` requests.
+    pub fn id_of(&self, index: usize, count: usize) -> String {
+        if count == 1 {
+            self.id()
+        } else {
+            format!("{}-{index}", self.id())
+        }
+    }
+}
+
+pub(super) fn timeout(text: &str) -> Result<Duration, ValueError> {
+    match units::parse_duration(text)? {
+        Duration::ZERO => Err(ValueError::ZeroTime),
+        timeout => Ok(timeout),
+    }
+}
+
+pub(super) fn request_id(text: &str) -> Result<String, ValueError> {
+    let right = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    // Names with a suffix (`-0`, `-999`) must fit into the 64 characters that the API allows.
+    if (1..=58).contains(&text.len()) && text.bytes().all(right) {
+        Ok(text.to_owned())
+    } else {
+        Err(ValueError::RequestId)
+    }
+}
+
+/// Reads `KEY=VALUE`.
+pub(super) fn label(text: &str) -> Result<(String, String), ValueError> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
+        _ => Err(ValueError::Label(text.to_owned())),
+    }
+}

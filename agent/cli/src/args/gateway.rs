@@ -1,0 +1,121 @@
+//! Arguments of `key`, `mcp`, `vm expose` and `vm sleep`, and the option `--sleep-after`.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::{Change, cluster::Role, common::timeout};
+
+/// Help of `key`.
+pub const KEY_EXAMPLES: &str = "\
+Examples:
+  fpagent key create ci --role operator --ttl 30d
+  fpagent key ls
+  fpagent key revoke ci
+
+Keys are for the HTTP gateway, which `fpagent run --http` starts. A key and a certificate
+cannot have the same name. Replacing the cluster's authority revokes both.";
+
+/// Help of `mcp`.
+pub const MCP_EXAMPLES: &str = "\
+Examples:
+  fpagent mcp --url http://127.0.0.1:7480
+
+The variable FORKYPIG_KEY holds the API key, from `fpagent key create`. The assistant has
+the rights of this key. SSL_CERT_FILE names the authority of a private TLS certificate.";
+
+/// Subcommands of `key`.
+#[derive(Debug, Subcommand)]
+pub enum KeyCommand {
+    /// Create an API key, and print it once. The cluster stores only its hash.
+    #[command(
+        after_help = "Examples:\n  fpagent key create ann-laptop --role operator --owner ann --ttl 30d"
+    )]
+    Create {
+        /// Name of the key.
+        name: String,
+        /// Role of the key.
+        #[arg(long)]
+        role: Role,
+        /// Owner whose objects the key can use [default: the key's name].
+        ///
+        /// Objects that were created through the Unix socket belong to `admin`.
+        #[arg(long, value_name = "OWNER")]
+        owner: Option<String>,
+        /// Lifetime of the key, at most a year.
+        #[arg(long, value_name = "TIME", default_value = "90d", value_parser = timeout)]
+        ttl: Duration,
+    },
+    /// List the keys that have not expired.
+    #[command(
+        visible_alias = "list",
+        after_help = "Examples:\n  fpagent key ls -o json"
+    )]
+    Ls,
+    /// Revoke a key on all nodes, and end its requests.
+    #[command(after_help = "Examples:\n  fpagent key revoke ci")]
+    Revoke {
+        /// Name or id of the key.
+        key: String,
+        /// The option `--request-id`.
+        #[command(flatten)]
+        change: Change,
+    },
+}
+
+/// Arguments of `mcp`.
+#[derive(Debug, Args)]
+pub struct McpArgs {
+    /// Address of an HTTP gateway.
+    #[arg(long, env = "FORKYPIG_URL")]
+    pub url: String,
+}
+
+/// Arguments of `vm expose`.
+#[derive(Debug, Args)]
+pub struct ExposeArgs {
+    /// Name or id of the VM.
+    pub vm: String,
+    /// Port in the guest.
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    pub port: u16,
+    /// Require a key again.
+    #[arg(long)]
+    pub stop: bool,
+    /// The option `--request-id`.
+    #[command(flatten)]
+    pub change: Change,
+}
+
+/// Arguments of `vm sleep`.
+#[derive(Debug, Args)]
+pub struct SleepArgs {
+    /// Name or id of the VM.
+    pub vm: String,
+    /// Idle time after which the VM sleeps, such as 10m.
+    #[arg(long, value_name = "TIME", value_parser = timeout, required_unless_present = "never")]
+    pub after: Option<Duration>,
+    /// Neither suspend nor wake the VM automatically.
+    #[arg(long, conflicts_with = "after")]
+    pub never: bool,
+    /// The option `--request-id`.
+    #[command(flatten)]
+    pub change: Change,
+}
+
+/// The option `--sleep-after`.
+#[derive(Debug, Args)]
+pub struct SleepAfter {
+    /// Suspend the VM after this time without connections, commands and processor use, such as 10m.
+    ///
+    /// The next request to its web address, `exec`, `forward` or `cp` wakes it. Forks do not inherit this.
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    sleep_after: Option<Duration>,
+}
+
+impl SleepAfter {
+    /// The time for the API: milliseconds, or 0 for never.
+    pub fn millis(&self) -> u64 {
+        self.sleep_after.map_or(0, units::millis)
+    }
+}

@@ -1,0 +1,346 @@
+//! Command-line arguments, read with clap. Scripts depend on the names of commands and options:
+//! never rename or remove one.
+
+pub mod build;
+pub mod choices;
+pub mod cluster;
+mod common;
+pub mod device;
+mod error;
+pub mod event;
+pub mod fork;
+pub mod gateway;
+pub mod group;
+pub mod guest;
+pub mod image;
+pub mod keep;
+pub mod layer;
+pub mod map;
+pub mod owner;
+pub mod recovery;
+pub mod snapshot;
+pub mod vm;
+pub mod watch;
+pub mod work;
+
+use std::{path::PathBuf, time::Duration};
+
+use agent::daemon::options::RunOptions;
+use clap::{Args, Parser, Subcommand, ValueEnum};
+use client::reach::Address;
+use ulid::Ulid;
+
+pub use self::common::Change;
+use self::{
+    cluster::{AuthorityCommand, CertCommand, InitArgs, JoinArgs, NodeCommand, TokenCommand},
+    common::{label, request_id, timeout},
+    error::ValueError,
+    event::EventsArgs,
+    fork::ForkArgs,
+    group::GroupCommand,
+    image::ImageCommand,
+    keep::{KeepCommand, LeaseCommand},
+    map::{MapArgs, MapsCommand},
+    owner::{QuotaCommand, ShareArgs},
+    recovery::{BackupArgs, RecoverArgs, RestoreArgs},
+    snapshot::{SnapshotCommand, TreeArgs},
+    vm::VmCommand,
+    watch::{ConsoleArgs, LogsArgs, OperationCommand},
+    work::{CpArgs, ExecArgs, ForwardArgs},
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  fpagent init --data-dir /var/lib/fpagent --name host-a --listen 10.0.0.1:7400
+  fpagent run --data-dir /var/lib/fpagent
+  fpagent vm create demo --image tiny --wait
+  fpagent fork demo -n 3
+  fpagent tree
+
+Exit codes:
+  0    success
+  1    refused or failed
+  2    wrong usage
+  3    cluster not reachable
+  124  timed out
+
+`exec` and `vm wait --for exit` end with the exit code of the program or the guest.";
+
+/// Fork running virtual machines in milliseconds: the agent of a host, and its command-line client.
+#[derive(Debug, Parser)]
+#[command(name = "fpagent", version, after_help = EXAMPLES, max_term_width = 110)]
+pub struct Cli {
+    /// Global options, accepted by every command.
+    #[command(flatten)]
+    pub global: Global,
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// Global options, accepted by every command.
+#[derive(Debug, Clone, Args)]
+pub struct Global {
+    /// Addresses of agents, comma-separated: unix:///PATH or https://HOST:PORT. The client tries
+    /// them in order.
+    #[arg(
+        long,
+        global = true,
+        env = "FPAGENT_ADDR",
+        value_name = "ADDR",
+        value_delimiter = ',',
+        default_value = "unix:///run/fpagent/agent.sock"
+    )]
+    pub addr: Vec<Address>,
+    /// Directory with ca.pem, cert.pem and key.pem, for https addresses.
+    #[arg(long, global = true, env = "FPAGENT_CERTS", value_name = "DIR")]
+    pub certs: Option<PathBuf>,
+    /// Output format.
+    #[arg(
+        long,
+        short,
+        global = true,
+        value_enum,
+        value_name = "FORMAT",
+        default_value_t
+    )]
+    pub output: Format,
+    /// Time limit for the answer, such as 30s or 5m [default: 60s].
+    ///
+    /// For `exec` and `map`, the time limit of the program; for `cp`, of the whole copy. These
+    /// three have no limit by default.
+    #[arg(long, global = true, value_name = "TIME", value_parser = timeout)]
+    pub timeout: Option<Duration>,
+}
+
+impl Global {
+    /// Time limit for an answer: the value of `--timeout`, or 60 s.
+    pub fn timeout(&self) -> Duration {
+        self.timeout.unwrap_or(Duration::from_secs(60))
+    }
+}
+
+/// Output formats.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum Format {
+    /// Aligned columns.
+    #[default]
+    Table,
+    /// Aligned columns, with additional ones.
+    Wide,
+    /// A JSON object. Lists are in its field `items`.
+    Json,
+    /// The same fields as JSON, in YAML.
+    Yaml,
+}
+
+/// Arguments of `doctor`.
+#[derive(Debug, Args)]
+pub struct DoctorArgs {
+    /// Also boot, fork and delete a small guest, and print how long each step took.
+    #[arg(long)]
+    pub boot: bool,
+    /// Directory with the guest's kernel, initrd and disk, as built by `deploy/build-image.sh
+    /// tiny`.
+    #[arg(
+        long,
+        value_name = "DIR",
+        env = "FPAGENT_GUEST",
+        default_value = "/usr/share/fpagent/tiny"
+    )]
+    pub guest: PathBuf,
+}
+
+/// All commands.
+#[derive(Debug, Subcommand)]
+pub enum Command {
+    /// Run the agent of this host (the daemon).
+    #[command(after_help = "\
+Examples:
+  fpagent run --data-dir /var/lib/fpagent
+  fpagent run --data-dir /var/lib/fpagent --log-format json
+  fpagent run --data-dir /var/lib/fpagent --http 127.0.0.1:7480
+  fpagent run --data-dir /var/lib/fpagent --listen 10.0.0.9:7400
+
+SIGTERM shuts the agent down. Its VMs keep running, and the next start takes them over.
+After the host's address changed, start the agent once with --listen or --advertise: the
+other nodes learn the new address, and the node's certificate stays valid.")]
+    Run(Box<RunOptions>),
+    /// Serve files while they are still being fetched from other nodes. Started by the agent.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent page-server --data-dir /var/lib/fpagent
+
+Expects a listening socket as file descriptor 3."
+    )]
+    PageServer {
+        /// Data directory of the agent.
+        #[arg(long, value_name = "DIR")]
+        data_dir: PathBuf,
+    },
+    /// Stop VMs that another node may have restored. Started by the agent.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent watchdog
+
+Expects a listening socket as file descriptor 3."
+    )]
+    Watchdog,
+    /// Forward network frames between the members of a group. Started by the agent.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent switch --user 200002 --group 200002
+
+Expects a listening socket as file descriptor 3."
+    )]
+    Switch {
+        /// User id to run as.
+        #[arg(long, value_name = "UID", requires = "group")]
+        user: Option<u32>,
+        /// Group id to run as.
+        #[arg(long, value_name = "GID", requires = "user")]
+        group: Option<u32>,
+    },
+    /// Create a new cluster with this host as its first node.
+    #[command(after_help = cluster::INIT_EXAMPLES)]
+    Init(InitArgs),
+    /// Add this host to an existing cluster.
+    #[command(after_help = cluster::JOIN_EXAMPLES)]
+    Join(JoinArgs),
+    /// Recover a cluster that lost most of its voters for good.
+    #[command(after_help = recovery::RECOVER_EXAMPLES)]
+    Recover(RecoverArgs),
+    /// Save the cluster's state to a file.
+    #[command(after_help = recovery::BACKUP_EXAMPLES)]
+    Backup(BackupArgs),
+    /// Restore the cluster's state from a backup, on an existing or a new node.
+    #[command(after_help = recovery::RESTORE_EXAMPLES)]
+    Restore(RestoreArgs),
+    /// Manage the tokens with which hosts join.
+    #[command(subcommand, after_help = cluster::TOKEN_EXAMPLES)]
+    Token(TokenCommand),
+    /// Manage the certificates of users and programs.
+    #[command(subcommand, after_help = cluster::CERT_EXAMPLES)]
+    Cert(CertCommand),
+    /// Manage the API keys of the HTTP gateway.
+    #[command(subcommand, after_help = gateway::KEY_EXAMPLES)]
+    Key(gateway::KeyCommand),
+    /// Show and replace the certificate authority of the cluster.
+    #[command(subcommand, after_help = cluster::AUTHORITY_EXAMPLES)]
+    Authority(AuthorityCommand),
+    /// Show the state of this node and of the cluster, with problems.
+    #[command(after_help = "\
+Examples:
+  fpagent status
+  fpagent status -o json --addr https://10.0.0.2:7400 --certs ./admin")]
+    Status,
+    /// Check the agent's host, and print a hint for each problem.
+    #[command(after_help = "\
+Examples:
+  fpagent doctor
+  fpagent doctor --boot        # recommended on every new host
+  fpagent doctor -o json
+
+If no agent is running, --boot starts one for the test, which needs root. Exit code 1
+means that a check failed.")]
+    Doctor(DoctorArgs),
+    /// Manage the nodes (hosts) of the cluster.
+    #[command(subcommand, after_help = cluster::NODE_EXAMPLES)]
+    Node(NodeCommand),
+    /// Manage images, from which VMs are created.
+    #[command(subcommand, after_help = image::IMAGE_EXAMPLES)]
+    Image(ImageCommand),
+    /// Manage application layers: folders that VMs mount without a copy.
+    #[command(subcommand, after_help = layer::LAYER_EXAMPLES)]
+    Layer(layer::LayerCommand),
+    /// Manage GPUs and other PCI devices of the hosts.
+    #[command(subcommand, after_help = device::DEVICE_EXAMPLES)]
+    Device(device::DeviceCommand),
+    /// Manage virtual machines.
+    #[command(subcommand, after_help = vm::VM_EXAMPLES)]
+    Vm(VmCommand),
+    /// Make running copies of a running VM or of a snapshot.
+    #[command(after_help = fork::FORK_EXAMPLES)]
+    Fork(Box<ForkArgs>),
+    /// Manage groups: VMs that share a private network and are forked together.
+    #[command(subcommand, after_help = group::GROUP_EXAMPLES)]
+    Group(GroupCommand),
+    /// Run a program in a VM.
+    #[command(after_help = work::EXEC_EXAMPLES)]
+    Exec(ExecArgs),
+    /// Run a program in many forks in parallel, and collect the results.
+    #[command(after_help = map::MAP_EXAMPLES)]
+    Map(Box<MapArgs>),
+    /// Manage maps that run in the cluster, without a client (`map --detach`).
+    #[command(subcommand, after_help = map::MAPS_EXAMPLES)]
+    Maps(MapsCommand),
+    /// Copy files into or out of a VM.
+    #[command(after_help = work::CP_EXAMPLES)]
+    Cp(CpArgs),
+    /// Forward local TCP ports to a VM, until interrupted.
+    #[command(after_help = work::FORWARD_EXAMPLES)]
+    Forward(ForwardArgs),
+    /// Manage snapshots of VMs.
+    #[command(subcommand, after_help = snapshot::SNAPSHOT_EXAMPLES)]
+    Snapshot(SnapshotCommand),
+    /// Show which VM was forked from which, as a tree.
+    #[command(after_help = snapshot::TREE_EXAMPLES)]
+    Tree(TreeArgs),
+    /// Set how long a VM or a snapshot is kept.
+    #[command(after_help = keep::KEEP_EXAMPLES)]
+    Keep(KeepCommand),
+    /// Manage leases. When a lease ends, the objects created under it are deleted.
+    #[command(subcommand, after_help = keep::LEASE_EXAMPLES)]
+    Lease(LeaseCommand),
+    /// Share an image, a snapshot or a VM with other owners.
+    #[command(after_help = owner::SHARE_EXAMPLES)]
+    Share(ShareArgs),
+    /// Manage quotas: how much each owner may use.
+    #[command(subcommand, after_help = owner::QUOTA_EXAMPLES)]
+    Quota(QuotaCommand),
+    /// Show and cancel operations, such as forks, snapshots and moves.
+    #[command(subcommand, after_help = watch::OPERATION_EXAMPLES)]
+    Op(OperationCommand),
+    /// Show the events of the cluster.
+    #[command(after_help = event::EVENTS_EXAMPLES)]
+    Events(EventsArgs),
+    /// Print the console output of a VM.
+    #[command(after_help = watch::LOGS_EXAMPLES)]
+    Logs(LogsArgs),
+    /// Open the serial console of a VM. Ctrl-] leaves it.
+    #[command(after_help = watch::CONSOLE_EXAMPLES)]
+    Console(ConsoleArgs),
+    /// Offer VMs to an AI assistant: a Model Context Protocol server on standard input and output.
+    #[command(after_help = gateway::MCP_EXAMPLES)]
+    Mcp(gateway::McpArgs),
+    /// Write the manual pages of all commands.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent man /usr/share/man/man1"
+    )]
+    Man {
+        /// Directory for the pages.
+        #[arg(value_name = "DIR")]
+        folder: PathBuf,
+    },
+    /// Print a completion script for a shell.
+    #[command(after_help = "\
+Examples:
+  fpagent completion bash > /etc/bash_completion.d/fpagent
+  source <(fpagent completion zsh)")]
+    Completion {
+        /// Name of the shell.
+        shell: clap_complete::Shell,
+    },
+}
+
+#[cfg(test)]
+mod tests;

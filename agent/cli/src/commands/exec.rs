@@ -1,0 +1,94 @@
+//! `fpagent exec`: runs a program in a VM.
+
+mod talk;
+
+use std::{
+    io::{self, IsTerminal as _},
+    os::unix::ffi::OsStringExt as _,
+};
+
+use client::{
+    exec::{BY_SIGNAL, NOT_STARTED},
+    failure::{Failure, FailureKind},
+};
+use proto::v1::{ExecEnd, ExecStart, exec_end};
+use ulid::Ulid;
+
+use self::talk::{Talk, size};
+use super::detached;
+use crate::{
+    args::work::ExecArgs,
+    context::Context,
+    terminal::{self, Raw},
+};
+
+pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
+    if args.detach {
+        return detached::start(context, args).await;
+    }
+    let (input, wants_terminal) = (args.interactive, args.terminal);
+    if wants_terminal && !io::stdin().is_terminal() {
+        return Err(Failure::usage(
+            "-t needs a terminal, but standard input is not one",
+            "leave out -t",
+        ));
+    }
+    // The guest enforces the limit. The call itself has none.
+    let limit = context.global.timeout;
+    let start = ExecStart {
+        vm: args.vm,
+        argv: args
+            .command
+            .into_iter()
+            .map(|word| word.into_vec().into())
+            .collect(),
+        env: args
+            .env
+            .into_iter()
+            .map(|(name, value)| format!("{name}={value}").into_bytes().into())
+            .collect(),
+        cwd: args
+            .cwd
+            .map(|folder| folder.into_os_string().into_vec().into())
+            .unwrap_or_default(),
+        user: args.user,
+        terminal: wants_terminal.then(size),
+        timeout_ms: limit.map_or(0, |limit| limit.as_millis() as u64),
+        input,
+        // 80 of the 128 bits are random.
+        key: Ulid::new().to_bytes().to_vec().into(),
+    };
+    let reach = context.reach()?;
+    let (talk, opened) = Talk::start(&reach, start).await?;
+    let raw = wants_terminal.then(Raw::enter).transpose()?;
+    let end = talk.until_end(opened).await;
+    drop(raw);
+    outcome(end?)
+}
+
+/// Converts the end of the program to the exit code of this command.
+fn outcome(end: ExecEnd) -> Result<(), Failure> {
+    let as_guest = |code: i32| match u8::try_from(code) {
+        Ok(0) => Ok(()),
+        Ok(code) => Err(Failure::new(FailureKind::Guest(code), "", "")),
+        Err(_) => Err(Failure::new(FailureKind::Guest(u8::MAX), "", "")),
+    };
+    match end.how {
+        Some(exec_end::How::Code(code)) => as_guest(code),
+        Some(exec_end::How::Signal(signal)) => as_guest(BY_SIGNAL + signal),
+        Some(exec_end::How::TimedOut(_)) => Err(Failure::new(
+            FailureKind::TimedOut,
+            "the program took longer than --timeout and was ended",
+            "",
+        )),
+        Some(exec_end::How::NotStarted(why)) => {
+            let message = format!("the program was not started: {why}");
+            eprintln!("{}", Failure::refused(message, "").line());
+            Err(Failure::new(FailureKind::Guest(NOT_STARTED), "", ""))
+        }
+        None => Err(Failure::refused(
+            "the agent did not say how the program ended",
+            "",
+        )),
+    }
+}

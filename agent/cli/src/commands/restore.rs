@@ -1,0 +1,191 @@
+//! `fpagent restore`: restores the cluster's state from a backup, on an existing or a new node.
+//! Works on the disk only.
+
+use agent::backup::Backup;
+use client::failure::Failure;
+use domain::Users;
+use serde::Serialize;
+use trust::{authority::Authority, identity::DataDir, replacement::Known};
+use ulid::Ulid;
+
+use super::{backup::load, init::check_args, recover};
+use crate::{
+    args::{cluster::InitArgs, recovery::RestoreArgs},
+    context::Context,
+    offline::{self, NewNode, StoppedNode},
+    views::recovery::BackupView,
+};
+
+/// The result of `restore`, for JSON and YAML.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Restored<'a> {
+    /// Contents of the backup.
+    backup: &'a BackupView,
+    /// True if the directory was changed.
+    done: bool,
+    /// Number of the node.
+    node_id: u64,
+    /// Name of the node.
+    name: &'a str,
+    /// The node's incarnation of the cluster after the restore.
+    incarnation: String,
+}
+
+pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
+    let (backup, size) = load(&args.file)?;
+    let view = BackupView::new(&backup, size);
+    let users = match args.keep_certificates {
+        true => Users::Keep,
+        false => Users::Revoke,
+    };
+    let data = DataDir::new(&args.data_dir);
+    match (data.identity()?, &args.name) {
+        (Some(_), None) => here(context, &args, data, &backup, &view, users),
+        (Some(identity), Some(_)) => Err(Failure::usage(
+            format!(
+                "{} holds the node {} already",
+                args.data_dir.display(),
+                identity.name
+            ),
+            "leave out --name and --listen to restore the state there, or choose another --data-dir",
+        )),
+        (None, Some(_)) => anew(context, &args, data, &backup, &view, users),
+        (None, None) => Err(Failure::usage(
+            format!("{} holds no node", args.data_dir.display()),
+            "give --name and --listen for a new node, or the --data-dir of an existing one",
+        )),
+    }
+}
+
+/// Restores the state in the directory of an existing node.
+fn here(
+    context: &Context,
+    args: &RestoreArgs,
+    data: DataDir,
+    backup: &Backup,
+    view: &BackupView,
+    users: Users,
+) -> Result<(), Failure> {
+    let mut node = StoppedNode::open(data)?;
+    let (id, name) = (node.identity.node, node.identity.name.clone());
+    if !args.yes {
+        match context.for_people() {
+            true => {
+                context.lines(&view.lines())?;
+                context.say(format_args!("\n{}", WARNING.replace("NODE", &name)))?;
+            }
+            false => tell(context, view, false, id, &name, node.identity.incarnation)?,
+        }
+        return Err(Failure::refused(
+            format!("{name} would be restored to this state"),
+            "nothing was changed; read the above, and add --yes to do it",
+        ));
+    }
+    let incarnation = node.restore(backup, users)?;
+    if !context.for_people() {
+        return tell(context, view, true, id, &name, incarnation);
+    }
+    context.lines(&view.lines())?;
+    context.say(format_args!(
+        "\n{name} continues from this backup, as the only voter of the cluster."
+    ))?;
+    say_what_is_next(context, args, incarnation, users)
+}
+
+const WARNING: &str = "\
+With --yes, NODE continues from this backup as the only voter of the cluster. Its own newer state is discarded.
+  The cluster then knows nothing that happened after the backup. VMs, snapshots and images of that time stay on their
+  nodes. Such VMs keep running, unknown to the cluster (`fpagent doctor` lists them). VMs that were deleted after the
+  backup are shown as failed. The current log stays in the data directory, unused.";
+
+/// Restores the state on a new node, in an empty directory.
+fn anew(
+    context: &Context,
+    args: &RestoreArgs,
+    data: DataDir,
+    backup: &Backup,
+    view: &BackupView,
+    users: Users,
+) -> Result<(), Failure> {
+    let node = InitArgs {
+        data_dir: args.data_dir.clone(),
+        name: args.name.clone().unwrap_or_default(),
+        listen: args.listen.clone().unwrap_or_default(),
+        advertise: args.advertise.clone(),
+    };
+    let new = NewNode {
+        advertise: check_args(&node)?,
+        name: node.name,
+        listen: node.listen,
+    };
+    let authority = authority(args, backup)?;
+    let known = match &args.authority {
+        Some(certs) => Known::load(certs)?,
+        None => None,
+    };
+    data.check(None, &new.name)?;
+    let identity = offline::restore_new(&data, new, backup, authority, known, users)?;
+    if !context.for_people() {
+        let (id, name) = (identity.node, &identity.name);
+        return tell(context, view, true, id, name, identity.incarnation);
+    }
+    context.lines(&view.lines())?;
+    context.say(format_args!(
+        "\n{} is node {} and the only voter of the cluster, which continues from this backup.",
+        identity.name, identity.node
+    ))?;
+    context.say(format_args!(
+        "  remote access        --addr https://{} --certs {}",
+        identity.advertise,
+        data.admin_certs().display()
+    ))?;
+    say_what_is_next(context, args, identity.incarnation, users)
+}
+
+fn authority(args: &RestoreArgs, backup: &Backup) -> Result<Authority, Failure> {
+    let found = match &args.authority {
+        Some(certs) => Some(offline::authority_in(backup, certs)?),
+        None => offline::authority_of(backup)?,
+    };
+    found.ok_or_else(|| {
+        Failure::refused(
+            "the backup does not have the authority's private key, which is needed to create a node that \
+             the others and the users trust",
+            "give the directory `certs` of a remaining node with --authority, or restore in the data \
+             directory of a remaining node",
+        )
+    })
+}
+
+fn say_what_is_next(
+    context: &Context,
+    args: &RestoreArgs,
+    incarnation: Ulid,
+    users: Users,
+) -> Result<(), Failure> {
+    recover::say_what_is_next(context, &args.data_dir, incarnation)?;
+    match users {
+        Users::Keep => Ok(()),
+        Users::Revoke => context.say(
+            "  user certificates    are revoked; create new ones on this host: fpagent cert create",
+        ),
+    }
+}
+
+fn tell(
+    context: &Context,
+    backup: &BackupView,
+    done: bool,
+    node_id: u64,
+    name: &str,
+    incarnation: Ulid,
+) -> Result<(), Failure> {
+    context.data(&Restored {
+        backup,
+        done,
+        node_id,
+        name,
+        incarnation: incarnation.to_string(),
+    })
+}

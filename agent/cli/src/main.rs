@@ -1,0 +1,5 @@
+//! `fpagent`: the daemon and its client in one program.
+
+fn main() -> std::process::ExitCode {
+    cli::main()
+}

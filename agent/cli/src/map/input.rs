@@ -1,0 +1,45 @@
+//! Reads the inputs of a map's items.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Write as _},
+    os::unix::ffi::OsStrExt as _,
+};
+
+use client::failure::Failure;
+
+use crate::{args::map::MapArgs, text};
+
+/// Returns the input of each item: a line of `--input`, or nothing.
+pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
+    let Some(path) = &args.input else {
+        let count = args.count.unwrap_or(0) as usize;
+        return Ok(vec![None; count]);
+    };
+    let unreadable = |error: io::Error| {
+        Failure::refused(format!("{} cannot be read: {error}", path.display()), "")
+    };
+    let mut text = Vec::new();
+    let read = match path.as_os_str() == "-" {
+        true => io::stdin().take(MOST_INPUT + 1).read_to_end(&mut text),
+        false => File::open(path).and_then(|file| file.take(MOST_INPUT + 1).read_to_end(&mut text)),
+    };
+    read.map_err(unreadable)?;
+    if text.len() as u64 > MOST_INPUT {
+        return Err(Failure::refused(
+            "the items' input is more than 256 MiB",
+            "pass it in files, with `fpagent cp` or in the image",
+        ));
+    }
+    let lines: Vec<_> = text::lines(text).into_iter().map(Some).collect();
+    match lines.is_empty() {
+        true => Err(Failure::refused(
+            format!("{} is empty", path.display()),
+            "each line is one item's input",
+        )),
+        false => Ok(lines),
+    }
+}
+
+/// Largest input of all items together, bytes. It stays in memory until the items are done.
+const MOST_INPUT: u64 = 256 << 20;

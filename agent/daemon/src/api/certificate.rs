@@ -1,0 +1,154 @@
+//! Issues users' certificates, and records them in the replicated state.
+
+use std::time::{Duration, SystemTime};
+
+use domain::{
+    self, Actor, CertificateId, Command, IssueCertificate, RequestKey, Response as Outcome,
+};
+use proto::v1::{Certificate, CreateCertificateRequest, CreateCertificateResponse};
+use tokio::time::Instant;
+use trust::{TrustError, authority::UserCertificate};
+use ulid::Ulid;
+
+use super::{
+    call::{request_key, unexpected},
+    cluster_access::ClusterAccess,
+};
+use crate::{convert, errors::ApiError};
+
+/// Default lifetime of a user's certificate.
+const DEFAULT_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
+/// Maximum lifetime of a user's certificate.
+const LONGEST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+
+/// Returns the lifetime of a certificate or an API key in milliseconds.
+pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
+    match Duration::from_secs(seconds) {
+        Duration::ZERO => Ok(units::millis(DEFAULT_TTL)),
+        ttl if ttl <= LONGEST_TTL => Ok(units::millis(ttl)),
+        _ => Err(ApiError::InvalidField {
+            field: "ttlSeconds",
+            problem: "a certificate or key is valid for 366 days at most".to_owned(),
+        }),
+    }
+}
+
+/// Checks this node's clock before it signs a certificate. With a wrong clock, other nodes would see a certificate
+/// that is not valid yet.
+pub(super) fn can_sign(cluster: &ClusterAccess) -> Result<(), ApiError> {
+    let host = format!("node {}", cluster.identity.name);
+    match cluster.clock.problem_of(&host) {
+        Some(problem) => Err(ApiError::HostUnfit {
+            problem: format!("{problem}: it signs no certificates"),
+            hint: "synchronise it (NTP), or ask another node",
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Records a certificate in the replicated state, then signs it.
+pub(super) async fn issue_certificate(
+    cluster: &ClusterAccess,
+    by: &Actor,
+    request: CreateCertificateRequest,
+    deadline: Instant,
+) -> Result<CreateCertificateResponse, ApiError> {
+    let invalid = |field, problem: &str| ApiError::InvalidField {
+        field,
+        problem: problem.to_owned(),
+    };
+    let role = convert::role(request.role())
+        .ok_or_else(|| invalid("role", "must be viewer, operator or admin"))?;
+    let ttl = lifetime(request.ttl_seconds)?;
+    can_sign(cluster)?;
+    let expires_at = cluster.now() + ttl;
+    let owner = match request.owner.is_empty() {
+        true => request.name.clone(),
+        false => request.owner.clone(),
+    };
+    let id = CertificateId(Ulid::new().0);
+    // Sign a trial certificate before anything is recorded: a request with an invalid CSR then changes nothing.
+    let authority = cluster.authority();
+    let sign = |id: CertificateId, name: &str, owner: &str, role, expires_at: u64| {
+        let user = UserCertificate {
+            id: Ulid(id.0),
+            name,
+            owner,
+            role,
+            expires_at: SystemTime::UNIX_EPOCH + Duration::from_millis(expires_at),
+        };
+        authority.sign_user_request(user, &request.csr)
+    };
+    sign(id, "trial", "trial", role, expires_at)
+        .map_err(|error| invalid("csr", &error.to_string()))?;
+    let mut body = request.clone();
+    // A client that repeats the request after a lost answer has a new key.
+    body.csr.clear();
+    let key = request_key(&body, |request| &mut request.request_id);
+    let command = IssueCertificate {
+        id,
+        name: request.name.clone(),
+        owner,
+        role,
+        expires_at,
+        authority: authority.fingerprint(),
+        replace: request.replace,
+    }
+    .into();
+    let (id, recorded) = change_certificate(cluster, by, key, command, deadline).await?;
+    if recorded.authority != authority.fingerprint() {
+        let problem = "was used for a certificate of an authority that has been replaced since: use a new one";
+        return Err(invalid("requestId", problem));
+    }
+    let der = sign(
+        id,
+        &recorded.name,
+        &recorded.owner,
+        recorded.role,
+        recorded.expires_at,
+    )
+    .map_err(internal)?;
+    Ok(CreateCertificateResponse {
+        certificate: Some(convert::certificate(id, &recorded)),
+        der: der.to_vec().into(),
+        authority_certificate: authority.certificate().to_vec().into(),
+    })
+}
+
+/// Lists the API keys, or else the certificates, that have not expired.
+pub(super) async fn unexpired(
+    cluster: &ClusterAccess,
+    keys: bool,
+    deadline: Instant,
+) -> Result<Vec<Certificate>, ApiError> {
+    let (state, now) = (cluster.read(deadline).await?, cluster.now());
+    let all = state.certificates.iter();
+    let wanted = all.filter(|(_, one)| one.expires_at > now && one.key_hash.is_some() == keys);
+    Ok(wanted
+        .map(|(id, one)| convert::certificate(*id, one))
+        .collect())
+}
+
+/// Changes a certificate, and returns it as it is after the change.
+pub(super) async fn change_certificate(
+    cluster: &ClusterAccess,
+    by: &Actor,
+    key: RequestKey,
+    command: Command,
+    deadline: Instant,
+) -> Result<(CertificateId, domain::Certificate), ApiError> {
+    match cluster.change(by, key, command, deadline).await? {
+        Outcome::Certificate(id) => {
+            let state = cluster.read(deadline).await?;
+            let recorded = state.certificates.get(&id).cloned();
+            let gone = || ApiError::Internal(format!("the certificate {id} has expired"));
+            Ok((id, recorded.ok_or_else(gone)?))
+        }
+        other => Err(unexpected(other)),
+    }
+}
+
+/// Converts an error of keys, certificates or identity files that the caller cannot correct.
+pub(super) fn internal(error: TrustError) -> ApiError {
+    ApiError::Internal(client::failure::chain(&error))
+}

@@ -1,0 +1,67 @@
+//! The cluster's problems, as `fpagent status` shows them.
+
+use std::collections::BTreeSet;
+
+use domain::{Actor, NodeId, Owned as _, Phase};
+use raft::node::Status;
+
+use crate::{
+    api::{cluster_access::ClusterAccess, disk_space::has_room},
+    doctor,
+    errors::ApiError,
+    host::Host,
+    leader::upgrade,
+};
+
+/// Lists the cluster's problems as this node sees them.
+pub(super) fn problems(
+    cluster: &ClusterAccess,
+    host: &Host,
+    by: &Actor,
+    status: &Status,
+    online: Option<&BTreeSet<NodeId>>,
+) -> Vec<String> {
+    let state = cluster.state();
+    let mut problems = Vec::new();
+    if status.leader.is_none() || !status.quorum_ok {
+        problems.push(
+            "no leader with a quorum: changes are refused; start the agents of most voters, or repair the network"
+                .to_owned(),
+        );
+    }
+    for node in state.nodes.values() {
+        if !node.has_started() {
+            problems.push(format!(
+                "node {} has joined but has not started: start its agent (fpagent run), or it will be removed",
+                node.name
+            ));
+        } else if online.is_some_and(|online| !online.contains(&node.id)) {
+            let name = &node.name;
+            problems.push(match state.forgotten {
+                None => format!("node {name} is offline: start its agent (fpagent run)"),
+                // After a recovery, a node of the old incarnation must not return with its old state.
+                Some(_) => format!(
+                    "node {name} is offline, and the cluster was recovered or restored: make the node follow \
+                     (`fpagent recover --follow {}`) before its agent is started, or remove it if its host is lost \
+                     (`fpagent node rm {name} --force`)",
+                    cluster.identity.incarnation
+                ),
+            });
+        }
+        let capacity = node.capacity.iter().flat_map(|capacity| &capacity.problems);
+        problems.extend(capacity.map(|problem| format!("node {}: {problem}", node.name)));
+    }
+    let paused = state.vms.values().filter(|vm| {
+        vm.phase == Phase::Paused && !vm.reason.is_empty() && vm.ownership.is_seen_by(by)
+    });
+    problems.extend(paused.map(|vm| format!("VM {} stands still: {}", vm.name_for(by), vm.reason)));
+    problems.extend(doctor::authority::problems(cluster, &state));
+    problems.extend(upgrade::held_back_by(&state));
+    problems.extend(host.density.problems());
+    if let Err(ApiError::DiskFull(problem)) = has_room(host) {
+        problems.push(format!(
+            "{problem}: new work is refused; free room on the disk"
+        ));
+    }
+    problems
+}

@@ -1,0 +1,91 @@
+//! Waits until nodes have completed a change that was recorded in the replicated state.
+
+use std::time::Duration;
+
+use domain::{self as model, Kind, ObjectId, Phase, Power, Rejection, VmId};
+use proto::Cause;
+use tokio::time::Instant;
+
+use super::cluster_access::ClusterAccess;
+use crate::errors::ApiError;
+
+/// Longest time to wait until nodes have deleted an object's files.
+const LONGEST_DELETION: Duration = Duration::from_secs(30);
+
+/// Waits until a VM has reached its desired power state, or has failed to.
+pub(super) async fn wait_for_power_state(
+    cluster: &ClusterAccess,
+    id: VmId,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let reached = cluster.wait_for(deadline, |state| {
+        let Some(vm) = state.vms.get(&id) else {
+            return Some(Err(ApiError::from(Rejection::NotFound {
+                kind: Kind::Vm,
+                name: id.to_string(),
+            })));
+        };
+        if vm.reported_boot < vm.boot {
+            return None;
+        }
+        match (vm.phase, vm.power) {
+            (Phase::Running, Power::Running)
+            | (Phase::Paused, Power::Paused)
+            | (Phase::Stopped, Power::Stopped { .. })
+            | (Phase::Failed, Power::Stopped { .. }) => Some(Ok(())),
+            // The guest has done its work so soon that it was never seen running.
+            (Phase::Stopped, Power::Running)
+                if vm
+                    .ending
+                    .as_ref()
+                    .is_some_and(|ending| ending.exit_code == Some(0)) =>
+            {
+                Some(Ok(()))
+            }
+            (Phase::Failed, _) => Some(Err(failure_of(vm))),
+            (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
+                let problem = format!("VM {:?} stands still: {}", vm.name, vm.reason);
+                Some(Err(ApiError::DiskFull(problem)))
+            }
+            _ => None,
+        }
+    });
+    match reached.await {
+        Some(result) => result,
+        None => Err(ApiError::Pending {
+            what: format!("VM {id}"),
+            operation: None,
+        }),
+    }
+}
+
+/// Waits until all nodes have deleted their files of a deleted object. Returns `false` if the remaining nodes are
+/// offline, or do not finish in time.
+pub(super) async fn purged(cluster: &ClusterAccess, object: ObjectId, deadline: Instant) -> bool {
+    let deadline = deadline.min(Instant::now() + LONGEST_DELETION);
+    let mut offline = false;
+    let purged = cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
+        None => Some(()),
+        Some(tombstone) => {
+            let online = cluster.leases.online().unwrap_or_default();
+            offline = tombstone.nodes.iter().all(|node| !online.contains(node));
+            offline.then_some(())
+        }
+    });
+    purged.await.is_some() && !offline
+}
+
+/// Returns the error for a VM that has failed, by its reason.
+pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
+    let text = format!("VM {:?} failed: {}", vm.name, vm.reason);
+    match Cause::of(&vm.reason) {
+        Some(Cause::BootTimeout) => ApiError::BootTimeout(text),
+        Some(Cause::NoKvm) => ApiError::HostUnfit {
+            problem: text,
+            hint: "use --accel auto or tcg, or a node that has KVM",
+        },
+        Some(Cause::NoMemory) => ApiError::NoMemory(text),
+        Some(Cause::NoDisk | Cause::NoSpaceLeft) => ApiError::DiskFull(text),
+        None => ApiError::WorkFailed(text),
+    }
+}

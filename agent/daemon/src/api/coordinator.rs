@@ -1,0 +1,144 @@
+//! Announces operations to their nodes, proposes them, and waits for their end.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{
+    Actor, CaptureMode, Command, Kind, Millis, NodeId, Operation, OperationId, OperationState,
+    Rejection, Response as Outcome,
+};
+use proto::{Cause, peer::PrepareForkRequest};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, timeout},
+};
+use tokio_util::task::TaskTracker;
+
+use super::{call::unexpected, cluster_access::ClusterAccess};
+use crate::{
+    errors::ApiError,
+    node::from_node,
+    operations::{Operations, Parent},
+};
+
+/// Lifetime of an operation. It fails if its node is unreachable for longer.
+pub(super) const OPERATION_PATIENCE: Duration = Duration::from_secs(120);
+
+from_node! {
+    /// Sees operations through.
+    Coordinator {
+        cluster: ClusterAccess,
+        operations: Arc<Operations>,
+        tasks: TaskTracker,
+    }
+}
+
+impl Coordinator {
+    /// Returns the time at which an operation that starts now expires.
+    pub(super) fn expiry(&self) -> Millis {
+        self.cluster.now() + OPERATION_PATIENCE.as_millis() as Millis
+    }
+
+    /// Notifies `node` of a fork with a known `source`. `children` are the numbers of the children on that node.
+    pub(super) fn prepare(
+        &self,
+        node: NodeId,
+        operation: OperationId,
+        source: Parent,
+        children: Vec<u32>,
+        mode: CaptureMode,
+    ) -> oneshot::Receiver<Instant> {
+        let (told, when) = oneshot::channel();
+        if node == self.cluster.here() {
+            self.operations.prepare(operation, source, children, mode);
+            // Sending cannot fail: the receiver is returned below.
+            let _kept = told.send(Instant::now());
+            return when;
+        }
+        let peers = Arc::clone(&self.cluster.peers);
+        let request = PrepareForkRequest {
+            operation: operation.to_string(),
+            source: match source {
+                Parent::Vm(vm) => vm.to_string(),
+                Parent::Snapshot(snapshot) => format!("@{snapshot}"),
+            },
+            children,
+            mode: match mode {
+                CaptureMode::Auto => proto::v1::CaptureMode::Auto,
+                CaptureMode::Paused => proto::v1::CaptureMode::Paused,
+                CaptureMode::Live => proto::v1::CaptureMode::Live,
+            }
+            .into(),
+        };
+        self.tasks.spawn(async move {
+            let Ok(mut client) = peers.client(node).await else {
+                return;
+            };
+            match timeout(Duration::from_secs(2), client.prepare_fork(request)).await {
+                // The caller may have stopped waiting.
+                Ok(Ok(_)) => drop(told.send(Instant::now())),
+                Ok(Err(status)) => {
+                    tracing::debug!(%status, "could not notify a node early of a fork")
+                }
+                Err(_) => tracing::debug!(node, "timed out while notifying a node early of a fork"),
+            }
+        });
+        when
+    }
+
+    /// Waits until an operation has ended. Returns it if it is complete, else the error.
+    pub(super) async fn ended_operation(
+        &self,
+        id: OperationId,
+        deadline: Instant,
+    ) -> Result<Arc<Operation>, ApiError> {
+        let ended = self
+            .cluster
+            .wait_for(deadline, |state| match state.operations.get(&id) {
+                Some(operation) if operation.state == OperationState::Open => None,
+                other => Some(other.cloned()),
+            });
+        let Some(found) = ended.await else {
+            return Err(ApiError::Pending {
+                what: format!("operation {id}"),
+                operation: Some(id),
+            });
+        };
+        let operation = found.ok_or_else(|| Rejection::NotFound {
+            kind: Kind::Operation,
+            name: id.to_string(),
+        })?;
+        match &operation.state {
+            OperationState::Failed {
+                cancelled: true, ..
+            } => Err(ApiError::Cancelled),
+            OperationState::Failed { reason, .. } => Err(match Cause::split(reason) {
+                Some((Cause::NoDisk, problem)) => ApiError::DiskFull(problem.to_owned()),
+                Some((Cause::NoMemory, problem)) => ApiError::NoMemory(problem.to_owned()),
+                _ => ApiError::WorkFailed(reason.clone()),
+            }),
+            OperationState::Open | OperationState::Complete => Ok(operation),
+        }
+    }
+
+    /// Proposes `change`, and waits for the end of its operation, which has one result. Returns an error if the result
+    /// is one.
+    pub(super) async fn carried_out(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        change: Command,
+        deadline: Instant,
+    ) -> Result<Arc<Operation>, ApiError> {
+        let id = match self.cluster.change(by, key, change, deadline).await? {
+            Outcome::Operation(id) => id,
+            other => return Err(unexpected(other)),
+        };
+        let ended = self.ended_operation(id, deadline).await?;
+        match ended.results.get(&0) {
+            Some(result) if !result.error.is_empty() => {
+                Err(ApiError::WorkFailed(result.error.clone()))
+            }
+            _ => Ok(ended),
+        }
+    }
+}

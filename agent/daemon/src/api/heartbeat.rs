@@ -1,0 +1,196 @@
+//! The lease that each node renews with the leader. A node with a lease counts as online. This file contains both
+//! sides: the task that renews this node's lease, and the leader's answer.
+//!
+//! A renewal also carries the node's address, clock and free resources. The answer carries those of the cluster.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{MoveNode, NodeId};
+use futures::future::join_all;
+use os::ticks::next_tick;
+use proto::peer::{Grant, NodeAge, RenewLeaseRequest, RenewLeaseResponse};
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Status};
+use trust::tls::server::PeerRole;
+
+use super::{call::role, cluster_access::ClusterAccess};
+use crate::{
+    cluster::{clock, leases::RENEWAL},
+    convert,
+    errors::ApiError,
+    helpers::fence::{self, Answered},
+    host::Host,
+    node::from_node,
+    vms::Vms,
+};
+
+/// Time limit for the leader's answer to a renewal.
+const RENEW_PATIENCE: Duration = Duration::from_secs(1);
+/// Interval of renewals until the cluster's time is known. Proposals wait for this time.
+const RENEWAL_AT_FIRST: Duration = Duration::from_millis(50);
+
+from_node! {
+    /// Sends and answers heartbeats.
+    Heartbeats {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        vms: Arc<Vms>,
+        cancel: CancellationToken,
+    }
+}
+
+impl Heartbeats {
+    /// Records that the calling node is online, if this node is the leader.
+    pub(super) async fn renew_node_lease(
+        &self,
+        request: Request<RenewLeaseRequest>,
+    ) -> Result<RenewLeaseResponse, Status> {
+        let named = request.get_ref().node;
+        if !matches!(role(&request), Some(PeerRole::Node(caller)) if *caller == named) {
+            let problem = format!("this certificate is not for node {named}");
+            return Err(ApiError::NotAllowed(problem).into());
+        }
+        self.cluster.peers.moved(named, &request.get_ref().address);
+        let leader = self.cluster.raft.status().leader;
+        if leader != Some(self.cluster.here()) {
+            // The caller and the leader may not find each other before the state has the caller's new address: record
+            // it here.
+            if leader.is_some() {
+                let address = request.into_inner().address;
+                self.record_address(named, address).await;
+            }
+            return Err(Status::failed_precondition(
+                "this node does not lead the cluster",
+            ));
+        }
+        let RenewLeaseRequest {
+            node,
+            address,
+            now_ms,
+            room,
+        } = request.into_inner();
+        // Read this node's own clock again. It may have been corrected since; an outdated value and the wrong value of
+        // another node could form a majority.
+        self.cluster.hear_own_clock();
+        let voters = self.cluster.raft.status().voters;
+        let now_ms = self.cluster.clock.hear(node, now_ms, &voters);
+        self.record_address(node, address).await;
+        let renewals = self.cluster.leases.renew(node, room.map(convert::room));
+        let ages = renewals.into_iter().map(|(node, (age, room))| NodeAge {
+            node,
+            age_ms: Some(age.as_millis() as u64),
+            room: room.map(convert::room_message),
+        });
+        // Grant this only after the renewal was recorded in `leases`: see `fence`.
+        let term = self.cluster.raft.status().term;
+        let granted = self.vms.fence().answer(node, term);
+        Ok(RenewLeaseResponse {
+            ages: ages.collect(),
+            now_ms,
+            grant: granted.map(|granted| Grant {
+                age_us: u64::try_from(granted.age.as_micros()).unwrap_or(u64::MAX),
+                index: granted.index,
+            }),
+        })
+    }
+
+    /// Records a node's address in the replicated state if it changed. A failure is harmless: the next renewal tries
+    /// again.
+    async fn record_address(&self, node: NodeId, address: String) {
+        let state = self.cluster.state();
+        let known = state.nodes.get(&node).map(|node| &node.address);
+        if known.is_none_or(|known| *known == address) {
+            return;
+        }
+        let command = MoveNode { node, address }.into();
+        let deadline = Instant::now() + RENEW_PATIENCE / 2;
+        if let Err(error) = self.cluster.propose(None, command, deadline).await {
+            tracing::debug!(node, %error, "could not record a node's address yet");
+        }
+    }
+
+    /// Renews this node's lease with the leader until the node stops.
+    pub async fn renew_leases(self) {
+        loop {
+            match self.cluster.raft.status().leader {
+                Some(leader) if leader == self.cluster.here() => {
+                    let renewals = self
+                        .cluster
+                        .leases
+                        .renew(self.cluster.here(), self.host.room());
+                    self.cluster.leases.learn(renewals);
+                    self.cluster.hear_own_clock();
+                    let (sent, term) = (fence::boottime(), self.cluster.raft.status().term);
+                    if let Some(granted) = self.vms.fence().answer(self.cluster.here(), term) {
+                        self.vms.fence().granted(sent, granted);
+                    }
+                }
+                Some(leader) => self.renew_with(leader).await,
+                // Without a known leader, ask all nodes. The leader may not have this node's current address, or this node
+                // may have been removed: any node can report that.
+                None => {
+                    let others = self.cluster.peers.others(self.cluster.here());
+                    join_all(others.into_iter().map(|other| self.renew_with(other))).await;
+                }
+            }
+            // Contact nodes that have moved and whose new address is not in the state yet. They may be unable to reach any
+            // other node. This node then records their address in the state.
+            let leader = self.cluster.raft.status().leader;
+            if leader.is_some() {
+                let moved = self.cluster.peers.unnoted().into_iter();
+                let moved =
+                    moved.filter(|other| Some(*other) != leader && *other != self.cluster.here());
+                join_all(moved.map(|other| self.renew_with(other))).await;
+            }
+            let pause = match self.cluster.clock.is_known() {
+                true => self.cluster.interval(RENEWAL),
+                false => RENEWAL_AT_FIRST,
+            };
+            tokio::select! {
+                () = self.cancel.cancelled() => return,
+                () = next_tick(pause) => {}
+            }
+        }
+    }
+
+    /// Sends a renewal to `other`, and applies the answer.
+    async fn renew_with(&self, other: NodeId) {
+        let Ok(mut client) = self.cluster.peers.client(other).await else {
+            return;
+        };
+        let request = RenewLeaseRequest {
+            node: self.cluster.here(),
+            address: self.cluster.identity.advertise.clone(),
+            now_ms: clock::of_host(),
+            room: self.host.room().map(convert::room_message),
+        };
+        let (asked, sent) = (Instant::now(), fence::boottime());
+        match timeout(RENEW_PATIENCE, client.renew_lease(request)).await {
+            Ok(Ok(answer)) => {
+                let RenewLeaseResponse {
+                    ages,
+                    now_ms,
+                    grant,
+                } = answer.into_inner();
+                if let Some(Grant { age_us, index }) = grant {
+                    let age = Duration::from_micros(age_us);
+                    self.vms.fence().granted(sent, Answered { age, index });
+                }
+                if let Some(now) = now_ms {
+                    self.cluster.clock.learn(now, asked.elapsed());
+                }
+                let renewals = ages.into_iter().filter_map(|one| {
+                    let age = Duration::from_millis(one.age_ms?);
+                    Some((one.node, (age, one.room.map(convert::room))))
+                });
+                self.cluster.leases.learn(renewals.collect());
+            }
+            Ok(Err(status)) => {
+                self.cluster.peers.note_refusal(other, &status);
+                tracing::debug!(%status, other, "the lease was not renewed");
+            }
+            Err(_) => tracing::debug!(other, "the lease was not renewed in time"),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Images: imports, commits, lists, changes and deletes them.
+
+mod commit;
+mod upload;
+
+use std::sync::Arc;
+
+use domain::{
+    DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome, SetBootTimeout,
+    names, version::SECOND,
+};
+use prost::Message as _;
+use proto::v1::{
+    CommitImageRequest, DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image,
+    ImportImageHeader, ImportImageRequest, ListImagesRequest, ListImagesResponse,
+    ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
+    import_image_request::Part,
+};
+use sha2::{Digest as _, Sha256};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+use trust::audit;
+use ulid::Ulid;
+
+use self::{
+    commit::Committer,
+    upload::{Files, Uploads, invalid},
+};
+use super::{
+    call::{DEFAULT_PATIENCE, asked, for_owner, request_key, unexpected},
+    cluster_access::ClusterAccess,
+    completion::purged,
+    disk_space::has_room,
+    replicate::Replicator,
+    subjects::made,
+};
+use crate::{convert, errors::ApiError, host::Host, node::from_node, storage::Storage};
+
+/// Default boot timeout of an image, milliseconds.
+const BOOT_TIMEOUT_MS: u64 = 60_000;
+/// The same for an image that boots a distribution from its disk. Without KVM this takes minutes.
+const DISTRIBUTION_BOOT_TIMEOUT_MS: u64 = 15 * 60_000;
+
+from_node! {
+    /// Implements `ImageService`.
+    ImageApi {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        storage: Arc<Storage>,
+        uploads: Uploads,
+        committer: Committer,
+        replicator: Replicator,
+    }
+}
+
+#[tonic::async_trait]
+impl ImageService for ImageApi {
+    async fn import_image(
+        &self,
+        request: Request<Streaming<ImportImageRequest>>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut parts = request.into_inner();
+        has_room(&self.host)?;
+        let header = match parts.message().await?.and_then(|first| first.part) {
+            Some(Part::Header(header)) => header,
+            _ => return Err(invalid("part", "the first message must be the header").into()),
+        };
+        let by = for_owner(by, &header.owner)?;
+        audit::about(|| made(&by, format!("image {}", header.name)));
+        names::check_name("name", &header.name).map_err(ApiError::from)?;
+        let _until_it_is_referred_to = self.storage.begin_import();
+        let files = self.uploads.take_files(&mut parts).await?;
+        // The upload may have taken longer than a request usually may.
+        let deadline = deadline.max(Instant::now() + DEFAULT_PATIENCE);
+        if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
+            return Err(invalid("kernel", "an initrd or a command line needs a kernel").into());
+        }
+        if files.is_layer {
+            self.cluster
+                .require_version(SECOND, deadline, "a layer cannot be imported")
+                .await?;
+        }
+        let key = import_key(&header, &files);
+        let guest_agent = convert::spec::guest_agent(header.guest_agent());
+        let firmware = files.firmware.filter(|_| files.kernel.is_none());
+        if firmware.is_some() {
+            self.cluster
+                .require_version(
+                    SECOND,
+                    deadline,
+                    "an image that boots from its disk cannot be imported",
+                )
+                .await?;
+        }
+        let command = ImportImage {
+            id: ImageId(Ulid::new().0),
+            name: header.name,
+            kernel: files.kernel,
+            initrd: files.initrd,
+            disk: files.disk,
+            cmdline: header.cmdline,
+            ready_line: Some(header.ready_line).filter(|line| !line.is_empty()),
+            boot_timeout_ms: match header.boot_timeout_ms {
+                0 if firmware.is_some() => DISTRIBUTION_BOOT_TIMEOUT_MS,
+                0 => BOOT_TIMEOUT_MS,
+                chosen => chosen,
+            },
+            guest_agent,
+            firmware,
+            is_layer: files.is_layer,
+            node: self.cluster.here(),
+        }
+        .into();
+        match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Image(id) => {
+                let state = self.cluster.state();
+                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
+                Ok(Response::new(convert::image(&state, &by, image)))
+            }
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn commit_image(
+        &self,
+        request: Request<CommitImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+        match self.committer.commit(&by, &request, deadline).await? {
+            Outcome::Image(id) => {
+                let state = self.cluster.state();
+                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
+                Ok(Response::new(convert::image(&state, &by, image)))
+            }
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn list_images(
+        &self,
+        request: Request<ListImagesRequest>,
+    ) -> Result<Response<ListImagesResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.cluster.read(deadline).await?;
+        let mut images: Vec<_> = state
+            .images
+            .values()
+            .filter(|image| image.ownership.is_seen_by(&by))
+            .filter(|image| image.is_layer == request.get_ref().layers)
+            .map(|image| convert::image(&state, &by, image))
+            .collect();
+        images.sort_by(|a, b| (&a.name, &a.owner).cmp(&(&b.name, &b.owner)));
+        Ok(Response::new(ListImagesResponse { images }))
+    }
+
+    async fn get_image(
+        &self,
+        request: Request<GetImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let GetImageRequest {
+            image: named,
+            layer,
+        } = request.into_inner();
+        let find = if layer { names::layer } else { names::image };
+        audit::about(|| format!("image {named}"));
+        let state = self.cluster.read(deadline).await?;
+        let image = find(&state, &by, &named).map_err(ApiError::from)?;
+        Ok(Response::new(convert::image(&state, &by, image)))
+    }
+
+    async fn update_image(
+        &self,
+        request: Request<UpdateImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        audit::about(|| format!("image {}", request.image));
+        let state = self.cluster.read(deadline).await?;
+        names::image(&state, &by, &request.image).map_err(ApiError::from)?;
+        self.cluster
+            .require_version(SECOND, deadline, "images cannot be changed")
+            .await?;
+        let key = request_key(&request, |request| &mut request.request_id);
+        let command = SetBootTimeout {
+            image: request.image,
+            boot_timeout_ms: request.boot_timeout_ms,
+        }
+        .into();
+        match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Image(id) => {
+                let state = self.cluster.state();
+                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
+                Ok(Response::new(convert::image(&state, &by, image)))
+            }
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn replicate_image(
+        &self,
+        request: Request<ReplicateImageRequest>,
+    ) -> Result<Response<Image>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let replicated = self
+            .replicator
+            .replicate(&by, request.into_inner(), deadline);
+        replicated.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn delete_image(
+        &self,
+        request: Request<DeleteImageRequest>,
+    ) -> Result<Response<DeleteImageResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let state = self.cluster.read(deadline).await?;
+        let id = names::image(&state, &by, &request.image).map(|image| image.id);
+        let key = request_key(&request, |request| &mut request.request_id);
+        self.cluster
+            .change(
+                &by,
+                key,
+                DeleteImage {
+                    image: request.image,
+                }
+                .into(),
+                deadline,
+            )
+            .await?;
+        if let Ok(id) = id {
+            // Nodes that are offline delete their copy when they return.
+            purged(&self.cluster, ObjectId::Image(id), deadline).await;
+        }
+        Ok(Response::new(DeleteImageResponse {}))
+    }
+}
+
+/// Returns the request key of an import: a hash of the header and of all files. A repeated import has the same key.
+fn import_key(header: &ImportImageHeader, files: &Files) -> RequestKey {
+    let mut key = request_key(header, |header| &mut header.request_id);
+    let mut hash = Sha256::new()
+        .chain_update(key.body)
+        .chain_update(header.encoded_len().to_be_bytes());
+    for blob in [&files.kernel, &files.initrd] {
+        hash.update(blob.as_ref().map_or([0; 32], |blob| blob.sha256));
+    }
+    // Not the hash of the stored disk: another node may convert the same file in another way.
+    hash.update(files.received_disk.unwrap_or_default());
+    key.body = hash.finalize().into();
+    key
+}

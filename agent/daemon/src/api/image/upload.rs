@@ -1,0 +1,283 @@
+//! Receives the files of an image, checks them, and converts the disk.
+
+use std::{fs::File, future::Future, io, sync::Arc, time::Duration};
+
+use client::failure::chain;
+use domain::{Blob, DiskBlob, Firmware, MAX_LAYER_BYTES};
+use proto::v1::{ImageFileKind, ImportImageRequest, import_image_request::Part};
+use qemu::disk::{
+    DiskError,
+    format::{BEGINNING, Format},
+    import::Importer,
+    partitions,
+};
+use tokio::{
+    task::spawn_blocking,
+    time::{MissedTickBehavior, interval},
+};
+use tonic::Streaming;
+use ulid::Ulid;
+
+use crate::{
+    api::disk_space::has_room,
+    errors::ApiError,
+    host::Host,
+    node::{Settings, from_node},
+    storage::blobs::{Incoming, Taken},
+    vms::Vms,
+};
+
+/// Bytes of an upload after which the free disk space is checked again.
+const CHECK_ROOM_EVERY: u64 = 16 << 20;
+/// Time after which the free disk space is checked again while a disk is converted.
+const CONVERSION_CHECK: Duration = Duration::from_millis(200);
+
+/// The files of an image that is being imported.
+#[derive(Debug, Default)]
+pub(super) struct Files {
+    pub(super) kernel: Option<Blob>,
+    pub(super) initrd: Option<Blob>,
+    pub(super) disk: Option<DiskBlob>,
+    /// The firmware that can start the disk. `None` if the disk has no boot loader.
+    pub(super) firmware: Option<Firmware>,
+    /// Hash of the disk's upload.
+    pub(super) received_disk: Option<[u8; 32]>,
+    /// True if `disk` is an application layer.
+    pub(super) is_layer: bool,
+}
+
+fn write_failed(error: io::Error) -> ApiError {
+    let cause = error
+        .raw_os_error()
+        .map(rustix::io::Errno::from_raw_os_error);
+    match cause {
+        Some(rustix::io::Errno::NOSPC | rustix::io::Errno::DQUOT) => {
+            ApiError::DiskFull(format!("the file cannot be stored: {error}"))
+        }
+        _ => ApiError::Internal(format!("the file cannot be stored: {error}")),
+    }
+}
+
+fn disk_failed(error: DiskError) -> ApiError {
+    match error {
+        DiskError::NotADisk(_) | DiskError::QemuImg { .. } => ApiError::BadImage(chain(&error)),
+        DiskError::Io { .. } => ApiError::HostUnfit {
+            problem: chain(&error),
+            hint: "install qemu-img (package qemu-utils) on this node",
+        },
+    }
+}
+
+from_node! {
+    /// Stores the files of new images.
+    Uploads {
+        host: Arc<Host>,
+        vms: Arc<Vms>,
+        settings: Arc<Settings>,
+    }
+}
+
+impl Uploads {
+    pub(super) async fn take_files(
+        &self,
+        parts: &mut Streaming<ImportImageRequest>,
+    ) -> Result<Files, ApiError> {
+        let mut files = Files::default();
+        let mut current: Option<(ImageFileKind, Incoming)> = None;
+        let mut since_check = 0;
+        loop {
+            let part = parts.message().await.map_err(|status| {
+                ApiError::BadImage(format!("the import was interrupted: {}", status.message()))
+            })?;
+            match part.map(|part| part.part) {
+                Some(Some(Part::Chunk(chunk))) => {
+                    let Some((_, incoming)) = &mut current else {
+                        return Err(invalid("part", "a chunk must follow the start of its file"));
+                    };
+                    since_check += chunk.len() as u64;
+                    if since_check > CHECK_ROOM_EVERY {
+                        has_room(&self.host)?;
+                        since_check = 0;
+                    }
+                    incoming.write(&chunk).map_err(write_failed)?;
+                }
+                Some(Some(Part::Zeros(count))) => {
+                    let Some((ImageFileKind::Disk, incoming)) = &mut current else {
+                        return Err(invalid("part", "only a disk can have skipped zeros"));
+                    };
+                    incoming.write_zeros(count).map_err(write_failed)?;
+                }
+                Some(Some(Part::BeginFile(kind))) => {
+                    self.finish_file(&mut files, current.take()).await?;
+                    let kind = ImageFileKind::try_from(kind).unwrap_or_default();
+                    current = Some((kind, self.new_file()?));
+                }
+                Some(Some(Part::Header(_)) | None) => {
+                    return Err(invalid(
+                        "part",
+                        "must be a chunk or the start of a file after the header",
+                    ));
+                }
+                None => {
+                    self.finish_file(&mut files, current.take()).await?;
+                    return Ok(files);
+                }
+            }
+        }
+    }
+
+    pub(super) fn importer(&self) -> Importer {
+        Importer {
+            qemu_img: self.settings.qemu_img.clone(),
+            user: self.settings.helper_user,
+        }
+    }
+
+    pub(super) fn new_file(&self) -> Result<Incoming, ApiError> {
+        let name = format!("import-{}", Ulid::new());
+        Incoming::begin(&self.vms.engine().layout, &name).map_err(write_failed)
+    }
+
+    async fn finish_file(
+        &self,
+        files: &mut Files,
+        current: Option<(ImageFileKind, Incoming)>,
+    ) -> Result<(), ApiError> {
+        let Some((kind, mut incoming)) = current else {
+            return Ok(());
+        };
+        let is_first = files.kernel.is_none() && files.initrd.is_none() && files.disk.is_none();
+        if !is_first && (files.is_layer || kind == ImageFileKind::Layer) {
+            return Err(invalid("beginFile", "a layer must be the only file"));
+        }
+        match kind {
+            ImageFileKind::Layer => {
+                let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
+                if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
+                    let most = units::show_size(MAX_LAYER_BYTES);
+                    return Err(ApiError::BadImage(format!(
+                        "a layer must be an EROFS file system of at most {most}"
+                    )));
+                }
+                let blob = self.keep(incoming).await?;
+                (files.is_layer, files.received_disk) = (true, Some(blob.sha256));
+                files.disk = Some(DiskBlob {
+                    blob,
+                    virtual_bytes,
+                });
+            }
+            ImageFileKind::Kernel => {
+                if !incoming.is_kernel().map_err(write_failed)? {
+                    return Err(ApiError::BadImage(
+                        "the kernel is neither a bzImage nor an ELF file".to_owned(),
+                    ));
+                }
+                files.kernel = Some(self.keep(incoming).await?);
+            }
+            ImageFileKind::Initrd => {
+                if !incoming.is_initrd().map_err(write_failed)? {
+                    return Err(ApiError::BadImage(
+                        "the initrd is not a cpio archive, plain or compressed".to_owned(),
+                    ));
+                }
+                files.initrd = Some(self.keep(incoming).await?);
+            }
+            ImageFileKind::Disk => {
+                files.received_disk = Some(incoming.received());
+                let (disk, firmware) = self.keep_disk(incoming).await?;
+                (files.disk, files.firmware) = (Some(disk), firmware);
+            }
+            ImageFileKind::Unspecified => {
+                return Err(invalid(
+                    "beginFile",
+                    "must be kernel, initrd, disk or layer",
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks a disk, converts it to qcow2 if necessary, and keeps it. Also returns the firmware that can start it.
+    async fn keep_disk(
+        &self,
+        incoming: Incoming,
+    ) -> Result<(DiskBlob, Option<Firmware>), ApiError> {
+        let importer = self.importer();
+        let path = incoming.path().to_owned();
+        let format = spawn_blocking(move || Format::of_file(&mut File::open(path)?));
+        let format = format
+            .await
+            .map_err(|panic| ApiError::Internal(panic.to_string()))?;
+        let disk = match format.map_err(|problem| disk_failed(problem.into()))? {
+            Format::Qcow2 => incoming,
+            other => {
+                let mut converted = self.new_file()?;
+                let conversion = importer.convert(incoming.path(), other, converted.path());
+                self.while_there_is_room(conversion)
+                    .await?
+                    .map_err(disk_failed)?;
+                converted.is_written_by_others();
+                converted
+            }
+        };
+        let virtual_bytes = importer.virtual_bytes(disk.path()).await;
+        let virtual_bytes = virtual_bytes.map_err(disk_failed)?;
+        let scratch = self.new_file()?;
+        let beginning = importer.beginning(disk.path(), BEGINNING, scratch.path());
+        let firmware = partitions::firmware(&beginning.await.map_err(disk_failed)?);
+        let blob = DiskBlob {
+            blob: self.keep(disk).await?,
+            virtual_bytes,
+        };
+        let firmware = firmware.map(|firmware| match firmware {
+            partitions::Firmware::Bios => Firmware::Bios,
+            partitions::Firmware::Uefi => Firmware::Uefi,
+        });
+        Ok((blob, firmware))
+    }
+
+    /// Runs work that writes files, and returns its result. Fails before the work takes the disk space that is reserved
+    /// for the log.
+    pub(super) async fn while_there_is_room<T, E>(
+        &self,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<Result<T, E>, ApiError> {
+        let mut work = std::pin::pin!(work);
+        let mut check = interval(CONVERSION_CHECK);
+        check.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                done = &mut work => {
+                    if done.is_err() {
+                        // `qemu-img` fails in any way when the disk is full.
+                        has_room(&self.host, )?;
+                    }
+                    return Ok(done);
+                }
+                _ = check.tick() => has_room(&self.host, )?,
+            }
+        }
+    }
+
+    pub(super) async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
+        if self.host.free_bytes().map_err(write_failed)? < self.host.reserves.disk {
+            has_room(&self.host)?;
+        }
+        let layout = self.vms.engine().layout.clone();
+        let kept: Taken = spawn_blocking(move || incoming.keep(&layout))
+            .await
+            .map_err(|panic| ApiError::Internal(panic.to_string()))?
+            .map_err(write_failed)?;
+        Ok(Blob {
+            sha256: kept.sha256,
+            size_bytes: kept.bytes,
+        })
+    }
+}
+
+pub(super) fn invalid(field: &'static str, problem: &str) -> ApiError {
+    ApiError::InvalidField {
+        field,
+        problem: problem.to_owned(),
+    }
+}

@@ -1,0 +1,138 @@
+//! Admits new nodes to the cluster: implements `JoinService`, which nodes call with a join token.
+
+use std::sync::Arc;
+
+use domain::{self, Actor, Join, Response as Outcome, WithdrawJoin};
+use proto::v1::{
+    JoinRequest, JoinResponse, WithdrawJoinRequest, WithdrawJoinResponse,
+    join_service_server::JoinService,
+};
+use tonic::{Request, Response, Status};
+use trust::{names, tls::server::PeerRole};
+
+use super::{
+    authority,
+    call::{deadline, request_key, role, unexpected},
+    certificate::{can_sign, internal},
+    cluster_access::ClusterAccess,
+};
+use crate::{
+    convert,
+    errors::ApiError,
+    node::{Settings, from_node},
+    vms::Vms,
+};
+
+from_node! {
+    /// Implements `JoinService`.
+    JoinApi {
+        cluster: ClusterAccess,
+        settings: Arc<Settings>,
+    }
+}
+
+#[tonic::async_trait]
+impl JoinService for JoinApi {
+    async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
+        let deadline = deadline(&request);
+        let key_hash = token_hash(&request)?;
+        can_sign(&self.cluster)?;
+        let request = request.into_inner();
+        names::check_advertised(&request.address).map_err(|error| ApiError::InvalidField {
+            field: "address",
+            problem: error.to_string(),
+        })?;
+        let state = self.cluster.state();
+        let has_address = |node: &&Arc<domain::Node>| node.address == request.address;
+        if let Some(other) = state.nodes.values().find(has_address)
+            && other.name != request.name
+        {
+            return Err(ApiError::InvalidField {
+                field: "address",
+                problem: format!(
+                    "node {} already uses {}: set this node's own address with --listen or --advertise",
+                    other.name, other.address
+                ),
+            }
+            .into());
+        }
+        // Sign a trial certificate before the token is used up: a request with an invalid CSR then costs nothing.
+        let own = self.cluster.authority();
+        let trial = own.sign_node_request(0, "trial", &request.csr);
+        trial.map_err(|error| ApiError::InvalidField {
+            field: "csr",
+            problem: error.to_string(),
+        })?;
+        // Certificates signed with a compromised key are not accepted: refuse to sign with it.
+        let known = authority::known(&self.cluster, &self.cluster.state());
+        let known = known.filter(|known| known.replacement.is_compromised);
+        authority::check_signs(&own, known.as_ref())?;
+        let mut body = request.clone();
+        // A repeated call may contain a new CSR.
+        body.csr.clear();
+        let key = request_key(&body, |request| &mut request.request_id);
+        let patience = self.settings.newcomer_patience.as_millis() as u64;
+        let command = Join {
+            start_by: self.cluster.now() + patience,
+            key_hash,
+            name: request.name.clone(),
+            address: request.address,
+            newest_version: request.newest_version,
+            features: request.features.into_iter().collect(),
+        }
+        .into();
+        let id = match self
+            .cluster
+            .change(&Actor::cluster(), key, command, deadline)
+            .await?
+        {
+            Outcome::Node(id) => id,
+            other => return Err(unexpected(other).into()),
+        };
+        let certificate = own
+            .sign_node_request(id, &request.name, &request.csr)
+            .map_err(internal)?;
+        let (state, status) = (self.cluster.state(), self.cluster.raft.status());
+        let online = self.cluster.leases.online();
+        let known = authority::known(&self.cluster, &state);
+        let replacement = known.map_or_else(Vec::new, |known| known.to_text().into_bytes());
+        tracing::info!(node = id, name = request.name, "a node joined");
+        Ok(Response::new(JoinResponse {
+            cluster_id: self.cluster.id().to_string(),
+            incarnation: self.cluster.identity.incarnation.to_string(),
+            node_id: id,
+            certificate: certificate.to_vec().into(),
+            authority_certificate: own.certificate().to_vec().into(),
+            authority_key: own.key_der().into(),
+            replacement: replacement.into(),
+            nodes: state
+                .nodes
+                .values()
+                .map(|one| convert::node(&state, &Actor::cluster(), one, online.as_ref(), &status))
+                .collect(),
+        }))
+    }
+
+    async fn withdraw_join(
+        &self,
+        request: Request<WithdrawJoinRequest>,
+    ) -> Result<Response<WithdrawJoinResponse>, Status> {
+        let deadline = deadline(&request);
+        let key_hash = token_hash(&request)?;
+        let command = WithdrawJoin { key_hash }.into();
+        // Safe to repeat: needs no request id.
+        let outcome = self.cluster.propose(None, command, deadline).await;
+        outcome.map_err(ApiError::from)?.map_err(ApiError::from)?;
+        Ok(Response::new(WithdrawJoinResponse {}))
+    }
+}
+
+/// Returns the hash of the join token with which a new node connected.
+fn token_hash<T>(request: &Request<T>) -> Result<[u8; 32], ApiError> {
+    match role(request) {
+        Some(PeerRole::Joiner { key_hash }) => Ok(*key_hash),
+        _ => Err(ApiError::NotAllowed(
+            "joining needs a join token".to_owned(),
+        )),
+    }
+}

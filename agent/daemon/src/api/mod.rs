@@ -1,0 +1,115 @@
+//! The gRPC services of a node. [`access`] decides who may call which method.
+//!
+//! Each service is a type of its own, and names the parts of the node that it uses.
+
+pub mod access;
+pub mod authority;
+mod call;
+mod carry;
+mod certificate;
+mod cluster;
+mod cluster_access;
+mod completion;
+mod console;
+mod console_log;
+mod coordinator;
+mod device;
+mod disk_space;
+mod event;
+mod first_boot;
+mod follow;
+mod fork;
+mod gateway;
+mod group;
+mod guest;
+mod heartbeat;
+mod image;
+mod join;
+mod layer;
+mod lease;
+mod lists;
+mod map;
+pub mod metrics;
+mod moving;
+mod node;
+mod observe;
+mod operation;
+mod owner;
+mod peer;
+mod replicate;
+mod secrets;
+mod snapshot;
+mod subjects;
+mod transitions;
+mod vm;
+mod wait;
+mod wake;
+
+pub(crate) use self::{guest::asked::GuestRequests, heartbeat::Heartbeats};
+
+use std::sync::Arc;
+
+use proto::{
+    peer::peer_service_server::PeerServiceServer,
+    v1::{
+        cluster_service_server::ClusterServiceServer, device_service_server::DeviceServiceServer,
+        event_service_server::EventServiceServer, gateway_service_server::GatewayServiceServer,
+        guest_service_server::GuestServiceServer, image_service_server::ImageServiceServer,
+        join_service_server::JoinServiceServer, layer_service_server::LayerServiceServer,
+        lease_service_server::LeaseServiceServer, map_service_server::MapServiceServer,
+        node_service_server::NodeServiceServer, operation_service_server::OperationServiceServer,
+        owner_service_server::OwnerServiceServer, snapshot_service_server::SnapshotServiceServer,
+        vm_service_server::VmServiceServer,
+    },
+};
+use tonic::service::Routes;
+
+use crate::node::{FromNode as _, Node};
+
+/// Builds the routes of all services. Wrap them in [`access::Access`], which checks permissions. `raft` is the gRPC
+/// service of the Raft node.
+pub fn routes(
+    node: &Arc<Node>,
+    raft: raft::node::Service,
+) -> Result<Routes, tonic_reflection::server::Error> {
+    let reflection = tonic_reflection::server::Builder::configure()
+        .register_encoded_file_descriptor_set(proto::FILE_DESCRIPTOR_SET)
+        .build_v1()?;
+    let (health, health_service) = tonic_health::server::health_reporter();
+    // A running agent counts as healthy. `GetStatus` lists all other problems.
+    node.tasks.spawn(async move {
+        health
+            .set_service_status("", tonic_health::ServingStatus::Serving)
+            .await
+    });
+
+    Ok(
+        Routes::new(ClusterServiceServer::new(cluster::ClusterApi::from_node(
+            node,
+        )))
+        .add_service(NodeServiceServer::new(node::NodeApi::from_node(node)))
+        .add_service(ImageServiceServer::new(image::ImageApi::from_node(node)))
+        .add_service(VmServiceServer::new(vm::VmApi::from_node(node)))
+        .add_service(SnapshotServiceServer::new(
+            snapshot::SnapshotApi::from_node(node),
+        ))
+        .add_service(GuestServiceServer::new(guest::GuestApi::from_node(node)))
+        .add_service(OperationServiceServer::new(
+            operation::OperationApi::from_node(node),
+        ))
+        .add_service(OwnerServiceServer::new(owner::OwnerApi::from_node(node)))
+        .add_service(LeaseServiceServer::new(lease::LeaseApi::from_node(node)))
+        .add_service(EventServiceServer::new(event::EventApi::from_node(node)))
+        .add_service(MapServiceServer::new(map::MapApi::from_node(node)))
+        .add_service(LayerServiceServer::new(layer::LayerApi::from_node(node)))
+        .add_service(DeviceServiceServer::new(device::DeviceApi::from_node(node)))
+        .add_service(GatewayServiceServer::new(gateway::GatewayApi::from_node(
+            node,
+        )))
+        .add_service(reflection)
+        .add_service(health_service)
+        .add_service(JoinServiceServer::new(join::JoinApi::from_node(node)))
+        .add_service(PeerServiceServer::new(peer::PeerApi::from_node(node)))
+        .add_service(raft),
+    )
+}

@@ -1,0 +1,251 @@
+//! Collects the current state of VMs from their nodes. The replicated state is older, and lacks what only the VM's node
+//! knows, such as its memory use.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use client::failure::chain;
+use domain::{self as model, Actor, Kind, NodeId, Rejection, State, VmId};
+use futures::future::join_all;
+use proto::{
+    peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
+    v1::{Transfer, Vm, VmState},
+};
+use tokio::time::timeout;
+
+use super::cluster_access::ClusterAccess;
+use crate::{
+    convert::{self, Fresh},
+    errors::ApiError,
+    host::density,
+    node::from_node,
+    storage::Storage,
+    vms::{
+        VmHandle, Vms,
+        guest::{self, Contact, ports::Ports},
+        launch,
+        network::Networks,
+        pool::Pool,
+    },
+};
+
+/// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
+/// lost node's lease is still valid, each answer about its VMs takes this long.
+const OBSERVE_PATIENCE: Duration = Duration::from_secs(2);
+
+from_node! {
+    /// Asks nodes about their VMs.
+    Observer {
+        cluster: ClusterAccess,
+        storage: Arc<Storage>,
+        vms: Arc<Vms>,
+        pool: Arc<Pool>,
+        networks: Arc<Networks>,
+        ports: Arc<Ports>,
+    }
+}
+
+impl Observer {
+    /// Returns a VM as it is now: see [`Self::message_of`].
+    pub(super) async fn vm_message(&self, by: &Actor, id: VmId) -> Result<Vm, ApiError> {
+        self.message_of(&self.cluster.state(), by, id).await
+    }
+
+    /// Returns a VM as it is in `state`, with the current report of its node. Returns "not found" if `by` may not see
+    /// the VM.
+    pub(super) async fn message_of(
+        &self,
+        state: &State,
+        by: &Actor,
+        id: VmId,
+    ) -> Result<Vm, ApiError> {
+        let vm = state.vms.get(&id);
+        let seen = vm.filter(|vm| vm.ownership.is_seen_by(by));
+        let vm = seen.ok_or_else(|| Rejection::NotFound {
+            kind: Kind::Vm,
+            name: id.to_string(),
+        })?;
+        let fresh = self.observe_vms(state, Some(vm)).await;
+        let online = self.cluster.leases.online();
+        Ok(message(state, by, vm, &fresh, online.as_ref()))
+    }
+
+    /// Asks nodes for the current state of their VMs: of the VM `only`, or of all.
+    pub(super) async fn observe_vms(
+        &self,
+        state: &State,
+        only: Option<&model::Vm>,
+    ) -> BTreeMap<VmId, Fresh> {
+        let nodes: BTreeSet<NodeId> = match only {
+            Some(vm) => [vm.node].into(),
+            None => state.vms.nodes().collect(),
+        };
+        let vms = only.map(|vm| vm.id.to_string()).into_iter().collect();
+        let answers = self.ask_nodes(nodes, vms).await;
+        let all = answers.into_iter().flat_map(|answer| answer.vms);
+        all.filter_map(|observed| {
+            let fresh = Fresh {
+                pid: observed.pid,
+                state: Some(observed.state()),
+                warnings: observed.warnings,
+                memory: observed.memory_use,
+                guest: observed.guest,
+                ports: observed.ports,
+            };
+            Some((observed.id.parse().ok()?, fresh))
+        })
+        .collect()
+    }
+
+    /// Asks nodes for their current observations of `vms`, or of all VMs if `vms` is empty. Nodes that are offline or
+    /// do not answer are left out: the answer then lacks what only they know.
+    pub(super) async fn ask_nodes(
+        &self,
+        nodes: BTreeSet<NodeId>,
+        vms: Vec<String>,
+    ) -> Vec<ObserveResponse> {
+        let online = self.cluster.leases.online().unwrap_or_default();
+        let reachable = nodes
+            .into_iter()
+            .filter(|node| *node == self.cluster.here() || online.contains(node));
+        let answers = reachable.map(|node| {
+            let vms = vms.clone();
+            async move {
+                if node == self.cluster.here() {
+                    return Some(observe_with_guests(self, &vms).await);
+                }
+                let mut client = self.cluster.peers.client(node).await.ok()?;
+                let answer = timeout(OBSERVE_PATIENCE, client.observe(ObserveRequest { vms }));
+                Some(answer.await.ok()?.ok()?.into_inner())
+            }
+        });
+        join_all(answers).await.into_iter().flatten().collect()
+    }
+}
+
+/// Converts a VM to a message for `by`. `online` lists the nodes that are online. It is `None` without a leader: then
+/// the last report of each node counts.
+pub(super) fn message(
+    state: &State,
+    by: &Actor,
+    vm: &model::Vm,
+    fresh: &BTreeMap<VmId, Fresh>,
+    online: Option<&BTreeSet<NodeId>>,
+) -> Vm {
+    let is_online = online.is_none_or(|online| online.contains(&vm.node));
+    convert::vm(state, by, vm, fresh.get(&vm.id), is_online)
+}
+
+/// Returns this node's observations of the VMs in `wanted`, with the reports of their guests. If `wanted` is empty,
+/// returns its observations of all VMs, without reports of guests.
+pub(super) async fn observe_with_guests(observer: &Observer, wanted: &[String]) -> ObserveResponse {
+    let mut response = observe_here(observer, wanted);
+    if wanted.is_empty() {
+        return response;
+    }
+    let reports = response.vms.iter_mut().map(|observed| async {
+        let handle = observed.id.parse().ok().and_then(|vm| observer.vms.get(vm));
+        if let Some(handle) = handle.filter(|_| observed.pid != 0) {
+            let is_paused = observed.state() == VmState::Paused;
+            observed.guest = guest::look(handle.guest(), is_paused).await;
+            let warning = observed.guest.as_ref().and_then(oom_warning);
+            observed.warnings.extend(warning);
+        }
+    });
+    join_all(reports).await;
+    response
+}
+
+fn oom_warning(guest: &proto::v1::GuestInfo) -> Option<String> {
+    (guest.oom_kills > 0).then(|| {
+        format!(
+            "its guest ran out of memory: the kernel killed {} of its processes, last [{}]",
+            guest.oom_kills,
+            guest.oom_victims.join(", ")
+        )
+    })
+}
+
+/// Returns what this node knows of the VMs in `wanted`, or of all its VMs if `wanted` is empty.
+fn observe_here(observer: &Observer, wanted: &[String]) -> ObserveResponse {
+    let state = observer.cluster.state();
+    let vms = observer.vms.all().into_iter().filter_map(|(id, handle)| {
+        let is_named = wanted.contains(&id.to_string());
+        (is_named || wanted.is_empty())
+            .then(|| observed_vm(observer, &state, id, &handle, is_named))
+    });
+    let pools = observer.pool.ready().into_iter();
+    let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
+    let transfers = observer.storage.transfers.progress().into_iter();
+    ObserveResponse {
+        vms: vms.collect(),
+        pools: pools
+            .map(|(snapshot, ready)| ObservedPool {
+                snapshot: snapshot.to_string(),
+                ready,
+            })
+            .collect(),
+        transfers: transfers
+            .map(|(snapshot, progress)| ObservedTransfer {
+                snapshot: snapshot.to_string(),
+                transfer: Some(Transfer {
+                    node: observer.cluster.identity.name.clone(),
+                    done_bytes: load(&progress.done),
+                    total_bytes: load(&progress.total),
+                    moved_bytes: load(&progress.moved),
+                }),
+            })
+            .collect(),
+    }
+}
+
+/// Returns what this node knows of one of its VMs. Contains its memory use only if `with_memory` is true.
+fn observed_vm(
+    observer: &Observer,
+    state: &State,
+    id: VmId,
+    handle: &VmHandle,
+    with_memory: bool,
+) -> ObservedVm {
+    let pid = handle.pid();
+    ObservedVm {
+        id: id.to_string(),
+        pid,
+        state: convert::seen_state(&handle.seen().phase).into(),
+        warnings: match state.vms.get(&id) {
+            Some(vm) if pid != 0 => warnings(observer, vm, handle, pid),
+            _ => Vec::new(),
+        },
+        guest: None,
+        ports: observer.ports.of(id),
+        memory_use: (with_memory && pid != 0)
+            .then(|| density::memory_of(pid))
+            .flatten(),
+    }
+}
+
+/// Lists what does not work as specified for a VM that runs as process `pid`.
+fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) -> Vec<String> {
+    let limits = launch::limits(&vm.spec);
+    let mut all = observer.vms.engine().groups.not_enforced(pid, &limits);
+    all.extend(observer.ports.problems(vm.id));
+    all.extend(handle.device_warning());
+    let layers = &vm.spec.attachments.layers.problem;
+    all.extend((!layers.is_empty()).then(|| format!("layers: {layers}")));
+    let problem = observer
+        .networks
+        .switch
+        .problem(vm.id)
+        .map(|error| chain(&error));
+    all.extend(problem.map(|why| format!("it is not connected to its group's network: {why}")));
+    if let Contact::Unsound(why) = handle.guest().contact() {
+        all.push(format!("its guest's agent is ignored: {why}"));
+    }
+    all
+}

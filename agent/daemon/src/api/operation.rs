@@ -1,0 +1,106 @@
+//! Operations: lists, shows and cancels them.
+
+use std::sync::Arc;
+
+use domain::{CancelOperation, Operation, OperationState, Response as Outcome, State, names};
+use proto::v1::{
+    self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest,
+    ListOperationsResponse, operation_service_server::OperationService,
+};
+use tonic::{Request, Response, Status};
+use trust::audit;
+
+use super::{
+    call::{asked, request_key, unexpected},
+    carry::Answers,
+    cluster_access::ClusterAccess,
+    lists::in_parts,
+    observe::Observer,
+};
+use crate::{convert, errors::ApiError, node::from_node};
+
+from_node! {
+    /// Implements `OperationService`.
+    OperationApi {
+        cluster: ClusterAccess,
+        observer: Observer,
+    }
+}
+
+impl OperationApi {
+    /// Returns the downloads that the nodes currently do for an operation.
+    async fn transfers_for(&self, state: &State, operation: &Operation) -> Vec<v1::Transfer> {
+        let children = 0..operation.count;
+        let nodes = children.map(|number| state.node_of_child(operation, number));
+        let nodes = nodes.chain(operation.to);
+        // Name one VM: an empty list would ask for all.
+        let one = vec![operation.id.child(0).to_string()];
+        let answers = self
+            .observer
+            .ask_nodes(nodes.collect(), one)
+            .await
+            .into_iter();
+        let snapshot = operation.snapshot.to_string();
+        answers
+            .flat_map(|answer| answer.transfers)
+            .filter(|one| one.snapshot == snapshot)
+            .filter_map(|one| one.transfer)
+            .collect()
+    }
+}
+
+#[tonic::async_trait]
+impl OperationService for OperationApi {
+    type ListOperationsStream = Answers<ListOperationsResponse>;
+
+    async fn list_operations(
+        &self,
+        request: Request<ListOperationsRequest>,
+    ) -> Result<Response<Self::ListOperationsStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.cluster.read(deadline).await?;
+        let seen = state.operations.values();
+        let mut seen: Vec<_> = seen.filter(|one| one.is_seen_by(&by)).cloned().collect();
+        // Ids are sorted by time: the newest operation comes first.
+        seen.reverse();
+        let shown = move |one: &Arc<_>| Some(convert::operation(&state, &by, one));
+        let part_of = |operations| ListOperationsResponse { operations };
+        Ok(Response::new(in_parts(seen, shown, part_of)))
+    }
+
+    async fn get_operation(
+        &self,
+        request: Request<GetOperationRequest>,
+    ) -> Result<Response<v1::Operation>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let named = request.into_inner().operation;
+        audit::about(|| format!("operation {named}"));
+        let state = self.cluster.read(deadline).await?;
+        let operation = names::operation(&state, &by, &named).map_err(ApiError::from)?;
+        let mut shown = convert::operation(&state, &by, operation);
+        if operation.state == OperationState::Open {
+            shown.transfers = self.transfers_for(&state, operation).await;
+        }
+        Ok(Response::new(shown))
+    }
+
+    async fn cancel_operation(
+        &self,
+        request: Request<CancelOperationRequest>,
+    ) -> Result<Response<v1::Operation>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let command = CancelOperation {
+            operation: request.operation,
+        }
+        .into();
+        let id = match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Operation(id) => id,
+            other => return Err(unexpected(other).into()),
+        };
+        let state = self.cluster.state();
+        let operation = names::operation(&state, &by, &id.to_string()).map_err(ApiError::from)?;
+        Ok(Response::new(convert::operation(&state, &by, operation)))
+    }
+}

@@ -1,0 +1,286 @@
+//! The calls that other nodes make to this node: implements `PeerService`.
+
+use std::{pin::Pin, sync::Arc};
+
+use domain::{MAX_CHILDREN, VmId};
+use futures::{Stream, StreamExt as _};
+use os::failpoint;
+use proto::{
+    peer::{
+        DescribeFileRequest, DescribeFileResponse, FetchAuthorityRequest, FetchAuthorityResponse,
+        FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
+        HandSecretsRequest, HandSecretsResponse, ObserveRequest, ObserveResponse,
+        PrepareForkRequest, PrepareForkResponse, ReadConsoleRequest, ReadConsoleResponse,
+        ReadFileRequest, ReadFileResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
+        RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
+    },
+    v1::{
+        ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
+        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
+    },
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+use trust::identity::DataDir;
+
+use super::{
+    call::deadline,
+    carry::{Answers, first},
+    certificate::internal,
+    cluster_access::ClusterAccess,
+    console, console_log,
+    guest::{GuestApi, access::Guests, resize::Resizer},
+    heartbeat::Heartbeats,
+    moving::receive,
+    observe::{self, Observer},
+    replicate::Replicator,
+    wait::{self, Waiter},
+};
+use crate::{
+    convert,
+    errors::ApiError,
+    node::from_node,
+    operations::{Operations, Parent},
+    storage::{Storage, transfer},
+    vms::{Vms, guest::wait::Waited, secrets},
+};
+
+from_node! {
+    /// Implements `PeerService`.
+    PeerApi {
+        cluster: ClusterAccess,
+        storage: Arc<Storage>,
+        vms: Arc<Vms>,
+        operations: Arc<Operations>,
+        observer: Observer,
+        waiter: Waiter,
+        guests: Guests,
+        resizer: Resizer,
+        replicator: Replicator,
+        heartbeats: Heartbeats,
+        guest_api: GuestApi,
+    }
+}
+
+#[tonic::async_trait]
+impl PeerService for PeerApi {
+    async fn renew_lease(
+        &self,
+        request: Request<RenewLeaseRequest>,
+    ) -> Result<Response<RenewLeaseResponse>, Status> {
+        self.heartbeats
+            .renew_node_lease(request)
+            .await
+            .map(Response::new)
+    }
+
+    async fn observe(
+        &self,
+        request: Request<ObserveRequest>,
+    ) -> Result<Response<ObserveResponse>, Status> {
+        let wanted = request.into_inner().vms;
+        let observed = observe::observe_with_guests(&self.observer, &wanted).await;
+        Ok(Response::new(observed))
+    }
+
+    async fn prepare_fork(
+        &self,
+        request: Request<PrepareForkRequest>,
+    ) -> Result<Response<PrepareForkResponse>, Status> {
+        let request = request.into_inner();
+        let mode = convert::capture_mode(request.mode());
+        let malformed = |_| Status::invalid_argument("an id is not a ULID");
+        let operation = request.operation.parse().map_err(malformed)?;
+        let source = match request.source.strip_prefix('@') {
+            Some(snapshot) => Parent::Snapshot(snapshot.parse().map_err(malformed)?),
+            None => Parent::Vm(request.source.parse().map_err(malformed)?),
+        };
+        let mut children = request.children;
+        children.retain(|number| *number < MAX_CHILDREN);
+        children.truncate(MAX_CHILDREN as usize);
+        self.operations.prepare(operation, source, children, mode);
+        Ok(Response::new(PrepareForkResponse {}))
+    }
+
+    type ExecStream = Answers<ExecResponse>;
+
+    async fn exec(
+        &self,
+        request: Request<Streaming<ExecRequest>>,
+    ) -> Result<Response<Self::ExecStream>, Status> {
+        self.guest_api.exec_here(request).await
+    }
+
+    type ForwardStream = Answers<ForwardResponse>;
+
+    async fn forward(
+        &self,
+        request: Request<Streaming<ForwardRequest>>,
+    ) -> Result<Response<Self::ForwardStream>, Status> {
+        self.guest_api.forward_here(request).await
+    }
+
+    type CopyInStream = Answers<CopyInResponse>;
+
+    async fn copy_in(
+        &self,
+        request: Request<Streaming<CopyInRequest>>,
+    ) -> Result<Response<Self::CopyInStream>, Status> {
+        self.guest_api.copy_in_here(request).await
+    }
+
+    type CopyOutStream = Answers<CopyOutResponse>;
+
+    async fn copy_out(
+        &self,
+        request: Request<Streaming<CopyOutRequest>>,
+    ) -> Result<Response<Self::CopyOutStream>, Status> {
+        self.guest_api.copy_out_here(request).await
+    }
+
+    async fn hand_secrets(
+        &self,
+        request: Request<HandSecretsRequest>,
+    ) -> Result<Response<HandSecretsResponse>, Status> {
+        let request = request.into_inner();
+        let operation = request
+            .operation
+            .parse()
+            .map_err(|_| Status::invalid_argument("an id is not a ULID"))?;
+        if let Some(given) = secrets::take(request.secrets).map_err(ApiError::from)? {
+            self.vms.secrets.put(operation, given);
+        }
+        Ok(Response::new(HandSecretsResponse {}))
+    }
+
+    async fn receive_vm(
+        &self,
+        request: Request<ReceiveVmRequest>,
+    ) -> Result<Response<ReceiveVmResponse>, Status> {
+        receive(&self.operations, request.into_inner())
+            .await
+            .map(Response::new)
+    }
+
+    async fn grow_disk(
+        &self,
+        request: Request<GrowDiskRequest>,
+    ) -> Result<Response<GrowDiskResponse>, Status> {
+        let grown = self
+            .resizer
+            .grow_disk_here(&request.get_ref().vm, deadline(&request));
+        grown.await.map(Response::new)
+    }
+
+    async fn wait_guest(
+        &self,
+        request: Request<WaitGuestRequest>,
+    ) -> Result<Response<WaitGuestResponse>, Status> {
+        let request = request.into_inner();
+        let vm = request
+            .vm
+            .parse()
+            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        let deadline = Instant::now() + wait::TURN;
+        let waited = wait::in_guest(&self.waiter, vm, request.port, deadline).await;
+        Ok(Response::new(match waited {
+            Waited::Met => WaitGuestResponse {
+                met: true,
+                ..Default::default()
+            },
+            Waited::Never(never) => WaitGuestResponse {
+                never,
+                ..Default::default()
+            },
+            Waited::Absent => WaitGuestResponse {
+                absent: true,
+                ..Default::default()
+            },
+            Waited::Open => WaitGuestResponse::default(),
+        }))
+    }
+
+    async fn fetch_authority(
+        &self,
+        request: Request<FetchAuthorityRequest>,
+    ) -> Result<Response<FetchAuthorityResponse>, Status> {
+        let wanted = request.into_inner().fingerprint;
+        failpoint::reached("authority.asked");
+        let own = self.cluster.authority();
+        let key = match own.fingerprint() == *wanted {
+            true => own.key_der(),
+            false => {
+                let data = DataDir::new(self.vms.engine().layout.root());
+                let staged = data.staged_authority(&own).map_err(internal)?;
+                let staged = staged.filter(|staged| staged.fingerprint() == *wanted);
+                let not_found =
+                    || Status::not_found("this node does not have the key of that authority");
+                staged.ok_or_else(not_found)?.key_der()
+            }
+        };
+        Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
+    }
+
+    async fn fetch_image(
+        &self,
+        request: Request<FetchImageRequest>,
+    ) -> Result<Response<FetchImageResponse>, Status> {
+        self.replicator.fetch_image_here(request).await
+    }
+
+    type DescribeFileStream = transfer::Parts<DescribeFileResponse>;
+
+    async fn describe_file(
+        &self,
+        request: Request<DescribeFileRequest>,
+    ) -> Result<Response<Self::DescribeFileStream>, Status> {
+        let request = request.into_inner();
+        let parts = transfer::describe(&self.storage, request.file, request.digests).await?;
+        Ok(Response::new(parts))
+    }
+
+    type ReadFileStream = transfer::Parts<ReadFileResponse>;
+
+    async fn read_file(
+        &self,
+        request: Request<ReadFileRequest>,
+    ) -> Result<Response<Self::ReadFileStream>, Status> {
+        let parts = transfer::read(&self.storage, request.into_inner()).await?;
+        Ok(Response::new(parts))
+    }
+
+    type ConsoleStream = Answers<ConsoleResponse>;
+
+    async fn console(
+        &self,
+        request: Request<Streaming<ConsoleRequest>>,
+    ) -> Result<Response<Self::ConsoleStream>, Status> {
+        let mut inputs = request.into_inner();
+        let first = first(&mut inputs).await?;
+        let vm = first
+            .vm
+            .parse()
+            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        console::open(&self.guests, vm, first.input, inputs).map(Response::new)
+    }
+
+    type ReadConsoleStream =
+        Pin<Box<dyn Stream<Item = Result<ReadConsoleResponse, Status>> + Send>>;
+
+    async fn read_console(
+        &self,
+        request: Request<ReadConsoleRequest>,
+    ) -> Result<Response<Self::ReadConsoleStream>, Status> {
+        let request = request.into_inner();
+        let vm: VmId = request
+            .vm
+            .parse()
+            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        let chunks = console_log::stream_log(&self.guests, vm, request.follow)?;
+        Ok(Response::new(
+            chunks
+                .map(|chunk| Ok(ReadConsoleResponse { chunk: chunk? }))
+                .boxed(),
+        ))
+    }
+}

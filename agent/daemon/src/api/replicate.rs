@@ -1,0 +1,163 @@
+//! Copies images to more nodes.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use client::failure::chain;
+use domain::{Actor, ImageId, NodeId, Owned as _, State, names};
+use futures::future::join_all;
+use proto::{
+    peer::{FetchImageRequest, FetchImageResponse},
+    v1::{Image, ReplicateImageRequest},
+};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::{Code, Request, Response, Status};
+use trust::audit;
+
+use super::cluster_access::ClusterAccess;
+use crate::{
+    convert,
+    errors::ApiError,
+    host::Host,
+    node::from_node,
+    storage::{Storage, errors::StorageError},
+};
+
+from_node! {
+    /// Copies images.
+    Replicator {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        storage: Arc<Storage>,
+        cancel: CancellationToken,
+        tasks: TaskTracker,
+    }
+}
+
+impl Replicator {
+    /// Copies an image to more nodes, and waits until they hold its files.
+    pub(super) async fn replicate(
+        &self,
+        by: &Actor,
+        request: ReplicateImageRequest,
+        deadline: Instant,
+    ) -> Result<Image, ApiError> {
+        audit::about(|| format!("image {}", request.image));
+        let state = self.cluster.read(deadline).await?;
+        let image = names::image(&state, by, &request.image)?;
+        image.check_ruled_by(by)?;
+        let targets = self.targets(&state, &image.nodes, &request)?;
+        let copies = targets
+            .into_iter()
+            .map(|node| self.copy_to(image.id, node, deadline));
+        let copied: Result<Vec<()>, ApiError> = join_all(copies).await.into_iter().collect();
+        copied?;
+        let state = self.cluster.read(deadline).await?;
+        let image = names::image(&state, by, &image.id.to_string())?;
+        Ok(convert::image(&state, by, image))
+    }
+
+    /// Returns the nodes to copy an image to: the named ones that do not hold it, or as many as `replicas` needs, those
+    /// with the most free disk space first.
+    fn targets(
+        &self,
+        state: &State,
+        held: &BTreeSet<NodeId>,
+        request: &ReplicateImageRequest,
+    ) -> Result<Vec<NodeId>, ApiError> {
+        if !request.nodes.is_empty() {
+            let named = request
+                .nodes
+                .iter()
+                .map(|node| Ok(names::node(state, node)?.id));
+            let named: Result<BTreeSet<NodeId>, ApiError> = named.collect();
+            return Ok(named?.difference(held).copied().collect());
+        }
+        let is_free = |node: &NodeId| {
+            let there = state.nodes.get(node);
+            !held.contains(node) && there.is_some_and(|node| node.schedulable)
+        };
+        let mut others: Vec<_> = self
+            .cluster
+            .candidates(self.host.room())
+            .into_iter()
+            .filter(|candidate| is_free(&candidate.node))
+            .collect();
+        others.sort_by_key(|one| std::cmp::Reverse(one.room.map_or(0, |room| room.disk_mib)));
+        // Copies on cordoned or draining nodes do not count: these nodes may leave.
+        let stay = |node: &&NodeId| state.nodes.get(*node).is_some_and(|node| node.schedulable);
+        let there = held.iter().filter(stay).count();
+        let missing = (request.replicas as usize).saturating_sub(there);
+        if missing > others.len() {
+            let problem = format!(
+                "{} nodes are to hold it, and only {} can: start or uncordon more nodes",
+                request.replicas,
+                there + others.len()
+            );
+            return Err(ApiError::InvalidField {
+                field: "replicas",
+                problem,
+            });
+        }
+        Ok(others.iter().take(missing).map(|one| one.node).collect())
+    }
+
+    async fn copy_to(
+        &self,
+        image: ImageId,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let name = self.cluster.state().node_name(node);
+        let failed = |why: String| {
+            ApiError::WorkFailed(format!("the image was not copied to {name}: {why}"))
+        };
+        let pending = || ApiError::Pending {
+            what: format!("the copy to {name}"),
+            operation: None,
+        };
+        if node == self.cluster.here() {
+            let fetched = timeout_at(deadline, self.storage.fetch_image(image)).await;
+            let fetched = fetched.map_err(|_| pending())?;
+            return fetched.map_err(|error| failed(chain(&error)));
+        }
+        let client = self.cluster.peers.client(node).await;
+        let mut client = client.map_err(|error| failed(error.to_string()))?;
+        let request = FetchImageRequest {
+            image: image.to_string(),
+        };
+        match timeout_at(deadline, client.fetch_image(request)).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(status)) if status.code() == Code::Unimplemented => {
+                Err(failed("its agent is too old: upgrade it".to_owned()))
+            }
+            Ok(Err(status)) => Err(failed(status.message().to_owned())),
+            Err(_) => Err(pending()),
+        }
+    }
+
+    /// Handles `PeerService.FetchImage`.
+    pub(super) async fn fetch_image_here(
+        &self,
+        request: Request<FetchImageRequest>,
+    ) -> Result<Response<FetchImageResponse>, Status> {
+        let image: ImageId = request
+            .into_inner()
+            .image
+            .parse()
+            .map_err(|_| Status::invalid_argument("not an image's id"))?;
+        // A task of its own: the download continues if the caller disconnects.
+        let node = self.clone();
+        let fetching = self.tasks.spawn(async move {
+            tokio::select! {
+                () = node.cancel.cancelled() => Err(StorageError::AgentEnds),
+                fetched = node.storage.fetch_image(image) => fetched,
+            }
+        });
+        match fetching.await {
+            Ok(Ok(())) => Ok(Response::new(FetchImageResponse {})),
+            Ok(Err(error)) => Err(ApiError::WorkFailed(chain(&error)).into()),
+            Err(panic) => Err(ApiError::Internal(panic.to_string()).into()),
+        }
+    }
+}

@@ -1,0 +1,97 @@
+//! Sends a fork's secrets to the nodes of its children.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use domain::{Actor, NodeId, OperationId, OperationState, Rejection, RequestKey, State};
+use proto::peer::HandSecretsRequest;
+use tokio::time::{Instant, timeout_at};
+
+use super::cluster_access::ClusterAccess;
+use crate::{
+    errors::ApiError,
+    vms::{
+        Vms,
+        secrets::{self, Given},
+    },
+};
+
+/// Time limit for a node to accept secrets.
+const PATIENCE: Duration = Duration::from_secs(5);
+
+/// Sends secrets to the nodes in `places` before their fork is proposed, so that no child starts without them.
+/// Returns these nodes. Returns `None` if the request was already carried out: the source may be gone by now.
+pub(super) async fn hand_ahead(
+    cluster: &ClusterAccess,
+    vms: &Vms,
+    by: &Actor,
+    key: &RequestKey,
+    operation: OperationId,
+    given: &Arc<Given>,
+    deadline: Instant,
+    places: impl FnOnce(&State) -> Result<Vec<NodeId>, Rejection>,
+) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
+    let state = cluster.read(deadline).await?;
+    if state.requests.get(&by.owner, &key.id).is_some() {
+        return Ok(None);
+    }
+    let nodes: BTreeSet<NodeId> = places(&state)?.into_iter().collect();
+    for node in &nodes {
+        hand(cluster, vms, *node, operation, given, deadline).await?;
+    }
+    Ok(Some(nodes))
+}
+
+/// Sends secrets to the nodes of an open operation's children, except the nodes in `have`. This is necessary in two
+/// cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
+/// other nodes than expected.
+pub(super) async fn hand_to_its_nodes(
+    cluster: &ClusterAccess,
+    vms: &Vms,
+    operation: OperationId,
+    have: &BTreeSet<NodeId>,
+    given: &Arc<Given>,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let state = cluster.state();
+    let found = state.operations.get(&operation);
+    let Some(found) = found.filter(|found| found.state == OperationState::Open) else {
+        return Ok(());
+    };
+    let nodes: BTreeSet<NodeId> = (0..found.count)
+        .map(|number| state.node_of_child(found, number))
+        .collect();
+    for node in nodes.difference(have) {
+        hand(cluster, vms, *node, operation, given, deadline).await?;
+    }
+    Ok(())
+}
+
+async fn hand(
+    cluster: &ClusterAccess,
+    vms: &Vms,
+    node: NodeId,
+    operation: OperationId,
+    given: &Arc<Given>,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    if node == cluster.here() {
+        vms.secrets.put(operation, Arc::clone(given));
+        return Ok(());
+    }
+    let state = cluster.state();
+    let failed = |problem: String| ApiError::NodeOffline {
+        node: state.node_name(node),
+        problem: format!("cannot send the fork's secrets to it: {problem}"),
+    };
+    let mut client = cluster.client(&state, node).await?;
+    let request = HandSecretsRequest {
+        operation: operation.to_string(),
+        secrets: secrets::message(given),
+    };
+    let deadline = deadline.min(Instant::now() + PATIENCE);
+    match timeout_at(deadline, client.hand_secrets(request)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(status)) => Err(failed(status.message().to_owned())),
+        Err(_) => Err(failed("it does not answer".to_owned())),
+    }
+}

@@ -1,0 +1,159 @@
+//! Describes the objects of calls for the audit log.
+
+use domain::{
+    Actor, CancelMap, CancelOperation, Command, CordonNode, CreateKey, CreateLease, CreateSnapshot,
+    CreateToken, CreateVm, DeleteGroup, DeleteImage, DeleteMap, DeleteNode, DeleteQuota,
+    DeleteSnapshot, DeleteVm, DrainNode, EndLease, Fork, ForkGroup, ForkSource, ImportImage,
+    IssueCertificate, Join, LOCAL_OWNER, LabelNode, MoveVm, ObjectName, ProtectVm, ReclaimDevice,
+    ReleaseDevice, RenewLease, ReplaceAuthority, ReplicateSnapshot, ResetVm, ResizeVm,
+    RevokeCertificate, RevokeToken, SetBootTimeout, SetLayers, SetLife, SetPower, SetQuota,
+    SetServing, Share, StartMap, SuspendVm, TagSnapshot, WarmSnapshot,
+};
+use trust::authority::unit_of;
+
+/// Describes the object of a change for the audit log.
+pub(super) fn subject(by: &Actor, command: &Command) -> String {
+    match command {
+        Command::RevokeToken(RevokeToken { id }) => format!("token {id}"),
+        Command::IssueCertificate(IssueCertificate { id,
+            name,
+            owner,
+            role,
+            .. }) => {
+            let role = unit_of(*role);
+            match owner == name {
+                true => format!("certificate {id} of {name}, {role}"),
+                false => format!("certificate {id} of {name}, {role}, owner {owner}"),
+            }
+        }
+        Command::CreateKey(CreateKey { id, record, .. }) => {
+            let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
+            format!("key {id} of {name}, {role}, owner {owner}")
+        }
+        Command::SetServing(SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
+        Command::RevokeCertificate(RevokeCertificate { certificate }) => format!("certificate {certificate}"),
+        Command::ReplaceAuthority(ReplaceAuthority { is_compromised, .. }) => match is_compromised {
+            true => "authority, compromised".to_owned(),
+            false => "authority".to_owned(),
+        },
+        Command::Join(Join { name, address, .. }) => format!("node {name} at {address}"),
+        Command::LabelNode(LabelNode { node, .. })
+        | Command::CordonNode(CordonNode { node, .. })
+        | Command::DrainNode(DrainNode { node, .. })
+        | Command::DeleteNode(DeleteNode { node, .. }) => {
+            format!("node {node}")
+        }
+        Command::ReleaseDevice(ReleaseDevice { node, address, .. })
+        | Command::ReclaimDevice(ReclaimDevice { node, address }) => {
+            format!("device {address} of node {node}")
+        }
+        Command::ImportImage(ImportImage { name, .. }) => made(by, format!("image {name}")),
+        Command::DeleteImage(DeleteImage { image }) | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
+            format!("image {image}")
+        }
+        Command::CreateVm(CreateVm { name, .. }) => made(by, format!("VM {name}")),
+        Command::SetPower(SetPower { vm, action }) => format!("VM {vm}, {action:?}"),
+        Command::DeleteVm(DeleteVm { vm, .. })
+        | Command::ResetVm(ResetVm { vm, .. })
+        | Command::ResizeVm(ResizeVm { vm, .. })
+        | Command::SetLayers(SetLayers { vm, .. })
+        | Command::ProtectVm(ProtectVm { vm, .. })
+        | Command::SuspendVm(SuspendVm { vm, .. }) => format!("VM {vm}"),
+        Command::MoveVm(MoveVm { vm, node, .. }) => match node {
+            Some(node) => format!("VM {vm}, to node {node}"),
+            None => format!("VM {vm}"),
+        },
+        Command::CreateSnapshot(CreateSnapshot { vm, .. }) => made(by, format!("VM {vm}")),
+        Command::Fork(Fork { source, .. }) => forked(by, source),
+        Command::ForkGroup(ForkGroup { group, .. }) => made(by, format!("group {group}")),
+        Command::DeleteGroup(DeleteGroup { group, .. }) => format!("group {group}"),
+        Command::CancelOperation(CancelOperation { operation }) => format!("operation {operation}"),
+        Command::TagSnapshot(TagSnapshot { snapshot, .. })
+        | Command::WarmSnapshot(WarmSnapshot { snapshot, .. })
+        | Command::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
+        | Command::DeleteSnapshot(DeleteSnapshot { snapshot }) => format!("snapshot {snapshot}"),
+        Command::Share(Share { object, with, stop }) => {
+            let what = called(object);
+            let with = with.as_deref().unwrap_or("everyone");
+            let shared = if *stop { "not shared" } else { "shared" };
+            format!("{what}, {shared} with {with}")
+        }
+        Command::CreateLease(CreateLease { id, .. }) => made(by, format!("lease {id}")),
+        Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => format!("lease {lease}"),
+        Command::StartMap(StartMap { id, source, .. }) => format!("map {id} of {}", forked(by, source)),
+        Command::CancelMap(CancelMap { map }) | Command::DeleteMap(DeleteMap { map, .. }) => format!("map {map}"),
+        Command::SetLife(SetLife { object, .. }) => called(object),
+        Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
+            format!("quota of {owner}")
+        }
+        // A token has an id but no name. The commands below come from nodes, not from users: they have no description.
+        Command::CreateToken(CreateToken { id, .. }) => format!("token {id}"),
+        Command::Found(_)
+        | Command::WithdrawJoin(_)
+        | Command::ForgetNewcomers(_)
+        | Command::MoveNode(_)
+        // `authority::finish` describes this command itself.
+        | Command::FinishAuthority(_)
+        | Command::SignWithNewAuthority(_)
+        | Command::ReportTrust(_)
+        | Command::ReportNode(_)
+        | Command::RaiseVersion(_)
+        | Command::EnableFeatures(_)
+        | Command::ReportImage(_)
+        | Command::ReportPorts(_)
+        | Command::ReportLayers(_)
+        | Command::ReportDevices(_)
+        | Command::ReportVms(_)
+        | Command::ReportSteps(_)
+        | Command::SnapshotReady(_)
+        | Command::GroupCaptured(_)
+        | Command::ReportGroup(_)
+        | Command::Arrive(_)
+        | Command::StayOnNode(_)
+        | Command::ReportChildren(_)
+        | Command::FailOperation(_)
+        | Command::CloseParts(_)
+        | Command::PlaceMap(_)
+        | Command::TakeMap(_)
+        | Command::ReportMap(_)
+        | Command::EndMap(_)
+        | Command::Expire(_)
+        | Command::LostSnapshot(_)
+        | Command::HoldSnapshot(_)
+        | Command::PlaceCopies(_)
+        | Command::TakeScheduled(_)
+        | Command::WakeNode(_)
+        | Command::GuardVms(_)
+        | Command::RestoreVms(_)
+        | Command::SecureSnapshot(_)
+        | Command::Purged(_) => String::new(),
+    }
+}
+
+/// Describes an object by the name in the request.
+pub(super) fn called(object: &ObjectName) -> String {
+    match object {
+        ObjectName::Image(name) => format!("image {name}"),
+        ObjectName::Vm(name) => format!("VM {name}"),
+        ObjectName::Snapshot(name) => format!("snapshot {name}"),
+    }
+}
+
+/// Describes the source of a fork.
+pub(super) fn forked(by: &Actor, source: &ForkSource) -> String {
+    let source = match source {
+        ForkSource::Vm(vm) => format!("VM {vm}"),
+        ForkSource::Snapshot { snapshot, vm } => {
+            format!("snapshot {}@{snapshot}", vm.as_deref().unwrap_or_default())
+        }
+    };
+    made(by, source)
+}
+
+/// Adds the owner to `subject` if an administrator creates an object for somebody else.
+pub(super) fn made(by: &Actor, subject: String) -> String {
+    match by.is_admin && by.owner != LOCAL_OWNER {
+        true => format!("{subject}, owner {}", by.owner),
+        false => subject,
+    }
+}

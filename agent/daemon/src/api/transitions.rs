@@ -1,0 +1,202 @@
+//! Resets, suspends, resumes and moves VMs: proposes the operation, waits for its end, and builds the answer.
+
+use std::sync::Arc;
+
+use domain::{Actor, CaptureMode, Command, MoveVm, OperationId, Power, ResetVm, SuspendVm, names};
+use proto::v1::{
+    MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
+};
+use tokio::time::Instant;
+use trust::audit;
+use ulid::Ulid;
+
+use super::{
+    call::{request_key, vm_and_name},
+    cluster_access::ClusterAccess,
+    coordinator::Coordinator,
+    disk_space::has_room,
+    observe::Observer,
+};
+use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
+
+from_node! {
+    /// Handles requests for operations on one VM.
+    Transitions {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        observer: Observer,
+        coordinator: Coordinator,
+    }
+}
+
+impl Transitions {
+    pub(super) async fn reset(
+        &self,
+        by: &Actor,
+        request: ResetVmRequest,
+        deadline: Instant,
+    ) -> Result<ResetVmResponse, ApiError> {
+        let key = request_key(&request, |request| &mut request.request_id);
+        if request.snapshot.is_empty() {
+            return Err(ApiError::InvalidField {
+                field: "snapshot",
+                problem: "name the snapshot to go back to".to_owned(),
+            });
+        }
+        let (of, name) = vm_and_name(&request.snapshot);
+        let to = Some((name.to_owned(), of.map(str::to_owned)));
+        let change = |operation| {
+            ResetVm {
+                operation,
+                vm: request.vm.clone(),
+                to,
+                paused: request.paused,
+                expires_at: self.coordinator.expiry(),
+            }
+            .into()
+        };
+        let source = names::snapshot_of(&self.cluster.state(), by, name, of)
+            .ok()
+            .map(|found| Parent::Snapshot(found.id));
+        self.go_back(by, key, &request.vm, source, change, deadline)
+            .await
+    }
+
+    /// Resumes a suspended VM. Returns `None` if the VM is not suspended.
+    pub(super) async fn resume_suspended(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        vm: &str,
+        deadline: Instant,
+    ) -> Result<Option<ResetVmResponse>, ApiError> {
+        audit::about(|| format!("VM {vm}, Resume"));
+        let state = self.cluster.read(deadline).await?;
+        let found = names::vm(&state, by, vm)?;
+        let domain::Source::Snapshot(moment) = found.source else {
+            return Ok(None);
+        };
+        if found.power != Power::Suspended {
+            return Ok(None);
+        }
+        let change = |operation| {
+            ResetVm {
+                operation,
+                vm: vm.to_owned(),
+                to: None,
+                paused: false,
+                expires_at: self.coordinator.expiry(),
+            }
+            .into()
+        };
+        let source = Some(Parent::Snapshot(moment));
+        self.go_back(by, key, vm, source, change, deadline)
+            .await
+            .map(Some)
+    }
+
+    async fn go_back(
+        &self,
+        by: &Actor,
+        key: domain::RequestKey,
+        vm: &str,
+        source: Option<Parent>,
+        change: impl FnOnce(OperationId) -> Command,
+        deadline: Instant,
+    ) -> Result<ResetVmResponse, ApiError> {
+        let arrived = Instant::now();
+        let operation = OperationId::from_ulid(Ulid::new().0);
+        let told = match (names::vm(&self.cluster.state(), by, vm), source) {
+            // Only the owner can reset a VM: prepare nothing for other callers.
+            (Ok(vm), Some(source))
+                if vm.ownership.is_ruled_by(by) && !self.cluster.was_carried_out(by, &key) =>
+            {
+                Some(self.coordinator.prepare(
+                    vm.node,
+                    operation,
+                    source,
+                    vec![0],
+                    CaptureMode::Auto,
+                ))
+            }
+            _ => None,
+        };
+        let ended = self
+            .coordinator
+            .carried_out(by, key, change(operation), deadline)
+            .await?;
+        let result = ended.results.get(&0);
+        let running = result.map_or(0, |result| result.running_us);
+        let ahead = match told {
+            Some(told) => told
+                .await
+                .map_or_else(|_| arrived.elapsed(), |at: Instant| at - arrived),
+            None => arrived.elapsed(),
+        };
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        Ok(ResetVmResponse {
+            operation: ended.id.to_string(),
+            vm: Some(self.observer.vm_message(by, id).await?),
+            running_ms: convert::ms(running) + ahead.min(arrived.elapsed()).as_secs_f64() * 1e3,
+        })
+    }
+
+    pub(super) async fn suspend(
+        &self,
+        by: &Actor,
+        request: SuspendVmRequest,
+        deadline: Instant,
+    ) -> Result<Vm, ApiError> {
+        has_room(&self.host)?;
+        let key = request_key(&request, |request| &mut request.request_id);
+        let operation = OperationId::from_ulid(Ulid::new().0);
+        if !self.cluster.was_carried_out(by, &key)
+            && let Ok(vm) = names::vm(&self.cluster.state(), by, &request.vm)
+            && vm.ownership.is_ruled_by(by)
+        {
+            let source = Parent::Vm(vm.id);
+            self.coordinator
+                .prepare(vm.node, operation, source, vec![], CaptureMode::Auto);
+        }
+        let change = SuspendVm {
+            operation,
+            vm: request.vm,
+            mode: CaptureMode::Auto,
+            expires_at: self.coordinator.expiry(),
+        }
+        .into();
+        let ended = self
+            .coordinator
+            .carried_out(by, key, change, deadline)
+            .await?;
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        self.observer.vm_message(by, id).await
+    }
+
+    pub(super) async fn move_vm(
+        &self,
+        by: &Actor,
+        request: MoveVmRequest,
+        deadline: Instant,
+    ) -> Result<MoveVmResponse, ApiError> {
+        let key = request_key(&request, |request| &mut request.request_id);
+        let change = MoveVm {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: request.vm,
+            node: Some(request.node).filter(|node| !node.is_empty()),
+            candidates: self.cluster.candidates(self.host.room()),
+            expires_at: self.coordinator.expiry(),
+        }
+        .into();
+        let ended = self
+            .coordinator
+            .carried_out(by, key, change, deadline)
+            .await?;
+        let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
+        Ok(MoveVmResponse {
+            operation: ended.id.to_string(),
+            vm: Some(self.observer.vm_message(by, id).await?),
+            pause_ms: convert::pause_ms(&ended),
+        })
+    }
+}

@@ -1,0 +1,517 @@
+//! VMs, their groups and their forks: implements `VmService`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use domain::{
+    self as model, Actor, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction, ProtectVm,
+    Response as Outcome, SetPower, State, VmId, names, version::SECOND,
+};
+use futures::StreamExt as _;
+use proto::{
+    peer::ReadConsoleRequest,
+    v1::{
+        ConsoleRequest, ConsoleResponse, CreateVmRequest, DeleteGroupRequest, DeleteGroupResponse,
+        DeleteVmRequest, DeleteVmResponse, ForkGroupRequest, ForkGroupResponse, ForkRequest,
+        ForkResponse, GetGroupRequest, GetVmRequest, Group, ListGroupsRequest, ListGroupsResponse,
+        ListVmsRequest, ListVmsResponse, MoveVmRequest, MoveVmResponse, PowerAction as Action,
+        ProtectVmRequest, ReadLogsRequest, ReadLogsResponse, ResetVmRequest, ResetVmResponse,
+        ResizeVmRequest, ResizeVmResponse, SetVmPowerRequest, SuspendVmRequest, Vm, WaitVmRequest,
+        vm_service_server::VmService,
+    },
+};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status, Streaming};
+use trust::audit;
+use ulid::Ulid;
+
+use super::{
+    call::{asked, deadline_within, for_owner, request_key, unexpected},
+    carry::{Answers, carry, first, while_seen},
+    cluster_access::ClusterAccess,
+    completion::{purged, wait_for_power_state},
+    console, console_log,
+    disk_space::has_room,
+    first_boot::check_container_settings,
+    fork::Forker,
+    gateway::serving,
+    group::{self, Groups},
+    guest::{access::Guests, resize::Resizer},
+    layer::{attach, wait_for_layers},
+    lease::life,
+    lists::in_parts,
+    observe::{Observer, message},
+    transitions::Transitions,
+    wait::{self, Waiter},
+};
+use crate::{
+    convert::{self, spec},
+    errors::ApiError,
+    host::Host,
+    node::from_node,
+};
+
+/// The warning for a VM whose guest has not got an agent.
+const NO_AGENT: &str = "the guest agent could not be installed, so `exec`, `cp` and `forward` do not work: it needs \
+    cloud-init, or a root file system with ext4 and systemd, OpenRC or runit; `fpagent logs` may say more";
+
+from_node! {
+    /// Implements `VmService`.
+    VmApi {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        observer: Observer,
+        forker: Forker,
+        transitions: Transitions,
+        waiter: Waiter,
+        guests: Guests,
+        resizer: Resizer,
+        groups: Groups,
+    }
+}
+
+#[tonic::async_trait]
+impl VmService for VmApi {
+    async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+        has_room(&self.host)?;
+        let key = request_key(&request, |request| &mut request.request_id);
+
+        let life = life(&self.cluster, request.keep.as_ref())?;
+        let ha = spec::ha(request.on_host_loss())? == Some(true);
+        let node_ports = self.node_ports(&request, deadline).await?;
+        let attach = attach(
+            &self.cluster,
+            &request.layers,
+            request.devices.as_ref(),
+            deadline,
+        )
+        .await?;
+        let serving = serving(
+            &self.cluster,
+            request.sleep_after_ms,
+            request.sandbox.as_ref(),
+            request.keep.as_ref(),
+            deadline,
+        )
+        .await?;
+        let boots_from_disk = self.boots_from_disk(&by, &request.image, deadline).await?;
+        let spec = spec::of_request(&request, boots_from_disk.is_some(), &attach)?;
+        let first = request.first_boot.as_ref();
+        if let Some(settings) = first.and_then(|first| first.container.as_ref()) {
+            check_container_settings(&self.cluster, &by, &request.image, settings, deadline)
+                .await?;
+        }
+        let first_boot = match (boots_from_disk, request.first_boot.take()) {
+            (Some(agent), first) => Some(spec::first_boot(first.unwrap_or_default(), agent)),
+            (None, first) => first.map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
+        };
+        if first_boot.is_some() {
+            self.cluster
+                .require_version(
+                    SECOND,
+                    deadline,
+                    "a VM cannot have settings for its first boot",
+                )
+                .await?;
+        }
+        let installs_agent = boots_from_disk.is_some()
+            && first_boot
+                .as_ref()
+                .is_some_and(|first| first.installs_agent);
+        let command = CreateVm {
+            id: VmId(Ulid::new().0),
+            name: request.name,
+            image: request.image,
+            node: Some(request.node).filter(|node| !node.is_empty()),
+            constraints: convert::constraints(request.constraints),
+            candidates: self.cluster.candidates(self.host.room()),
+            spec,
+            labels: request.labels,
+            life,
+            schedule: request.snapshots.map(spec::schedule),
+            ha,
+            group: Some(request.group).filter(|group| !group.is_empty()),
+            node_ports,
+            first_boot,
+            attach,
+            serving,
+        }
+        .into();
+        let id = match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Vm(id) => id,
+            other => return Err(unexpected(other).into()),
+        };
+        let mut lacks_agent = false;
+        if request.wait {
+            wait_for_power_state(&self.cluster, id, deadline).await?;
+            wait_for_layers(&self.cluster, id, deadline).await?;
+            lacks_agent = installs_agent && !self.waiter.wait_for_first_boot(id, deadline).await?;
+        }
+        let mut vm = self.observer.vm_message(&by, id).await?;
+        vm.warnings.extend(lacks_agent.then(|| NO_AGENT.to_owned()));
+        Ok(Response::new(vm))
+    }
+
+    type ListVmsStream = Answers<ListVmsResponse>;
+
+    async fn list_vms(
+        &self,
+        request: Request<ListVmsRequest>,
+    ) -> Result<Response<Self::ListVmsStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let only_here = request.get_ref().local.then(|| self.cluster.here());
+        let state = match only_here {
+            Some(_) => self.cluster.state(),
+            None => self.cluster.read(deadline).await?,
+        };
+        let fresh = self.observer.observe_vms(&state, None).await;
+        // This node is online, even if no leader knows it.
+        let online = match only_here {
+            Some(node) => Some(BTreeSet::from([node])),
+            None => self.cluster.leases.online(),
+        };
+        let seen = state.vms.by_name();
+        let seen = seen.filter(|vm| vm.ownership.is_seen_by(&by));
+        let seen = seen.filter(|vm| only_here.is_none_or(|node| vm.node == node));
+        let seen: Vec<Arc<model::Vm>> = seen.cloned().collect();
+        let shown = move |vm: &Arc<_>| Some(message(&state, &by, vm, &fresh, online.as_ref()));
+        let part_of = |vms| ListVmsResponse { vms };
+        Ok(Response::new(in_parts(seen, shown, part_of)))
+    }
+
+    async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let named = request.into_inner().vm;
+        audit::about(|| format!("VM {named}"));
+        let state = self.cluster.read(deadline).await?;
+        let vm = names::vm(&state, &by, &named).map_err(ApiError::from)?;
+        self.observer
+            .vm_message(&by, vm.id)
+            .await
+            .map(Response::new)
+            .map_err(Status::from)
+    }
+
+    async fn set_vm_power(
+        &self,
+        request: Request<SetVmPowerRequest>,
+    ) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let action = match request.action() {
+            Action::Start => PowerAction::Start,
+            Action::Stop => PowerAction::Stop,
+            Action::ForceStop => PowerAction::ForceStop,
+            Action::Pause => PowerAction::Pause,
+            Action::Resume => PowerAction::Resume,
+            Action::Restart => PowerAction::Restart,
+            Action::Unspecified => {
+                let problem = "must be start, stop, pause, resume or restart".to_owned();
+                return Err(ApiError::InvalidField {
+                    field: "action",
+                    problem,
+                }
+                .into());
+            }
+        };
+        let no_wait = request.no_wait;
+        let key = request_key(&request, |request| &mut request.request_id);
+        if action == PowerAction::Resume
+            && let Some(resumed) = self
+                .transitions
+                .resume_suspended(&by, key.clone(), &request.vm, deadline)
+                .await?
+        {
+            return Ok(Response::new(resumed.vm.unwrap_or_default()));
+        }
+        let id = match self
+            .cluster
+            .change(
+                &by,
+                key,
+                SetPower {
+                    vm: request.vm,
+                    action,
+                }
+                .into(),
+                deadline,
+            )
+            .await?
+        {
+            Outcome::Vm(id) => id,
+            other => return Err(unexpected(other).into()),
+        };
+        if !no_wait {
+            wait_for_power_state(&self.cluster, id, deadline).await?;
+        }
+        self.observer
+            .vm_message(&by, id)
+            .await
+            .map(Response::new)
+            .map_err(Status::from)
+    }
+
+    async fn delete_vm(
+        &self,
+        request: Request<DeleteVmRequest>,
+    ) -> Result<Response<DeleteVmResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let command = DeleteVm {
+            vm: request.vm,
+            force: request.force,
+        }
+        .into();
+        match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::DeletedVm(id) => {
+                let completed = purged(&self.cluster, ObjectId::Vm(id), deadline).await;
+                Ok(Response::new(DeleteVmResponse { completed }))
+            }
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn reset_vm(
+        &self,
+        request: Request<ResetVmRequest>,
+    ) -> Result<Response<ResetVmResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let reset = self.transitions.reset(&by, request.into_inner(), deadline);
+        reset.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn resize_vm(
+        &self,
+        request: Request<ResizeVmRequest>,
+    ) -> Result<Response<ResizeVmResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let resized = self.resizer.resize(&by, request.into_inner(), deadline);
+        resized.await.map(Response::new)
+    }
+
+    async fn suspend_vm(&self, request: Request<SuspendVmRequest>) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let suspended = self
+            .transitions
+            .suspend(&by, request.into_inner(), deadline);
+        suspended.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn move_vm(
+        &self,
+        request: Request<MoveVmRequest>,
+    ) -> Result<Response<MoveVmResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let moved = self
+            .transitions
+            .move_vm(&by, request.into_inner(), deadline);
+        moved.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn fork(&self, request: Request<ForkRequest>) -> Result<Response<ForkResponse>, Status> {
+        let arrived = Instant::now();
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+        let forked = self
+            .forker
+            .fork_as_asked(&by, request, false, arrived, deadline);
+        forked.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn fork_group(
+        &self,
+        request: Request<ForkGroupRequest>,
+    ) -> Result<Response<ForkGroupResponse>, Status> {
+        let arrived = Instant::now();
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+        let forked = self
+            .groups
+            .fork_group_as_asked(&by, request, arrived, deadline);
+        forked.await.map(Response::new).map_err(Status::from)
+    }
+
+    type ListGroupsStream = Answers<ListGroupsResponse>;
+
+    async fn list_groups(
+        &self,
+        request: Request<ListGroupsRequest>,
+    ) -> Result<Response<Self::ListGroupsStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.cluster.read(deadline).await?;
+        Ok(Response::new(self.groups.groups(state, by)))
+    }
+
+    async fn get_group(
+        &self,
+        request: Request<GetGroupRequest>,
+    ) -> Result<Response<Group>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let named = request.into_inner().group;
+        audit::about(|| format!("group {named}"));
+        let state = self.cluster.read(deadline).await?;
+        let members = names::group(&state, &by, &named).map_err(ApiError::from)?;
+        let online = self.cluster.leases.online();
+        let shown = group::message(&state, &by, &members, online.as_ref());
+        Ok(Response::new(shown))
+    }
+
+    async fn delete_group(
+        &self,
+        request: Request<DeleteGroupRequest>,
+    ) -> Result<Response<DeleteGroupResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let deleted = self
+            .groups
+            .delete_group_as_asked(&by, request.into_inner(), deadline);
+        deleted.await.map(Response::new).map_err(Status::from)
+    }
+
+    async fn protect_vm(&self, request: Request<ProtectVmRequest>) -> Result<Response<Vm>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let ha = spec::ha(request.on_host_loss())?;
+        let snapshots = spec::schedule_change(request.snapshots, request.stop_snapshots)?;
+        let command = ProtectVm {
+            vm: request.vm,
+            snapshots,
+            ha,
+            candidates: self.cluster.candidates(self.host.room()),
+        }
+        .into();
+        match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Vm(id) => Ok(Response::new(self.observer.vm_message(&by, id).await?)),
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn wait_vm(&self, request: Request<WaitVmRequest>) -> Result<Response<Vm>, Status> {
+        let (by, _) = asked(&request)?;
+        let deadline = deadline_within(&request, wait::LONGEST);
+        let waited = self.waiter.waited_for(&by, request.into_inner(), deadline);
+        waited.await.map(Response::new).map_err(Status::from)
+    }
+
+    type ConsoleStream = Answers<ConsoleResponse>;
+
+    async fn console(
+        &self,
+        request: Request<Streaming<ConsoleRequest>>,
+    ) -> Result<Response<Self::ConsoleStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let mut inputs = request.into_inner();
+        let first = first(&mut inputs).await?;
+        audit::about(|| format!("VM {}", first.vm));
+        let state = self.cluster.read(deadline).await?;
+        let vm = names::vm(&state, &by, &first.vm).map_err(ApiError::from)?;
+        if vm.node == self.cluster.here() {
+            let answers = console::open(&self.guests, vm.id, first.input, inputs)?;
+            return Ok(Response::new(while_seen(
+                &self.cluster,
+                &by,
+                vm.id,
+                answers,
+            )));
+        }
+        let mut client = self.cluster.client(&state, vm.node).await?;
+        let carried = ConsoleRequest {
+            vm: vm.id.to_string(),
+            ..first
+        };
+        let carried = carry(&self.cluster, vm.node, carried, inputs, move |inputs| {
+            Box::pin(async move { client.console(inputs).await })
+        });
+        let answers = carried.await?;
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            vm.id,
+            answers,
+        )))
+    }
+
+    type ReadLogsStream = Answers<ReadLogsResponse>;
+
+    async fn read_logs(
+        &self,
+        request: Request<ReadLogsRequest>,
+    ) -> Result<Response<Self::ReadLogsStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        audit::about(|| format!("VM {}", request.vm));
+        let state = self.cluster.read(deadline).await?;
+        let vm = names::vm(&state, &by, &request.vm).map_err(ApiError::from)?;
+        if vm.node == self.cluster.here() {
+            let chunks = console_log::stream_log(&self.guests, vm.id, request.follow)?;
+            let chunks = chunks.map(|chunk| Ok(ReadLogsResponse { chunk: chunk? }));
+            return Ok(Response::new(while_seen(
+                &self.cluster,
+                &by,
+                vm.id,
+                chunks.boxed(),
+            )));
+        }
+        let console = ReadConsoleRequest {
+            vm: vm.id.to_string(),
+            follow: request.follow,
+        };
+        let mut client = self.cluster.client(&state, vm.node).await?;
+        let chunks = client.read_console(console).await?.into_inner();
+        let chunks = chunks.map(|part| Ok(ReadLogsResponse { chunk: part?.chunk }));
+        Ok(Response::new(while_seen(
+            &self.cluster,
+            &by,
+            vm.id,
+            chunks.boxed(),
+        )))
+    }
+}
+
+impl VmApi {
+    /// Returns the kind of the guest's agent if VMs of an image boot from its disk.
+    async fn boots_from_disk(
+        &self,
+        by: &Actor,
+        image: &str,
+        deadline: Instant,
+    ) -> Result<Option<GuestAgent>, ApiError> {
+        let look = |state: &State| {
+            let image = names::image(state, by, image).ok()?;
+            Some(image.firmware.map(|_| image.guest_agent))
+        };
+        // An image never changes, so an old state is as good as the latest if it has the image.
+        if let Some(found) = look(&self.cluster.state()) {
+            return Ok(found);
+        }
+        Ok(look(&*self.cluster.read(deadline).await?).flatten())
+    }
+
+    /// Returns the ports of the node that the request maps to ports of the VM.
+    async fn node_ports(
+        &self,
+        request: &CreateVmRequest,
+        deadline: Instant,
+    ) -> Result<BTreeMap<u16, u16>, ApiError> {
+        let ports = spec::node_ports(&request.node_ports)?;
+        if ports.is_empty() {
+            return Ok(ports);
+        }
+        self.cluster
+            .require_version(
+                SECOND,
+                deadline,
+                "a VM's ports on its node cannot be chosen",
+            )
+            .await?;
+        Ok(ports)
+    }
+}

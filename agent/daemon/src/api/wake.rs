@@ -1,0 +1,85 @@
+//! Resumes sleeping VMs for the calls that need them.
+
+use std::sync::Arc;
+
+use domain::{Actor, Power, RequestKey, State, VmId, names};
+use tokio::time::Instant;
+use ulid::Ulid;
+
+use super::{cluster_access::ClusterAccess, transitions::Transitions};
+use crate::{errors::ApiError, node::from_node, vms::activity::Activity};
+
+from_node! {
+    /// Resumes sleeping VMs.
+    Waker {
+        cluster: ClusterAccess,
+        activity: Arc<Activity>,
+        transitions: Transitions,
+    }
+}
+
+impl Waker {
+    /// Resumes a VM if it sleeps or is falling asleep. Acts for the VM's owner, who has asked for this.
+    ///
+    /// On the VM's own node, this also starts the idle time anew, so the VM is still awake for the caller.
+    pub(super) async fn wake(&self, id: VmId, deadline: Instant) -> Result<(), ApiError> {
+        let cluster = &self.cluster;
+        if !cluster
+            .state()
+            .vms
+            .get(&id)
+            .is_some_and(|vm| vm.serving.wakes())
+        {
+            return Ok(());
+        }
+        let usage = self.activity.of(id);
+        let _only_caller = usage.turn().await;
+        let settled = cluster.wait_for(deadline, |state| {
+            (!state.is_switching(id)).then(|| owner_of_sleeper(state, id))
+        });
+        let owner = settled.await.ok_or_else(|| ApiError::Pending {
+            what: "the VM's suspension or resumption".to_owned(),
+            operation: None,
+        })?;
+        let Some(owner) = owner else { return Ok(()) };
+        let key = RequestKey {
+            id: Ulid::new().to_string(),
+            body: [0; 32],
+        };
+        let Err(error) = self
+            .transitions
+            .resume_suspended(&owner, key, &id.to_string(), deadline)
+            .await
+        else {
+            return Ok(());
+        };
+        // Another node, or a user, may have been first.
+        let is_awake = cluster.wait_for(deadline, |state| {
+            (!state.is_switching(id)).then(|| owner_of_sleeper(state, id).is_none())
+        });
+        match is_awake.await {
+            Some(true) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    /// Like [`Waker::wake`], for a VM that a user names. An unknown name is left to the caller's own checks.
+    pub(super) async fn wake_named(
+        &self,
+        by: &Actor,
+        vm: &str,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        match names::vm(&self.cluster.state(), by, vm) {
+            Ok(vm) => self.wake(vm.id, deadline).await,
+            Err(_) => Ok(()),
+        }
+    }
+}
+
+/// Returns the owner of a suspended VM, unless the VM rests because its node is drained.
+fn owner_of_sleeper(state: &State, id: VmId) -> Option<Actor> {
+    let vm = state.vms.get(&id)?;
+    (vm.power == Power::Suspended && vm.rests_from.is_none())
+        .then(|| Actor::user(&vm.ownership.owner))
+}

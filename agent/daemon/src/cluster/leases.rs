@@ -1,0 +1,195 @@
+//! Leases show which nodes are online. Every agent renews its lease with the leader, and reports its free resources.
+//! The leader answers with the time since each node's last renewal, and the free resources reported then.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use domain::{Candidate, NodeId, Room};
+use os::failpoint;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Interval between two renewals of a lease.
+pub const RENEWAL: Duration = Duration::from_millis(500);
+/// A node without a renewal for this long counts as offline.
+pub const LEASE: Duration = Duration::from_secs(3);
+
+/// Entries of nodes that have been silent for this long are deleted: such a node has been removed, or is away for long.
+const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
+
+/// What this node knows of all nodes' leases.
+#[derive(Debug, Default)]
+pub struct Leases {
+    inner: Mutex<Inner>,
+}
+
+#[derive(Debug, Default)]
+struct Inner {
+    /// Renewals that this node received as the leader, with the free resources reported.
+    renewed: BTreeMap<NodeId, (Instant, Option<Room>)>,
+    /// Last renewal of each node according to the leader's answers, with the free resources reported.
+    heard: BTreeMap<NodeId, (Instant, Option<Room>)>,
+    /// Time of the leader's last answer.
+    answered: Option<Instant>,
+}
+
+/// The leader's report on a node: time since its last renewal, and its free resources then.
+pub type Told = (Duration, Option<Room>);
+
+impl Leases {
+    /// On the leader: records a renewal by `node`. Returns the latest known renewal of every node, including renewals
+    /// that an earlier leader received.
+    pub fn renew(&self, node: NodeId, room: Option<Room>) -> BTreeMap<NodeId, Told> {
+        let mut inner = self.inner.lock();
+        inner.renewed.insert(node, (Instant::now(), room));
+        let mut newest = inner.heard.clone();
+        hear(&mut newest, inner.renewed.clone());
+        newest
+            .into_iter()
+            .map(|(node, (at, room))| (node, (at.elapsed(), room)))
+            .collect()
+    }
+
+    /// Time since `node` last renewed its lease with this node, which has been the leader since `since`.
+    pub fn silent_for(&self, node: NodeId, since: Instant) -> Duration {
+        let renewed = self.inner.lock().renewed.get(&node).copied();
+        renewed
+            .map_or(since, |(renewed, _)| renewed.max(since))
+            .elapsed()
+    }
+
+    /// Time since this node last heard of `node`, directly or from a leader. `None` if it never did.
+    pub fn unheard_for(&self, node: NodeId) -> Option<Duration> {
+        let inner = self.inner.lock();
+        let renewed = inner.renewed.get(&node).map(|(at, _)| *at);
+        let heard = inner.heard.get(&node).map(|(at, _)| *at);
+        renewed.max(heard).map(|at| at.elapsed())
+    }
+
+    /// Applies the leader's answer. Keeps newer entries: a leader that was just elected may know less than the leader
+    /// before it.
+    pub fn learn(&self, told: BTreeMap<NodeId, Told>) {
+        let now = Instant::now();
+        let mut inner = self.inner.lock();
+        let told = told.into_iter();
+        let told =
+            told.filter_map(|(node, (age, room))| Some((node, (now.checked_sub(age)?, room))));
+        hear(&mut inner.heard, told);
+        inner
+            .heard
+            .retain(|_, (at, _)| now.duration_since(*at) < FORGOTTEN);
+        inner.answered = Some(now);
+    }
+
+    /// The nodes that are online. `None` if no leader has answered within [`LEASE`], so that nothing is known.
+    pub fn online(&self) -> Option<BTreeSet<NodeId>> {
+        let candidates = self.candidates()?.into_iter();
+        Some(candidates.map(|candidate| candidate.node).collect())
+    }
+
+    /// The nodes that are online, with their free resources at the last renewal. `None` as for [`Leases::online`].
+    ///
+    /// A node's silence is measured up to the leader's last answer, not up to now: between two answers this node cannot
+    /// know of renewals, least of all after it was itself suspended.
+    pub fn candidates(&self) -> Option<Vec<Candidate>> {
+        // In tests that are not about failures, a stalled host must not take a node offline.
+        let is_fresh = |age: Duration| age < LEASE || failpoint::is_undisturbed();
+        let inner = self.inner.lock();
+        let answered = inner.answered.filter(|at| is_fresh(at.elapsed()))?;
+        let heard = inner.heard.iter();
+        let online = heard.filter(|(_, (at, _))| is_fresh(answered.saturating_duration_since(*at)));
+        let online = online.map(|(node, (_, room))| Candidate {
+            node: *node,
+            room: *room,
+        });
+        Some(online.collect())
+    }
+}
+
+/// Updates `heard` with newer entries from `news`.
+fn hear(
+    heard: &mut BTreeMap<NodeId, (Instant, Option<Room>)>,
+    news: impl IntoIterator<Item = (NodeId, (Instant, Option<Room>))>,
+) {
+    for (node, (at, room)) in news {
+        let known = heard.entry(node).or_insert((at, room));
+        if known.0 < at {
+            *known = (at, room);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_counts_from_when_it_could_be_heard() {
+        let leader = Leases::default();
+        leader.renew(1, None);
+        tokio::time::advance(Duration::from_secs(60)).await;
+        let since = Instant::now();
+        let silent = |node| leader.silent_for(node, since);
+        assert_eq!((silent(1), silent(2)), (Duration::ZERO, Duration::ZERO));
+        tokio::time::advance(Duration::from_secs(5)).await;
+        leader.renew(1, None);
+        tokio::time::advance(Duration::from_secs(2)).await;
+        let seconds = Duration::from_secs;
+        assert_eq!((silent(1), silent(2)), (seconds(2), seconds(7)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_node_that_does_not_renew_goes_offline() {
+        let (leader, follower) = (Leases::default(), Leases::default());
+        let room = Some(Room {
+            memory_mib: 7,
+            disk_mib: 8,
+        });
+        leader.renew(1, None);
+        follower.learn(leader.renew(2, room));
+        assert_eq!(follower.online(), Some([1, 2].into()));
+        let of = |node, room| Candidate { node, room };
+        let all = vec![of(1, None), of(2, room)];
+        assert_eq!(follower.candidates(), Some(all));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        follower.learn(leader.renew(2, room));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        follower.learn(leader.renew(2, room));
+        assert_eq!(follower.online(), Some([2].into()));
+        tokio::time::advance(LEASE).await;
+        assert_eq!(follower.online(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_leader_makes_nobody_offline() {
+        let (first, second, follower) = (Leases::default(), Leases::default(), Leases::default());
+        for node in [1, 2, 3] {
+            second.learn(first.renew(node, None));
+            follower.learn(first.renew(node, None));
+        }
+        tokio::time::advance(Duration::from_secs(1)).await;
+        // The new leader has received no renewals from the other nodes yet.
+        follower.learn(second.renew(3, None));
+        assert_eq!(follower.online(), Some([1, 2, 3].into()));
+        let newcomer = Leases::default();
+        newcomer.learn(second.renew(4, None));
+        assert_eq!(newcomer.online(), Some([1, 2, 3, 4].into()));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        follower.learn(second.renew(3, None));
+        assert_eq!(follower.online(), Some([3, 4].into()));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_stood_still_takes_nobody_for_offline() {
+        let (leader, follower) = (Leases::default(), Leases::default());
+        leader.renew(1, None);
+        tokio::time::advance(Duration::from_secs(1)).await;
+        follower.learn(leader.renew(2, None));
+        tokio::time::advance(LEASE - Duration::from_millis(500)).await;
+        assert_eq!(follower.online(), Some([1, 2].into()));
+        tokio::time::advance(Duration::from_millis(500)).await;
+        assert_eq!(follower.online(), None);
+    }
+}

@@ -1,0 +1,283 @@
+//! This node as a member of its cluster: the replicated state, proposals to change it, the cluster time, the other
+//! nodes, and this node's certificates.
+
+pub mod clock;
+pub mod leases;
+pub mod peers;
+pub mod rotation;
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{
+    Actor, Candidate, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Rejection, RequestKey,
+    Room, State,
+};
+use os::ticks::IDLE_TICK;
+use parking_lot::RwLock;
+use raft::node::{Handle, ProposeError};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep, timeout_at},
+};
+use tokio_util::sync::CancellationToken;
+use trust::{authority::Authority, identity::Identity, tls::own::OwnCertificate};
+
+use self::{clock::Clock, leases::Leases, peers::Peers};
+use crate::metrics;
+
+/// Time limit for one attempt to report a fact to the cluster.
+const REPORT_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause between two attempts.
+const REPORT_PAUSE: Duration = Duration::from_millis(200);
+/// How long a proposal on a node that has just started waits for the cluster time, before it fails as if there were no
+/// leader.
+const TIME_PATIENCE: Duration = Duration::from_secs(2);
+/// Time limit for one attempt to read the latest state.
+const CATCH_UP_PATIENCE: Duration = Duration::from_secs(5);
+/// Pause between two attempts.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
+
+/// This node's membership in its cluster.
+#[derive(Debug)]
+pub struct Cluster {
+    /// The node's identity: its number, cluster and known members.
+    pub identity: Identity,
+    /// The consensus, with the replicated state.
+    pub raft: Handle,
+    /// The cluster time.
+    pub clock: Arc<Clock>,
+    /// The leases of all nodes.
+    pub leases: Leases,
+    /// The connections to the other nodes.
+    pub peers: Arc<Peers>,
+    /// The certificates that this node presents, and the authorities that it trusts.
+    pub own: Arc<OwnCertificate>,
+    /// Held while a replacement of the authority is being started.
+    pub replacing: tokio::sync::Mutex<()>,
+    /// The certificate authority with which this node signs.
+    signing: RwLock<Arc<Authority>>,
+    /// Set once this agent's state has been up to date.
+    caught_up: OnceCell<()>,
+    /// Cancelled when the agent ends.
+    cancel: CancellationToken,
+}
+
+impl Cluster {
+    /// Creates the handle. `authority` signs certificates; `own` are the certificates that this node presents.
+    pub fn new(
+        identity: Identity,
+        raft: Handle,
+        clock: Arc<Clock>,
+        peers: Arc<Peers>,
+        own: Arc<OwnCertificate>,
+        authority: Authority,
+        cancel: CancellationToken,
+    ) -> Self {
+        Self {
+            identity,
+            raft,
+            clock,
+            leases: Leases::default(),
+            peers,
+            own,
+            replacing: tokio::sync::Mutex::default(),
+            signing: RwLock::new(Arc::new(authority)),
+            caught_up: OnceCell::new(),
+            cancel,
+        }
+    }
+
+    /// The cluster's id.
+    pub fn id(&self) -> ClusterId {
+        ClusterId(self.identity.cluster.0)
+    }
+
+    /// This node's number.
+    pub fn here(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// The cluster time, for use in commands.
+    pub fn now(&self) -> Millis {
+        self.clock.now()
+    }
+
+    /// Records this host's clock reading, if this node is the leader.
+    pub fn hear_own_clock(&self) {
+        let status = self.raft.status();
+        if status.leader == Some(self.here()) {
+            let says = clock::of_host();
+            self.clock.hear(self.here(), says, &status.voters);
+        }
+    }
+
+    /// The authority with which this node signs now.
+    pub fn authority(&self) -> Arc<Authority> {
+        Arc::clone(&self.signing.read())
+    }
+
+    /// Signs with `authority` from now on.
+    pub fn set_authority(&self, authority: Authority) {
+        *self.signing.write() = Arc::new(authority);
+    }
+
+    /// The nodes that can be given work: those that are online. `room` are this node's current free resources.
+    pub fn candidates(&self, room: Option<Room>) -> Vec<Candidate> {
+        let mut all = self.leases.candidates().unwrap_or_default();
+        if let Some(own) = all.iter_mut().find(|one| one.node == self.here()) {
+            own.room = room;
+        }
+        all
+    }
+
+    /// Reconnects to all peers, because this node's certificates have changed. Calls in flight continue.
+    pub fn redial(&self) {
+        self.peers.redial();
+        self.raft.redial();
+    }
+
+    /// The replicated state as this node has applied it.
+    pub fn state(&self) -> Arc<State> {
+        self.raft.state()
+    }
+
+    /// Proposes a change on behalf of the cluster itself.
+    pub async fn propose(
+        &self,
+        request: Option<RequestKey>,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        self.propose_for(&Actor::cluster(), request, command, deadline)
+            .await
+    }
+
+    /// Proposes a change on behalf of `by`. Fails without a leader if the cluster time stays unknown.
+    pub async fn propose_for(
+        &self,
+        by: &Actor,
+        request: Option<RequestKey>,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Outcome, ProposeError> {
+        // Wait for the cluster time, which a leader sends once it has heard a majority of voters. Founding a cluster
+        // must not wait: its node is the only voter.
+        if !matches!(command, Command::Found(_)) {
+            self.hear_own_clock();
+            let until = deadline.min(Instant::now() + TIME_PATIENCE);
+            if timeout_at(until, self.clock.known()).await.is_err() {
+                return Err(ProposeError::no_leader());
+            }
+            // A new cluster's first node answers calls, and may lead, before it has applied `Found`.
+            let is_founded = |state: &Arc<State>| state.cluster.is_some().then_some(());
+            if self.identity.is_founder() && self.wait_for(until, is_founded).await.is_none() {
+                return Err(ProposeError::no_leader());
+            }
+        }
+        let proposal = Proposal {
+            request,
+            by: by.clone(),
+            now: self.now(),
+            command,
+        };
+        let begun = Instant::now();
+        let outcome = self.raft.propose(&proposal, deadline).await;
+        if outcome.is_ok() {
+            metrics::commit(begun.elapsed());
+        }
+        outcome
+    }
+
+    /// Proposes a change on behalf of the cluster, in one attempt, and only if this node is the leader.
+    pub async fn propose_leading(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let proposal = Proposal {
+            request: None,
+            by: Actor::cluster(),
+            now: self.now(),
+            command,
+        };
+        self.raft.propose_leading(&proposal).await
+    }
+
+    /// Reports a fact to the cluster. Retries until a leader accepts or refuses it, or the agent ends (`None`): the
+    /// next agent finds the same fact again. A refusal means that the fact is already known or too late.
+    pub async fn report(&self, command: Command) -> Option<Result<(), Rejection>> {
+        loop {
+            let deadline = Instant::now() + REPORT_PATIENCE;
+            let attempt = async {
+                match self.propose(None, command.clone(), deadline).await {
+                    Ok(outcome) => Some(outcome),
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot send a report to the cluster yet");
+                        sleep(REPORT_PAUSE).await;
+                        None
+                    }
+                }
+            };
+            tokio::select! {
+                () = self.cancel.cancelled() => return None,
+                outcome = attempt => if let Some(outcome) = outcome {
+                    if let Err(rejection) = &outcome {
+                        tracing::debug!(%rejection, "the cluster refused a report");
+                    }
+                    return Some(outcome.map(|_| ()));
+                }
+            }
+        }
+    }
+
+    /// Waits until `fits` returns a value for this node's state. `None` if the deadline passes first.
+    pub async fn wait_for<T>(
+        &self,
+        deadline: Instant,
+        mut fits: impl FnMut(&Arc<State>) -> Option<T>,
+    ) -> Option<T> {
+        let mut published = self.raft.published();
+        let search = async {
+            loop {
+                let state = Arc::clone(&published.borrow_and_update().view);
+                if let Some(found) = fits(&state) {
+                    return Some(found);
+                }
+                if published.changed().await.is_err() {
+                    return None;
+                }
+            }
+        };
+        timeout_at(deadline, search).await.ok().flatten()
+    }
+
+    /// Waits until this agent's state has been up to date. For a new agent, an operation may look open although it has
+    /// progressed or ended in log entries that are not applied yet.
+    pub async fn catch_up(&self) {
+        let caught_up = async || {
+            while let Err(error) = self
+                .raft
+                .read_barrier(Instant::now() + CATCH_UP_PATIENCE)
+                .await
+            {
+                tracing::debug!(%error, "the state may be out of date; operations wait");
+                sleep(CATCH_UP_PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = self.cancel.cancelled() => {}
+            _ = self.caught_up.get_or_init(caught_up) => {}
+        }
+    }
+
+    /// The interval of a task that serves other nodes or high availability: `usual`, or [`IDLE_TICK`] if the cluster
+    /// has neither.
+    pub fn interval(&self, usual: Duration) -> Duration {
+        let state = self.state();
+        match state.nodes.len() == 1 && state.nodes_with_ha().is_empty() {
+            true => IDLE_TICK,
+            false => usual,
+        }
+    }
+
+    /// True once a read barrier has succeeded since the start of the agent.
+    pub fn has_caught_up(&self) -> bool {
+        self.caught_up.initialized()
+    }
+}

@@ -1,0 +1,352 @@
+//! The other nodes: their addresses, and channels to them. Nodes are addressed by number. The address comes from the
+//! replicated state or, before there is one, from the members that were known when this node joined.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use async_trait::async_trait;
+use client::failure::{Failure, reason_of};
+use domain::{NodeId, Published};
+use parking_lot::Mutex;
+use proto::{peer::peer_service_client::PeerServiceClient, v1::Reason};
+use raft::node::{DialError, Dialer};
+use rustls::ClientConfig;
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+use tonic::{
+    Request, Status,
+    metadata::{Ascii, MetadataValue},
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::Channel,
+};
+use trust::{
+    identity::Identity,
+    tls::{
+        connect::{ConnectError, STREAMS, Target, channel, channel_with, probe},
+        node_server_name,
+    },
+};
+
+/// Metadata key of calls between nodes: the caller's incarnation of the cluster, see [`Identity::incarnation`].
+pub const INCARNATION: &str = "forkypig-incarnation";
+
+/// Adds the incarnation to each call.
+#[derive(Debug, Clone)]
+pub struct SayIncarnation(MetadataValue<Ascii>);
+
+impl Interceptor for SayIncarnation {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        request.metadata_mut().insert(INCARNATION, self.0.clone());
+        Ok(request)
+    }
+}
+
+/// A client for calls between nodes other than the consensus.
+pub type PeerClient = PeerServiceClient<InterceptedService<Channel, SayIncarnation>>;
+
+/// Reason why a node cannot be called.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PeerError {
+    /// This node knows of no member with this number.
+    #[error("no node has the number {0}")]
+    Unknown(NodeId),
+}
+
+/// Channels to the other nodes. A channel is created on first use, and again after the node's address changes.
+pub struct Peers {
+    config: Arc<ClientConfig>,
+    incarnation: SayIncarnation,
+    members: BTreeMap<NodeId, String>,
+    published: OnceLock<watch::Receiver<Published>>,
+    /// The last address used for each node.
+    last: Mutex<BTreeMap<NodeId, String>>,
+    /// Nodes whose address differs from the replicated state.
+    moved: Mutex<BTreeMap<NodeId, Moved>>,
+    channels: Mutex<BTreeMap<(NodeId, Use), (String, Channel)>>,
+    /// The node that reported that this node was removed, if any.
+    removed: watch::Sender<Option<NodeId>>,
+    /// Refusals because this node's certificate is from an authority that was replaced.
+    outdated: Mutex<Option<Outdated>>,
+}
+
+/// A node whose address differs from the recorded one.
+#[derive(Debug, Clone)]
+struct Moved {
+    /// The current address.
+    to: String,
+    /// The recorded address at that time. If the record changes, the record is newer and this entry no longer counts.
+    from: Option<String>,
+}
+
+/// Calls that were refused because of this node's certificate.
+#[derive(Debug, Clone, Copy)]
+struct Outdated {
+    /// The node that refused last.
+    by: NodeId,
+    /// Time of the first refusal; `last` is the time of the last.
+    since: Instant,
+    last: Instant,
+    was_said: bool,
+}
+
+/// Refusals must last this long before this node reports its certificate as outdated. Before that, the connection may
+/// just be older than the certificate, so it is closed and opened again.
+const DOUBT: Duration = Duration::from_secs(3);
+/// Without a refusal for this long, the problem counts as over.
+const CALM: Duration = Duration::from_secs(10);
+
+/// The purpose of a connection. Each purpose has its own connection, so that stalled streams cannot block calls that
+/// keep the cluster together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Use {
+    /// Short calls.
+    Calls,
+    /// Streams for users' requests.
+    Streams,
+    /// File transfers, which may take all bandwidth.
+    Files,
+}
+
+impl std::fmt::Debug for Peers {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Peers")
+            .field("members", &self.members)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Peers {
+    /// Creates the channels' configuration. `config` is this node's TLS configuration; `identity` holds the members
+    /// known when this node joined.
+    #[allow(clippy::expect_used)] // A ULID is always valid metadata.
+    pub fn new(config: Arc<ClientConfig>, identity: &Identity) -> Self {
+        let incarnation = identity.incarnation.to_string();
+        let incarnation = incarnation.parse().expect("a ULID is letters and digits");
+        let members = identity
+            .members
+            .iter()
+            .map(|member| (member.id, member.address.clone()))
+            .collect();
+        Self {
+            config,
+            incarnation: SayIncarnation(incarnation),
+            members,
+            published: OnceLock::new(),
+            last: Mutex::default(),
+            moved: Mutex::default(),
+            channels: Mutex::default(),
+            removed: watch::Sender::new(None),
+            outdated: Mutex::default(),
+        }
+    }
+
+    /// Takes addresses from the replicated state from now on.
+    pub fn follow(&self, published: watch::Receiver<Published>) {
+        // This is called once, after the start of the consensus, so `set` cannot fail.
+        let _first = self.published.set(published);
+    }
+
+    /// The numbers of all other nodes that this node knows of.
+    pub fn others(&self, own: NodeId) -> Vec<NodeId> {
+        let replicated = self.published.get().map(|published| {
+            let state = &published.borrow().view;
+            state.nodes.keys().copied().collect::<Vec<_>>()
+        });
+        let known = replicated.filter(|nodes| !nodes.is_empty());
+        let mut nodes = known.unwrap_or_else(|| self.members.keys().copied().collect());
+        nodes.retain(|node| *node != own);
+        nodes
+    }
+
+    /// Examines a refusal from the node `by`, which has proved its identity: this node may have been removed from the
+    /// cluster, or its certificate may be outdated.
+    pub fn note_refusal(&self, by: NodeId, status: &Status) {
+        match reason_of(status) {
+            Reason::NodeRemoved => {
+                self.removed.send_replace(Some(by));
+            }
+            Reason::AuthorityReplaced => self.note_outdated(by, status),
+            _ => {}
+        }
+    }
+
+    fn note_outdated(&self, by: NodeId, status: &Status) {
+        let now = Instant::now();
+        let mut outdated = self.outdated.lock();
+        let before = outdated.filter(|before| before.last.elapsed() < CALM);
+        let mut refused = Outdated {
+            by,
+            since: before.map_or(now, |before| before.since),
+            last: now,
+            was_said: before.is_some_and(|before| before.was_said),
+        };
+        if !refused.was_said && refused.since.elapsed() >= DOUBT {
+            refused.was_said = true;
+            tracing::error!(by, "{}", Failure::from(status.clone()).message());
+        }
+        *outdated = Some(refused);
+        drop(outdated);
+        self.redial();
+    }
+
+    /// The node that refuses this node's certificate, while such refusals last. `None` if there are none.
+    pub fn outdated(&self) -> Option<NodeId> {
+        let refused = *self.outdated.lock();
+        let refused = refused.filter(|one| one.was_said && one.last.elapsed() < CALM);
+        refused.map(|one| one.by)
+    }
+
+    /// Drops all channels. The next call to each node opens a new connection.
+    pub fn redial(&self) {
+        let mut channels = self.channels.lock();
+        channels.clear();
+    }
+
+    /// Reports the node that said that this node was removed. `None` until one does.
+    pub fn removed(&self) -> watch::Receiver<Option<NodeId>> {
+        self.removed.subscribe()
+    }
+
+    /// Records the current address of `node`. The replicated state may not have it yet, and may never get it: the other
+    /// nodes must find a moved leader before it can commit its new address.
+    pub fn moved(&self, node: NodeId, to: &str) {
+        let known = self.known_address(node);
+        let mut moved = self.moved.lock();
+        if known.as_deref() == Some(to) {
+            moved.remove(&node);
+        } else if moved.get(&node).is_none_or(|moved| moved.to != to) {
+            tracing::info!(node, address = to, "a node has a new address");
+            let to = to.to_owned();
+            moved.insert(node, Moved { to, from: known });
+        }
+    }
+
+    /// Nodes whose current address is not in the replicated state yet.
+    pub fn unnoted(&self) -> Vec<NodeId> {
+        let moved = self.moved.lock();
+        let all = moved.clone();
+        drop(moved);
+        let is_news = |(node, moved): &(NodeId, Moved)| moved.from == self.known_address(*node);
+        all.into_iter()
+            .filter(is_news)
+            .map(|(node, _)| node)
+            .collect()
+    }
+
+    /// A node's address in the replicated state, or else from when this node joined.
+    fn known_address(&self, node: NodeId) -> Option<String> {
+        let replicated = self.published.get().and_then(|published| {
+            let state = &published.borrow().view;
+            state.nodes.get(&node).map(|node| node.address.clone())
+        });
+        replicated.or_else(|| self.members.get(&node).cloned())
+    }
+
+    fn address(&self, node: NodeId) -> Option<String> {
+        let known = self.known_address(node);
+        let moved = self
+            .moved
+            .lock()
+            .get(&node)
+            .filter(|moved| moved.from == known)
+            .map(|moved| moved.to.clone());
+        let mut last = self.last.lock();
+        match moved.or(known) {
+            Some(address) => {
+                last.insert(node, address.clone());
+                Some(address)
+            }
+            // A removed node keeps its last address: the consensus may still need to reach it.
+            None => last.get(&node).cloned(),
+        }
+    }
+
+    /// Returns a channel to a node. It connects on first use.
+    pub fn channel(&self, node: NodeId) -> Result<Channel, PeerError> {
+        self.channel_for(node, Use::Calls)
+    }
+
+    fn channel_for(&self, node: NodeId, what: Use) -> Result<Channel, PeerError> {
+        let address = self.address(node).ok_or(PeerError::Unknown(node))?;
+        let mut channels = self.channels.lock();
+        if let Some((known, channel)) = channels.get(&(node, what))
+            && *known == address
+        {
+            return Ok(channel.clone());
+        }
+        let target = self.target(node, address.clone());
+        let made = match what {
+            Use::Calls | Use::Files => channel(target),
+            Use::Streams => channel_with(target, STREAMS),
+        };
+        channels.insert((node, what), (address, made.clone()));
+        Ok(made)
+    }
+
+    fn target(&self, node: NodeId, address: String) -> Target {
+        Target::Tls {
+            address,
+            server_name: node_server_name(node),
+            config: Arc::clone(&self.config),
+        }
+    }
+
+    /// Connects to `address`, and checks that `node` answers there.
+    ///
+    /// # Errors Nothing answers at the address, or another node does.
+    pub async fn find_at(&self, node: NodeId, address: &str) -> Result<(), ConnectError> {
+        probe(&self.target(node, address.to_owned())).await
+    }
+
+    /// True if `node` proves its identity on a new connection within the time `within`.
+    pub async fn is_there(&self, node: NodeId, within: Duration) -> bool {
+        let Some(address) = self.address(node) else {
+            return false;
+        };
+        let target = self.target(node, address);
+        matches!(timeout(within, probe(&target)).await, Ok(Ok(())))
+    }
+
+    /// Returns a client for streams of users' requests.
+    pub fn stream_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
+        Ok(self.client_over(self.channel_for(node, Use::Streams)?))
+    }
+
+    /// Returns a client for file transfers.
+    pub fn file_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
+        Ok(self.client_over(self.channel_for(node, Use::Files)?))
+    }
+
+    fn client_over(&self, channel: Channel) -> PeerClient {
+        PeerServiceClient::with_interceptor(channel, self.incarnation.clone())
+    }
+
+    /// Returns a client for short calls between nodes.
+    pub async fn client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
+        Ok(self
+            .client_over(self.channel(node)?)
+            .max_decoding_message_size(8 << 20))
+    }
+}
+
+#[async_trait]
+impl Dialer for Peers {
+    // Returns a new connection each time. The consensus asks for one when its current connection is silent: after a
+    // link failure, the kernel may wait seconds before it retransmits, even if the link is long back.
+    async fn channel(&self, node: NodeId) -> Result<Channel, DialError> {
+        let address = self.address(node).ok_or_else(|| DialError {
+            node,
+            source: Box::new(PeerError::Unknown(node)),
+        })?;
+        Ok(channel(self.target(node, address)))
+    }
+
+    fn refused(&self, node: NodeId, status: &Status) {
+        self.note_refusal(node, status);
+    }
+}

@@ -1,0 +1,157 @@
+//! Converts nodes, certificates and roles.
+
+use std::collections::BTreeSet;
+
+use domain::{self, Actor, CertificateId, Node, NodeId, Owned as _, State, Vm};
+use proto::v1;
+use raft::node::Status;
+
+use super::{spec::accelerator_name, timestamp};
+use crate::storage::blobs::hex;
+
+/// Converts a user's role. `None` if the request names no role.
+pub fn role(role: v1::Role) -> Option<domain::Role> {
+    match role {
+        v1::Role::Unspecified => None,
+        v1::Role::Viewer => Some(domain::Role::Viewer),
+        v1::Role::Operator => Some(domain::Role::Operator),
+        v1::Role::Admin => Some(domain::Role::Admin),
+    }
+}
+
+pub(super) fn role_message(role: domain::Role) -> v1::Role {
+    match role {
+        domain::Role::Viewer => v1::Role::Viewer,
+        domain::Role::Operator => v1::Role::Operator,
+        domain::Role::Admin => v1::Role::Admin,
+    }
+}
+
+/// Converts a user's certificate to a message.
+pub fn certificate(id: CertificateId, certificate: &domain::Certificate) -> v1::Certificate {
+    v1::Certificate {
+        id: id.to_string(),
+        name: certificate.name.clone(),
+        owner: certificate.owner.clone(),
+        role: role_message(certificate.role).into(),
+        created_at: Some(timestamp(certificate.created_at)),
+        expires_at: Some(timestamp(certificate.expires_at)),
+        revoked_at: certificate.revoked_at.map(timestamp),
+        authority: hex(&certificate.authority),
+    }
+}
+
+/// Converts an authority's certificate to a message.
+pub fn authority_certificate(one: &domain::AuthorityCertificate) -> v1::AuthorityCertificate {
+    v1::AuthorityCertificate {
+        fingerprint: hex(&one.fingerprint),
+        expires_at: Some(timestamp(one.expires_at)),
+        der: one.der.clone().into(),
+    }
+}
+
+/// Converts a node to a message. `by` is the user who will see the message. `online` lists the nodes that are online,
+/// if known.
+pub fn node(
+    state: &State,
+    by: &Actor,
+    node: &Node,
+    online: Option<&BTreeSet<NodeId>>,
+    status: &Status,
+) -> v1::Node {
+    let role = if status.voters.contains(&node.id) {
+        v1::NodeRole::Voter
+    } else if status.learners.contains(&node.id) {
+        v1::NodeRole::Learner
+    } else {
+        v1::NodeRole::Unspecified
+    };
+    let is = match online {
+        None => v1::NodeState::Unspecified,
+        Some(online) if online.contains(&node.id) => match &node.drain {
+            None => v1::NodeState::Online,
+            Some(drain) => {
+                // Suspended VMs stay on a node that suspends.
+                let suspends = drain.how != domain::DrainHow::Move;
+                let mut here = state.vms.of(node.id);
+                match here.any(|vm| !suspends || vm.may_run()) {
+                    true => v1::NodeState::Draining,
+                    false => v1::NodeState::Drained,
+                }
+            }
+        },
+        Some(_) => v1::NodeState::Offline,
+    };
+    v1::Node {
+        id: node.id,
+        name: node.name.clone(),
+        address: node.address.clone(),
+        state: is.into(),
+        schedulable: node.schedulable,
+        role: role.into(),
+        leader: status.leader == Some(node.id),
+        labels: node.labels.clone(),
+        created_at: Some(timestamp(node.created_at)),
+        capacity: node.capacity.as_ref().map(|capacity| v1::NodeCapacity {
+            cpus: capacity.cpus,
+            memory_bytes: capacity.memory_bytes,
+            qemu_version: capacity.qemu_version.clone(),
+            accelerators: capacity
+                .accelerators
+                .iter()
+                .map(|one| accelerator_name(*one).to_owned())
+                .collect(),
+            agent_version: capacity.agent_version.clone(),
+            newest_version: capacity.newest_version,
+            processor: capacity.processor.clone(),
+            problems: capacity.problems.clone(),
+            features: capacity.features.iter().cloned().collect(),
+        }),
+        vms: match by.is_admin {
+            true => state.vms.count_of(node.id) as u32,
+            false => {
+                let seen = state.vms.of(node.id);
+                seen.filter(|vm| vm.ownership.is_seen_by(by)).count() as u32
+            }
+        },
+        room: None,
+        drain: node.drain.as_ref().map(|of| drain(state, by, node, of)),
+    }
+}
+
+/// Reports the progress of a drain, with the VMs, snapshots and images that `by` may see.
+pub(super) fn drain(
+    state: &State,
+    by: &Actor,
+    node: &Node,
+    drain: &domain::Drain,
+) -> v1::NodeDrain {
+    let here = || state.vms.of(node.id);
+    let seen = || here().filter(|vm| vm.ownership.is_seen_by(by));
+    let suspends = drain.how != domain::DrainHow::Move;
+    let is_left = |vm: &Vm| !drain.stays.contains_key(&vm.id) && (!suspends || vm.may_run());
+    let moving = seen().filter(|vm| is_left(vm));
+    let stays = seen().filter_map(|vm| {
+        Some(v1::StayingVm {
+            vm: vm.name_for(by),
+            reason: drain.stays.get(&vm.id)?.clone(),
+        })
+    });
+    let only_here = state.snapshots.values().filter(|snapshot| {
+        snapshot.nodes.len() == 1
+            && snapshot.nodes.contains(&node.id)
+            && snapshot.ownership.is_seen_by(by)
+    });
+    let images = state.images.values().filter(|image| {
+        image.nodes.len() == 1 && image.nodes.contains(&node.id) && image.ownership.is_seen_by(by)
+    });
+    v1::NodeDrain {
+        images: images.map(|one| one.name_for(by)).collect(),
+        since: Some(timestamp(drain.since)),
+        moving: moving.map(|vm| vm.name_for(by)).collect(),
+        stays: stays.collect(),
+        snapshots: only_here.map(|one| one.name_for(by)).collect(),
+        done: !here().any(|vm| is_left(vm)),
+        suspends,
+    }
+}

@@ -1,0 +1,335 @@
+//! Converts the specification of a VM between requests, the replicated state and messages.
+
+use std::collections::BTreeMap;
+
+use domain::{
+    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits, Machine, Network,
+    RestartPolicy, Schedule, ScheduleChange, Unready, Vm, VmSpec,
+};
+use proto::v1;
+
+use crate::errors::ApiError;
+
+/// Default memory of a VM that boots a distribution from its disk, bytes.
+const DISTRIBUTION_MEMORY: u64 = 1 << 30;
+
+/// Reads the specification that a request asks for. `attach` has the request's devices.
+pub fn of_request(
+    request: &v1::CreateVmRequest,
+    boots_from_disk: bool,
+    attach: &Attach,
+) -> Result<VmSpec, ApiError> {
+    let mut default = VmSpec::default();
+    if boots_from_disk {
+        default.memory_bytes = DISTRIBUTION_MEMORY;
+    }
+    if boots_from_disk || attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
+        default.machine = Machine::Q35;
+    }
+    Ok(VmSpec {
+        cpus: Some(request.cpus)
+            .filter(|cpus| *cpus != 0)
+            .unwrap_or(default.cpus),
+        memory_bytes: Some(request.memory_bytes)
+            .filter(|bytes| *bytes != 0)
+            .unwrap_or(default.memory_bytes),
+        disk_bytes: request.disk_bytes,
+        machine: machine(request.machine()).unwrap_or(default.machine),
+        accelerator: accelerator(request.accelerator()),
+        cpu_model: Some(request.cpu_model.clone()).filter(|model| !model.is_empty()),
+        cmdline: request.cmdline.clone(),
+        limits: limits(request.limits.unwrap_or_default()),
+        restart: restart_policy(request.restart()),
+        network: network(request.network),
+        publish: publish(&request.publish)?,
+        self_fork: request.self_fork,
+        unready: unready(request.unready()),
+        // `apply` sets these two.
+        image: default.image,
+        attachments: default.attachments,
+    })
+}
+
+/// Returns a VM's message with only the fields that need nothing but the specification.
+pub(super) fn message(spec: &VmSpec) -> v1::Vm {
+    let machine = match spec.machine {
+        Machine::Microvm => "microvm",
+        Machine::Q35 => "q35",
+    };
+    v1::Vm {
+        cpus: spec.cpus,
+        memory_bytes: spec.memory_bytes,
+        disk_bytes: spec.disk_bytes,
+        machine: machine.to_owned(),
+        accelerator: accelerator_message(spec.accelerator).into(),
+        cpu_model: spec.cpu_model.clone().unwrap_or_default(),
+        limits: Some(limits_message(&spec.limits)),
+        restart: restart_policy_message(spec.restart).into(),
+        network: Some(network_message(spec.network)),
+        publish: spec.publish.iter().copied().map(u32::from).collect(),
+        self_fork: spec.self_fork,
+        unready: unready_message(spec.unready).into(),
+        wanted_devices: spec.attachments.devices.wanted.clone(),
+        ..v1::Vm::default()
+    }
+}
+
+/// Converts a request's machine type.
+fn machine(machine: v1::Machine) -> Option<Machine> {
+    match machine {
+        v1::Machine::Unspecified => None,
+        v1::Machine::Microvm => Some(Machine::Microvm),
+        v1::Machine::Q35 => Some(Machine::Q35),
+    }
+}
+
+/// Converts the settings for a first boot. `agent` is the agent program that the image should have.
+pub fn first_boot(first: v1::FirstBoot, agent: GuestAgent) -> FirstBoot {
+    FirstBoot {
+        installs_agent: agent == GuestAgent::ForkyPig && !first.no_agent,
+        ssh_keys: first.ssh_keys,
+        password: first.password,
+        user_data: first.user_data,
+        container: first.container.map(|settings| ContainerSettings {
+            env: settings.env,
+            entrypoint: settings.entrypoint,
+            command: settings.command,
+        }),
+    }
+}
+
+/// Converts a request's resource limits. 0 means no limit.
+fn limits(limits: v1::Limits) -> Limits {
+    let some = |number: u32| Some(number).filter(|number| *number != 0);
+    Limits {
+        cpu_percent: some(limits.cpu_percent),
+        memory_bytes: Some(limits.memory_bytes).filter(|bytes| *bytes != 0),
+        pids: some(limits.pids),
+    }
+}
+
+fn limits_message(limits: &Limits) -> v1::Limits {
+    v1::Limits {
+        cpu_percent: limits.cpu_percent.unwrap_or_default(),
+        memory_bytes: limits.memory_bytes.unwrap_or_default(),
+        pids: limits.pids.unwrap_or_default(),
+    }
+}
+
+/// Default number of scheduled snapshots that are kept.
+const KEPT: u32 = 3;
+
+/// Converts a request's schedule for snapshots.
+pub fn schedule(schedule: v1::SnapshotSchedule) -> Schedule {
+    let or = |number, default| match number {
+        0 => default,
+        number => number,
+    };
+    Schedule {
+        every: schedule.every_ms,
+        keep: or(schedule.keep, KEPT),
+        replicas: or(schedule.replicas, 1),
+    }
+}
+
+pub(super) fn schedule_message(vm: &Vm) -> Option<v1::SnapshotSchedule> {
+    vm.schedule.map(|schedule| v1::SnapshotSchedule {
+        every_ms: schedule.every,
+        keep: schedule.keep,
+        replicas: schedule.replicas,
+        next_at: Some(super::timestamp(vm.next_snapshot)),
+    })
+}
+
+fn refuse(field: &'static str, problem: &str) -> ApiError {
+    ApiError::InvalidField {
+        field,
+        problem: problem.to_owned(),
+    }
+}
+
+/// Returns whether a request asks to restore the VM after its host is lost. `None` if the request does not say.
+pub fn ha(wanted: v1::OnHostLoss) -> Result<Option<bool>, ApiError> {
+    match wanted {
+        v1::OnHostLoss::Unspecified => Ok(None),
+        v1::OnHostLoss::Stay => Ok(Some(false)),
+        v1::OnHostLoss::Restore => Ok(Some(true)),
+        v1::OnHostLoss::Arming => Err(refuse(
+            "onHostLoss",
+            "must be stay or restore: arming is a state that only answers contain",
+        )),
+    }
+}
+
+/// Converts a request's change of the schedule for snapshots. `None` if there is no change.
+pub fn schedule_change(
+    snapshots: Option<v1::SnapshotSchedule>,
+    stop: bool,
+) -> Result<Option<ScheduleChange>, ApiError> {
+    match (snapshots.map(schedule), stop) {
+        (Some(_), true) => Err(refuse("stopSnapshots", "cannot be combined with snapshots")),
+        (Some(schedule), false) => Ok(Some(ScheduleChange::Follow(schedule))),
+        (None, true) => Ok(Some(ScheduleChange::Stop)),
+        (None, false) => Ok(None),
+    }
+}
+
+pub(super) fn ha_message(ha: Ha) -> v1::OnHostLoss {
+    match ha {
+        Ha::Off => v1::OnHostLoss::Stay,
+        Ha::Arming => v1::OnHostLoss::Arming,
+        Ha::Restore => v1::OnHostLoss::Restore,
+    }
+}
+
+/// Converts a request's restart policy.
+fn restart_policy(policy: v1::RestartPolicy) -> RestartPolicy {
+    match policy {
+        v1::RestartPolicy::Unspecified | v1::RestartPolicy::Never => RestartPolicy::Never,
+        v1::RestartPolicy::OnFailure => RestartPolicy::OnFailure,
+        v1::RestartPolicy::Always => RestartPolicy::Always,
+    }
+}
+
+fn restart_policy_message(policy: RestartPolicy) -> v1::RestartPolicy {
+    match policy {
+        RestartPolicy::Never => v1::RestartPolicy::Never,
+        RestartPolicy::OnFailure => v1::RestartPolicy::OnFailure,
+        RestartPolicy::Always => v1::RestartPolicy::Always,
+    }
+}
+
+/// Converts a request's accelerator.
+fn accelerator(accelerator: v1::Accelerator) -> Accelerator {
+    match accelerator {
+        v1::Accelerator::Unspecified | v1::Accelerator::Auto => Accelerator::Auto,
+        v1::Accelerator::Kvm => Accelerator::Kvm,
+        v1::Accelerator::Tcg => Accelerator::Tcg,
+    }
+}
+
+pub(super) fn accelerator_message(accelerator: Accelerator) -> v1::Accelerator {
+    match accelerator {
+        Accelerator::Auto => v1::Accelerator::Auto,
+        Accelerator::Kvm => v1::Accelerator::Kvm,
+        Accelerator::Tcg => v1::Accelerator::Tcg,
+    }
+}
+
+pub(super) fn accelerator_name(accelerator: Accelerator) -> &'static str {
+    match accelerator {
+        Accelerator::Auto => "auto",
+        Accelerator::Kvm => "kvm",
+        Accelerator::Tcg => "tcg",
+    }
+}
+
+/// Converts a request's network.
+fn network(network: Option<v1::Network>) -> Network {
+    let network = network.unwrap_or_default();
+    match network.kind() {
+        v1::NetworkKind::None => Network::None,
+        v1::NetworkKind::Unspecified | v1::NetworkKind::User => Network::User {
+            egress: !network.no_egress,
+        },
+    }
+}
+
+fn network_message(network: Network) -> v1::Network {
+    let (kind, no_egress) = match network {
+        Network::None => (v1::NetworkKind::None, false),
+        Network::User { egress } => (v1::NetworkKind::User, !egress),
+    };
+    v1::Network {
+        kind: kind.into(),
+        no_egress,
+    }
+}
+
+/// Converts the ports that a VM publishes.
+fn publish(ports: &[u32]) -> Result<Vec<u16>, ApiError> {
+    let port = |port: &u32| {
+        u16::try_from(*port).map_err(|_| ApiError::InvalidField {
+            field: "publish",
+            problem: format!("{port} is not a port: ports are 1 to 65535"),
+        })
+    };
+    ports.iter().map(port).collect()
+}
+
+/// Converts a request's map from published ports to ports of the node.
+pub fn node_ports(ports: &BTreeMap<u32, u32>) -> Result<BTreeMap<u16, u16>, ApiError> {
+    let one = |(guest, node): (&u32, &u32)| Ok((publish(&[*guest])?[0], publish(&[*node])?[0]));
+    ports.iter().map(one).collect()
+}
+
+/// Converts a request's policy for forks that did not fully take their new identity.
+fn unready(unready: v1::Unready) -> Unready {
+    match unready {
+        v1::Unready::Unspecified | v1::Unready::Run => Unready::Run,
+        v1::Unready::Hold => Unready::Hold,
+    }
+}
+
+fn unready_message(unready: Unready) -> v1::Unready {
+    match unready {
+        Unready::Run => v1::Unready::Run,
+        Unready::Hold => v1::Unready::Hold,
+    }
+}
+
+/// Converts the guest agent that an image contains.
+pub fn guest_agent(agent: v1::GuestAgent) -> GuestAgent {
+    match agent {
+        v1::GuestAgent::Unspecified | v1::GuestAgent::Forkypig => GuestAgent::ForkyPig,
+        v1::GuestAgent::Qemu => GuestAgent::Qemu,
+        v1::GuestAgent::None => GuestAgent::None,
+    }
+}
+
+pub(super) fn guest_agent_message(agent: GuestAgent) -> v1::GuestAgent {
+    match agent {
+        GuestAgent::ForkyPig => v1::GuestAgent::Forkypig,
+        GuestAgent::Qemu => v1::GuestAgent::Qemu,
+        GuestAgent::None => v1::GuestAgent::None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_not_said_is_the_default() {
+        assert_eq!(network(None), Network::default());
+        assert_eq!(unready(v1::Unready::default()), Unready::default());
+        assert_eq!(
+            guest_agent(v1::GuestAgent::default()),
+            GuestAgent::default()
+        );
+    }
+
+    #[test]
+    fn messages_say_what_was_asked_for() {
+        for one in [
+            Network::None,
+            Network::User { egress: true },
+            Network::User { egress: false },
+        ] {
+            assert_eq!(network(Some(network_message(one))), one);
+        }
+        for one in [Unready::Run, Unready::Hold] {
+            assert_eq!(unready(unready_message(one)), one);
+        }
+        for one in [GuestAgent::ForkyPig, GuestAgent::Qemu, GuestAgent::None] {
+            assert_eq!(guest_agent(guest_agent_message(one)), one);
+        }
+    }
+
+    #[test]
+    fn ports_fit_into_16_bits() {
+        assert_eq!(publish(&[1, 65_535]).unwrap(), [1, 65_535]);
+        let refused = publish(&[80, 65_536]).unwrap_err().to_string();
+        assert!(refused.contains("65536"), "{refused}");
+    }
+}

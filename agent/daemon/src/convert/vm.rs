@@ -1,0 +1,159 @@
+//! Converts VMs.
+
+use domain::{Actor, Ha, Phase, Power, Source, State, Vm};
+use proto::v1;
+
+use super::{
+    attach, ending_message, image_name, life, sharing, snapshot::snapshot_id, spec, timestamp,
+};
+use crate::vms::{guest::identity, status::VmPhase};
+
+/// A node's current report of one of its VMs.
+#[derive(Debug, Clone, Default)]
+pub struct Fresh {
+    /// Process id. 0 if there is no process.
+    pub pid: u32,
+    /// The VM's state, if the node reported one.
+    pub state: Option<v1::VmState>,
+    /// Missing protections and limits that the host could not apply.
+    pub warnings: Vec<String>,
+    /// The memory use of the VM's process.
+    pub memory: Option<v1::MemoryUse>,
+    /// The guest's own report.
+    pub guest: Option<v1::GuestInfo>,
+    /// The addresses of the VM's published ports.
+    pub ports: Vec<v1::PublishedPort>,
+}
+
+/// Converts a VM to a message for `by`. `fresh` is its node's current report. `online` is true if the node is online.
+pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: bool) -> v1::Vm {
+    let settled = vm.reported_boot == vm.boot;
+    let is = match (online, vm.phase) {
+        (false, _) => v1::VmState::Unknown,
+        (true, Phase::Pending) => fresh
+            .and_then(|fresh| fresh.state)
+            .filter(|state| *state == v1::VmState::Starting)
+            .unwrap_or(v1::VmState::Pending),
+        (true, _) if !settled => v1::VmState::Starting,
+        (true, Phase::Running) => v1::VmState::Running,
+        (true, Phase::Paused) => v1::VmState::Paused,
+        (true, Phase::Stopped) => v1::VmState::Stopped,
+        (true, Phase::Failed) => v1::VmState::Failed,
+        (true, Phase::Suspended) => v1::VmState::Suspended,
+        (true, Phase::Restarting) => v1::VmState::Starting,
+    };
+    let seen_parent = vm.parent.as_ref().filter(|one| one.is_seen_by(state, by));
+    let point = match vm.ha {
+        Ha::Off => None,
+        Ha::Arming | Ha::Restore => state.restore_point(vm),
+    };
+
+    v1::Vm {
+        id: vm.id.to_string(),
+        owner: vm.ownership.owner.clone(),
+        sharing: sharing(&vm.ownership, by),
+        parent_hidden: vm.parent.is_some() && seen_parent.is_none(),
+        name: vm.name.clone(),
+        node: state.node_name(vm.node),
+        state: is.into(),
+        reason: match online {
+            true if vm.reason.is_empty() && state.lacks_devices(vm) => {
+                "waits for free devices".to_owned()
+            }
+            true => vm.reason.clone(),
+            false => "its node does not answer".to_owned(),
+        },
+        layers: attach::layers(state, by, &vm.spec.attachments.layers),
+
+        devices: state
+            .devices_of(vm.id, vm.node)
+            .into_iter()
+            .map(|device| device.address)
+            .collect(),
+        image: image_name(state, by, vm.spec.image),
+        parent: seen_parent.map_or_else(String::new, |one| one.vm.to_string()),
+        parent_name: seen_parent.map_or_else(String::new, |one| one.name.clone()),
+        snapshot: match vm.source {
+            Source::Image => String::new(),
+            Source::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
+        },
+        pid: fresh.map_or(0, |fresh| fresh.pid),
+
+        labels: vm.labels.clone(),
+        created_at: Some(timestamp(vm.created_at)),
+        expires_at: life(vm.life).0,
+        lease: life(vm.life).1,
+        snapshots: spec::schedule_message(vm),
+        on_host_loss: spec::ha_message(vm.ha).into(),
+        restore_point: point.map_or_else(String::new, |point| point.id.to_string()),
+        restore_point_at: point.map(|point| timestamp(point.created_at)),
+        restored: vm.restored.as_ref().map(|restored| v1::Restored {
+            from: state.node_name(restored.from),
+            snapshot: snapshot_id(state, by, restored.snapshot),
+            captured_at: Some(timestamp(restored.captured_at)),
+            heard_at: Some(timestamp(restored.heard_at)),
+            restored_at: Some(timestamp(restored.at)),
+            lost_ms: restored.lost(),
+        }),
+        group: vm
+            .group
+            .as_ref()
+            .map_or_else(String::new, |group| group.name.clone()),
+        group_number: vm.group.as_ref().map_or(0, |group| group.number),
+        group_address: vm
+            .group
+            .as_ref()
+            .map_or_else(String::new, identity::address),
+        generation: vm.generation,
+        power: match vm.power {
+            Power::Running => v1::PowerState::Running,
+            Power::Paused => v1::PowerState::Paused,
+            Power::Stopped { .. } => v1::PowerState::Stopped,
+            Power::Suspended => v1::PowerState::Suspended,
+        }
+        .into(),
+        warnings: fresh.map_or_else(Vec::new, |fresh| fresh.warnings.clone()),
+
+        memory_use: fresh.and_then(|fresh| fresh.memory),
+
+        ending: vm.ending.as_ref().map(ending_message),
+        restarts: vm.restarts,
+        next_start_at: vm.next_start.map(timestamp),
+
+        settings: vm.settings.clone(),
+        index: vm.place.map_or(0, |place| place.index),
+        count: vm.place.map_or(0, |place| place.count),
+        failed_steps: vm.failed_steps.clone(),
+        guest: fresh.and_then(|fresh| fresh.guest.clone()),
+        ports: fresh.map_or_else(Vec::new, |fresh| fresh.ports.clone()),
+        family: vm.family.map_or_else(String::new, |founder| {
+            let is_seen = match state.vms.get(&founder) {
+                Some(founder) => founder.ownership.is_seen_by(by),
+                // All VMs of a family have the same owner.
+                None => by.sees(&vm.ownership.owner),
+            };
+            if is_seen {
+                founder.to_string()
+            } else {
+                String::new()
+            }
+        }),
+        by_guest: vm.by_guest,
+        sleep_after_ms: vm.serving.sleep_after.unwrap_or(0),
+        exposed: vm.serving.exposed.iter().copied().map(u32::from).collect(),
+        ..spec::message(&vm.spec)
+    }
+}
+
+/// Converts the state in which a VM's own node sees the VM.
+pub fn seen_state(is: &VmPhase) -> v1::VmState {
+    match is {
+        VmPhase::Unknown => v1::VmState::Unknown,
+        VmPhase::Absent => v1::VmState::Pending,
+        VmPhase::Booting { .. } => v1::VmState::Starting,
+        VmPhase::Running { .. } => v1::VmState::Running,
+        VmPhase::Paused { .. } => v1::VmState::Paused,
+        VmPhase::Ended { end, .. } if end.is_orderly() => v1::VmState::Stopped,
+        VmPhase::Ended { .. } => v1::VmState::Failed,
+    }
+}

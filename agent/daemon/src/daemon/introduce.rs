@@ -1,0 +1,138 @@
+//! Registers this node with its cluster when the agent starts.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use domain::{
+    Accelerator, Capacity, Found, IssueCertificate, ReportNode, State, features,
+    version::{NEWEST, THIRD},
+};
+use qemu::host;
+use tokio::time::Instant;
+use trust::authority::{self, load_certificate};
+
+use crate::node::Node;
+
+/// Interval between two checks whether the host's capabilities have changed.
+const LOOK: Duration = Duration::from_secs(10);
+
+/// Registers the certificate that `fpagent init` created in the replicated state, so that it is listed and can be
+/// revoked. The file may be missing: its owner may have moved it before the first start.
+async fn note_first_admin(node: &Node, certs: &Path) {
+    let file = certs.join("cert.pem");
+    let certificate = match load_certificate(&file) {
+        Ok(certificate) => certificate,
+        Err(error) => {
+            tracing::debug!(%error, "cannot read the first administrator's certificate; it may have been moved");
+            return;
+        }
+    };
+    let authority = node.cluster.authority();
+    let read = authority::user_of(&certificate)
+        .and_then(|user| Ok((user, authority.has_signed(&certificate)?)));
+    match read {
+        // A certificate from a replaced authority was registered earlier, or is no longer valid.
+        Ok((user, true))
+            if !node
+                .cluster
+                .state()
+                .certificates
+                .contains_key(&user.certificate) =>
+        {
+            let command = IssueCertificate {
+                id: user.certificate,
+                name: user.name,
+                owner: user.owner,
+                role: user.role,
+                expires_at: user.expires_at,
+                authority: authority.fingerprint(),
+                replace: false,
+            }
+            .into();
+            node.cluster.report(command).await;
+        }
+        Ok(_) => {}
+        Err(error) => {
+            tracing::warn!(%error, file = %file.display(), "cannot tell whose certificate this is");
+        }
+    }
+}
+
+/// Founds the cluster if this is its first node. Then reports this host's capabilities, now and after each change. Runs
+/// until the agent ends.
+pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
+    if node.cluster.identity.is_founder() && node.cluster.state().cluster.is_none() {
+        if let Err(error) = node.cluster.raft.initialize().await {
+            tracing::error!(%error, "cannot found the cluster");
+        }
+        let command = Found {
+            cluster: node.cluster.id(),
+            name: node.cluster.identity.name.clone(),
+            address: node.cluster.identity.advertise.clone(),
+        }
+        .into();
+        node.cluster.report(command).await;
+    }
+    if node.cluster.identity.is_founder() {
+        note_first_admin(&node, &admin_certs).await;
+    }
+    // QEMU may be upgraded, or KVM become available, while the agent runs. Other changes do not justify an entry in the
+    // replicated log.
+    let is_same = |one: &Capacity, other: &Capacity| {
+        (&one.qemu_version, &one.accelerators) == (&other.qemu_version, &other.accelerators)
+    };
+    // Versions 1 and 2 cannot carry features, so a report from before version 3 is repeated.
+    let lacks_features = |state: &State| {
+        let own = state
+            .nodes
+            .get(&node.cluster.here())
+            .and_then(|own| own.capacity.as_ref());
+        state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
+    };
+    let mut told: Option<Capacity> = None;
+    loop {
+        let capacity = capacity(&node);
+        if lacks_features(&node.cluster.state())
+            || told.as_ref().is_none_or(|told| !is_same(told, &capacity))
+        {
+            let command = ReportNode {
+                node: node.cluster.here(),
+                address: node.cluster.identity.advertise.clone(),
+                capacity: capacity.clone(),
+            }
+            .into();
+            node.cluster.report(command).await;
+            told = Some(capacity);
+        }
+        let is_due = |state: &Arc<State>| lacks_features(state).then_some(());
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            _ = node.cluster.wait_for(Instant::now() + LOOK, is_due) => {}
+        }
+    }
+}
+
+/// The host's current capabilities.
+fn capacity(node: &Node) -> Capacity {
+    let checks = crate::doctor::check(node);
+    let fitness = node.host.fitness.now();
+    let accelerators = fitness.accelerators().into_iter();
+    let accelerators = accelerators.map(|accelerator| match accelerator {
+        qemu::hardware::Accelerator::Kvm => Accelerator::Kvm,
+        qemu::hardware::Accelerator::Tcg => Accelerator::Tcg,
+    });
+    Capacity {
+        cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u32),
+        memory_bytes: host::memory_bytes(),
+        qemu_version: fitness.qemu_version().to_owned(),
+        accelerators: accelerators.collect(),
+        processor: fitness.processor.to_string(),
+        agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+        newest_version: NEWEST,
+        features: features::supported().clone(),
+        problems: crate::doctor::problems(&checks),
+    }
+}

@@ -1,0 +1,189 @@
+//! The daemon `fpagent run`: start and orderly shutdown.
+
+mod addresses;
+mod assemble;
+mod host;
+mod http;
+mod introduce;
+mod logging;
+pub mod options;
+mod servers;
+mod spare;
+mod systemd;
+mod tasks;
+
+pub use host::group_name;
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use anyhow::Context as _;
+use client::failure::Failure;
+use qemu::layout;
+use tokio::{
+    runtime::Handle,
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
+use trust::{
+    TrustError,
+    identity::{DataDir, DataLock, LocalNode},
+};
+
+use self::{
+    addresses::save_addresses,
+    assemble::{Assembled, assemble},
+    host::{come_first, end_strays},
+    logging::start_logging,
+    options::RunOptions,
+    servers::Servers,
+    tasks::work,
+};
+use crate::{map_driver, node::Node, reconcile::removal};
+
+/// Time limit for work in progress when the agent ends.
+const STOP_PATIENCE: Duration = Duration::from_secs(15);
+
+/// Runs a node until SIGTERM or SIGINT. Its VMs keep running. API calls and the consensus run on `calls`.
+pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
+    start_logging(options.log_format);
+    options.gateway.check()?;
+    anyhow::ensure!(
+        rustix::process::geteuid().is_root(),
+        "fpagent run needs root: it reads guests' memory and runs each VM under its own user"
+    );
+    layout::be_private();
+    come_first();
+    let data = DataDir::new(&options.data_dir);
+    let (_lock, local) = lock_and_load(&data, &options)?;
+    spare::release(data.root()).context("cannot release the disk space reserved for this start")?;
+    tracing::info!(
+        node = local.identity.node,
+        name = local.identity.name,
+        "starting"
+    );
+    // Signal handlers are installed early, so that a signal during the start also leads to an orderly shutdown.
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+
+    let agent = Agent::start(&options, &data, local, &calls).await?;
+    systemd::serving(&agent.node, &calls);
+    let fatal = agent.node.cluster.raft.failed();
+    let outcome = tokio::select! {
+        _ = terminate.recv() => Ok(()),
+        _ = interrupt.recv() => Ok(()),
+        told_by = removal::learned(&agent.node) => {
+            Err(anyhow::anyhow!(removal::depart(&agent.node, &data, told_by).await))
+        }
+        reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
+        ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
+    };
+    systemd::ending();
+    match &outcome {
+        Ok(()) => tracing::info!("ending; VMs keep running"),
+        Err(error) => tracing::error!("{error:#}"),
+    }
+    agent.stop().await;
+    outcome
+}
+
+/// Locks the data directory, and loads its node.
+fn lock_and_load(data: &DataDir, options: &RunOptions) -> anyhow::Result<(DataLock, LocalNode)> {
+    let explained = |error: TrustError| anyhow::anyhow!(Failure::from(error).message().to_owned());
+    if data.identity().map_err(explained)?.is_none() {
+        anyhow::bail!(
+            "{} holds no node: prepare it with `fpagent init` or `fpagent join`. If it held one, its disk is not \
+             mounted, or lost; a node that lost its disk must be removed (`fpagent node rm NAME --force`), and must \
+             join again",
+            data.root().display()
+        );
+    }
+    let lock = data.lock().map_err(explained)?;
+    let mut local = data.load().map_err(explained)?;
+    let (listen, advertise) = (options.listen.as_deref(), options.advertise.as_deref());
+    // [`save_addresses`] saves the new addresses after they have been tested.
+    local
+        .identity
+        .relocate(listen, advertise)
+        .map_err(explained)?;
+    Ok((lock, local))
+}
+
+/// A running node and its servers.
+struct Agent {
+    node: Arc<Node>,
+    servers: Servers,
+    /// The path of the local Unix socket.
+    socket: PathBuf,
+}
+
+impl Agent {
+    async fn start(
+        options: &RunOptions,
+        data: &DataDir,
+        local: LocalNode,
+        calls: &Handle,
+    ) -> anyhow::Result<Self> {
+        let Assembled {
+            node,
+            tls,
+            credentials,
+            requests,
+        } = assemble(options, data, local, calls).await?;
+        // Do this before any other part acts on VMs.
+        take_over(&node).await?;
+        let (servers, own_calls) = Servers::start(&node, tls, options, calls).await?;
+        node.tasks
+            .spawn(map_driver::run(Arc::clone(&node), own_calls));
+        save_addresses(&node, data).await?;
+        work(&node, calls, data, credentials, requests);
+        tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
+        Ok(Self {
+            node,
+            servers,
+            socket: options.socket.clone(),
+        })
+    }
+
+    async fn stop(self) {
+        self.node.cancel.cancel();
+        self.node.ports.close();
+        self.node.tasks.close();
+        let parts = async {
+            self.node.tasks.wait().await;
+            self.node.operations.close().await;
+            self.node
+                .pool
+                .close(self.node.launcher.waiting.take_all())
+                .await;
+            self.node.vms.close().await;
+        };
+        if timeout(STOP_PATIENCE, parts).await.is_err() {
+            tracing::warn!("work in progress did not end in time; the next agent continues it");
+        }
+        removal::leave_no_group(&self.node).await;
+        // The servers end last: until here, other parts may still answer calls.
+        self.servers.stop().await;
+        self.node.cluster.raft.shutdown().await;
+        if let Err(error) = std::fs::remove_file(&self.socket) {
+            tracing::debug!(%error, "cannot remove the socket");
+        }
+    }
+}
+
+/// Takes over VMs, downloads and networks from an earlier agent.
+async fn take_over(node: &Node) -> anyhow::Result<()> {
+    node.vms
+        .adopt()
+        .await
+        .context("cannot take over the VMs of an earlier agent")?;
+    node.storage
+        .resume_arriving()
+        .await
+        .context("cannot continue the downloads of files that VMs already use")?;
+    node.networks
+        .switch
+        .find()
+        .await
+        .context("cannot take over the networks of groups")?;
+    end_strays(node)
+}

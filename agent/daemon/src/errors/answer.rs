@@ -1,0 +1,325 @@
+//! The gRPC code, the machine-readable reason and the hint for each error.
+
+use domain::{Kind, OperationId, Rejection};
+use guest::channel::mux::Broken;
+use proto::v1::Reason;
+use raft::node::ProposeError;
+use tonic::Code;
+
+use super::ApiError;
+use crate::vms::guest::{AtRest, Unheard};
+
+/// The hint for an event position from which events cannot be read.
+const FROM_THE_OLDEST: &str = "read from the oldest event that is kept (--since oldest), and check the current state: \
+                               older events are lost";
+
+/// The parts of the gRPC status.
+pub(super) struct Answer {
+    pub(super) code: Code,
+    pub(super) reason: Reason,
+    /// The invalid field of the request.
+    pub(super) field: Option<String>,
+    /// What the user can do.
+    pub(super) hint: String,
+    /// The operation that is still in progress.
+    pub(super) operation: Option<OperationId>,
+}
+
+impl Answer {
+    fn new(code: Code, reason: Reason, hint: impl Into<String>) -> Self {
+        Self {
+            code,
+            reason,
+            field: None,
+            hint: hint.into(),
+            operation: None,
+        }
+    }
+}
+
+impl ApiError {
+    /// Chooses the parts of the gRPC status for this error.
+    pub(super) fn answer(&self) -> Answer {
+        use Code::*;
+        match self {
+            Self::Rejected(rejection) => for_rejection(rejection),
+            Self::InvalidField { field, .. } => Answer {
+                field: Some((*field).to_owned()),
+                ..Answer::new(
+                    InvalidArgument,
+                    Reason::InvalidField,
+                    "correct the value and try again",
+                )
+            },
+            Self::Propose(error) => for_proposal(error),
+            Self::Read(_) => Answer::new(
+                Unavailable,
+                Reason::NoQuorum,
+                "see `fpagent status`: most of the voters must run and reach each other",
+            ),
+            Self::NodeOffline { .. } => Answer::new(
+                Unavailable,
+                Reason::NodeOffline,
+                "start its agent, or choose another node",
+            ),
+            Self::Pending { operation, .. } => Answer {
+                operation: *operation,
+                ..Answer::new(
+                    DeadlineExceeded,
+                    Reason::Pending,
+                    match operation {
+                        Some(operation) => {
+                            format!("see its progress with `fpagent op show {operation}`")
+                        }
+                        None => "check again later, or use a longer --timeout".to_owned(),
+                    },
+                )
+            },
+            Self::WorkFailed(_) => Answer::new(
+                Aborted,
+                Reason::WorkFailed,
+                "see `fpagent vm show` and the agent's log for the cause, then try again",
+            ),
+            Self::BootTimeout(_) => Answer::new(
+                DeadlineExceeded,
+                Reason::BootTimeout,
+                "read the VM's console with `fpagent logs`; if the guest only boots slowly, give the image a longer \
+                 --boot-timeout",
+            ),
+            Self::Cancelled => Answer::new(Aborted, Reason::Cancelled, "nothing of it is left"),
+            Self::DiskFull(_) => Answer::new(
+                ResourceExhausted,
+                Reason::DiskFull,
+                "free room on the node's disk, or delete VMs and snapshots",
+            ),
+            Self::NoMemory(_) => Answer::new(
+                ResourceExhausted,
+                Reason::NoCapacity,
+                "stop or delete VMs on the node, use another one, or give its agent a smaller --reserve-memory",
+            ),
+            Self::HostUnfit { hint, .. } => {
+                Answer::new(FailedPrecondition, Reason::HostUnfit, *hint)
+            }
+            Self::Unsupported(_) => Answer::new(
+                Unimplemented,
+                Reason::NotSupported,
+                "leave out the part that is not supported, or upgrade the agents or the image",
+            ),
+            Self::BadImage(_) => Answer::new(
+                InvalidArgument,
+                Reason::BadImage,
+                "import a valid file of the kind that you named",
+            ),
+            Self::Guest { vm, problem } => match problem {
+                Unheard::AtRest(rest) => Answer::new(
+                    FailedPrecondition,
+                    Reason::GuestUnheard,
+                    wake_hint(vm, *rest),
+                ),
+                Unheard::Late => Answer::new(
+                    DeadlineExceeded,
+                    Reason::GuestUnheard,
+                    "the program is ended when the guest runs again; see `fpagent vm show`",
+                ),
+                Unheard::Silent => Answer::new(
+                    FailedPrecondition,
+                    Reason::GuestUnheard,
+                    "check that the VM runs and that its image contains fpguest: see `fpagent vm show` and `fpagent \
+                     logs`",
+                ),
+                Unheard::Absent => Answer::new(
+                    FailedPrecondition,
+                    Reason::GuestUnheard,
+                    "copy /usr/share/fpagent/fpguest into the guest, for example with scp, and run `fpguest agent` there \
+                     as root; see docs/guides/images.md",
+                ),
+                Unheard::NotYet => Answer::new(Unavailable, Reason::GuestUnheard, "try again"),
+                Unheard::Unable(_) => Answer::new(
+                    Unimplemented,
+                    Reason::NotSupported,
+                    "use an image with fpguest",
+                ),
+                Unheard::Unsound(_) => Answer::new(
+                    FailedPrecondition,
+                    Reason::GuestUnheard,
+                    "use an image with the fpguest of this version",
+                ),
+                Unheard::Broken(Broken::Failed(_)) => {
+                    Answer::new(FailedPrecondition, Reason::GuestUnheard, "")
+                }
+                Unheard::Broken(_) => Answer::new(
+                    Aborted,
+                    Reason::GuestUnheard,
+                    "the request has ended; try again",
+                ),
+            },
+            Self::NotAllowed(_) => Answer::new(
+                PermissionDenied,
+                Reason::NotAllowed,
+                "use a certificate with the necessary role (--certs); an administrator creates one with `fpagent cert \
+                 create`",
+            ),
+            Self::NodeRemoved(_) => Answer::new(
+                PermissionDenied,
+                Reason::NodeRemoved,
+                "its data directory cannot be used any more: empty it, then join anew with a new token",
+            ),
+            Self::AuthorityReplaced { hint, .. } => {
+                Answer::new(Unauthenticated, Reason::AuthorityReplaced, hint)
+            }
+            Self::BadPosition(_) => Answer {
+                field: Some("since".to_owned()),
+                ..Answer::new(InvalidArgument, Reason::BadPosition, FROM_THE_OLDEST)
+            },
+            Self::PositionOutOfRange(_) => Answer {
+                field: Some("since".to_owned()),
+                ..Answer::new(OutOfRange, Reason::BadPosition, FROM_THE_OLDEST)
+            },
+            Self::Internal(_) => Answer::new(Internal, Reason::WorkFailed, "see the agent's log"),
+        }
+    }
+}
+
+/// The hint that tells how to make the guest run again.
+fn wake_hint(vm: &str, rest: AtRest) -> String {
+    match rest {
+        AtRest::Paused | AtRest::Suspended => format!("continue it with `fpagent vm resume {vm}`"),
+        AtRest::DiskFull => {
+            "free space on the host's disk: the guest continues by itself".to_owned()
+        }
+        AtRest::Stopped => format!("start it with `fpagent vm start {vm}`"),
+        AtRest::Failed => {
+            format!("`fpagent vm show {vm}` shows the cause; start it with `fpagent vm start {vm}`")
+        }
+        AtRest::Starting => format!("wait for it with `fpagent vm wait {vm}`"),
+    }
+}
+
+fn for_rejection(rejection: &Rejection) -> Answer {
+    use Code::*;
+    match rejection {
+        Rejection::InvalidField { field, .. } => Answer {
+            field: Some(field.clone()),
+            ..Answer::new(
+                InvalidArgument,
+                Reason::InvalidField,
+                "correct the value and try again",
+            )
+        },
+        Rejection::NotFound { kind, .. } => Answer::new(
+            NotFound,
+            Reason::NotFound,
+            format!(
+                "list the existing ones with `fpagent {}`",
+                list_command(*kind)
+            ),
+        ),
+        Rejection::Ambiguous { .. } => Answer::new(
+            InvalidArgument,
+            Reason::Ambiguous,
+            "add the owner to the name (OWNER/NAME), or give more characters of the id",
+        ),
+        Rejection::NameTaken { .. } => Answer {
+            field: Some("name".to_owned()),
+            ..Answer::new(AlreadyExists, Reason::NameTaken, "choose another name")
+        },
+        Rejection::NotOwner { .. } => Answer::new(
+            PermissionDenied,
+            Reason::NotAllowed,
+            "fork it or one of its snapshots to get your own copy, or ask its owner",
+        ),
+        Rejection::OverQuota { owner, .. } => Answer::new(
+            ResourceExhausted,
+            Reason::OverQuota,
+            format!(
+                "stop or delete something (`fpagent quota show` lists the usage), or ask an administrator to raise \
+                 the quota with `fpagent quota set {owner}`"
+            ),
+        ),
+        Rejection::GivenUp { .. } => Answer::new(
+            NotFound,
+            Reason::NotFound,
+            "the cluster cannot restore it; its disk may still be on that node's host",
+        ),
+        Rejection::InUse {
+            kind: Kind::Node, ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::InUse,
+            "delete these first, or abandon them with --force",
+        ),
+        Rejection::InUse {
+            kind: Kind::Authority,
+            ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::InUse,
+            "start their agents, remove them with `fpagent node rm`, or continue without them with --force",
+        ),
+        Rejection::InUse { .. } => {
+            Answer::new(FailedPrecondition, Reason::InUse, "delete these first")
+        }
+        Rejection::WrongState { kind, .. } => Answer::new(
+            FailedPrecondition,
+            Reason::WrongState,
+            format!("see its state with `fpagent {}`", list_command(*kind)),
+        ),
+        Rejection::NoCapacity { .. } => Answer::new(
+            ResourceExhausted,
+            Reason::NoCapacity,
+            "request less, use --spread or other nodes, free room on these (minus --reserve-memory and \
+             --reserve-disk), or add a node; see `fpagent node ls -o wide`",
+        ),
+        Rejection::TooFewNodes { .. } => Answer::new(
+            ResourceExhausted,
+            Reason::NoCapacity,
+            "ask for fewer copies, uncordon nodes, start their agents, or add a node; see `fpagent node ls`",
+        ),
+        Rejection::RequestIdReused { .. } => Answer {
+            field: Some("requestId".to_owned()),
+            ..Answer::new(
+                InvalidArgument,
+                Reason::RequestIdReused,
+                "use a new request id for a new request",
+            )
+        },
+        Rejection::BadToken => Answer::new(
+            PermissionDenied,
+            Reason::NotAllowed,
+            "create a new token with `fpagent token create`",
+        ),
+    }
+}
+
+fn list_command(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Node => "node ls",
+        Kind::Token => "token ls",
+        Kind::Image => "image ls",
+        Kind::Vm => "vm ls",
+        Kind::Snapshot => "snapshot ls",
+        Kind::Operation => "op ls",
+        Kind::Certificate => "cert ls",
+        Kind::Quota => "quota ls",
+        Kind::Authority => "authority show",
+        Kind::Lease => "lease ls",
+        Kind::Group => "group ls",
+        Kind::Map => "maps ls",
+        Kind::Layer => "layer ls",
+        Kind::Device => "device ls",
+    }
+}
+
+fn for_proposal(error: &ProposeError) -> Answer {
+    if let ProposeError::Feature { .. } = error {
+        let hint = "upgrade and start the agents of all nodes, or leave out the option; see `fpagent status`";
+        return Answer::new(Code::Unimplemented, Reason::NotSupported, hint);
+    }
+    let hint = "see `fpagent status`: most of the voters must run and reach each other; you can safely repeat the \
+                request with the same request id";
+    if error.is_deadline() {
+        Answer::new(Code::DeadlineExceeded, Reason::Pending, hint)
+    } else {
+        Answer::new(Code::Unavailable, Reason::NoQuorum, hint)
+    }
+}

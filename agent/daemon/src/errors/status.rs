@@ -1,0 +1,93 @@
+//! Converts errors to gRPC statuses: see `errors.proto` for their details.
+
+use std::{collections::HashMap, time::Duration};
+
+use client::failure::chain;
+use tonic::{Code, Status};
+use tonic_types::{ErrorDetails, StatusExt as _};
+
+use super::{ApiError, answer::Answer};
+
+/// The `domain` of all reasons in `google.rpc.ErrorInfo`.
+const DOMAIN: &str = "forkypig";
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        let Answer {
+            code,
+            reason,
+            field,
+            hint,
+            operation,
+        } = error.answer();
+        let mut metadata = HashMap::new();
+        metadata.insert("hint".to_owned(), hint);
+        if let Some(field) = &field {
+            metadata.insert("field".to_owned(), field.clone());
+        }
+        if let Some(operation) = operation {
+            metadata.insert("operation".to_owned(), operation.to_string());
+        }
+        let message = chain(&error);
+        let name = reason.as_str_name().trim_start_matches("REASON_");
+        let mut details = ErrorDetails::with_error_info(name, DOMAIN, metadata);
+        if let Some(field) = field {
+            details.add_bad_request_violation(field, message.clone());
+        }
+        if code == Code::Unavailable {
+            details.set_retry_info(Some(Duration::from_millis(200)));
+        }
+        Status::with_error_details(code, one_line(&message), details)
+    }
+}
+
+/// Makes a message fit on one line of at most 1,000 characters: the message may quote the caller's input.
+fn one_line(text: &str) -> String {
+    const LONGEST: usize = 1000;
+    let mut line: String = text
+        .chars()
+        .map(|c| if c.is_control() { ' ' } else { c })
+        .take(LONGEST + 1)
+        .collect();
+    if line.chars().count() > LONGEST {
+        line.pop();
+        line.push('…');
+    }
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::{Kind, Rejection};
+
+    use super::*;
+
+    #[test]
+    fn a_status_contains_a_reason_and_a_hint() {
+        let status = Status::from(ApiError::Rejected(Rejection::NotFound {
+            kind: Kind::Vm,
+            name: "a\nb".into(),
+        }));
+        assert_eq!(status.code(), Code::NotFound);
+        assert!(!status.message().contains('\n'));
+        let info = status.get_details_error_info().unwrap();
+        assert_eq!(
+            (info.reason.as_str(), info.domain.as_str()),
+            ("NOT_FOUND", DOMAIN)
+        );
+        assert!(info.metadata["hint"].contains("fpagent vm ls"));
+    }
+
+    #[test]
+    fn a_long_message_is_shortened() {
+        let status = Status::from(ApiError::InvalidField {
+            field: "name",
+            problem: "x".repeat(5000),
+        });
+        assert!(status.message().chars().count() <= 1001);
+        assert_eq!(
+            status.get_details_error_info().unwrap().metadata["field"],
+            "name"
+        );
+    }
+}

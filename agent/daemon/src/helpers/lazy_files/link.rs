@@ -1,0 +1,406 @@
+//! The agent's side of the page server: starts the server when it is needed, or finds the one that an earlier agent
+//! started; tells it which bytes have arrived, and receives requests for missing bytes.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    fs, io,
+    ops::Range,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use parking_lot::Mutex;
+use qemu::machine::Engine;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::{
+        UnixStream,
+        unix::{OwnedReadHalf, OwnedWriteHalf},
+    },
+    sync::{Notify, mpsc, oneshot},
+    time::{Instant, sleep, timeout},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{
+    detach,
+    pages::Here,
+    shown, target,
+    wire::{Coming, ToAgent, ToServer},
+};
+use crate::helpers::supervisor::{Beside, is_absence, line};
+
+/// How long the server may take to answer.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// Pause before the next attempt to find the server.
+const FIND_PAUSE: Duration = Duration::from_millis(50);
+/// Capacity of the queue of messages to the server.
+const BEHIND: usize = 1024;
+
+/// The files of this node that are in use while they are being downloaded.
+#[derive(Debug)]
+pub struct Arriving {
+    engine: Arc<Engine>,
+    server: Beside,
+    link: tokio::sync::Mutex<Option<Link>>,
+    files: Arc<Files>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+/// Files by name.
+#[derive(Debug, Default)]
+struct Files(Mutex<BTreeMap<String, Arc<File>>>);
+
+/// A connection to the server.
+#[derive(Debug, Clone)]
+struct Link {
+    to_server: mpsc::Sender<ToServer>,
+    /// Cancelled when the connection is lost.
+    gone: CancellationToken,
+}
+
+/// A file that is being downloaded.
+#[derive(Debug)]
+struct File {
+    here: Mutex<Here>,
+    wanted: Mutex<VecDeque<Range<u64>>>,
+    rung: Notify,
+    shown: Mutex<Option<oneshot::Sender<Option<String>>>>,
+}
+
+impl File {
+    fn new(size: u64) -> Self {
+        Self {
+            here: Mutex::new(Here::none(size)),
+            wanted: Mutex::default(),
+            rung: Notify::new(),
+            shown: Mutex::default(),
+        }
+    }
+
+    fn want(&self, range: Range<u64>) {
+        self.wanted.lock().push_back(range);
+        self.rung.notify_one();
+    }
+}
+
+impl Files {
+    fn get(&self, name: &str) -> Option<Arc<File>> {
+        self.0.lock().get(name).map(Arc::clone)
+    }
+
+    /// Handles a message from the server.
+    fn hear(&self, message: ToAgent) {
+        match message {
+            ToAgent::Shows { files } => files.into_iter().for_each(|coming| self.find(coming)),
+            ToAgent::Shown { file, problem } => {
+                let waits = self.get(&file).and_then(|file| file.shown.lock().take());
+                if let Some(waits) = waits {
+                    // The task that asked may have ended.
+                    let _gone = waits.send(problem);
+                }
+            }
+            ToAgent::Wanted { file, from, to } => {
+                if let Some(file) = self.get(&file) {
+                    file.want(from..to);
+                }
+            }
+        }
+    }
+
+    /// Restores the state of a file that the server already shows.
+    fn find(&self, coming: Coming) {
+        let file = File::new(coming.size);
+        let mut here = Here::none(coming.size);
+        let mut at = 0;
+        for (from, to) in coming.lacking {
+            here.add(at..from);
+            at = to;
+        }
+        here.add(at..coming.size);
+        *file.here.lock() = here;
+        coming
+            .wanted
+            .into_iter()
+            .for_each(|(from, to)| file.want(from..to));
+        self.0.lock().insert(coming.file, Arc::new(file));
+    }
+}
+
+/// The reason why a file cannot be used before it is complete.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct ShowError(String);
+
+impl Arriving {
+    /// Creates the agent's side. Its tasks end on `cancel` and are tracked in `tasks`.
+    pub fn new(engine: Arc<Engine>, cancel: CancellationToken, tasks: TaskTracker) -> Self {
+        let server = Arc::clone(&engine);
+        Self {
+            engine,
+            server: Beside::new("page-server", server, cancel.clone(), tasks.clone()),
+            link: tokio::sync::Mutex::default(),
+            files: Arc::default(),
+            cancel,
+            tasks,
+        }
+    }
+
+    /// Connects to the page server that an earlier agent started, if it still runs. Returns the names of the unfinished
+    /// files.
+    pub async fn find(&self) -> io::Result<Vec<String>> {
+        let socket = self.server.socket()?;
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            let problem = match UnixStream::connect(socket.path()).await {
+                Ok(stream) => match self.talk(stream).await {
+                    Ok(link) => {
+                        *self.link.lock().await = Some(link);
+                        return Ok(self.files.0.lock().keys().cloned().collect());
+                    }
+                    // The server may be about to end because it is idle, so try again.
+                    Err(problem) => problem,
+                },
+                Err(error) if is_absence(&error) => {
+                    // A dead server's mount would block every process that accesses it.
+                    detach(self.engine.layout.root())?;
+                    return Ok(Vec::new());
+                }
+                Err(error) => error,
+            };
+            if Instant::now() > deadline {
+                return Err(problem);
+            }
+            sleep(FIND_PAUSE).await;
+        }
+    }
+
+    /// Shows a new file, and places a link to it at `path`. `part` is the partial file that receives the data. Both
+    /// paths are relative to the data directory. Only `group` may read the file, or only root if `group` is `None`.
+    pub async fn show(
+        &self,
+        name: String,
+        (part, path): (&str, &str),
+        size: u64,
+        group: Option<u32>,
+    ) -> Result<Served, ShowError> {
+        let link = self.link().await?;
+        let file = Arc::new(File::new(size));
+        let (sender, answer) = oneshot::channel();
+        *file.shown.lock() = Some(sender);
+        self.files.0.lock().insert(name.clone(), Arc::clone(&file));
+        let served = Served {
+            name: name.clone(),
+            file,
+            files: Arc::clone(&self.files),
+            link: link.clone(),
+        };
+        let show = ToServer::Show {
+            file: name.clone(),
+            part: part.to_owned(),
+            size,
+            group,
+        };
+        served.tell(show).await;
+        match timeout(PATIENCE, answer).await {
+            Ok(Ok(None)) => {}
+            Ok(Ok(Some(problem))) => return Err(ShowError(problem)),
+            _ => {
+                let tail = self.server.log_tail();
+                return Err(ShowError(format!("the page server does not answer{tail}")));
+            }
+        }
+        let led = self.lead(&name, path);
+        led.map_err(|error| ShowError(format!("cannot create {path}: {error}")))?;
+        Ok(served)
+    }
+
+    /// Creates the link at `path` to a shown file. Replaces an existing link.
+    fn lead(&self, name: &str, path: &str) -> io::Result<()> {
+        let path = self.engine.layout.root().join(path);
+        let mut new = path.clone().into_os_string();
+        new.push(".new");
+        let new = PathBuf::from(new);
+        match fs::remove_file(&new) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        std::os::unix::fs::symlink(target(name), &new)?;
+        fs::rename(new, path)
+    }
+
+    /// Continues with a file that the server already shows. `None` if the server does not show it.
+    pub async fn resume(&self, name: &str) -> Option<Served> {
+        let link = self.link.lock().await.clone()?;
+        let file = self.files.get(name)?;
+        let is_shown = !link.gone.is_cancelled() && shown(self.engine.layout.root(), name).exists();
+        is_shown.then(|| Served {
+            name: name.to_owned(),
+            file,
+            files: Arc::clone(&self.files),
+            link,
+        })
+    }
+
+    /// Gives up the download of a file: reads of missing pages fail. Returns `false` if the file was not being
+    /// downloaded.
+    pub async fn give_up(&self, name: &str) -> bool {
+        let file = self.files.0.lock().remove(name);
+        let link = self.link.lock().await.clone();
+        if let (Some(_), Some(link)) = (&file, link) {
+            let file = name.to_owned();
+            // If the server is gone, there are no readers.
+            let _gone = link.to_server.send(ToServer::GivenUp { file }).await;
+        }
+        file.is_some()
+    }
+
+    /// Returns the connection to the server, and starts the server if necessary.
+    async fn link(&self) -> Result<Link, ShowError> {
+        let mut link = self.link.lock().await;
+        if let Some(link) = link.as_ref().filter(|link| !link.gone.is_cancelled()) {
+            return Ok(link.clone());
+        }
+        let started = self.start().await;
+        let new = started.map_err(|error| {
+            let tail = self.server.log_tail();
+            ShowError(format!("cannot start the page server: {error}{tail}"))
+        })?;
+        *link = Some(new.clone());
+        Ok(new)
+    }
+
+    async fn start(&self) -> io::Result<Link> {
+        let data = std::path::absolute(self.engine.layout.root())?;
+        self.server
+            .start(["--data-dir".into(), data.into_os_string()])?;
+        self.talk(UnixStream::connect(self.server.socket()?.path()).await?)
+            .await
+    }
+
+    /// Starts to exchange messages with the server. Returns after the server's first message, which lists the files
+    /// that it shows.
+    async fn talk(&self, stream: UnixStream) -> io::Result<Link> {
+        let (reader, writer) = stream.into_split();
+        let gone = CancellationToken::new();
+        let (to_server, messages) = mpsc::channel(BEHIND);
+        let mut reader = BufReader::new(reader);
+        let first = timeout(PATIENCE, next(&mut reader)).await;
+        let first = first.map_err(|_| io::Error::other("the server does not answer"))??;
+        let first = first.ok_or_else(|| io::Error::other("the server has ended"))?;
+        self.files.hear(first);
+        let (files, ended, cancel) = (
+            Arc::clone(&self.files),
+            gone.clone().drop_guard(),
+            self.cancel.clone(),
+        );
+        self.tasks.spawn(async move {
+            let _ended = ended;
+            tokio::select! {
+                () = cancel.cancelled() => {}
+                () = listen(&files, reader) => {}
+            }
+        });
+        let ended = gone.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = ended.cancelled() => {}
+                () = send(messages, writer) => {}
+            }
+        });
+        Ok(Link { to_server, gone })
+    }
+}
+
+async fn next(reader: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<ToAgent>> {
+    let mut line = String::new();
+    match reader.read_line(&mut line).await? {
+        0 => Ok(None),
+        _ => serde_json::from_str(&line)
+            .map(Some)
+            .map_err(io::Error::from),
+    }
+}
+
+async fn listen(files: &Files, mut reader: BufReader<OwnedReadHalf>) {
+    loop {
+        match next(&mut reader).await {
+            Ok(Some(message)) => files.hear(message),
+            Ok(None) => return,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read from the page server");
+                return;
+            }
+        }
+    }
+}
+
+async fn send(mut messages: mpsc::Receiver<ToServer>, mut writer: OwnedWriteHalf) {
+    while let Some(message) = messages.recv().await {
+        let said = async { writer.write_all(&line(&message)?).await };
+        if let Err(error) = said.await {
+            tracing::warn!(%error, "cannot write to the page server");
+            return;
+        }
+    }
+}
+
+/// A file that is in use while it is being downloaded.
+#[derive(Debug)]
+pub struct Served {
+    name: String,
+    file: Arc<File>,
+    files: Arc<Files>,
+    link: Link,
+}
+
+impl Served {
+    async fn tell(&self, message: ToServer) {
+        // If the server is gone, there are no readers left: the memory that they mapped is gone, too.
+        let _gone = self.link.to_server.send(message).await;
+    }
+
+    /// The missing byte ranges, ascending.
+    pub fn lacking(&self) -> Vec<Range<u64>> {
+        self.file.here.lock().all_lacking()
+    }
+
+    /// The file's size in bytes.
+    pub fn size(&self) -> u64 {
+        self.file.here.lock().size()
+    }
+
+    /// Records that `bytes` have been written to the partial file, and tells the server.
+    pub async fn came(&self, bytes: Range<u64>) {
+        self.file.here.lock().add(bytes.clone());
+        let file = self.name.clone();
+        let (from, to) = (bytes.start, bytes.end);
+        self.tell(ToServer::Here { file, from, to }).await;
+    }
+
+    /// Waits for the next range that a process is waiting for and that has not arrived.
+    pub async fn wanted(&self) -> Range<u64> {
+        loop {
+            let next = self.file.wanted.lock().pop_front();
+            match next {
+                Some(range) if self.lacking_of(range.clone()).is_empty() => {}
+                Some(range) => return range,
+                None => self.file.rung.notified().await,
+            }
+        }
+    }
+
+    /// The missing ranges within `bytes`, ascending.
+    pub fn lacking_of(&self, bytes: Range<u64>) -> Vec<Range<u64>> {
+        self.file.here.lock().lacking(bytes)
+    }
+
+    /// Tells the server that the file is complete and has its final name.
+    pub async fn whole(self) {
+        self.files.0.lock().remove(&self.name);
+        let file = self.name.clone();
+        self.tell(ToServer::Whole { file }).await;
+    }
+}

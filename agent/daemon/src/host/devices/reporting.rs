@@ -1,0 +1,86 @@
+//! Keeps exactly the released devices of this host ready for VMs, and reports all devices to the cluster.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use client::failure::chain;
+use domain::{HostDevice, Released, ReportDevices, State, version::SECOND};
+use os::vfio;
+use tokio::time::Instant;
+
+use super::{
+    binding,
+    inventory::{self, BUSES, go_together},
+    names::Names,
+};
+use crate::{blocking::blocking, cluster::Cluster};
+
+/// Time between two looks for new devices.
+const LOOK: Duration = Duration::from_secs(10);
+
+/// Runs until it is dropped. `data` is the data directory.
+pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
+    // An outdated state could take a device that was returned to the host.
+    cluster.catch_up().await;
+    let (node, mut names, mut is_first) = (cluster.here(), Names::default(), true);
+    let released = |state: &State| {
+        (state.version >= SECOND).then(|| state.released_on(node).cloned().collect::<Vec<_>>())
+    };
+    loop {
+        let before = released(&cluster.state());
+        if let Some(released) = before.clone() {
+            let (data, is_first) = (data.clone(), std::mem::take(&mut is_first));
+            match blocking(move || prepare(&data, &released, is_first)).await {
+                Ok(mut all) => {
+                    names.describe(&mut all);
+                    let state = cluster.state();
+                    let known = state.nodes.get(&node).and_then(|own| own.devices.as_ref());
+                    if known.map_or(&[][..], |known| known) != all {
+                        cluster.report(ReportDevices { node, all }.into()).await;
+                    }
+                }
+                Err(error) => tracing::warn!(%error, "cannot list the devices of this host"),
+            }
+        }
+        let has_changed = |state: &Arc<State>| (released(state) != before).then_some(());
+        cluster.wait_for(Instant::now() + LOOK, has_changed).await;
+    }
+}
+
+/// Changes drivers as necessary, and then lists all devices.
+fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec<HostDevice>> {
+    let (all, mut results) = (inventory::list(Path::new(BUSES))?, BTreeMap::new());
+    let release_of = |device: &HostDevice| released.iter().find(|one| one.device.is_same(device));
+    let present: Vec<_> = all
+        .iter()
+        .filter(|device| release_of(device).is_some())
+        .collect();
+    for device in &all {
+        if let Some(release) = release_of(device) {
+            let taken = binding::take(data, device);
+            if let (Ok(passed), None, true) = (&taken, release.vm, is_first) {
+                // An earlier agent may have been killed while it gave the device to a VM that has ended since.
+                vfio::allow(passed.group, None)?;
+            }
+            results.insert(&device.address, taken);
+        } else if !present.iter().any(|other| go_together(device, other))
+            && let Err(error) = binding::give_back(data, device)
+        {
+            tracing::warn!(device = device.address, %error, "cannot return a device to its driver");
+        }
+    }
+    let mut changed = inventory::list(Path::new(BUSES))?;
+    for device in &mut changed {
+        match results.get(&device.address) {
+            Some(Ok(_)) => device.is_ready = true,
+            Some(Err(error)) => device.problem = chain(error),
+            None => {}
+        }
+    }
+    Ok(changed)
+}

@@ -1,0 +1,110 @@
+//! The host's current ability to run VMs. This can change while the agent runs: a package upgrade can replace QEMU, and
+//! an administrator can grant access to KVM. Both are therefore checked repeatedly.
+
+use std::sync::Arc;
+
+use domain::compatible;
+use parking_lot::RwLock;
+use qemu::{
+    hardware::{Accelerator, MachineType},
+    kvm::{self, KvmProblem},
+    machine::Engine,
+    program::{Program, QemuProblem},
+};
+
+/// Properties of a process that decide which QEMU can load its state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RunsOn {
+    /// The version of the running QEMU. The installed QEMU may be newer.
+    pub qemu: String,
+    /// QEMU's name of the machine type.
+    pub machine: String,
+}
+
+/// The properties of a host that decide how machines are started.
+#[derive(Debug, Clone)]
+pub struct Fitness {
+    /// The QEMU program, or the reason why it cannot be used.
+    pub qemu: Result<Arc<Program>, QemuProblem>,
+    /// `Ok` if KVM can be used, else the reason.
+    pub kvm: Result<(), KvmProblem>,
+    /// The frequency of the processor's time stamp counter, kHz, if it could be measured.
+    pub tsc_khz: Option<u32>,
+    /// The processor: see [`domain::Capacity::processor`].
+    pub processor: Arc<str>,
+}
+
+impl Fitness {
+    /// Returns the accelerators of this host, the fastest first.
+    pub fn accelerators(&self) -> Vec<Accelerator> {
+        let kvm = self.kvm.is_ok().then_some(Accelerator::Kvm);
+        kvm.into_iter().chain([Accelerator::Tcg]).collect()
+    }
+
+    /// Returns a reason if a running VM's state could not be loaded on this host after its process has ended. This
+    /// happens if QEMU was replaced since the VM's start.
+    pub fn cannot_load_again(&self, runs_on: &RunsOn) -> Option<String> {
+        let RunsOn { qemu, machine } = runs_on;
+        let program = self.qemu.as_ref().ok()?;
+        let has_machine = MachineType::named(machine).is_some_and(|machine| program.has(&machine));
+        if has_machine && compatible::loads(&program.version, qemu, machine) {
+            return None;
+        }
+        let here = &program.version;
+        Some(format!(
+            "it runs on QEMU {qemu}, which was replaced by {here}: the new version cannot load its state (machine \
+             type {machine}). Restart the VM to run it on QEMU {here}, or install QEMU {qemu} again"
+        ))
+    }
+
+    /// Returns QEMU's version. Empty if there is no usable QEMU.
+    pub fn qemu_version(&self) -> &str {
+        self.qemu.as_ref().map_or("", |program| &program.version)
+    }
+}
+
+/// Checks the host repeatedly.
+#[derive(Debug)]
+pub struct HostFitness {
+    engine: Arc<Engine>,
+    /// An unprivileged user and group id, like those of VMs' processes.
+    user: (u32, u32),
+    kvm: RwLock<Result<(), KvmProblem>>,
+    tsc_khz: Option<u32>,
+    processor: Arc<str>,
+}
+
+impl HostFitness {
+    /// Creates the checker, and tests KVM as `user`. Takes half a second.
+    pub async fn new(engine: Arc<Engine>, user: (u32, u32), processor: String) -> Self {
+        let fitness = Self {
+            engine,
+            user,
+            kvm: RwLock::new(Err(KvmProblem::NoDevice)),
+            tsc_khz: qemu::host::tsc_khz(),
+            processor: processor.into(),
+        };
+        fitness.test_kvm().await;
+        fitness
+    }
+
+    /// Returns the host's current abilities. Blocks for 0.2 s if QEMU was replaced since the last call.
+    pub fn now(&self) -> Fitness {
+        let kvm = self.kvm.read();
+        Fitness {
+            qemu: self.engine.qemu.program(),
+            kvm: kvm.clone(),
+            tsc_khz: self.tsc_khz,
+            processor: Arc::clone(&self.processor),
+        }
+    }
+
+    /// Tests KVM again. The result applies to VMs that start from now on.
+    pub async fn test_kvm(&self) {
+        let Ok(program) = self.engine.qemu.program() else {
+            return;
+        };
+        let result = kvm::check(&program, Some(self.user), self.engine.layout.readers()).await;
+        *self.kvm.write() = result;
+    }
+}

@@ -1,0 +1,59 @@
+//! The machine that this agent runs on: whether it can run VMs, and how much it can still take.
+
+pub mod admission;
+pub mod density;
+pub mod devices;
+pub mod fitness;
+
+use std::{io, sync::Arc};
+
+use qemu::{machine::Engine, memory::Tracking};
+
+use self::{density::Density, fitness::HostFitness};
+
+/// Why guests' writes to memory are not tracked.
+#[derive(Debug, thiserror::Error)]
+pub enum NoTracking {
+    /// The agent's options turn tracking off.
+    #[error("it is turned off")]
+    Off,
+    /// The kernel lacks the feature.
+    #[error("this kernel does not track writes")]
+    Unsupported,
+    /// The test for the feature failed.
+    #[error("trying it failed")]
+    Probe(#[source] io::Error),
+}
+
+/// The machine that this agent runs on.
+#[derive(Debug)]
+pub struct Host {
+    /// Name of this node, for messages.
+    pub name: String,
+    /// Runs QEMU processes.
+    pub engine: Arc<Engine>,
+    /// Memory pressure, and measures against it.
+    pub density: Density,
+    /// The resources reserved for the host itself.
+    pub reserves: Reserves,
+    /// What this host can run.
+    pub fitness: HostFitness,
+    /// `Err` with the reason if the kernel cannot track writes to memory.
+    pub write_tracking: Result<Tracking, NoTracking>,
+}
+
+impl Host {
+    /// Free space of the data directory's file system, in bytes.
+    pub fn free_bytes(&self) -> io::Result<u64> {
+        qemu::host::free_bytes(self.engine.layout.root())
+    }
+}
+
+/// Amounts that are reserved for the host itself, bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Reserves {
+    /// Reserved memory.
+    pub memory: u64,
+    /// Reserved space in the data directory's file system.
+    pub disk: u64,
+}

@@ -1,0 +1,116 @@
+//! Timed tasks of the leader: deletes expired objects, fails operations that wait for a lost node, replaces snapshot
+//! copies on lost nodes, and moves the maps that a lost node drives to other nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, State};
+use os::ticks::next_tick;
+use tokio::time::Instant;
+
+use crate::node::Node;
+
+/// Interval between two checks.
+const PAUSE: Duration = Duration::from_secs(1);
+/// Time limit for a proposal. The next check repeats what failed.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// For this long after the election of a leader nothing expires: without a leader, no lease
+/// could be renewed.
+const GRACE: Duration = Duration::from_secs(10);
+
+/// Performs the timed tasks while this node is the leader. Runs until the agent ends.
+pub async fn run(node: Arc<Node>) {
+    let mut leads_since = None;
+    loop {
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            () = next_tick(PAUSE) => {}
+        }
+        if node.cluster.raft.status().leader != Some(node.cluster.here()) {
+            leads_since = None;
+            continue;
+        }
+        let since = *leads_since.get_or_insert_with(Instant::now);
+        if since.elapsed() < GRACE {
+            continue;
+        }
+        let state = node.cluster.state();
+        if !state.overdue(node.cluster.now()).is_empty() {
+            propose(&node, Expire.into()).await;
+        }
+        let silent_for = |id| node.cluster.leases.silent_for(id, since);
+        for command in waited_for_too_long(&state, node.settings.lost_after, silent_for) {
+            propose(&node, command).await;
+        }
+        for command in driven_elsewhere(&node, &state, silent_for) {
+            propose(&node, command).await;
+        }
+        if let Some(command) = copies_elsewhere(&node, &state, silent_for) {
+            propose(&node, command).await;
+        }
+    }
+}
+
+/// Replaces snapshot copies on nodes that have been silent for `lost_after`, where other nodes can take them.
+fn copies_elsewhere(
+    node: &Node,
+    state: &State,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Option<Command> {
+    let is_lost = |id: &&NodeId| silent_for(**id) >= node.settings.lost_after;
+    let lost: Vec<NodeId> = state.nodes.keys().filter(is_lost).copied().collect();
+    let candidates = node.candidates();
+    let replaced = state.copies_to_replace(&candidates, &lost);
+    (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
+}
+
+/// Assigns maps that the cluster places to new nodes, if their current node is lost, is being drained, or has released
+/// the map.
+fn driven_elsewhere(
+    node: &Node,
+    state: &State,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Vec<Command> {
+    let candidates = node.candidates();
+    let is_lost = |id| silent_for(id) >= node.settings.lost_after;
+    let left = state.maps_to_place(node.cluster.now(), &candidates, is_lost);
+    let place = |(map, epoch)| {
+        PlaceMap {
+            map,
+            epoch,
+            candidates: candidates.clone(),
+        }
+        .into()
+    };
+    left.into_iter().map(place).collect()
+}
+
+/// Fails the parts of operations that wait for nodes that have been silent for `lost_after`.
+fn waited_for_too_long(
+    state: &State,
+    lost_after: Duration,
+    silent_for: impl Fn(NodeId) -> Duration,
+) -> Vec<Command> {
+    let lost = state.nodes.keys().filter_map(|node| {
+        let silent = Some(silent_for(*node)).filter(|silent| *silent >= lost_after)?;
+        let reason = format!(
+            "node {} has not been heard of for {} s",
+            state.node_name(*node),
+            silent.as_secs()
+        );
+        let node = *node;
+        (!state.parts_of(node).is_empty()).then_some(CloseParts { node, reason }.into())
+    });
+    lost.collect()
+}
+
+/// Proposes `command` once. If that fails, the next check repeats it.
+async fn propose(node: &Node, command: Command) {
+    match node
+        .cluster
+        .propose(None, command.clone(), Instant::now() + PATIENCE)
+        .await
+    {
+        Ok(_) => tracing::info!(?command, "carried out a timed task"),
+        Err(error) => tracing::debug!(%error, "cannot carry out a timed task yet; trying again"),
+    }
+}

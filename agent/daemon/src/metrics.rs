@@ -1,0 +1,156 @@
+//! Records the agent's metrics. `api::metrics` serves them. Names end in their units. Times are in seconds, and each
+//! histogram bucket is twice as large as the previous one.
+
+use std::{sync::LazyLock, time::Duration};
+
+use prometheus::{
+    GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, Opts, TextEncoder, core::Collector,
+};
+use qemu::machine::capture::Report;
+
+/// Upper bound of the first bucket for times, seconds, and the number of buckets. The last one ends at about a minute.
+const FIRST_BUCKET: f64 = 0.000_25;
+const BUCKETS: i32 = 19;
+
+/// Declares metrics by their name without the prefix, their labels, and their description. A metric appears once it has a
+/// value.
+macro_rules! metrics {
+    ($new:ident -> $kind:ty; $($id:ident: $name:literal $labels:expr, $help:literal;)*) => {$(
+        pub(crate) static $id: LazyLock<$kind> = LazyLock::new(|| register($new(Opts::new(concat!("fpagent_", $name), $help), &$labels)));
+    )*};
+}
+
+metrics! { counter -> IntCounterVec;
+    CALLS: "calls_total" ["call", "outcome"], "answered calls, by outcome";
+    CAPTURE_BYTES: "capture_bytes_total" ["when"], "memory copied by captures, ahead of the pause and while paused";
+    CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
+    FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
+}
+
+metrics! { histogram -> HistogramVec;
+    CALL_TIME: "call_seconds" ["call"], "time until the answer of a call began";
+    COMMIT_TIME: "raft_commit_seconds" [], "time until a change was committed and applied";
+    PLAN_TIME: "reconcile_seconds" [], "time to observe the VMs and plan the next steps";
+    CAPTURE_TIME: "capture_seconds" ["phase"], "duration of captures, by phase; pause is the time that the guest is paused";
+    CHILD_TIME: "fork_child_seconds" ["step"], "time from a fork's request until a child is running or ready";
+}
+
+metrics! { gauge -> GaugeVec;
+    TERM: "raft_term" [], "current Raft term";
+    LEADER: "raft_leader" [], "1 if this node is the leader, else 0";
+    QUORUM: "raft_quorum" [], "1 if a majority of the voters answers, else 0";
+    APPLIED: "raft_applied_index" [], "index of the last log entry that this node has applied";
+    LAG: "raft_lag_entries" [], "log entries that this node has stored but not yet applied";
+    VMS: "vms" ["state"], "VMs on this node, by the state of their process";
+    READY: "ready_forks" [], "forks that are kept ready for future requests";
+    PRIVATE: "guest_memory_private_bytes" [], "private memory of QEMU processes";
+    SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";
+    MERGED: "guest_memory_merged_bytes" [], "memory of QEMU processes that the kernel has merged";
+    AVAILABLE: "host_memory_available_bytes" [], "available memory of the host";
+    DISK: "disk_free_bytes" [], "free disk space in the data directory's file system";
+}
+
+const NO_LABELS: &[&str] = &[];
+
+fn counter(options: Opts, labels: &[&str]) -> prometheus::Result<IntCounterVec> {
+    IntCounterVec::new(options, labels)
+}
+
+fn gauge(options: Opts, labels: &[&str]) -> prometheus::Result<GaugeVec> {
+    GaugeVec::new(options, labels)
+}
+
+fn histogram(options: Opts, labels: &[&str]) -> prometheus::Result<HistogramVec> {
+    let buckets = (0..BUCKETS).map(|step| FIRST_BUCKET * f64::from(1 << step));
+    HistogramVec::new(
+        HistogramOpts::from(options).buckets(buckets.collect()),
+        labels,
+    )
+}
+
+#[expect(
+    clippy::expect_used,
+    reason = "the names and labels are the constants above"
+)]
+fn register<M: Collector + Clone + 'static>(metric: prometheus::Result<M>) -> M {
+    let registered =
+        metric.and_then(|metric| prometheus::register(Box::new(metric.clone())).map(|()| metric));
+    registered.expect("each metric has a valid name of its own")
+}
+
+/// Returns all metrics in Prometheus's text format.
+pub fn render() -> String {
+    let mut text = String::new();
+    if let Err(error) = TextEncoder.encode_utf8(&prometheus::gather(), &mut text) {
+        tracing::warn!(%error, "the metrics are incomplete");
+    }
+    text
+}
+
+/// Sets a gauge without labels.
+pub(crate) fn set(gauge: &GaugeVec, value: u64) {
+    gauge.with_label_values(NO_LABELS).set(value as f64);
+}
+
+fn observe(histogram: &HistogramVec, labels: &[&str], time: Duration) {
+    histogram
+        .with_label_values(labels)
+        .observe(time.as_secs_f64());
+}
+
+/// Records an answered call.
+pub fn call(call: &str, outcome: &'static str, took: Duration) {
+    CALLS.with_label_values(&[call, outcome]).inc();
+    observe(&CALL_TIME, &[call], took);
+}
+
+/// Records the time until a change was committed and applied.
+pub fn commit(took: Duration) {
+    observe(&COMMIT_TIME, &[], took);
+}
+
+/// Records the duration of a reconciler run.
+pub fn planned(took: Duration) {
+    observe(&PLAN_TIME, &[], took);
+}
+
+/// Records a capture of a guest.
+pub fn capture(report: &Report) {
+    for (phase, time) in [
+        ("pause", report.pause),
+        ("ahead", report.ahead),
+        ("stop", report.stop),
+        ("disk", report.disk),
+        ("devices", report.devices),
+        ("scan", report.scan),
+        ("copy", report.copy),
+        ("cont", report.cont),
+        ("write", report.write),
+    ] {
+        observe(&CAPTURE_TIME, &[phase], time);
+    }
+    CAPTURE_BYTES
+        .with_label_values(&["ahead"])
+        .inc_by(report.ahead_bytes);
+    CAPTURE_BYTES
+        .with_label_values(&["paused"])
+        .inc_by(report.paused_bytes);
+}
+
+/// Records a child of a fork: the times until it was running and ready (0 if it did not become ready), or its failure.
+pub fn child(running: Duration, ready: Duration, failed: bool) {
+    let outcome = if failed { "failed" } else { "running" };
+    CHILDREN.with_label_values(&[outcome]).inc();
+    if failed {
+        return;
+    }
+    observe(&CHILD_TIME, &["running"], running);
+    if !ready.is_zero() {
+        observe(&CHILD_TIME, &["ready"], ready);
+    }
+}
+
+/// Records bytes of a file that came from another node.
+pub fn fetched(bytes: usize) {
+    FETCHED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}

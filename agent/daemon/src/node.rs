@@ -1,0 +1,158 @@
+//! One node as a whole: the parts that the API, the reconciler and the leader's tasks share. The parts know only those
+//! that they need.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime},
+};
+
+use domain::Candidate;
+use tokio::sync::Notify;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use trust::audit::Audit;
+
+use crate::{
+    cluster::Cluster,
+    host::Host,
+    operations::Operations,
+    storage::Storage,
+    vms::{
+        Vms, activity::Activity, attach::Attacher, guest::ports::Ports, launcher::Launcher,
+        network::Networks, pool::Pool,
+    },
+};
+
+/// The parts of a running agent.
+#[derive(Debug)]
+pub struct Node {
+    /// The membership in the cluster.
+    pub cluster: Arc<Cluster>,
+    /// The machine that this agent runs on.
+    pub host: Arc<Host>,
+    /// The files of images and snapshots.
+    pub storage: Arc<Storage>,
+    /// The VMs of this node.
+    pub vms: Arc<Vms>,
+    /// Starts and loads processes for children.
+    pub launcher: Arc<Launcher>,
+    /// Ready forks.
+    pub pool: Arc<Pool>,
+    /// The networks of groups.
+    pub networks: Arc<Networks>,
+    /// Attaches layers and devices to running VMs.
+    pub attacher: Attacher,
+    /// The operations that run here.
+    pub operations: Arc<Operations>,
+    /// The published ports of this node's VMs.
+    pub ports: Arc<Ports>,
+    /// The VMs that calls are using.
+    pub activity: Arc<Activity>,
+    /// The audit log.
+    pub audit: Arc<Audit>,
+    /// What the agent was started with.
+    pub settings: Arc<Settings>,
+    /// True while a report to the cluster is being sent.
+    pub reporting: AtomicBool,
+    /// Wakes the reconciler.
+    pub wake: Arc<Notify>,
+    /// Cancelled when the agent ends.
+    pub cancel: CancellationToken,
+    /// All tasks of the agent.
+    pub tasks: TaskTracker,
+}
+
+/// What the agent was started with.
+#[derive(Debug)]
+pub struct Settings {
+    /// Path of `fpguest`, which is installed in guests that boot from their disk.
+    pub guest_program: PathBuf,
+    /// Folder with the tiny image, whose kernel installs `fpguest` on disks without cloud-init.
+    pub guest: PathBuf,
+    /// Path of `qemu-img`.
+    pub qemu_img: PathBuf,
+    /// User and group id for programs that read files from users.
+    pub helper_user: Option<(u32, u32)>,
+    /// Time within which a new node's agent must start after the join.
+    pub newcomer_patience: Duration,
+    /// Time of silence after which forks and captures continue without another node.
+    pub lost_after: Duration,
+    /// Start time of the agent.
+    pub started_at: SystemTime,
+}
+
+impl Node {
+    /// The nodes that can be given work: those with a valid lease. For this node, the free resources are current.
+    pub fn candidates(&self) -> Vec<Candidate> {
+        self.cluster.candidates(self.host.room())
+    }
+
+    /// Starts a report. `false` while another report is being sent.
+    pub fn begin_report(&self) -> bool {
+        !self.reporting.swap(true, Ordering::AcqRel)
+    }
+
+    /// Ends the report, and wakes the reconciler.
+    pub fn end_report(&self) {
+        self.reporting.store(false, Ordering::Release);
+        self.wake.notify_one();
+    }
+}
+
+/// A part of a node, or a type that consists of such parts.
+pub(crate) trait FromNode {
+    fn from_node(node: &Arc<Node>) -> Self;
+}
+
+impl FromNode for Arc<Node> {
+    fn from_node(node: &Arc<Node>) -> Self {
+        Arc::clone(node)
+    }
+}
+
+macro_rules! parts {
+    ($($field:ident: $part:ty),* $(,)?) => {$(
+        impl FromNode for $part {
+            fn from_node(node: &Arc<Node>) -> Self {
+                node.$field.clone()
+            }
+        }
+    )*};
+}
+
+parts! {
+    host: Arc<Host>,
+    storage: Arc<Storage>,
+    vms: Arc<Vms>,
+    pool: Arc<Pool>,
+    networks: Arc<Networks>,
+    operations: Arc<Operations>,
+    ports: Arc<Ports>,
+    activity: Arc<Activity>,
+    settings: Arc<Settings>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+/// Declares a struct whose fields are all taken from the node, each by its type.
+macro_rules! from_node {
+    ($(#[$doc:meta])* $name:ident { $($visibility:vis $field:ident: $part:ty),* $(,)? }) => {
+        $(#[$doc])*
+        #[derive(Debug, Clone)]
+        pub(crate) struct $name {
+            $($visibility $field: $part),*
+        }
+
+        impl $crate::node::FromNode for $name {
+            fn from_node(node: &std::sync::Arc<$crate::node::Node>) -> Self {
+                Self {
+                    $($field: $crate::node::FromNode::from_node(node)),*
+                }
+            }
+        }
+    };
+}
+pub(crate) use from_node;

@@ -1,0 +1,196 @@
+//! Captures a VM or takes a snapshot, and starts the children on this node. The operation "snapshot" has no children.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{ChildResult, Content, OperationKind, SnapshotReady, State};
+use futures::future::join_all;
+use os::failpoint;
+use qemu::machine::capture::Afterwards;
+
+use super::{
+    capture::capture,
+    children::{self, Loaded},
+    job::{Job, Services, failed, running},
+    prepare::Prepared,
+};
+use crate::{
+    storage::snapshots::Way,
+    vms::{
+        attach::{devices, layers},
+        errors::OperationError,
+        guest::becoming::One,
+    },
+};
+
+/// How long to wait for another node's capture before the check is repeated.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
+
+pub(super) struct Fork<'a> {
+    pub job: &'a Job<'a>,
+    pub prepared: &'a mut Prepared,
+}
+
+impl Fork<'_> {
+    pub async fn run(mut self, io: Way<'_>) -> Result<(), OperationError> {
+        let Job {
+            services,
+            operation,
+            snapshot,
+            ..
+        } = *self.job;
+        let (job, here) = (self.job, services.cluster.here());
+        // Dropped while the operation waits for other nodes.
+        let mut io = Some(io);
+        let count = job.children().len();
+        job.admit()?;
+        let mut reporting = None;
+        let content = match &snapshot.content {
+            Some(content) => content.clone(),
+            None if operation.node != here => {
+                io = None;
+                self.captured_elsewhere().await?
+            }
+            None => {
+                let content = capture(job, self.prepared, Afterwards::GoOn, None).await;
+                job.attach_devices().await;
+                let content = content?;
+                failpoint::reached("operation.captured");
+                let ready = SnapshotReady {
+                    operation: operation.id,
+                    content: content.clone(),
+                }
+                .into();
+                if operation.kind == OperationKind::Snapshot {
+                    services.cluster.report(ready).await;
+                    failpoint::reached("operation.snapshot-told");
+                    return Ok(());
+                }
+                // The report is sent while the children are being loaded: only the operation's result must wait for it.
+                let cluster = Arc::clone(&services.cluster);
+                reporting = Some(services.tasks.spawn(async move {
+                    let outcome = cluster.report(ready).await;
+                    failpoint::reached("operation.fork-told");
+                    outcome
+                }));
+                content
+            }
+        };
+        let mut pin = None;
+        if reporting.is_none() && count > 0 {
+            io = io.filter(|_| snapshot.nodes.contains(&here));
+            pin = job.fetch_snapshot(&content).await?;
+        }
+        let _io = io.unwrap_or_else(|| services.storage.store.give_way());
+        if operation.vm.is_none() && self.prepared.ready.is_none() {
+            // The operation was not announced to this node.
+            let missing = count.saturating_sub(self.prepared.starting.len()) as u32;
+            self.prepared.ready = Some((snapshot.id, services.pool.take(snapshot.id, missing)));
+        }
+        job.log("captured");
+        job.check_cancelled()?;
+        let results = self.create_children(&content).await?;
+        // The children now protect the fetched files.
+        if let Some(pin) = pin
+            && results.iter().any(|(_, result)| result.error.is_empty())
+        {
+            pin.keep_downloading();
+        }
+        if let Some(reporting) = reporting {
+            // The operation must not be completed before its snapshot is ready. A refusal means that the operation has
+            // ended.
+            reporting.await?.transpose()?;
+        }
+        failpoint::reached("operation.children-run");
+        if !results.is_empty() {
+            children::expect_requests(job);
+            job.report(results).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until another node has captured the parent.
+    async fn captured_elsewhere(&self) -> Result<Content, OperationError> {
+        let captured = |state: &Arc<State>| {
+            let Some(open) = self.job.open_in(state) else {
+                return Some(Err("it ended without this node".into()));
+            };
+            state.snapshots.get(&open.snapshot)?.content.clone().map(Ok)
+        };
+        // Wait as long as the operation is open, because the other node may be offline for a while.
+        loop {
+            if let Some(content) = self.job.wait_for(POLL_INTERVAL, captured).await? {
+                return content;
+            }
+        }
+    }
+
+    /// Loads all children, and then starts them together, because running children would slow down those that are still
+    /// loading.
+    async fn create_children(
+        &mut self,
+        content: &Content,
+    ) -> Result<Vec<(u32, ChildResult)>, OperationError> {
+        let job = self.job;
+        // All children have the same layers.
+        let vm = |number| job.state.vms.get(&job.operation.id.child(number));
+        if let Some(child) = job.children().into_iter().find_map(vm) {
+            job.fetch_layers(&child.spec.attachments.layers).await?;
+        }
+        let (loaded, mut results) = children::load(job, self.prepared, content).await?;
+        job.log("loaded");
+        failpoint::reached("operation.children-loaded");
+        job.check_cancelled()?;
+        let this = &*self;
+        let starting = loaded.iter().map(|child| {
+            // Count all guests before the first one starts.
+            let pending = job.services.vms.becoming().one();
+            async move {
+                match this.start(child, content, pending).await {
+                    Ok(result) => (child.number, result),
+                    Err(problem) => {
+                        child.handle.destroy().await;
+                        (child.number, failed(problem.reason()))
+                    }
+                }
+            }
+        });
+        results.extend(join_all(starting).await);
+        Ok(results)
+    }
+
+    /// Starts a loaded child, and waits until it has its identity, its layers and its devices.
+    async fn start(
+        &self,
+        child: &Loaded,
+        content: &Content,
+        pending: One,
+    ) -> Result<ChildResult, OperationError> {
+        let (job, Loaded { id, handle, .. }) = (self.job, child);
+        let Services { cluster, vms, .. } = job.services;
+        let started = child.resume(job).await?;
+        let Some(vm) = job.state.vms.get(id).filter(|_| !child.paused) else {
+            return Ok(running(started - job.begun));
+        };
+        vms.introduce(job.state, vm, 1);
+        // `introduce` would find this in the snapshot, but the job's state may be older than the capture.
+        if !content.agent && job.state.boots_from_disk(&vm.spec) {
+            handle.guest().expect_agent(false);
+        }
+        let mut result = children::result(
+            job,
+            handle,
+            (*id, 1),
+            started,
+            content.agent.then_some(pending),
+        )
+        .await;
+        let wanted = &vm.spec.attachments.layers;
+        if wanted.is_changing {
+            layers::confirm(handle, *id, wanted).await?;
+        }
+        result
+            .failed_steps
+            .extend(devices::attach(cluster, vms, *id, None).await);
+        Ok(result)
+    }
+}

@@ -1,0 +1,263 @@
+//! An operation that runs on this node, and the steps that all kinds of operations share.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{
+    CHILD_BYTES, ChildResult, Content, Layers, Operation, OperationId, OperationKind,
+    OperationState, ReportChildren, Snapshot, State, Vm,
+};
+use os::failpoint;
+use tokio::time::Instant;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    cluster::Cluster,
+    host::{Host, admission::Need},
+    metrics,
+    storage::{
+        Storage,
+        transfer::{Kept, Until},
+    },
+    vms::{
+        Vms,
+        attach::{devices, layers},
+        errors::OperationError,
+        launcher::Launcher,
+        network::Networks,
+        pool::Pool,
+    },
+};
+
+/// The parts of the node that operations use.
+#[derive(Debug)]
+pub struct Services {
+    /// The membership in the cluster.
+    pub cluster: Arc<Cluster>,
+    /// The machine that this agent runs on.
+    pub host: Arc<Host>,
+    /// The files of images and snapshots.
+    pub storage: Arc<Storage>,
+    /// The VMs of this node.
+    pub vms: Arc<Vms>,
+    /// Starts and loads processes.
+    pub launcher: Arc<Launcher>,
+    /// Ready forks.
+    pub pool: Arc<Pool>,
+    /// The networks of groups.
+    pub networks: Arc<Networks>,
+    /// All tasks of the agent.
+    pub tasks: TaskTracker,
+}
+
+/// An open operation, as it was when this node started it.
+pub(super) struct Job<'a> {
+    pub services: &'a Services,
+    pub state: &'a State,
+    pub operation: &'a Operation,
+    pub snapshot: &'a Snapshot,
+    /// When this node learned of the operation.
+    pub begun: Instant,
+    pub cancel: &'a CancellationToken,
+}
+
+impl<'a> Job<'a> {
+    /// Returns `None` if the operation has ended.
+    pub fn new(
+        services: &'a Services,
+        state: &'a State,
+        id: OperationId,
+        begun: Instant,
+        cancel: &'a CancellationToken,
+    ) -> Result<Option<Self>, OperationError> {
+        let Some(operation) = state
+            .operations
+            .get(&id)
+            .filter(|it| it.state == OperationState::Open)
+        else {
+            return Ok(None);
+        };
+        let snapshot = state
+            .snapshots
+            .get(&operation.snapshot)
+            .ok_or("its snapshot is not known")?;
+        Ok(Some(Self {
+            services,
+            state,
+            operation,
+            snapshot,
+            begun,
+            cancel,
+        }))
+    }
+
+    /// The VM that the operation captures, resets, suspends or moves.
+    pub fn vm(&self) -> Result<&'a Vm, OperationError> {
+        let id = self.operation.vm.ok_or("it has no VM")?;
+        Ok(self
+            .state
+            .vms
+            .get(&id)
+            .ok_or("the VM was deleted meanwhile")?)
+    }
+
+    /// The numbers of the children on this node whose results are not reported yet.
+    pub fn children(&self) -> Vec<u32> {
+        open_children(self.services, self.state, self.operation)
+    }
+
+    /// The disk space for the captured memory, and the memory for the children that do not run yet.
+    pub fn need(&self) -> Need {
+        let Services { cluster, vms, .. } = self.services;
+        let captured = self
+            .operation
+            .vm
+            .filter(|_| self.operation.node == cluster.here());
+        // Without a process, the capture will fail with a better error message.
+        let disk = match captured.map_or(0, |vm| vms.pid_of(vm)) {
+            0 => 0,
+            pid => qemu::footprint::of(pid).map_or(0, |memory| memory.private + memory.merged),
+        };
+        let is_new = |number: &u32| {
+            !vms.get(self.operation.id.child(*number))
+                .is_some_and(|child| child.has_started())
+        };
+        let memory = self.children().into_iter().filter(is_new).count() as u64 * CHILD_BYTES;
+        Need { memory, disk }
+    }
+
+    /// Checks that this host has room for the operation.
+    pub fn admit(&self) -> Result<(), OperationError> {
+        Ok(self.services.host.admit(self.need())?)
+    }
+
+    /// Fetches the missing files of the snapshot and of its image.
+    pub async fn fetch_snapshot(&self, content: &Content) -> Result<Option<Kept>, OperationError> {
+        let storage = &self.services.storage;
+        let both = futures::future::try_join(
+            storage.obtain(self.snapshot.id, content, Until::Usable),
+            storage.fetch_image_disk(self.snapshot.spec.image),
+        );
+        Ok(self.unless_cancelled(both).await??.0)
+    }
+
+    /// Fetches the files of application layers.
+    pub async fn fetch_layers(&self, wanted: &Layers) -> Result<(), OperationError> {
+        let fetched = layers::fetch(&self.services.cluster, &self.services.storage, wanted);
+        self.unless_cancelled(fetched).await??;
+        Ok(())
+    }
+
+    /// Gives the operation's VM its devices, before the operation answers.
+    pub async fn attach_devices(&self) {
+        if let Some(vm) = self.operation.vm {
+            let Services { cluster, vms, .. } = self.services;
+            devices::attach(cluster, vms, vm, Some(self.operation.id)).await;
+        }
+    }
+
+    /// Reports the results of children, or of the VM itself.
+    pub async fn report(&self, results: Vec<(u32, ChildResult)>) {
+        measure(&results);
+        let operation = self.operation.id;
+        self.services
+            .cluster
+            .report(ReportChildren { operation, results }.into())
+            .await;
+        failpoint::reached("operation.children-told");
+    }
+
+    /// Logs the progress of the operation, with the time since this node learned of it.
+    pub fn log(&self, what: &'static str) {
+        let ms = self.begun.elapsed().as_secs_f64() * 1e3;
+        tracing::debug!(operation = %self.operation.id, ms, "{what}");
+    }
+
+    /// Returns an error if the operation was cancelled. Also reads the latest state, because a fork can end before the
+    /// reconciler's next round passes a cancellation on.
+    pub fn check_cancelled(&self) -> Result<(), OperationError> {
+        let state = self.services.cluster.state();
+        if state
+            .operations
+            .get(&self.operation.id)
+            .is_some_and(|it| it.cancel_requested)
+        {
+            self.cancel.cancel();
+        }
+        match self.cancel.is_cancelled() {
+            true => Err(OperationError::Cancelled),
+            false => Ok(()),
+        }
+    }
+
+    /// Waits for `work`, unless the operation is cancelled first.
+    pub async fn unless_cancelled<T>(
+        &self,
+        work: impl Future<Output = T>,
+    ) -> Result<T, OperationError> {
+        self.cancel
+            .run_until_cancelled(work)
+            .await
+            .ok_or(OperationError::Cancelled)
+    }
+
+    /// Waits until `check` finds something in the state. `None` after `timeout`.
+    pub async fn wait_for<T>(
+        &self,
+        timeout: Duration,
+        check: impl FnMut(&Arc<State>) -> Option<T>,
+    ) -> Result<Option<T>, OperationError> {
+        self.unless_cancelled(
+            self.services
+                .cluster
+                .wait_for(Instant::now() + timeout, check),
+        )
+        .await
+    }
+
+    /// The operation in a later state, if it is still open there.
+    pub fn open_in<'s>(&self, state: &'s State) -> Option<&'s Arc<Operation>> {
+        state
+            .operations
+            .get(&self.operation.id)
+            .filter(|it| it.state == OperationState::Open)
+    }
+}
+
+/// The numbers of an operation's children on this node whose results are not reported yet.
+pub(super) fn open_children(services: &Services, state: &State, operation: &Operation) -> Vec<u32> {
+    let is_here = |number: &u32| {
+        operation.kind == OperationKind::Fork
+            && !operation.results.contains_key(number)
+            && state.node_of_child(operation, *number) == services.cluster.here()
+    };
+    (0..operation.count).filter(is_here).collect()
+}
+
+/// Updates the metrics with the results of children.
+pub(super) fn measure(results: &[(u32, ChildResult)]) {
+    for (_, result) in results {
+        metrics::child(
+            Duration::from_micros(result.running_us),
+            Duration::from_micros(result.ready_us),
+            !result.error.is_empty(),
+        );
+    }
+}
+
+/// The result of a child that ran after this time.
+pub(super) fn running(after: Duration) -> ChildResult {
+    ChildResult {
+        running_us: after.as_micros() as u64,
+        ..failed(String::new())
+    }
+}
+
+pub(super) fn failed(error: String) -> ChildResult {
+    ChildResult {
+        running_us: 0,
+        ready_us: 0,
+        error,
+        gave_way: false,
+        failed_steps: vec![],
+    }
+}

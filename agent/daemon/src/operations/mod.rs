@@ -1,0 +1,28 @@
+//! Carries out operations on the node of their VM: captures and forks, and resets, suspensions and moves of VMs.
+//!
+//! [`Operations::start`] starts every operation, once it is committed in the replicated state. Each kind is a type in a
+//! file of its own. `job`, `capture` and `children` have the steps that they share.
+//!
+//! Some work can be done before the commit: flushing the disk, copying memory, starting processes. The node that
+//! received the request announces the operation for this purpose ([`Operations::prepare`]). The guest is stopped only
+//! after the commit.
+
+mod capture;
+mod children;
+mod fork;
+mod group_fork;
+mod inbox;
+mod job;
+mod move_source;
+mod move_target;
+mod prepare;
+mod reset;
+mod runner;
+mod suspend;
+
+pub use self::{
+    inbox::{Arrival, Delivery},
+    job::Services,
+    prepare::Parent,
+    runner::Operations,
+};

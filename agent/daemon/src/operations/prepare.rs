@@ -1,0 +1,248 @@
+//! Preparations for an operation that is not committed yet: prepares the capture, and starts children's processes.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, LazyLock,
+        atomic::{AtomicU16, Ordering},
+    },
+};
+
+use domain::{CaptureMode, FileId, OperationId, SnapshotId, State, VmId, VmSpec};
+use os::{failpoint, priority::ComesFirst};
+use qemu::{machine::capture::Mode, names::StreamName};
+use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
+use ulid::Ulid;
+
+use super::job::Services;
+use crate::{
+    storage::{lineages::Reserved, names},
+    vms::{
+        VmHandle,
+        command::Command,
+        errors::OperationError,
+        launch::{self, Child, Kind},
+        launcher::{Backing, Starting},
+        pool::Member,
+    },
+};
+
+/// What an operation's children come from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Parent {
+    /// A VM that will be captured.
+    Vm(VmId),
+    /// A snapshot.
+    Snapshot(SnapshotId),
+}
+
+/// The results of preparations.
+#[derive(Debug, Default)]
+pub(super) struct Prepared {
+    /// The VM whose capture was prepared, and the name of the snapshot's stream.
+    pub capture: Option<(VmId, StreamName)>,
+    /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stand still
+    /// meanwhile on a host without an idle processor.
+    pub parent_priority: Option<ComesFirst>,
+    /// Children from the pool, and their snapshot.
+    pub ready: Option<(SnapshotId, Vec<Member>)>,
+    /// A process that is being started for a child whose parent is on another node, and the reserved group id of its
+    /// lineage.
+    pub expected: Option<(JoinHandle<()>, Reserved)>,
+    /// Children whose processes are being started, by number.
+    pub starting: BTreeMap<u32, Starting>,
+}
+
+impl Prepared {
+    /// Prepares the capture, and starts the children's processes with the files to which the snapshot will refer. After a
+    /// failure nothing is prepared: the operation itself will meet and report the same problem.
+    pub async fn new(
+        services: &Services,
+        state: &State,
+        operation: OperationId,
+        parent: Parent,
+        children: Vec<u32>,
+        mode: CaptureMode,
+    ) -> Self {
+        let prepared = Self::try_new(services, state, operation, parent, children, mode).await;
+        prepared.unwrap_or_else(|problem| {
+            tracing::debug!(%operation, problem = problem.reason(), "cannot prepare an operation");
+            Self::default()
+        })
+    }
+
+    async fn try_new(
+        services: &Services,
+        state: &State,
+        operation: OperationId,
+        parent: Parent,
+        mut children: Vec<u32>,
+        mode: CaptureMode,
+    ) -> Result<Self, OperationError> {
+        let here = services.cluster.here();
+        let (mut prepared, mut stream) = (Self::default(), None);
+        let (backing, hardware, spec) = match parent {
+            Parent::Vm(id) => {
+                let vm = state.vms.get(&id).ok_or("the VM is not known here yet")?;
+                if vm.node != here {
+                    return Self::for_remote_parent(
+                        services, state, vm.lineage, &vm.spec, &children,
+                    );
+                }
+                let handle = services.vms.get(id).ok_or("the VM is not here")?;
+                let stream = names::stream_name(fresh_file(operation));
+                prepared.capture = Some((id, stream.clone()));
+                let (expected, priority) = handle.ask(|done| Command::Expect { done }).await??;
+                prepared.parent_priority = (!children.is_empty()).then_some(priority);
+                // The preparation runs while processes start. The capture follows in the VM's queue, and handles all
+                // problems itself.
+                let (layer, mode) = (names::layer_name(fresh_file(operation)), engine_mode(mode));
+                handle
+                    .tell(Command::Prepare {
+                        stream,
+                        layer,
+                        mode,
+                    })
+                    .await?;
+                let backing = Backing {
+                    lineage: handle.lineage(),
+                    layers: expected.layers,
+                };
+                (backing, expected.hardware, &vm.spec)
+            }
+            Parent::Snapshot(id) => {
+                let snapshot = state
+                    .snapshots
+                    .get(&id)
+                    .ok_or("the snapshot is not known here yet")?;
+                let content = snapshot
+                    .content
+                    .as_ref()
+                    .ok_or("the snapshot is not ready")?;
+                if !snapshot.nodes.contains(&here) {
+                    return Self::for_remote_parent(
+                        services,
+                        state,
+                        snapshot.lineage,
+                        &snapshot.spec,
+                        &children,
+                    );
+                }
+                services.storage.store.check_usable(id, content)?;
+                let hardware = launch::snapshot_hardware(
+                    &snapshot.spec,
+                    content,
+                    &services.host.fitness.now(),
+                )?;
+                let backing = services.launcher.backing(content)?;
+                stream = Some(names::stream_name(content.stream));
+                let ready = services.pool.take(id, children.len() as u32);
+                // Ready forks take the highest child numbers; processes are started for the rest.
+                children.truncate(children.len().saturating_sub(ready.len()));
+                prepared.ready = Some((id, ready));
+                (backing, hardware, &snapshot.spec)
+            }
+        };
+        for number in children {
+            let child = Child {
+                id: operation.child(number),
+                boot: 1,
+                spec: spec.clone(),
+            };
+            let (launcher, hardware) = (Arc::clone(&services.launcher), hardware.clone());
+            let (expected, stream) = (backing.clone(), stream.clone());
+            let start = async move { launcher.start(&child, hardware, &expected, stream).await };
+            let started = AbortOnDropHandle::new(services.tasks.spawn(start));
+            let starting = Starting {
+                backing: backing.clone(),
+                disk_bytes: spec.disk_bytes,
+                started,
+            };
+            prepared.starting.insert(number, starting);
+        }
+        Ok(prepared)
+    }
+
+    /// Keeps a process without a disk waiting for a child whose parent is on another node.
+    fn for_remote_parent(
+        services: &Services,
+        state: &State,
+        lineage: VmId,
+        spec: &VmSpec,
+        children: &[u32],
+    ) -> Result<Self, OperationError> {
+        if children.is_empty() {
+            return Ok(Self::default());
+        }
+        let lineage = services.storage.reserve_lineage(state, lineage)?;
+        let fitness = services.host.fitness.now();
+        let hardware = launch::hardware(state, spec, &fitness)?;
+        let kind = Kind::of(state, spec, hardware, lineage.group(), &fitness)?;
+        let launcher = Arc::clone(&services.launcher);
+        let waiting = services
+            .tasks
+            .spawn(async move { launcher.waiting.expect(kind).await });
+        Ok(Self {
+            expected: Some((waiting, lineage)),
+            ..Self::default()
+        })
+    }
+
+    /// Takes a ready fork, and gives it the id `child`. `None` if they are used up, or `child` already exists here.
+    pub fn take_ready(&mut self, services: &Services, child: VmId) -> Option<VmHandle> {
+        let (snapshot, ready) = self.ready.as_mut()?;
+        let fork = ready.pop()?;
+        if services.vms.rename(fork.id, child) {
+            failpoint::reached("pool.taken");
+            return Some(fork.handle);
+        }
+        // The child exists: an earlier agent had started it.
+        services.pool.give_back(*snapshot, vec![fork]);
+        None
+    }
+
+    /// Tells the captured VM that its snapshot has been recorded in the state, or never will be.
+    pub async fn release_capture(&mut self, services: &Services) {
+        if let Some((vm, stream)) = self.capture.take()
+            && let Some(vm) = services.vms.get(vm)
+        {
+            // If its task has ended, there are no preparations left.
+            let _gone = vm.tell(Command::Unprepare(stream)).await;
+        }
+    }
+
+    /// Returns unused forks to the pool, and kills the processes that were started for children, even if their start is
+    /// still in progress.
+    pub async fn discard_children(&mut self, services: &Services, operation: OperationId) {
+        if let Some((snapshot, unused)) = self.ready.take() {
+            services.pool.give_back(snapshot, unused);
+        }
+        for (number, starting) in std::mem::take(&mut self.starting) {
+            starting.started.abort();
+            drop(starting.started.await);
+            services.vms.destroy(operation.child(number)).await;
+        }
+        (self.parent_priority, self.expected) = (None, None);
+    }
+}
+
+/// Returns a new id for a file of a capture: its base and stream, or the new overlay. The id derives from the
+/// operation, so that the file is not collected while the operation is running. Ids are never reused: two captures of a
+/// VM may be prepared at once, and after an agent died during a capture, the next one repeats it while a report on the
+/// first may still reach the state.
+pub(super) fn fresh_file(operation: OperationId) -> FileId {
+    // Start at a random number, because an earlier agent may have used ids for the same operation.
+    static COUNT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(Ulid::new().0 as u16));
+    // The ids above those of the snapshot and all children.
+    let place = 0x4000 | (COUNT.fetch_add(1, Ordering::Relaxed) & 0x3fff);
+    operation.0 + u128::from(place)
+}
+
+pub(super) fn engine_mode(mode: CaptureMode) -> Mode {
+    match mode {
+        CaptureMode::Auto => Mode::Auto,
+        CaptureMode::Paused => Mode::Paused,
+        CaptureMode::Live => Mode::Live,
+    }
+}

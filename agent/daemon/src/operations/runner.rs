@@ -1,0 +1,372 @@
+//! Starts operations, and cleans up after them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use domain::{
+    CaptureMode, ChildResult, FailOperation, Operation, OperationId, OperationKind, OperationState,
+    ReportChildren, State, features::MEMORY_LAYERS,
+};
+use os::failpoint;
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, mpsc},
+    task::JoinHandle,
+    time::Instant,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    fork::Fork,
+    group_fork::GroupFork,
+    inbox::{Delivery, Inboxes},
+    job::{Job, Services, failed, open_children},
+    move_source::MoveSource,
+    move_target::MoveTarget,
+    prepare::{Parent, Prepared},
+    reset::Reset,
+    suspend::Suspend,
+};
+use crate::{
+    storage::snapshots::{Look, Way},
+    vms::errors::OperationError,
+};
+
+/// How long preparations are kept for an operation that is not committed.
+const PREPARATION_TTL: Duration = Duration::from_secs(10);
+
+/// Operations that are running on this node, and preparations for others.
+#[derive(Debug)]
+pub struct Operations {
+    services: Services,
+    running: Mutex<BTreeMap<OperationId, CancellationToken>>,
+    preparing: Mutex<BTreeMap<OperationId, Preparation>>,
+    inboxes: Inboxes,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    /// Cancelled when the agent ends.
+    cancel: CancellationToken,
+}
+
+#[derive(Debug)]
+struct Preparation {
+    begun: Instant,
+    work: JoinHandle<Prepared>,
+}
+
+impl Operations {
+    /// Creates an empty collection. `wake` is notified when an operation has ended.
+    pub fn new(services: Services, wake: Arc<Notify>, cancel: CancellationToken) -> Self {
+        Self {
+            services,
+            running: Mutex::default(),
+            preparing: Mutex::default(),
+            inboxes: Inboxes::default(),
+            wake,
+            cancel,
+        }
+    }
+
+    /// The operations that are running.
+    pub fn running(&self) -> BTreeSet<OperationId> {
+        self.running.lock().keys().copied().collect()
+    }
+
+    /// Operations whose files must not be collected: running and prepared ones.
+    pub fn in_flight(&self) -> BTreeSet<OperationId> {
+        // The order matters: an operation is added to `running` before it is removed from `preparing`.
+        let mut all: BTreeSet<_> = self.preparing.lock().keys().copied().collect();
+        all.extend(self.running());
+        all
+    }
+
+    /// The channel to the operation that receives a VM. `None` while it does not wait for one.
+    pub fn inbox(&self, operation: OperationId) -> Option<mpsc::Sender<Delivery>> {
+        self.inboxes.get(operation)
+    }
+
+    /// Stops a running operation as soon as possible.
+    pub fn cancel(&self, operation: OperationId) {
+        if let Some(cancel) = self.running.lock().get(&operation) {
+            cancel.cancel();
+        }
+    }
+
+    /// Starts preparations for an operation that is not committed yet.
+    pub fn prepare(
+        self: &Arc<Self>,
+        operation: OperationId,
+        parent: Parent,
+        children: Vec<u32>,
+        mode: CaptureMode,
+    ) {
+        let mut preparing = self.preparing.lock();
+        // If the announcement is late, the operation has started without preparations.
+        if self
+            .services
+            .cluster
+            .state()
+            .operations
+            .contains_key(&operation)
+            || preparing.contains_key(&operation)
+            || self.running.lock().contains_key(&operation)
+        {
+            return;
+        }
+        let this = Arc::clone(self);
+        let work = async move {
+            let services = &this.services;
+            let _io = services.storage.store.give_way();
+            if services.host.density.is_short() {
+                return Prepared::default();
+            }
+            Prepared::new(
+                services,
+                &services.cluster.state(),
+                operation,
+                parent,
+                children,
+                mode,
+            )
+            .await
+        };
+        // The caller runs on the threads for API calls, so the work must move to the threads for VMs.
+        let work = self
+            .services
+            .tasks
+            .spawn_on(work, self.services.vms.threads());
+        let begun = Instant::now();
+        preparing.insert(operation, Preparation { begun, work });
+    }
+
+    /// Discards preparations for operations that were not committed in time, or have no part on this node.
+    pub async fn discard_stale(&self, state: &State) {
+        let is_stale = |id: &OperationId, preparation: &mut Preparation| {
+            preparation.begun.elapsed() > PREPARATION_TTL && self.open_here(state, id).is_none()
+        };
+        let stale: Vec<_> = self.preparing.lock().extract_if(.., is_stale).collect();
+        for (operation, preparation) in stale {
+            let mut prepared = preparation.work.await.unwrap_or_default();
+            // Children that live here must be kept: they are more than preparations.
+            prepared.starting.retain(|number, _| {
+                let child = state.vms.get(&operation.child(*number));
+                child.is_none_or(|child| child.node != self.services.cluster.here())
+            });
+            self.discard(operation, prepared).await;
+        }
+    }
+
+    /// Discards all preparations when the agent ends.
+    pub async fn close(&self) {
+        let all = std::mem::take(&mut *self.preparing.lock());
+        for (operation, preparation) in all {
+            self.discard(operation, preparation.work.await.unwrap_or_default())
+                .await;
+        }
+    }
+
+    async fn discard(&self, operation: OperationId, mut prepared: Prepared) {
+        prepared.release_capture(&self.services).await;
+        prepared.discard_children(&self.services, operation).await;
+    }
+
+    fn open_here<'s>(&self, state: &'s State, id: &OperationId) -> Option<&'s Arc<Operation>> {
+        let here = self.services.cluster.here();
+        let operation = state.operations.get(id);
+        operation.filter(|it| it.state == OperationState::Open && state.has_part(it, here))
+    }
+
+    /// Starts prepared operations as soon as they are committed. Runs until the agent ends.
+    ///
+    /// The reconciler would start them, too, but first observes all VMs and files of the node. Only operations with an
+    /// unverified snapshot are left to it. This task runs on the threads of the consensus, so that a new state wakes no
+    /// other thread. It also tells the engine when all nodes can load memory layers.
+    pub async fn start_prepared(self: Arc<Self>) {
+        let Services {
+            cluster,
+            storage,
+            vms,
+            ..
+        } = &self.services;
+        let mut published = cluster.raft.published();
+        loop {
+            let state = Arc::clone(&published.borrow_and_update().view);
+            if state.has_feature(MEMORY_LAYERS) {
+                vms.engine().memory_layers.store(true, Ordering::Relaxed);
+            }
+            let can_start = |operation: &Arc<Operation>| {
+                let snapshot = state.snapshots.get(&operation.snapshot);
+                let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
+                !operation.cancel_requested
+                    && content.is_none_or(|it| storage.store.look(it) != Look::Unverified)
+            };
+            let is_due = |id: &OperationId| self.open_here(&state, id).is_some_and(can_start);
+            let due: Vec<_> = self
+                .preparing
+                .lock()
+                .keys()
+                .copied()
+                .filter(is_due)
+                .collect();
+            for operation in due {
+                self.start(operation);
+            }
+            if !matches!(
+                self.cancel.run_until_cancelled(published.changed()).await,
+                Some(Ok(()))
+            ) {
+                return;
+            }
+        }
+    }
+
+    /// Starts an operation, unless it runs. The operations of a group's fork run together.
+    pub fn start(self: &Arc<Self>, id: OperationId) {
+        let state = self.services.cluster.state();
+        let group = state.operations.get(&id).and_then(|it| it.group);
+        let ids = group.map_or_else(|| vec![id], |_| state.parts_of_group(group));
+        let cancel = self.cancel.child_token();
+        {
+            let mut running = self.running.lock();
+            if ids.iter().any(|id| running.contains_key(id)) {
+                return;
+            }
+            running.extend(ids.iter().map(|id| (*id, cancel.clone())));
+        }
+        let preparation = group
+            .is_none()
+            .then(|| self.preparing.lock().remove(&id))
+            .flatten();
+        let this = Arc::clone(self);
+        let work = async move {
+            let services = &this.services;
+            let io = services.storage.store.give_way();
+            services.cluster.catch_up().await;
+            let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
+            let begun = preparation
+                .as_ref()
+                .map_or_else(Instant::now, |it| it.begun);
+            if let Some(preparation) = preparation {
+                prepared[0] = preparation.work.await.unwrap_or_default();
+            }
+            let outcome = this.run(&ids, &mut prepared, begun, &cancel, io).await;
+            for (id, prepared) in ids.iter().zip(&mut prepared) {
+                prepared.discard_children(services, *id).await;
+            }
+            if let Err(problem) = &outcome
+                && !this.cancel.is_cancelled()
+            {
+                // The failure of a group's first operation fails all of its operations.
+                this.report_failure(group.unwrap_or(id), problem, cancel.is_cancelled())
+                    .await;
+            }
+            for prepared in &mut prepared {
+                prepared.release_capture(services).await;
+            }
+            this.running.lock().retain(|id, _| !ids.contains(id));
+            if outcome.is_err() {
+                // Files that were fetched for the operation may now be unused.
+                services.storage.left_over.notify_one();
+            }
+            services.pool.look_again();
+            this.wake.notify_one();
+        };
+        self.services
+            .tasks
+            .spawn_on(work, self.services.vms.threads());
+    }
+
+    /// Carries out one operation, or those of a group. Background work on files pauses until `io` is dropped.
+    async fn run(
+        &self,
+        ids: &[OperationId],
+        prepared: &mut [Prepared],
+        begun: Instant,
+        cancel: &CancellationToken,
+        io: Way<'_>,
+    ) -> Result<(), OperationError> {
+        let state = self.services.cluster.state();
+        let jobs = ids
+            .iter()
+            .map(|id| Job::new(&self.services, &state, *id, begun, cancel));
+        let jobs = jobs
+            .collect::<Result<Option<Vec<_>>, _>>()?
+            .unwrap_or_default();
+        let Some(job) = jobs.first() else {
+            return Ok(());
+        };
+        if job.operation.group.is_some() {
+            return GroupFork::new(&self.services, &jobs, prepared).run().await;
+        }
+        job.log("it is committed");
+        failpoint::reached("operation.begun");
+        let prepared = &mut prepared[0];
+        match job.operation.kind {
+            OperationKind::Snapshot | OperationKind::Fork => Fork { job, prepared }.run(io).await,
+            OperationKind::Reset => Reset::new(job, prepared)?.run().await,
+            OperationKind::Suspend => Suspend { job, prepared }.run(io, &self.wake).await,
+            OperationKind::Move if job.operation.to == Some(self.services.cluster.here()) => {
+                // The source works now, so background work on files may continue here.
+                drop(io);
+                MoveTarget::run(job, &self.inboxes, &self.cancel).await
+            }
+            OperationKind::Move => MoveSource::new(job, prepared)?.run(io).await,
+        }
+    }
+
+    async fn report_failure(
+        &self,
+        operation: OperationId,
+        problem: &OperationError,
+        cancelled: bool,
+    ) {
+        let report = match self.own_failures(operation, problem, cancelled) {
+            Some(results) => ReportChildren { operation, results }.into(),
+            None => {
+                let reason = if cancelled {
+                    &OperationError::Cancelled
+                } else {
+                    problem
+                }
+                .reason();
+                FailOperation {
+                    operation,
+                    reason,
+                    cancelled,
+                }
+                .into()
+            }
+        };
+        self.services.cluster.report(report).await;
+    }
+
+    /// The results to report when this node cannot create its children, but children on other nodes are not affected.
+    /// `None` if the whole operation fails.
+    fn own_failures(
+        &self,
+        id: OperationId,
+        problem: &OperationError,
+        cancelled: bool,
+    ) -> Option<Vec<(u32, ChildResult)>> {
+        let (state, here) = (self.services.cluster.state(), self.services.cluster.here());
+        let operation = state.operations.get(&id)?;
+        let snapshot = state.snapshots.get(&operation.snapshot)?;
+        let is_elsewhere = |number| state.node_of_child(operation, number) != here;
+        let is_shared = snapshot.content.is_some() && (0..operation.count).any(is_elsewhere);
+        if operation.kind == OperationKind::Move
+            || operation.group.is_some()
+            || operation.node == here && (!is_shared || cancelled)
+        {
+            return None;
+        }
+        let numbers = open_children(&self.services, &state, operation).into_iter();
+        Some(
+            numbers
+                .map(|number| (number, failed(problem.reason())))
+                .collect(),
+        )
+    }
+}

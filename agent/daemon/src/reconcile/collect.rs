@@ -1,0 +1,89 @@
+//! Finds files of this node that nothing refers to any more. Pure; `super::execute` removes the files.
+#![deny(clippy::disallowed_types, clippy::disallowed_methods)]
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, State, VmId};
+use qemu::record::VmRecord;
+
+use crate::storage::{blobs::hex, files::Files};
+
+/// The files to which something refers: snapshots and images in the state, and the records of this node's VMs, which
+/// are given by VM id. Files of operations that are open or may come must be kept, too: see [`unreferenced`].
+pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmRecord>) -> Files {
+    let mut files = Files::default();
+    for snapshot in state
+        .snapshots
+        .values()
+        .filter(|snapshot| snapshot.nodes.contains(&node))
+    {
+        if let Some(content) = &snapshot.content {
+            files.add_content(content);
+        }
+    }
+    for vm in state.vms.of(node) {
+        let id = vm.id.to_string();
+        // Without a record on this node, only the first overlay and the disk in the state are known.
+        if !records.contains_key(&id) {
+            files.layers.insert(id);
+            files.add_layers(vm.disk.as_deref().unwrap_or_default());
+        }
+    }
+    for record in records.values() {
+        files.add_record(record);
+    }
+    for image in state.images.values() {
+        let blobs = [
+            &image.kernel,
+            &image.initrd,
+            &image.disk.as_ref().map(|disk| disk.blob.clone()),
+        ];
+        files
+            .images
+            .extend(blobs.into_iter().flatten().map(|blob| hex(&blob.sha256)));
+    }
+    files
+}
+
+/// The files in `there` that can be removed. Keeps files that are referenced, that belong to an open operation, or that
+/// date from a period that the state has lost: a newer state may refer to them, and may still be restored. Names of
+/// image files do not show their age, so the caller checks them.
+pub fn unreferenced(
+    there: &Files,
+    referenced: &Files,
+    in_flight: &BTreeSet<OperationId>,
+    forgotten: Option<&Forgotten>,
+) -> Files {
+    let free = |there: &BTreeSet<String>, referenced: &BTreeSet<String>| {
+        there
+            .difference(referenced)
+            .filter(|name| !belongs_to(name, in_flight) && !is_forgotten(name, forgotten))
+            .cloned()
+            .collect()
+    };
+    Files {
+        bases: free(&there.bases, &referenced.bases),
+        streams: free(&there.streams, &referenced.streams),
+        layers: free(&there.layers, &referenced.layers),
+        images: there
+            .images
+            .difference(&referenced.images)
+            .cloned()
+            .collect(),
+    }
+}
+
+/// True if a file's name derives from one of these operations. A name that is not an id is not one of our files, and is
+/// kept.
+fn belongs_to(name: &str, operations: &BTreeSet<OperationId>) -> bool {
+    match name.parse::<OperationId>() {
+        Ok(id) => operations.contains(&OperationId(id.0 & !(DERIVED_IDS - 1))),
+        Err(_) => true,
+    }
+}
+
+/// True if a file dates from a period that the state has lost.
+fn is_forgotten(name: &str, forgotten: Option<&Forgotten>) -> bool {
+    let id = name.parse::<VmId>();
+    forgotten.is_some_and(|forgotten| id.is_ok_and(|id| forgotten.holds(id.0)))
+}

@@ -1,0 +1,195 @@
+//! Tests the steps of a drain.
+
+use domain::{CaptureMode, Drain, ImageId, Kind, Problem, Source, Vm, VmSpec};
+
+use super::*;
+
+const NODE: NodeId = 1;
+
+/// Returns a state with a node that is being drained since time 10, with `vms` VMs.
+fn state(vms: u128) -> State {
+    let mut state = State::new();
+    let own = Member {
+        schedulable: false,
+        drain: Some(Drain {
+            how: DrainHow::Move,
+            since: 10,
+            stays: BTreeMap::new(),
+        }),
+        ..Member::new(NODE, "n1", "h:1", 0)
+    };
+    state.nodes.insert(NODE, Arc::new(own));
+    for id in 1..=vms {
+        let spec = VmSpec {
+            image: ImageId(1),
+            memory_bytes: 1 << 28,
+            ..VmSpec::default()
+        };
+        let name = format!("vm{id}");
+        let vm = Vm::new(VmId(id), name, "ann", NODE, spec, Source::Image, 0);
+        state.vms.insert(vm.id, Arc::new(vm));
+    }
+    state
+}
+
+fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, failed: bool) {
+    let id = OperationId(number << 16);
+    let how = match failed {
+        true => OperationState::Failed {
+            reason: format!("no room {number}"),
+            cancelled: false,
+        },
+        false => OperationState::Open,
+    };
+    let operation = Operation {
+        id,
+        owner: "ann".into(),
+        kind: OperationKind::Move,
+        state: how,
+        vm: Some(VmId(vm)),
+        snapshot: id.snapshot(),
+        mode: CaptureMode::Auto,
+        count: 1,
+        paused: false,
+        results: BTreeMap::new(),
+        node: NODE,
+        to: Some(2),
+        created_at,
+        expires_at: 99,
+        ended_at: failed.then_some(created_at),
+        cancel_requested: false,
+        group: None,
+    };
+    state.operations.insert(id, Arc::new(operation));
+}
+
+fn moves(vms: &[u128]) -> Vec<Step> {
+    vms.iter().map(|vm| Step::Move(VmId(*vm))).collect()
+}
+
+#[test]
+fn members_of_a_group_stay_at_once_and_hold_up_nobody() {
+    let mut state = state(4);
+    for id in [1, 2] {
+        state.vms.change(&VmId(id), |vm| {
+            vm.group = Some(domain::InGroup {
+                id: VmId(1),
+                name: "app".into(),
+                number: id as u32,
+            });
+        });
+    }
+    let steps = next(&state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    assert_eq!(steps[2..], moves(&[3, 4]));
+    let [Step::Stay(VmId(1), reason), Step::Stay(VmId(2), _)] = &steps[..2] else {
+        panic!("{steps:?}")
+    };
+    assert!(reason.contains("group \"app\""), "{reason}");
+}
+
+#[test]
+fn a_few_are_moved_at_once_and_those_that_failed_twice_stay() {
+    let steps = |state: &State| next(state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    let mut state = state(4);
+    assert_eq!(steps(&state), moves(&[1, 2]));
+    add_move(&mut state, 1, 1, 11, false);
+    assert_eq!(steps(&state), moves(&[2]));
+    add_move(&mut state, 2, 2, 12, false);
+    assert_eq!(steps(&state), []);
+    // Operations that failed before the drain began do not count.
+    for (number, at) in [(3, 5), (4, 6), (2, 12)] {
+        add_move(&mut state, number, 2, at, true);
+    }
+    assert_eq!(steps(&state), moves(&[2]), "again");
+    add_move(&mut state, 5, 2, 13, true);
+    let stays = Step::Stay(VmId(2), "no room 5".into());
+    assert_eq!(steps(&state), [&[stays][..], &moves(&[3])].concat());
+    let own = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
+    own.drain = None;
+    assert_eq!(steps(&state), [], "the drain was cancelled");
+}
+
+#[test]
+fn a_failed_move_is_repeated_only_after_its_vm_runs_again() {
+    let mut state = state(2);
+    add_move(&mut state, 1, 1, 11, true);
+    let steps = |held| {
+        next(
+            &state,
+            NODE,
+            |vm| vm.id == held,
+            &BTreeMap::new(),
+            Instant::now(),
+        )
+    };
+    assert_eq!(steps(VmId(1)), moves(&[2]));
+    assert_eq!(steps(VmId(0)), moves(&[1, 2]));
+}
+
+#[test]
+fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
+    let steps = |state: &State| next(state, NODE, |_| false, &BTreeMap::new(), Instant::now());
+    let mut state = state(4);
+    let own = |state: &mut State, how: Option<DrainHow>| {
+        let node = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
+        node.drain = how.map(|how| Drain {
+            how,
+            since: 10,
+            stays: BTreeMap::new(),
+        });
+    };
+    own(&mut state, Some(DrainHow::Rest { schedulable: true }));
+    let suspends =
+        |vms: &[u128]| -> Vec<Step> { vms.iter().map(|vm| Step::Suspend(VmId(*vm))).collect() };
+    assert_eq!(steps(&state), suspends(&[1, 2]));
+    let is_suspended = |vm: &mut Vm| {
+        vm.phase = domain::Phase::Suspended;
+        vm.rests_from = Some(vm.power);
+        vm.power = Power::Suspended;
+    };
+    state.vms.change(&VmId(1), is_suspended);
+    state
+        .vms
+        .change(&VmId(2), |vm| vm.phase = domain::Phase::Stopped);
+    assert_eq!(steps(&state), suspends(&[3, 4]));
+    state.vms.change(&VmId(4), |vm| {
+        vm.power = Power::Paused;
+        is_suspended(vm);
+    });
+    own(&mut state, None);
+    let resume = |vm, power| Step::Resume(VmId(vm), power);
+    let all = [resume(1, Power::Running), resume(4, Power::Paused)];
+    assert_eq!(steps(&state), all);
+}
+
+#[test]
+fn what_is_refused_is_waited_for_a_while() {
+    let now = Instant::now();
+    let state = state(1);
+    let steps = |reason: Rejection, waited: Duration| {
+        let refused = Refused { since: now, reason };
+        next(
+            &state,
+            NODE,
+            |_| false,
+            &[(VmId(1), refused)].into(),
+            now + waited,
+        )
+    };
+    let busy = Rejection::WrongState {
+        kind: Kind::Vm,
+        name: "vm1".into(),
+        problem: Problem::BeingCapturedByOther,
+    };
+    let full = Rejection::NoCapacity {
+        short: 1,
+        wanted: 1,
+        reasons: vec![Problem::NodeCordoned { node: "n2".into() }],
+    };
+    assert_eq!(steps(busy.clone(), PLACE_PATIENCE), moves(&[1]));
+    assert_eq!(steps(full.clone(), PLACE_PATIENCE / 2), moves(&[1]));
+    for (reason, patience) in [(busy, BUSY_PATIENCE), (full, PLACE_PATIENCE)] {
+        let stays = Step::Stay(VmId(1), reason.to_string());
+        assert_eq!(steps(reason, patience), [stays]);
+    }
+}

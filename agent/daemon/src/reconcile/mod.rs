@@ -1,0 +1,162 @@
+//! The reconciler: takes the latest state, observes this node, makes a plan, carries it out, and repeats. It is
+//! level-triggered: each round compares complete states, so missed changes do no harm.
+
+pub mod collect;
+pub mod draining;
+mod execute;
+mod observe;
+pub mod plan;
+pub mod removal;
+mod restart;
+pub mod schedules;
+pub mod sleep;
+mod trim;
+
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use domain::{ReportPorts, ReportSteps, State, version::SECOND};
+use os::ticks::next_tick;
+use tokio::time::sleep;
+
+use crate::{
+    cluster::clock,
+    metrics,
+    node::Node,
+    vms::{
+        guest::{Contact, identity},
+        status::VmPhase,
+    },
+};
+
+/// Minimum pause after a round that news have caused.
+const PACE: Duration = Duration::from_millis(10);
+/// Interval of rounds without news.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`], because
+/// the operations of that agent keep their files until they are completed.
+const FIRST_SWEEP: Duration = Duration::from_secs(2);
+/// Interval of the regular search. Deletions start a search at once.
+const SWEEP: Duration = Duration::from_secs(60);
+
+/// Pause between two attempts to start a search while another one runs.
+const TURN_PAUSE: Duration = Duration::from_millis(50);
+
+/// Removes unused files after notifications, and from time to time. Runs until the agent ends.
+pub async fn sweep_now_and_then(node: Arc<Node>) {
+    let mut pause = FIRST_SWEEP;
+    loop {
+        tokio::select! {
+            () = node.cancel.cancelled() => return,
+            () = node.storage.left_over.notified() => {}
+            () = sleep(pause) => pause = SWEEP.min(pause * 2),
+        }
+        // A running search may have listed the files too early, so wait for the next turn.
+        while !node.storage.begin_collection() {
+            tokio::select! {
+                () = node.cancel.cancelled() => return,
+                () = sleep(TURN_PAUSE) => {}
+            }
+        }
+        if let Err(error) = execute::sweep(&node).await {
+            tracing::debug!(error = %client::failure::chain(&error), "cannot remove unused files this time");
+        }
+        node.storage.end_collection();
+    }
+}
+
+/// Sends identities to running guests that have none yet: guests that were booted, and guests from an earlier agent.
+/// Forks get theirs as soon as they run.
+fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
+    for (id, seen) in &observed.vms {
+        let (VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot }) =
+            seen.phase
+        else {
+            continue;
+        };
+        let (Some(vm), Some(handle)) = (state.vms.get(id), node.vms.get(*id)) else {
+            continue;
+        };
+        let guest = handle.guest();
+        if !guest.is_known_as(&identity::incarnation(*id, boot)) {
+            node.vms.introduce(state, vm, boot);
+        }
+    }
+}
+
+/// Reports steps that failed while a guest applied its identity, unless the state has them. Later steps, such as hooks,
+/// end after the fork was answered.
+fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
+    for (id, seen) in &observed.vms {
+        let (VmPhase::Running { boot } | VmPhase::Paused { boot }) = seen.phase else {
+            continue;
+        };
+        let (Some(vm), Some(handle)) = (state.vms.get(id), node.vms.get(*id)) else {
+            continue;
+        };
+        let Contact::Speaking(session) = handle.guest().contact() else {
+            continue;
+        };
+        let is_about_this = boot == vm.boot && vm.reported_boot == boot && session.welcome.settled;
+        let failed = session.failed_steps();
+        if is_about_this && failed != vm.failed_steps {
+            // One report at a time: the resulting change of the state triggers the next round.
+            let vm = *id;
+            return execute::report(node, ReportSteps { vm, boot, failed }.into());
+        }
+    }
+}
+
+/// Reports the node's ports of published ports, so that a VM keeps its ports when it moves to another node.
+fn report_ports(node: &Arc<Node>, state: &State) {
+    if state.version < SECOND {
+        return;
+    }
+    // One report at a time: the resulting change of the state triggers the next round.
+    if let Some((vm, ports)) = node.ports.unreported(state) {
+        execute::report(node, ReportPorts { vm, ports }.into());
+    }
+}
+
+/// Reconciles until the agent ends.
+pub async fn run(node: Arc<Node>) {
+    let mut published = node.cluster.raft.published();
+    let mut had_news = true;
+    loop {
+        let begun = Instant::now();
+        let (state, observed) =
+            observe::observe(&node, || Arc::clone(&published.borrow_and_update().view));
+        let now = plan::Now {
+            cluster: node.cluster.now(),
+            host: clock::of_host(),
+        };
+        let actions = plan::plan(&state, node.cluster.here(), now, &observed);
+        metrics::planned(begun.elapsed());
+        for action in actions {
+            execute::execute(&node, &state, action);
+        }
+        introduce(&node, &state, &observed);
+        if observed.caught_up {
+            node.attacher.tend(&state);
+        }
+        report_steps(&node, &state, &observed);
+        if !node.cancel.is_cancelled() {
+            node.ports.compare(&state, &node.vms);
+            report_ports(&node, &state);
+        }
+        node.operations.discard_stale(&state).await;
+        // Collect further changes for one round. Otherwise, under many writes, each change would cause its own round.
+        if had_news {
+            sleep(PACE).await;
+        }
+        had_news = tokio::select! {
+            () = node.cancel.cancelled() => return,
+            changed = published.changed() => if changed.is_ok() { true } else { return },
+            () = node.wake.notified() => true,
+            () = next_tick(TICK) => false,
+        };
+    }
+}

@@ -1,0 +1,152 @@
+//! Suspends this node's VMs that have been idle for their `--sleep-after`, and sandboxes that pause when they time out.
+//! Idle times are kept in memory only: a restarted agent counts anew.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use domain::{Actor, CaptureMode, Millis, OperationId, Phase, Power, SuspendVm, Vm, VmId};
+use os::{process::cpu_time, ticks::next_tick};
+use tokio::time::Instant;
+use ulid::Ulid;
+
+use crate::node::Node;
+
+/// Interval between two checks.
+const PAUSE: Duration = Duration::from_secs(1);
+/// A VM is busy if its process uses more than this part of a processor between two checks.
+const BUSY: f64 = 0.1;
+/// Maximum number of VMs that begin to be suspended in one check.
+const AT_ONCE: usize = 4;
+/// Pause after a suspension that was refused or has failed.
+const RETRY_PAUSE: Duration = Duration::from_secs(30);
+/// Time limit for a proposal.
+const PATIENCE: Duration = Duration::from_secs(5);
+/// Time limit for a suspension, in milliseconds.
+const SUSPEND_PATIENCE: Millis = 120_000;
+
+/// What is known about a VM's process.
+#[derive(Debug, Clone, Copy)]
+struct Watched {
+    checked: Instant,
+    cpu: Duration,
+    idle_since: Instant,
+    not_before: Instant,
+}
+
+impl Watched {
+    fn new(now: Instant, cpu: Duration) -> Self {
+        Self {
+            checked: now,
+            cpu,
+            idle_since: now,
+            not_before: now,
+        }
+    }
+
+    /// Returns how long the VM has been idle.
+    fn check(&mut self, now: Instant, cpu: Duration, is_used: bool) -> Duration {
+        if is_used || cpu.saturating_sub(self.cpu) > (now - self.checked).mul_f64(BUSY) {
+            self.idle_since = now;
+        }
+        (self.checked, self.cpu) = (now, cpu);
+        now - self.idle_since
+    }
+}
+
+/// Suspends VMs when they are due.
+pub async fn run(node: Arc<Node>) {
+    node.cluster.catch_up().await;
+    let mut watched = BTreeMap::new();
+    loop {
+        next_tick(PAUSE).await;
+        watched = check(&node, &watched).await;
+    }
+}
+
+/// Checks all VMs once. They are known by their id and boot.
+async fn check(
+    node: &Node,
+    before: &BTreeMap<(VmId, u64), Watched>,
+) -> BTreeMap<(VmId, u64), Watched> {
+    let (state, used) = (node.cluster.state(), node.activity.forget_ended());
+    let (mut after, mut begun) = (BTreeMap::new(), 0);
+    let runs = |vm: &&Arc<Vm>| vm.power == Power::Running && vm.phase == Phase::Running;
+    for vm in state.vms.of(node.cluster.here()).filter(runs) {
+        let serving = &vm.serving;
+        let pauses_at = serving
+            .sandbox
+            .as_ref()
+            .filter(|one| one.pauses)
+            .map(|one| one.ends_at);
+        if pauses_at.is_none() && serving.sleep_after.is_none() {
+            continue;
+        }
+        // The process may have just ended.
+        let Ok(cpu) = cpu_time(node.vms.pid_of(vm.id)) else {
+            continue;
+        };
+        let (now, key) = (Instant::now(), (vm.id, vm.boot));
+        let mut watched = before.get(&key).copied().unwrap_or(Watched::new(now, cpu));
+        let is_used = used.binary_search(&vm.id).is_ok() || state.has_operation(vm.id);
+        let idle = units::millis(watched.check(now, cpu, is_used));
+        if begun < AT_ONCE && now >= watched.not_before && !state.has_operation(vm.id) {
+            let is_idle = serving.sleep_after.is_some_and(|time| idle >= time);
+            // While the turn is held, new calls wait. They then find the operation, and wake the VM after it.
+            let turn = is_idle
+                .then(|| node.activity.turn_if_unused(vm.id))
+                .flatten();
+            if turn.is_some() || pauses_at.is_some_and(|end| end <= node.cluster.now()) {
+                suspend(node, vm).await;
+                watched.not_before = now + RETRY_PAUSE;
+                begun += 1;
+            }
+        }
+        after.insert(key, watched);
+    }
+    after
+}
+
+async fn suspend(node: &Node, vm: &Vm) {
+    let command = SuspendVm {
+        operation: OperationId::from_ulid(Ulid::new().0),
+        vm: vm.id.to_string(),
+        mode: CaptureMode::Auto,
+        expires_at: node.cluster.now() + SUSPEND_PATIENCE,
+    }
+    .into();
+    let owner = Actor::user(&vm.ownership.owner);
+    match node
+        .cluster
+        .propose_for(&owner, None, command, Instant::now() + PATIENCE)
+        .await
+    {
+        Ok(Ok(_)) => tracing::debug!(vm = vm.name, "putting a VM to sleep"),
+        Ok(Err(refusal)) => {
+            tracing::warn!(vm = vm.name, %refusal, "a VM cannot sleep; trying again")
+        }
+        Err(error) => tracing::debug!(vm = vm.name, %error, "a VM cannot sleep yet"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_and_processor_use_start_the_idle_time_anew() {
+        let start = Instant::now();
+        let mut watched = Watched::new(start, Duration::ZERO);
+        let checks = [
+            (1, 20, false),
+            (2, 40, false),
+            (3, 500, false),
+            (4, 510, false),
+            (5, 510, true),
+        ];
+        let idle = checks.map(|(second, cpu, is_used)| {
+            watched
+                .check(start + PAUSE * second, Duration::from_millis(cpu), is_used)
+                .as_secs()
+        });
+        assert_eq!(idle, [1, 2, 0, 1, 0]);
+    }
+}

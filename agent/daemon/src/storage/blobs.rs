@@ -1,0 +1,264 @@
+//! Content-addressed files of images: import, checks, and removal of partial files.
+
+use std::{
+    fmt::Write as _,
+    fs::{self, File},
+    io::{self, Read as _, Seek as _, SeekFrom, Write as _},
+    path::{Path, PathBuf},
+};
+
+use domain::{Blob, Image};
+use qemu::layout::Layout;
+
+use super::hash::Sha256;
+
+/// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
+const BZIMAGE_MAGIC: (u64, &[u8]) = (0x202, b"HdrS");
+const ELF_MAGIC: &[u8] = b"\x7fELF";
+
+/// First bytes of an initial RAM file system: cpio (newc, crc), gzip, xz, zstd, lz4, bzip2, lzma, lzo.
+const INITRD_MAGICS: [&[u8]; 9] = [
+    b"070701",
+    b"070702",
+    b"\x1f\x8b",
+    b"\xfd7zXZ\0",
+    b"\x28\xb5\x2f\xfd",
+    b"\x02\x21\x4c\x18",
+    b"BZh",
+    b"\x5d\0\0",
+    b"\x89LZO",
+];
+
+/// Formats bytes as lowercase hexadecimal.
+pub fn hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        // Writing to a string does not fail.
+        let _ok = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+/// A file that is being imported. Dropping it removes the file unless [`Incoming::keep`] succeeded.
+#[derive(Debug)]
+pub struct Incoming {
+    path: PathBuf,
+    file: File,
+    /// Hash of the bytes that [`Incoming::write`] was given.
+    hash: Sha256,
+    /// Whether `hash` is the hash of the file.
+    is_hash_of_file: bool,
+    kept: bool,
+}
+
+/// An imported file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Taken {
+    /// SHA-256 of the content.
+    pub sha256: [u8; 32],
+    /// Size in bytes.
+    pub bytes: u64,
+}
+
+impl Incoming {
+    /// Creates the file `NAME.part` among the images. `name` must differ from other imports under way.
+    pub fn begin(layout: &Layout, name: &str) -> io::Result<Self> {
+        let path = layout.images().join(format!("{name}.part"));
+        let file = File::options()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .open(&path)?;
+        Ok(Self {
+            path,
+            file,
+            hash: Sha256::default(),
+            is_hash_of_file: true,
+            kept: false,
+        })
+    }
+
+    /// Appends `bytes`.
+    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        self.file.write_all(bytes)?;
+        self.hash.add(bytes);
+        Ok(())
+    }
+
+    /// Appends zeros, which need no space on the disk.
+    pub fn write_zeros(&mut self, count: u64) -> io::Result<()> {
+        let end = self.file.stream_position()?.checked_add(count);
+        let end = end.ok_or(io::ErrorKind::FileTooLarge)?;
+        self.file.set_len(end)?;
+        self.file.seek(SeekFrom::Start(end))?;
+        self.hash.add(b"zeros");
+        self.hash.add(&count.to_be_bytes());
+        self.is_hash_of_file = false;
+        Ok(())
+    }
+
+    /// States that another program writes the file, too.
+    pub fn is_written_by_others(&mut self) {
+        self.is_hash_of_file = false;
+    }
+
+    /// Returns a hash of what was received, which is the same when the same file is sent again.
+    pub fn received(&self) -> [u8; 32] {
+        self.hash.value()
+    }
+
+    /// The path of the partial file. Valid until [`Incoming::keep`].
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// True if the file begins like a kernel.
+    pub fn is_kernel(&mut self) -> io::Result<bool> {
+        let (place, magic) = BZIMAGE_MAGIC;
+        Ok(self.has(place, magic)? || self.has(0, ELF_MAGIC)?)
+    }
+
+    /// True if the file begins like an initial RAM file system.
+    pub fn is_initrd(&mut self) -> io::Result<bool> {
+        for magic in INITRD_MAGICS {
+            if self.has(0, magic)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// True if the file has the signature of an EROFS file system.
+    pub fn is_erofs(&mut self) -> io::Result<bool> {
+        self.has(1024, &0xe0f5_e1e2_u32.to_le_bytes())
+    }
+
+    fn has(&mut self, place: u64, magic: &[u8]) -> io::Result<bool> {
+        let mut found = vec![0; magic.len()];
+        self.file.seek(SeekFrom::Start(place))?;
+        match self.file.read_exact(&mut found) {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+            other => other.map(|()| found == magic),
+        }
+    }
+
+    /// Moves the file among the images, under its hash. The file is synced to disk when this returns.
+    pub fn keep(mut self, layout: &Layout) -> io::Result<Taken> {
+        self.file.sync_all()?;
+        let taken = Taken {
+            sha256: match self.is_hash_of_file {
+                true => self.hash.value(),
+                false => Sha256::of_file(&self.file)?,
+            },
+            bytes: self.file.metadata()?.len(),
+        };
+        layout.share_image(&self.path)?;
+        let target = layout.image(&hex(&taken.sha256));
+        fs::rename(&self.path, target)?;
+        self.kept = true;
+        File::open(layout.images())?.sync_all()?;
+        Ok(taken)
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        if !self.kept
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            tracing::warn!(%error, path = %self.path.display(), "cannot remove a partial file");
+        }
+    }
+}
+
+/// True if this node has the file with this hash.
+pub fn is_here(layout: &Layout, sha256: &[u8; 32]) -> bool {
+    layout.image(&hex(sha256)).exists()
+}
+
+/// Removes partial files that earlier agents left: of imports, and of downloads from other nodes. Keeps a partial file
+/// that is already in use, and the link that leads to it. Removes dangling links.
+pub fn remove_parts(layout: &Layout) -> io::Result<()> {
+    let folders = [
+        layout.images(),
+        layout.bases(),
+        layout.layers(),
+        layout.streams(),
+    ];
+    for folder in folders {
+        for entry in fs::read_dir(folder)? {
+            let path = entry?.path();
+            let is_part = path
+                .extension()
+                .is_some_and(|extension| extension == "part");
+            let whole = match is_part {
+                true => path.with_extension(""),
+                false => path.clone(),
+            };
+            let (is_link, leads_on) = (whole.is_symlink(), whole.exists());
+            let is_used = is_link && leads_on;
+            if (is_part || is_link) && !is_used {
+                fs::remove_file(path)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The files of an image: kernel, initial RAM file system and disk, where present.
+pub fn blobs_of(image: &Image) -> impl Iterator<Item = &Blob> {
+    let disk = image.disk.as_ref().map(|disk| &disk.blob);
+    image.kernel.iter().chain(&image.initrd).chain(disk)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layout() -> (tempfile::TempDir, Layout) {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(&dir.path().join("data"), None).unwrap();
+        (dir, layout)
+    }
+
+    #[test]
+    fn a_file_is_kept_under_its_hash_and_half_a_file_is_not() {
+        let (_dir, layout) = layout();
+        let mut incoming = Incoming::begin(&layout, "a").unwrap();
+        incoming.write(b"hel").unwrap();
+        incoming.write(b"lo").unwrap();
+        let taken = incoming.keep(&layout).unwrap();
+        assert_eq!(
+            hex(&taken.sha256),
+            "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824"
+        );
+        assert!(is_here(&layout, &taken.sha256));
+        drop(Incoming::begin(&layout, "b").unwrap());
+        assert_eq!(fs::read_dir(layout.images()).unwrap().count(), 1);
+
+        let mut sparse = Incoming::begin(&layout, "c").unwrap();
+        sparse.write(b"a").unwrap();
+        sparse.write_zeros(3).unwrap();
+        sparse.write(b"b").unwrap();
+        sparse.write_zeros(1).unwrap();
+        let taken = sparse.keep(&layout).unwrap();
+        let content = b"a\0\0\0b\0";
+        assert_eq!(
+            fs::read(layout.image(&hex(&taken.sha256))).unwrap(),
+            content
+        );
+        assert_eq!(taken.sha256, Sha256::of(content));
+    }
+
+    #[test]
+    fn kernels_and_initrds_are_known_by_their_beginning() {
+        let (_dir, layout) = layout();
+        let mut kernel = Incoming::begin(&layout, "k").unwrap();
+        kernel.write(&[0; 0x202]).unwrap();
+        kernel.write(b"HdrS").unwrap();
+        assert!(kernel.is_kernel().unwrap() && !kernel.is_initrd().unwrap());
+        let mut initrd = Incoming::begin(&layout, "i").unwrap();
+        initrd.write(b"070701").unwrap();
+        assert!(initrd.is_initrd().unwrap() && !initrd.is_kernel().unwrap());
+    }
+}

@@ -1,0 +1,76 @@
+//! Reasons why files cannot be fetched or used.
+
+use std::io;
+
+use domain::{ImageId, SnapshotId};
+use tokio::task::JoinError;
+
+use super::{lineages::NoUser, transfer::Unfetched};
+use crate::host::admission::NoRoom;
+
+/// The reason why a snapshot's files cannot be used now.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unusable {
+    /// The host was restarted, and the snapshot's files must be verified first.
+    #[error("the host was restarted and the files of snapshot {0} are not verified yet")]
+    UnverifiedSnapshot(SnapshotId),
+    /// The host was restarted, and the file must be verified first.
+    #[error("the host was restarted and the file {0} is not verified yet")]
+    UnverifiedFile(String),
+    /// A file is damaged.
+    #[error("{0}")]
+    Damaged(String),
+}
+
+/// The reason why files are not on this node.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    /// The snapshot was deleted.
+    #[error("the snapshot was deleted meanwhile")]
+    SnapshotGone,
+    /// The image was deleted.
+    #[error("the image {0:?} was deleted meanwhile")]
+    ImageGone(String),
+    /// The state has no such image.
+    #[error("the image {0} is not known")]
+    UnknownImage(ImageId),
+    /// The agent ends.
+    #[error("the agent ends")]
+    AgentEnds,
+    /// Nothing waits for the files any more.
+    #[error("the download is no longer needed")]
+    NotNeeded,
+    /// The files cannot be used.
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
+    /// A file could not be fetched.
+    #[error(transparent)]
+    Unfetched(#[from] Unfetched),
+    /// The lineage has no group on this host.
+    #[error(transparent)]
+    NoUser(#[from] NoUser),
+    /// The host has no room for the files.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
+    /// A file of an image is missing.
+    #[error("image {name:?}")]
+    Image {
+        /// Name of the image.
+        name: String,
+        /// The cause.
+        #[source]
+        source: Box<Self>,
+    },
+    /// A local file cannot be used.
+    #[error("cannot {what}")]
+    File {
+        /// The failed action.
+        what: &'static str,
+        /// The cause.
+        #[source]
+        source: io::Error,
+    },
+    /// A task has panicked.
+    #[error("a task failed")]
+    Task(#[from] JoinError),
+}

@@ -1,0 +1,100 @@
+//! Sets of files of a node.
+#![deny(clippy::disallowed_types, clippy::disallowed_methods)]
+
+use std::collections::BTreeSet;
+
+use domain::{Content, FileId, VmId};
+use qemu::record::VmRecord;
+
+/// A set of files of a node, by name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Files {
+    /// Bases and memory layers.
+    pub bases: BTreeSet<String>,
+    /// Snapshot streams.
+    pub streams: BTreeSet<String>,
+    /// Disk layers.
+    pub layers: BTreeSet<String>,
+    /// Files of images.
+    pub images: BTreeSet<String>,
+}
+
+impl Files {
+    /// Adds the files of a snapshot.
+    pub fn add_content(&mut self, content: &Content) {
+        self.bases
+            .extend(content.memory().map(|used| name(used.file)));
+        self.streams.insert(name(content.stream));
+        self.add_layers(&content.layers);
+    }
+
+    /// Adds disk layers.
+    pub fn add_layers(&mut self, layers: &[FileId]) {
+        self.layers.extend(layers.iter().map(|layer| name(*layer)));
+    }
+
+    /// Adds all files of `others`.
+    pub fn add(&mut self, others: &Self) {
+        self.bases.extend(others.bases.iter().cloned());
+        self.streams.extend(others.streams.iter().cloned());
+        self.layers.extend(others.layers.iter().cloned());
+        self.images.extend(others.images.iter().cloned());
+    }
+
+    /// Adds a file by its path relative to the data directory.
+    pub fn add_file(&mut self, path: &str) {
+        if let Some((files, name)) = self.of(path) {
+            files.insert(name.to_owned());
+        }
+    }
+
+    /// True if the set contains the file with this path relative to the data directory.
+    pub fn holds(&self, path: &str) -> bool {
+        let mut all = self.clone();
+        all.of(path)
+            .is_some_and(|(files, name)| files.contains(name))
+    }
+
+    fn of<'a>(&mut self, path: &'a str) -> Option<(&mut BTreeSet<String>, &'a str)> {
+        let (folder, name) = path.split_once('/')?;
+        Some(match folder {
+            "bases" => (&mut self.bases, name),
+            "streams" => (&mut self.streams, name),
+            "layers" => (&mut self.layers, name.strip_suffix(".qcow2")?),
+            "images" => (&mut self.images, name),
+            _ => return None,
+        })
+    }
+
+    /// True if no file is in both sets.
+    pub fn is_disjoint(&self, others: &Self) -> bool {
+        self.bases.is_disjoint(&others.bases)
+            && self.streams.is_disjoint(&others.streams)
+            && self.layers.is_disjoint(&others.layers)
+            && self.images.is_disjoint(&others.images)
+    }
+
+    /// Adds the files to which a VM's record refers.
+    pub fn add_record(&mut self, record: &VmRecord) {
+        for map in record.memory_maps() {
+            self.bases
+                .extend(map.files().iter().map(|file| file.0.clone()));
+        }
+        self.layers
+            .extend(record.layer_files().map(|layer| layer.0));
+        self.images.extend(record.image_disk.clone());
+    }
+
+    /// Removes all files of `others` from the set.
+    pub fn without(mut self, others: &Self) -> Self {
+        self.bases.retain(|name| !others.bases.contains(name));
+        self.streams.retain(|name| !others.streams.contains(name));
+        self.layers.retain(|name| !others.layers.contains(name));
+        self.images.retain(|name| !others.images.contains(name));
+        self
+    }
+}
+
+fn name(id: u128) -> String {
+    VmId(id).to_string()
+}

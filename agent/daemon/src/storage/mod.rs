@@ -1,0 +1,131 @@
+//! This node's files of images and snapshots, and their transfer between nodes.
+
+pub mod blobs;
+pub mod errors;
+pub mod files;
+mod hash;
+pub mod images;
+pub mod lineages;
+pub mod names;
+mod pieces;
+pub mod snapshots;
+mod sums;
+pub mod transfer;
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
+    },
+};
+
+use domain::{ImageId, State};
+use parking_lot::Mutex;
+use qemu::layout::Layout;
+use tokio::sync::Notify;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use self::{lineages::FileUsers, snapshots::Store, sums::KnownSums, transfer::Transfers};
+use crate::{cluster::Cluster, host::Host};
+
+/// The files of images and snapshots on this node.
+#[derive(Debug)]
+pub struct Storage {
+    cluster: Arc<Cluster>,
+    host: Arc<Host>,
+    layout: Layout,
+    /// The VMs that use the files.
+    users: Arc<dyn FileUsers>,
+    /// The condition of the snapshots' files.
+    pub store: Store,
+    /// File transfers from and to other nodes.
+    pub transfers: Transfers,
+    known_sums: KnownSums,
+    /// Images that are being fetched.
+    fetching: Mutex<BTreeSet<ImageId>>,
+    /// Number of image imports under way. Their files are complete before anything refers to them, so file collection
+    /// must spare them.
+    importing: AtomicUsize,
+    /// True while unused files are being collected.
+    collecting: AtomicBool,
+    /// Notified when there may be files that nothing refers to.
+    pub left_over: Notify,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+/// An import under way, from [`Storage::begin_import`].
+#[derive(Debug)]
+pub struct Importing<'a>(&'a AtomicUsize);
+
+impl Drop for Importing<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl Storage {
+    /// Creates the storage. `users` are the VMs that use its files.
+    pub fn new(
+        cluster: Arc<Cluster>,
+        host: Arc<Host>,
+        users: Arc<dyn FileUsers>,
+        (store, transfers): (Store, Transfers),
+        wake: Arc<Notify>,
+        (cancel, tasks): (CancellationToken, TaskTracker),
+    ) -> Self {
+        Self {
+            cluster,
+            layout: host.engine.layout.clone(),
+            host,
+            users,
+            store,
+            transfers,
+            known_sums: KnownSums::default(),
+            fetching: Mutex::default(),
+            importing: AtomicUsize::new(0),
+            collecting: AtomicBool::new(false),
+            left_over: Notify::new(),
+            wake,
+            cancel,
+            tasks,
+        }
+    }
+
+    /// Starts a collection of unused files. `false` while another one runs.
+    pub fn begin_collection(&self) -> bool {
+        !self.collecting.swap(true, Ordering::AcqRel)
+    }
+
+    /// Ends the collection, and wakes the reconciler.
+    pub fn end_collection(&self) {
+        self.collecting.store(false, Ordering::Release);
+        self.wake.notify_one();
+    }
+
+    /// Protects image files from collection until the result is dropped.
+    pub fn begin_import(&self) -> Importing<'_> {
+        self.importing.fetch_add(1, Ordering::AcqRel);
+        Importing(&self.importing)
+    }
+
+    /// True while an image is being imported.
+    pub fn is_importing(&self) -> bool {
+        self.importing.load(Ordering::Acquire) > 0
+    }
+
+    /// True if all files of an image are on this node.
+    pub fn has_image(&self, state: &State, image: ImageId) -> bool {
+        state.images.get(&image).is_some_and(|image| {
+            blobs::blobs_of(image).all(|blob| blobs::is_here(&self.layout, &blob.sha256))
+        })
+    }
+
+    /// The images that are being fetched now.
+    pub fn fetching(&self) -> BTreeSet<ImageId> {
+        self.fetching.lock().clone()
+    }
+}

@@ -1,0 +1,132 @@
+//! Background work on whole files: syncs them to disk, and computes their checksums. The work is done in small pieces,
+//! and gives way to operations and to guests between them.
+
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    path::Path,
+    sync::Arc,
+    time::Duration,
+};
+
+use os::write_back::WriteBack;
+use qemu::{
+    bases::Saving,
+    checksum::{Checksum, PageSums, Sparse},
+    names::BaseName,
+};
+use rustix::time::{ClockId, clock_gettime};
+use tokio::time::sleep;
+
+use super::Storage;
+use crate::blocking::blocking;
+
+/// While forks are new and other threads wait for a processor, the work rests this many times as long as it has
+/// computed. The agent has priority over guests, so it would otherwise take a whole processor from them.
+const REST: u32 = 4;
+
+impl Storage {
+    /// Syncs a file to disk.
+    pub(super) async fn sync_file(&self, path: &Path) -> io::Result<()> {
+        let path = path.to_owned();
+        let step = |file: &mut WriteBack| Ok(file.step()?.then_some(()));
+        self.in_pieces(move || WriteBack::begin(&path), step).await
+    }
+
+    /// Syncs a base or a memory layer to disk. Copies it there if it is in shared memory.
+    pub(super) async fn sync_memory(&self, name: &BaseName) -> io::Result<()> {
+        let (bases, name) = (self.host.engine.bases.clone(), name.clone());
+        if !bases.is_in_memory(&name) {
+            return self.sync_file(&self.layout.base(&name)).await;
+        }
+        let step = |base: &mut Saving| Ok(base.step()?.then_some(()));
+        self.in_pieces(move || Saving::begin(&bases, &name), step)
+            .await
+    }
+
+    /// Returns the checksum of a disk layer or a flat base.
+    pub(super) async fn sum_file(&self, path: &Path) -> io::Result<Checksum> {
+        let path = path.to_owned();
+        self.in_pieces(move || Sparse::begin(File::open(path)?), Sparse::step)
+            .await
+    }
+
+    /// Returns the checksum of some pages of a base or a memory layer.
+    pub(super) async fn sum_pages(
+        &self,
+        name: &BaseName,
+        pages: Vec<Range<u32>>,
+    ) -> io::Result<Checksum> {
+        let sums = match self.known_sums.take(name) {
+            Some(sums) => sums,
+            None => Arc::new(self.read_sums(name).await?),
+        };
+        self.known_sums.put(name, Arc::clone(&sums));
+        blocking(move || Ok(sums.sum(&pages))).await
+    }
+
+    async fn read_sums(&self, name: &BaseName) -> io::Result<PageSums> {
+        let path = self.layout.base(name);
+        let begin = move || {
+            let file = File::open(path)?;
+            Ok((
+                PageSums::pieces(&file)?.into_iter(),
+                file,
+                PageSums::default(),
+            ))
+        };
+        self.in_pieces(begin, |(pieces, file, sums)| {
+            let next: Vec<_> = pieces.take(4).collect();
+            sums.add(file, &next)?;
+            Ok(next.is_empty().then(|| std::mem::take(sums)))
+        })
+        .await
+    }
+
+    /// Calls `step` on a blocking thread until it has a result.
+    async fn in_pieces<W: Send + 'static, T: Send + 'static>(
+        &self,
+        begin: impl FnOnce() -> io::Result<W> + Send + 'static,
+        step: fn(&mut W) -> io::Result<Option<T>>,
+    ) -> io::Result<T> {
+        let mut work = blocking(begin).await?;
+        loop {
+            self.store.way_is_free().await;
+            let has_new_forks = self.store.has_new_forks();
+            let (result, rest);
+            (work, result, rest) = blocking(move || {
+                let begun = thread_time();
+                let result = step(&mut work)?;
+                let rest = (has_new_forks && is_host_busy()?)
+                    .then(|| thread_time().saturating_sub(begun) * REST);
+                Ok((work, result, rest))
+            })
+            .await?;
+            match (result, rest) {
+                (Some(result), _) => return Ok(result),
+                (None, Some(rest)) => sleep(rest).await,
+                (None, None) => {}
+            }
+        }
+    }
+}
+
+/// The processor time that this thread has used.
+fn thread_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime)
+        .try_into()
+        .unwrap_or_default()
+}
+
+/// Whether more threads can run than the host has processors.
+fn is_host_busy() -> io::Result<bool> {
+    // For example `0.20 0.18 0.12 3/80 11206`, where 3 threads can run.
+    let load = fs::read_to_string("/proc/loadavg")?;
+    let runnable = load
+        .split([' ', '/'])
+        .nth(3)
+        .and_then(|count| count.parse::<u32>().ok());
+    let processors = rustix::thread::sched_getaffinity(None)?.count();
+    Ok(runnable.is_some_and(|runnable| runnable > processors))
+}

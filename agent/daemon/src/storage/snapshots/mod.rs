@@ -1,0 +1,287 @@
+//! Tracks the condition of this node's snapshot files: usable, damaged, or unverified. After a reboot of the host,
+//! files must be verified with their checksums before use. The reconciler plans with this; [`work`] does the work.
+//!
+//! Files are named by their paths relative to the data directory. The list of unverified files is stored there, with
+//! the id of the host's boot. If that file is lost, all files count as unverified.
+
+pub mod work;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    path::PathBuf,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Duration,
+};
+
+use domain::{Content, SnapshotId};
+use parking_lot::Mutex;
+use qemu::{
+    checksum::StreamUnfit,
+    layout::{self, Layout, write_whole},
+};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
+
+use super::{errors::Unusable, transfer::FileName};
+
+/// Name of the stored list in the data directory.
+const KEPT: &str = "unverified.json";
+
+/// Content of the stored list.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Kept {
+    host_boot: String,
+    unverified: BTreeSet<String>,
+}
+
+/// Condition of all files of a snapshot together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Look {
+    /// All files are usable.
+    Good,
+    /// Some files must be verified with their checksums first.
+    Unverified,
+    /// A file is damaged. Holds a description.
+    Damaged(String),
+}
+
+/// Maximum time for which operations delay each piece of work on files. Otherwise a node that is always busy would never
+/// write its snapshots to disk.
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// How long forks count as new.
+const NEW_FORKS: Duration = Duration::from_secs(5);
+
+/// The condition of this node's snapshot files.
+#[derive(Debug)]
+pub struct Store {
+    path: PathBuf,
+    kept: Mutex<Kept>,
+    damaged: Mutex<BTreeMap<String, String>>,
+    /// True while a snapshot is being synced to disk or verified. Only one is processed at a time.
+    busy: AtomicBool,
+    /// Number of running operations. Work on files pauses while there are any.
+    operations: watch::Sender<usize>,
+    /// When forks were last started.
+    forked_at: Mutex<Option<Instant>>,
+}
+
+/// A running operation, see [`Store::give_way`].
+#[derive(Debug)]
+pub struct Way<'a>(&'a Store);
+
+impl Drop for Way<'_> {
+    fn drop(&mut self) {
+        self.0.operations.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Store {
+    /// Reads the list of unverified files. If the host was rebooted since the last start of the agent, all existing
+    /// files become unverified.
+    pub fn open(layout: &Layout, host_boot: &str) -> io::Result<Self> {
+        let path = layout.root().join(KEPT);
+        let found = match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice::<Kept>(&bytes).unwrap_or_default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Kept::default(),
+            Err(error) => return Err(error),
+        };
+        let kept = if found.host_boot == host_boot {
+            found
+        } else {
+            let unverified = all_files(layout)?;
+            tracing::info!(
+                files = unverified.len(),
+                "the host was restarted: existing files are verified before they are used"
+            );
+            Kept {
+                host_boot: host_boot.to_owned(),
+                unverified,
+            }
+        };
+        let store = Self {
+            path,
+            kept: Mutex::new(kept),
+            damaged: Mutex::default(),
+            busy: AtomicBool::new(false),
+            operations: watch::Sender::new(0),
+            forked_at: Mutex::default(),
+        };
+        store.save(&store.kept.lock())?;
+        Ok(store)
+    }
+
+    fn save(&self, kept: &Kept) -> io::Result<()> {
+        write_whole(&self.path, &serde_json::to_vec_pretty(kept)?)
+    }
+
+    /// Returns the condition of a snapshot's files. Does not check whether the files exist.
+    pub fn look(&self, content: &Content) -> Look {
+        let (damaged, kept) = (self.damaged.lock(), self.kept.lock());
+        // The reconciler asks for every snapshot in every round, and a snapshot can have hundreds of files.
+        if damaged.is_empty() && kept.unverified.is_empty() {
+            return Look::Good;
+        }
+        let files: Vec<_> = files_of(content).map(FileName::relative).collect();
+        if let Some(reason) = files.iter().find_map(|file| damaged.get(file)) {
+            return Look::Damaged(reason.clone());
+        }
+        if files.iter().any(|file| kept.unverified.contains(file)) {
+            Look::Unverified
+        } else {
+            Look::Good
+        }
+    }
+
+    /// Returns an error if a snapshot's files are damaged or not verified yet.
+    pub fn check_usable(&self, snapshot: SnapshotId, content: &Content) -> Result<(), Unusable> {
+        match self.look(content) {
+            Look::Good => Ok(()),
+            Look::Unverified => Err(Unusable::UnverifiedSnapshot(snapshot)),
+            Look::Damaged(reason) => Err(Unusable::Damaged(reason)),
+        }
+    }
+
+    /// Returns an error if a file is damaged or not verified yet.
+    pub fn check_file(&self, file: &str) -> Result<(), Unusable> {
+        if let Some(reason) = self.damaged.lock().get(file) {
+            return Err(Unusable::Damaged(reason.clone()));
+        }
+        match self.is_unverified(file) {
+            true => Err(Unusable::UnverifiedFile(file.to_owned())),
+            false => Ok(()),
+        }
+    }
+
+    /// Deletes what is known of a removed file, because a new file may take its name.
+    pub fn forget(&self, file: &str) -> io::Result<()> {
+        self.damaged.lock().remove(file);
+        self.note_verified(file)
+    }
+
+    fn is_unverified(&self, file: &str) -> bool {
+        self.kept.lock().unverified.contains(file)
+    }
+
+    /// Records that a file is intact.
+    fn note_verified(&self, file: &str) -> io::Result<()> {
+        let mut kept = self.kept.lock();
+        match kept.unverified.remove(file) {
+            true => self.save(&kept),
+            false => Ok(()),
+        }
+    }
+
+    /// Records that a file is damaged. Snapshots with this file are no longer used.
+    fn note_damaged(&self, file: String, reason: String) {
+        tracing::error!(file, reason, "a snapshot's file is damaged");
+        self.damaged.lock().insert(file, reason);
+    }
+
+    /// Records a stream as damaged, if that was the reason why it could not be loaded.
+    pub fn note_unfit(&self, unfit: &StreamUnfit) {
+        if let StreamUnfit::Damaged { name, .. } = unfit {
+            self.note_damaged(layout::stream(name), unfit.to_string());
+        }
+    }
+
+    /// True while a snapshot is being synced to disk or verified.
+    pub fn is_busy(&self) -> bool {
+        self.busy.load(Ordering::Acquire)
+    }
+
+    /// Pauses work on files, after the current piece, until the result is dropped.
+    pub fn give_way(&self) -> Way<'_> {
+        self.operations.send_modify(|count| *count += 1);
+        Way(self)
+    }
+
+    /// Records that forks have started now.
+    pub fn note_forks(&self) {
+        *self.forked_at.lock() = Some(Instant::now());
+    }
+
+    /// True while clients probably wait for the first answers of forks.
+    pub fn has_new_forks(&self) -> bool {
+        let forked_at = *self.forked_at.lock();
+        forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
+    }
+
+    /// Waits until no operation is running, or until [`LONGEST_PAUSE`] is over.
+    pub async fn way_is_free(&self) {
+        // The channel cannot close: `self` owns the sender.
+        let mut operations = self.operations.subscribe();
+        let _free = timeout(LONGEST_PAUSE, operations.wait_for(|count| *count == 0)).await;
+    }
+}
+
+/// The files of a snapshot.
+pub fn files_of(content: &Content) -> impl Iterator<Item = FileName> {
+    let memory = content.memory().map(|used| FileName::Base(used.file));
+    memory
+        .chain([FileName::Stream(content.stream)])
+        .chain(content.layers.iter().copied().map(FileName::Layer))
+}
+
+fn all_files(layout: &Layout) -> io::Result<BTreeSet<String>> {
+    let mut files = BTreeSet::new();
+    for folder in ["bases", "streams", "layers"] {
+        for entry in fs::read_dir(layout.root().join(folder))? {
+            if let Some(name) = entry?.file_name().to_str() {
+                files.insert(format!("{folder}/{name}"));
+            }
+        }
+    }
+    Ok(files)
+}
+
+#[cfg(test)]
+mod tests {
+    use qemu::names::StreamName;
+
+    use super::*;
+
+    #[test]
+    fn what_was_there_before_a_restart_of_the_host_is_in_doubt_until_it_is_verified() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(dir.path(), None).unwrap();
+        let file = layout::stream(&StreamName("s".into()));
+        let later = layout::stream(&StreamName("later".into()));
+        fs::write(layout.root().join(&file), "x").unwrap();
+        let doubts = |boot: &str, file: &str| {
+            let store = Store::open(&layout, boot).unwrap();
+            store.is_unverified(file)
+        };
+        // Files that existed before the first list may be older than this boot.
+        assert!(doubts("one", &file));
+        fs::write(layout.root().join(&later), "x").unwrap();
+        assert!(doubts("one", &file) && !doubts("one", &later));
+        Store::open(&layout, "one")
+            .unwrap()
+            .note_verified(&file)
+            .unwrap();
+        assert!(!doubts("one", &file));
+        assert!(doubts("two", &file) && doubts("two", &later));
+        fs::write(layout.root().join(KEPT), "not json").unwrap();
+        assert!(doubts("two", &later));
+    }
+
+    #[tokio::test]
+    async fn work_gives_way_to_every_operation() {
+        let dir = tempfile::tempdir().unwrap();
+        let layout = Layout::create(dir.path(), None).unwrap();
+        let store = Store::open(&layout, "one").unwrap();
+        let (one, other) = (store.give_way(), store.give_way());
+        let mut waits = Box::pin(store.way_is_free());
+        assert!(futures::poll!(&mut waits).is_pending());
+        drop(one);
+        assert!(futures::poll!(&mut waits).is_pending());
+        drop(other);
+        waits.await;
+    }
+}

@@ -1,0 +1,282 @@
+//! Syncs snapshots to disk, so that they survive a reboot of the host, and verifies them after one. Works on one
+//! snapshot at a time, [in small pieces](crate::storage::pieces).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use client::failure::chain;
+use domain::{Checksums, Content, FileId, NodeId, Safety, SecureSnapshot, SnapshotId, State};
+use os::{failpoint, write_back::sync_folder};
+use qemu::{
+    checksum::{self, Checksum},
+    layout,
+    names::BaseName,
+};
+use tokio::time::sleep;
+
+use crate::{
+    blocking::blocking,
+    storage::{
+        Storage,
+        names::{base_name, layer_name, stream_name},
+    },
+};
+
+/// Pause after a failure, before the work is planned again.
+const RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+/// Kind of work on a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Work {
+    /// Sync the files to disk, and record their checksums.
+    Secure,
+    /// Compare the files with their checksums.
+    Verify,
+}
+
+/// An error with a snapshot's file.
+#[derive(Debug, thiserror::Error)]
+#[error("{}", .path.display())]
+struct WorkError {
+    path: PathBuf,
+    #[source]
+    source: io::Error,
+}
+
+fn at(path: &Path) -> impl FnOnce(io::Error) -> WorkError {
+    let path = path.to_owned();
+    move |source| WorkError { path, source }
+}
+
+/// Starts work on a snapshot, unless work on another one is running.
+pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: SnapshotId) {
+    let content = state.snapshots.get(&snapshot);
+    let Some(content) = content.and_then(|found| found.content.clone()) else {
+        return;
+    };
+    if storage.store.busy.swap(true, Ordering::AcqRel) {
+        return;
+    }
+    let (context, state) = (Arc::clone(storage), Arc::clone(state));
+    storage.tasks.spawn(async move {
+        let done = async {
+            let done = match work {
+                Work::Secure => secure(&context, &state, snapshot, &content).await,
+                Work::Verify => verify(&context, &content).await,
+            };
+            let Err(error) = done else { return };
+            if context.cluster.state().snapshots.contains_key(&snapshot) {
+                tracing::warn!(%snapshot, ?work, error = %chain(&error), "cannot sync or verify a snapshot's files; trying again");
+                sleep(RETRY_PAUSE).await;
+            } else {
+                tracing::debug!(%snapshot, "a snapshot was deleted while its files were being synced or verified");
+            }
+        };
+        tokio::select! {
+            () = context.cancel.cancelled() => {}
+            () = done => {}
+        }
+        context.store.busy.store(false, Ordering::Release);
+        context.wake.notify_one();
+    });
+}
+
+async fn secure(
+    storage: &Arc<Storage>,
+    state: &State,
+    snapshot: SnapshotId,
+    content: &Content,
+) -> Result<(), WorkError> {
+    let layout = &storage.layout;
+    let known = Known::of(state, storage.cluster.here());
+    let (mut base, mut memory) = (0, Vec::new());
+    if content.is_flat() {
+        base = match known.bases.get(&content.base) {
+            Some(known) => *known,
+            None => keep(storage, &layout.base(&base_name(content.base))).await?,
+        };
+    }
+    for (used, (name, pages)) in content
+        .files
+        .memory
+        .iter()
+        .zip(used_pages(storage, content).await?)
+    {
+        let path = layout.base(&name);
+        if !known.memory.contains(&used.file) {
+            storage.sync_memory(&name).await.map_err(at(&path))?;
+        }
+        memory.push(storage.sum_pages(&name, pages).await.map_err(at(&path))?);
+    }
+    failpoint::reached("secure.base-kept");
+    let mut layers = Vec::new();
+    for layer in &content.layers {
+        layers.push(match known.layers.get(layer) {
+            Some(known) => *known,
+            None => keep(storage, &layout.layer(&layer_name(*layer))).await?,
+        });
+        failpoint::reached("secure.layer-kept");
+    }
+    let stream = layout.stream(&stream_name(content.stream));
+    storage.sync_file(&stream).await.map_err(at(&stream))?;
+    failpoint::reached("secure.stream-kept");
+    for folder in [layout.bases(), layout.layers(), layout.streams()] {
+        let path = folder.clone();
+        blocking(move || sync_folder(&path))
+            .await
+            .map_err(at(&folder))?;
+    }
+    failpoint::reached("secure.folders-synced");
+    let checksums = Checksums {
+        base,
+        memory,
+        layers,
+    };
+    storage
+        .cluster
+        .report(
+            SecureSnapshot {
+                snapshot,
+                node: storage.cluster.here(),
+                checksums,
+            }
+            .into(),
+        )
+        .await;
+    failpoint::reached("secure.told");
+    tracing::debug!(%snapshot, "a snapshot is on disk");
+    Ok(())
+}
+
+/// Checksums of files that are already on this node's disk as parts of other snapshots.
+#[derive(Debug, Default)]
+struct Known {
+    /// Flat bases.
+    bases: BTreeMap<FileId, Checksum>,
+    /// All files of memory. Their checksums differ between snapshots.
+    memory: BTreeSet<FileId>,
+    layers: BTreeMap<FileId, Checksum>,
+}
+
+impl Known {
+    fn of(state: &State, node: NodeId) -> Self {
+        let mut known = Self::default();
+        let ours = state
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.nodes.contains(&node));
+        for content in ours.filter_map(|snapshot| snapshot.content.as_ref()) {
+            if let Safety::Disk(sums) = &content.safety {
+                known
+                    .bases
+                    .extend(content.is_flat().then_some((content.base, sums.base)));
+                known.memory.extend(content.memory().map(|used| used.file));
+                let layers = content.layers.iter().copied();
+                known.layers.extend(layers.zip(sums.layers.iter().copied()));
+            }
+        }
+        known
+    }
+}
+
+/// Syncs a file to disk, and returns its checksum.
+async fn keep(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
+    storage.sync_file(path).await.map_err(at(path))?;
+    storage.sum_file(path).await.map_err(at(path))
+}
+
+/// Returns the files of a snapshot's memory with the pages that it uses. Empty for a flat snapshot.
+async fn used_pages(
+    storage: &Storage,
+    content: &Content,
+) -> Result<Vec<(BaseName, Vec<Range<u32>>)>, WorkError> {
+    if content.is_flat() {
+        return Ok(Vec::new());
+    }
+    let (bases, stream) = (
+        storage.host.engine.bases.clone(),
+        stream_name(content.stream),
+    );
+    let path = storage.layout.stream(&stream);
+    let read = move || {
+        bases
+            .map_of(&stream)?
+            .ok_or_else(|| io::Error::other("it has no memory map"))
+    };
+    let map = blocking(read).await.map_err(at(&path))?;
+    Ok(map.files().iter().cloned().zip(map.used_pages()).collect())
+}
+
+/// Verifies the unverified files of a snapshot. Damaged files are recorded; the next plan then reports the snapshots
+/// that contain them.
+async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkError> {
+    let Safety::Disk(sums) = &content.safety else {
+        return Ok(());
+    };
+    let flat = content
+        .is_flat()
+        .then(|| (layout::base(&base_name(content.base)), sums.base));
+    let layers = content
+        .layers
+        .iter()
+        .map(|layer| layout::layer(&layer_name(*layer)));
+    let root = storage.layout.root();
+    let stream = layout::stream(&stream_name(content.stream));
+    for (file, written) in flat
+        .into_iter()
+        .chain(layers.zip(sums.layers.iter().copied()))
+    {
+        if storage.store.is_unverified(&file) {
+            let path = root.join(&file);
+            let found = storage.sum_file(&path).await.map_err(at(&path))?;
+            compare(storage, file, written, found)?;
+        }
+    }
+    let path = root.join(&stream);
+    let read = path.clone();
+    let found = blocking(move || checksum::of_file(&read))
+        .await
+        .map_err(at(&path))?;
+    // Each snapshot uses other pages of the same files. So they are compared for each, and its stream counts as
+    // unverified until then.
+    if found == content.stream_checksum {
+        for ((name, pages), written) in used_pages(storage, content)
+            .await?
+            .into_iter()
+            .zip(&sums.memory)
+        {
+            let file = layout::base(&name);
+            let found = storage
+                .sum_pages(&name, pages)
+                .await
+                .map_err(at(&root.join(&file)))?;
+            compare(storage, file, *written, found)?;
+        }
+    }
+    compare(storage, stream, content.stream_checksum, found)
+}
+
+fn compare(
+    storage: &Storage,
+    file: String,
+    written: Checksum,
+    found: Checksum,
+) -> Result<(), WorkError> {
+    failpoint::reached("verify.summed");
+    if found == written {
+        let kept = storage.store.note_verified(&file);
+        failpoint::reached("verify.noted");
+        return kept.map_err(at(&storage.store.path));
+    }
+    let reason = format!(
+        "the snapshot's file {file} is damaged: its checksum is {found:08x} and was {written:08x} when it was written"
+    );
+    storage.store.note_damaged(file, reason);
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Handles interruptions while files are in use before they are complete: the agent restarts, the snapshot is deleted,
+//! or the received data is wrong.
+
+use std::sync::Arc;
+
+use domain::{Blob, Image, SnapshotId};
+
+use super::file::{self, Expected, FileName};
+use crate::storage::{Storage, blobs::remove_parts, errors::StorageError, files::Files};
+
+impl Storage {
+    /// Waits until a snapshot is deleted from the state.
+    pub(super) async fn until_gone(&self, id: SnapshotId) {
+        let mut published = self.cluster.raft.published();
+        let is_gone = |published: &domain::Published| !published.view.snapshots.contains_key(&id);
+        // The channel cannot close while the node exists.
+        let _gone = published.wait_for(is_gone).await;
+    }
+
+    /// Waits until an image is deleted from the state, then gives up the download of its disk.
+    pub async fn until_no_image(self: &Arc<Self>, image: &Image, disk: &Blob) {
+        let mut published = self.cluster.raft.published();
+        let is_gone =
+            |published: &domain::Published| !published.view.images.contains_key(&image.id);
+        // The channel cannot close while the node exists.
+        drop(published.wait_for(is_gone).await);
+        let file = (FileName::Image(disk.sha256), Expected::Name);
+        self.give_up(&[file], "the image was deleted").await;
+    }
+
+    /// Gives up the download of files that are already in use, unless another task still fetches them. Kills the VMs
+    /// that need these files: they would wait forever, or read wrong data.
+    pub(super) async fn give_up(self: &Arc<Self>, files: &[(FileName, Expected)], problem: &str) {
+        let wanted = self.transfers.wanted();
+        let mut given_up = Files::default();
+        for (file, _) in files {
+            if wanted.holds(&file.relative())
+                || !self.transfers.arriving.give_up(&file.shown()).await
+            {
+                continue;
+            }
+            tracing::error!(
+                file = file.relative(),
+                problem,
+                "giving up the download of a file that is already in use"
+            );
+            given_up.add_file(&file.relative());
+            for path in [file.path(&self.layout), file.part(&self.layout)] {
+                if let Err(error) = std::fs::remove_file(&path) {
+                    tracing::debug!(%error, path = %path.display(), "cannot remove a partial file; it may not exist");
+                }
+            }
+        }
+        self.users.end_those_that_need(&given_up, problem).await;
+    }
+
+    /// Continues the downloads of files that forks from an earlier agent already use.
+    pub async fn resume_arriving(self: &Arc<Self>) -> std::io::Result<()> {
+        let names = self.transfers.arriving.find().await?;
+        // Also removes partial files that a dead page server never showed.
+        remove_parts(&self.layout)?;
+        if names.is_empty() {
+            return Ok(());
+        }
+        tracing::info!(
+            files = names.len(),
+            "continuing the download of files that are already in use"
+        );
+        let storage = Arc::clone(self);
+        self.tasks.spawn(async move {
+            // The latest state is needed to find the snapshots to which the files belong.
+            storage.cluster.catch_up().await;
+            if storage.cancel.is_cancelled() {
+                return;
+            }
+            for name in names {
+                storage.resume_one(&name).await;
+            }
+        });
+        Ok(())
+    }
+
+    async fn resume_one(self: &Arc<Self>, name: &str) {
+        let state = self.cluster.state();
+        let file = FileName::of_shown(name);
+        let snapshot = state.snapshots.values().find(|snapshot| {
+            let content = snapshot.content.as_ref();
+            content.is_some_and(|content| {
+                file::of_snapshot(content)
+                    .iter()
+                    .any(|(one, _)| Some(*one) == file)
+            })
+        });
+        let image = state.images.values().find(|image| {
+            let disk = image.disk.as_ref();
+            disk.is_some_and(|disk| Some(FileName::Image(disk.blob.sha256)) == file)
+        });
+        match (file, snapshot, image) {
+            (_, Some(snapshot), _) => self.begin_obtaining(snapshot.id),
+            (_, None, Some(image)) => self.begin_fetch(image.id),
+            (Some(file), None, None) => {
+                let why = StorageError::SnapshotGone.to_string();
+                self.give_up(&[(file, Expected::Parts)], &why).await;
+            }
+            (None, None, None) => {
+                self.transfers.arriving.give_up(name).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The files that nodes exchange: their names on disk and in messages, and how a complete file is verified.
+
+use std::{fs::File, io, path::PathBuf};
+
+use domain::{Content, FileId, Safety, VmId};
+use proto::peer::{HeldFile, held_file};
+use qemu::{
+    bases::Bases,
+    checksum::{self, Checksum, PageSums, Sparse},
+    layout::{self, Layout},
+};
+
+use crate::storage::{
+    blobs::hex,
+    hash::Sha256,
+    names::{base_name, layer_name, stream_name},
+};
+
+/// The name of an immutable file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum FileName {
+    /// A base or a memory layer, which snapshots share.
+    Base(FileId),
+    /// A disk layer.
+    Layer(FileId),
+    /// A snapshot's stream.
+    Stream(FileId),
+    /// A file of an image, by the SHA-256 of its content.
+    Image([u8; 32]),
+}
+
+/// How a received file is verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Expected {
+    /// No checksum of the whole file exists yet. Each part was verified when it arrived.
+    Parts,
+    /// Checksum of the file's data without holes, see [`Sparse`].
+    Sparse(Checksum),
+    /// Checksum of the pages that the snapshot with this stream uses, see [`PageSums`].
+    Pages {
+        /// The stream, which has the memory map.
+        stream: FileId,
+        /// The checksum.
+        sum: Checksum,
+    },
+    /// Checksum of all bytes.
+    Bytes(Checksum),
+    /// The file's name is the hash of its content.
+    Name,
+}
+
+impl FileName {
+    /// Parses the name in a message from another node. `None` if it is invalid.
+    pub fn of(message: &HeldFile) -> Option<Self> {
+        let id = |text: &str| text.parse::<VmId>().ok().map(|id| id.0);
+        Some(match message.file.as_ref()? {
+            held_file::File::Base(name) => Self::Base(id(name)?),
+            held_file::File::Layer(name) => Self::Layer(id(name)?),
+            held_file::File::Stream(name) => Self::Stream(id(name)?),
+            held_file::File::Image(name) => Self::Image(unhex(name)?),
+        })
+    }
+
+    /// The name in a message to another node.
+    pub fn message(self) -> HeldFile {
+        let name = |id| VmId(id).to_string();
+        HeldFile {
+            file: Some(match self {
+                Self::Base(id) => held_file::File::Base(name(id)),
+                Self::Layer(id) => held_file::File::Layer(name(id)),
+                Self::Stream(id) => held_file::File::Stream(name(id)),
+                Self::Image(sha256) => held_file::File::Image(hex(&sha256)),
+            }),
+        }
+    }
+
+    /// The file's name in the page server's file system.
+    pub fn shown(self) -> String {
+        let name = |id| VmId(id).to_string();
+        match self {
+            Self::Base(id) => format!("base-{}", name(id)),
+            Self::Layer(id) => format!("layer-{}", name(id)),
+            Self::Stream(id) => format!("stream-{}", name(id)),
+            Self::Image(sha256) => format!("image-{}", hex(&sha256)),
+        }
+    }
+
+    /// Parses a name from the page server's file system.
+    pub fn of_shown(shown: &str) -> Option<Self> {
+        let (kind, name) = shown.split_once('-')?;
+        let id = || name.parse::<VmId>().ok().map(|id| id.0);
+        match kind {
+            "base" => id().map(Self::Base),
+            "layer" => id().map(Self::Layer),
+            "stream" => id().map(Self::Stream),
+            "image" => unhex(name).map(Self::Image),
+            _ => None,
+        }
+    }
+
+    /// The file's path relative to the data directory.
+    pub fn relative(self) -> String {
+        match self {
+            Self::Base(id) => layout::base(&base_name(id)),
+            Self::Layer(id) => layout::layer(&layer_name(id)),
+            Self::Stream(id) => layout::stream(&stream_name(id)),
+            Self::Image(sha256) => layout::image(&hex(&sha256)),
+        }
+    }
+
+    /// The file's path.
+    pub fn path(self, layout: &Layout) -> PathBuf {
+        layout.root().join(self.relative())
+    }
+
+    /// The path of the partial file, relative to the data directory. No complete file has a name that ends in `.part`.
+    pub fn relative_part(self) -> String {
+        format!("{}.part", self.relative())
+    }
+
+    /// The path of the partial file.
+    pub fn part(self, layout: &Layout) -> PathBuf {
+        layout.root().join(self.relative_part())
+    }
+
+    /// True if the content of `file` is as expected.
+    pub fn is_whole(self, file: &File, expected: Expected, bases: &Bases) -> io::Result<bool> {
+        match expected {
+            Expected::Parts => Ok(true),
+            Expected::Sparse(sum) => {
+                let mut sparse = Sparse::begin(file.try_clone()?)?;
+                loop {
+                    if let Some(found) = sparse.step()? {
+                        return Ok(found == sum);
+                    }
+                }
+            }
+            Expected::Pages { stream, sum } => {
+                let (Self::Base(id), Some(map)) = (self, bases.map_of(&stream_name(stream))?)
+                else {
+                    return Ok(false);
+                };
+                let sums = PageSums::of(file)?;
+                Ok(map
+                    .position(&base_name(id))
+                    .is_some_and(|at| sums.sum(&map.used_pages()[at as usize]) == sum))
+            }
+            Expected::Bytes(sum) => Ok(checksum::of_open_file(file)? == sum),
+            Expected::Name => Ok(self == Self::Image(Sha256::of_file(file)?)),
+        }
+    }
+}
+
+/// The files of a snapshot, and how to verify each: disk layers from the lowest up, then the memory, then the stream.
+/// Files that other snapshots may need come first.
+pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
+    let sums = match &content.safety {
+        Safety::Memory => None,
+        Safety::Disk(sums) => Some(sums),
+    };
+    let sum = |sum: Option<Checksum>| sum.map_or(Expected::Parts, Expected::Sparse);
+    let layers = content.layers.iter().enumerate().map(|(place, layer)| {
+        let known = sums.and_then(|sums| sums.layers.get(place).copied());
+        (FileName::Layer(*layer), sum(known))
+    });
+    let memory = content.memory().enumerate().map(|(place, used)| {
+        let expected = match sums.and_then(|sums| sums.memory.get(place)) {
+            Some(sum) => Expected::Pages {
+                stream: content.stream,
+                sum: *sum,
+            },
+            None => sum(sums.map(|sums| sums.base)),
+        };
+        (FileName::Base(used.file), expected)
+    });
+    let stream = (
+        FileName::Stream(content.stream),
+        Expected::Bytes(content.stream_checksum),
+    );
+    layers.rev().chain(memory).chain([stream]).collect()
+}
+
+/// Parses 32 bytes from lowercase hexadecimal.
+fn unhex(text: &str) -> Option<[u8; 32]> {
+    let digit = |byte: u8| match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    };
+    let digits: Vec<u8> = text.bytes().map(digit).collect::<Option<_>>()?;
+    let bytes: Vec<u8> = digits
+        .chunks_exact(2)
+        .map(|pair| pair[0] << 4 | pair[1])
+        .collect();
+    (digits.len() == 64)
+        .then(|| bytes.try_into().ok())
+        .flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_go_to_another_node_and_back() {
+        for name in [
+            FileName::Base(7),
+            FileName::Layer(u128::MAX >> 3),
+            FileName::Stream(0),
+            FileName::Image([0xa5; 32]),
+        ] {
+            assert_eq!(FileName::of(&name.message()), Some(name));
+            assert_eq!(FileName::of_shown(&name.shown()), Some(name));
+        }
+    }
+
+    #[test]
+    fn what_is_no_name_is_no_path() {
+        let of = |file| FileName::of(&HeldFile { file: Some(file) });
+        for text in [
+            "",
+            "../vms",
+            "01J8",
+            &"g".repeat(64),
+            &"ab".repeat(31),
+            &"AB".repeat(32),
+        ] {
+            assert_eq!(of(held_file::File::Image(text.to_owned())), None, "{text}");
+            assert_eq!(of(held_file::File::Base(text.to_owned())), None, "{text}");
+        }
+        assert_eq!(FileName::of(&HeldFile { file: None }), None);
+    }
+}

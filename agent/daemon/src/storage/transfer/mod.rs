@@ -1,0 +1,103 @@
+//! File transfers between nodes: the files of images and snapshots. These files never change, so they can be fetched
+//! from any node that has them, from several at once, and continued from another node after a failure.
+//!
+//! Holes and zeros are skipped, and data is compressed. For a memory base that is similar to a local one, only the
+//! pages that differ are sent. A file is written to a partial file, and gets its final name when it is complete. Forks
+//! can use files before that (`helpers::lazy_files`). The node is recorded as a holder of the snapshot once all files
+//! are synced to disk. Until then, the files are protected for the task that asked for them.
+
+mod difference;
+mod early;
+mod ensure;
+mod errors;
+mod file;
+mod lanes;
+mod moving;
+mod obtain;
+mod pace;
+mod pack;
+mod part;
+mod queue;
+mod quiet;
+mod receive;
+mod registry;
+mod reuse;
+mod send;
+mod wanted;
+
+pub use self::{
+    errors::Unfetched,
+    file::FileName,
+    moving::{Goods, Stock},
+    obtain::Until,
+    send::{Parts, describe, read},
+    wanted::{Progress, Usable},
+};
+
+use std::{io, sync::Arc};
+
+use domain::SnapshotId;
+use tokio_util::sync::DropGuard;
+
+use self::registry::Coming;
+pub use self::registry::Transfers;
+use super::{Storage, errors::StorageError, files::Files};
+
+/// Protects a snapshot's files on this node, although the state does not refer to them here yet. See
+/// [`Storage::obtain`].
+#[derive(Debug)]
+pub struct Kept {
+    storage: Arc<Storage>,
+    id: SnapshotId,
+    progress: Arc<Progress>,
+    /// Stops the download when this is dropped.
+    coming: Option<DropGuard>,
+}
+
+impl Kept {
+    /// Lets the download continue after this is dropped, because VMs use the files now.
+    pub fn keep_downloading(mut self) {
+        if let Some(coming) = self.coming.take() {
+            coming.disarm();
+        }
+    }
+
+    fn begin(storage: &Arc<Storage>, id: SnapshotId, files: &Files) -> Self {
+        let mut snapshots = storage.transfers.snapshots();
+        let coming = snapshots.entry(id).or_insert_with(|| Coming {
+            files: Files::default(),
+            progress: Arc::default(),
+            wanted_by: 0,
+        });
+        coming.files.add(files);
+        coming.wanted_by += 1;
+        let progress = Arc::clone(&coming.progress);
+        drop(snapshots);
+        Self {
+            storage: Arc::clone(storage),
+            id,
+            progress,
+            coming: None,
+        }
+    }
+}
+
+impl Drop for Kept {
+    fn drop(&mut self) {
+        let mut snapshots = self.storage.transfers.snapshots();
+        if let Some(coming) = snapshots.get_mut(&self.id) {
+            coming.wanted_by -= 1;
+            if coming.wanted_by == 0 {
+                snapshots.remove(&self.id);
+                drop(snapshots);
+                self.storage.left_over.notify_one();
+                self.storage.wake.notify_one();
+            }
+        }
+    }
+}
+
+/// Describes a failed action on a local file.
+fn file_error(what: &'static str) -> impl FnOnce(io::Error) -> StorageError {
+    move |source| StorageError::File { what, source }
+}

@@ -1,0 +1,356 @@
+//! Brings the files of snapshots to this node, and reports the node as a holder of the snapshots.
+
+use std::{
+    io,
+    path::PathBuf,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use client::failure::chain;
+use domain::{Content, HoldSnapshot, NodeId, Snapshot, SnapshotId, State, VmId};
+use futures::future::try_join_all;
+use os::{failpoint, write_back::sync_folder};
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    Kept,
+    file::{self, Expected, FileName},
+    wanted::{Readers, Usable, Wanted},
+};
+use crate::{
+    host::admission::Need,
+    storage::{Storage, errors::StorageError, files::Files, lineages::Reserved, names::base_name},
+};
+
+/// Interval between two checks whether a collection of unused files is running.
+const COLLECTION_PAUSE: Duration = Duration::from_millis(5);
+
+/// How much of a snapshot must be on this node before [`Storage::obtain`] returns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Until {
+    /// All files.
+    Whole,
+    /// The stream, and access to the other files, whose pages are fetched on demand (lazy restore).
+    Usable,
+}
+
+impl Storage {
+    /// Fetches the missing files of a snapshot, and returns when the snapshot can be used. The files stay on this node
+    /// while the result is held. Meanwhile, a task syncs them to disk and reports them to the cluster. With
+    /// [`Until::Usable`], the download continues only while the result is held, or after [`Kept::keep_downloading`].
+    /// Returns `None` if the node already holds the snapshot.
+    pub async fn obtain(
+        self: &Arc<Self>,
+        id: SnapshotId,
+        content: &Content,
+        until: Until,
+    ) -> Result<Option<Kept>, StorageError> {
+        let state = self.cluster.state();
+        let is_held = |state: &State| {
+            let snapshot = state.snapshots.get(&id);
+            snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&self.cluster.here()))
+        };
+        if is_held(&state) {
+            return Ok(self.store.check_usable(id, content).map(|()| None)?);
+        }
+        let mut files = Files::default();
+        files.add_content(content);
+        let mut kept = Kept::begin(self, id, &files);
+        let lineage = state.snapshots.get(&id).map(|snapshot| snapshot.lineage);
+        let lineage = lineage.ok_or(StorageError::SnapshotGone)?;
+        let reserved = self.reserve_lineage(&state, lineage)?;
+        self.until_collected().await;
+        self.host.admit(Need {
+            memory: 0,
+            disk: self.missing_memory(content),
+        })?;
+        let similar = self.similar_base(&state, lineage, content);
+        let wanted = file::of_snapshot(content);
+        let (count, usable) = (wanted.len(), Arc::<Usable>::default());
+        let early = (until == Until::Usable).then(|| Arc::clone(&usable));
+        let (whole, outcome) = oneshot::channel();
+        let (given_up, fetching) = (CancellationToken::new(), Kept::begin(self, id, &files));
+        let (storage, cancelled) = (Arc::clone(self), given_up.clone());
+        self.tasks.spawn(async move {
+            let begun = Instant::now();
+            let sources = || storage.holders(id);
+            let all = storage.ensure_files(
+                wanted.clone(),
+                &reserved,
+                similar,
+                sources,
+                &fetching,
+                early,
+            );
+            let fetched = tokio::select! {
+                fetched = all => fetched,
+                () = storage.cancel.cancelled() => return,
+                () = cancelled.cancelled() => Err(StorageError::NotNeeded),
+                () = storage.until_gone(id) => Err(StorageError::SnapshotGone),
+            };
+            let failed = fetched.as_ref().err().map(|error| chain(error));
+            // The caller may have stopped waiting, because the files became usable early.
+            let _begun = whole.send(fetched);
+            match failed {
+                None => {
+                    failpoint::reached("transfer.snapshot-here");
+                    tracing::info!(
+                        snapshot = %id,
+                        bytes = fetching.progress.moved.load(Ordering::Relaxed),
+                        ms = begun.elapsed().as_millis(),
+                        "a snapshot was fetched"
+                    );
+                    tokio::select! {
+                        () = storage.cancel.cancelled() => {}
+                        () = storage.hold(fetching, wanted, reserved) => {}
+                    }
+                }
+                Some(problem) => {
+                    drop(fetching);
+                    storage.until_let_go(id).await;
+                    storage.give_up(&wanted, &problem).await;
+                }
+            }
+        });
+        kept.coming = Some(given_up.drop_guard());
+        let whole = async { outcome.await.unwrap_or(Err(StorageError::AgentEnds)) };
+        match until {
+            Until::Whole => whole.await?,
+            Until::Usable => tokio::select! {
+                biased;
+                fetched = whole => fetched?,
+                () = usable.until(count) => {}
+            },
+        }
+        Ok(Some(kept))
+    }
+
+    /// Fetches the missing disk layers of a snapshot, without its memory. The layers and their group stay while the
+    /// result is held. This node does not become a holder of the snapshot.
+    pub async fn borrow_layers(
+        self: &Arc<Self>,
+        snapshot: &Snapshot,
+        content: &Content,
+    ) -> Result<(Kept, Reserved), StorageError> {
+        let mut files = Files::default();
+        files.add_layers(&content.layers);
+        let kept = Kept::begin(self, snapshot.id, &files);
+        let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
+        self.until_collected().await;
+        let mut layers = file::of_snapshot(content);
+        layers.retain(|(file, _)| matches!(file, FileName::Layer(_)));
+        let sources = || self.holders(snapshot.id);
+        tokio::select! {
+            fetched = self.ensure_files(layers, &reserved, None, sources, &kept, None) => fetched?,
+            () = self.until_gone(snapshot.id) => return Err(StorageError::SnapshotGone),
+        }
+        Ok((kept, reserved))
+    }
+
+    /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody would
+    /// fetch them again.
+    async fn until_let_go(&self, id: SnapshotId) {
+        while !self.cluster.state().snapshots.contains_key(&id)
+            && self.transfers.snapshots().contains_key(&id)
+            && !self.cancel.is_cancelled()
+        {
+            sleep(COLLECTION_PAUSE).await;
+        }
+    }
+
+    /// Waits until no collection of unused files is running: a collection that listed the files earlier could remove
+    /// those that are wanted now.
+    pub(super) async fn until_collected(&self) {
+        while self.collecting.load(Ordering::Acquire) {
+            sleep(COLLECTION_PAUSE).await;
+        }
+    }
+
+    /// Fetches the missing files of a lineage.
+    pub(super) async fn ensure_files(
+        self: &Arc<Self>,
+        files: Vec<(FileName, Expected)>,
+        reserved: &Reserved,
+        similar: Option<PathBuf>,
+        sources: impl Fn() -> Vec<NodeId>,
+        kept: &Kept,
+        early: Option<Arc<Usable>>,
+    ) -> Result<(), StorageError> {
+        let sources = &sources;
+        let base = files
+            .iter()
+            .map(|(file, _)| *file)
+            .find(|file| matches!(file, FileName::Base(_)));
+        let all = files.into_iter().map(|(file, expected)| {
+            let wanted = Wanted {
+                file,
+                expected,
+                readers: Readers::Lineage(reserved.group()),
+                // Only bases have their pages at the same places.
+                similar: similar.clone().filter(|_| Some(file) == base),
+                // The VM cannot start without the stream.
+                urgent: early.is_some() && matches!(file, FileName::Stream(_)),
+                early: match file {
+                    // The stream is read completely before the VM starts, so early access does not help.
+                    FileName::Stream(_) => None,
+                    _ => early.clone(),
+                },
+            };
+            let early = early.clone();
+            async move {
+                self.ensure_file(&wanted, sources, &kept.progress).await?;
+                if let Some(usable) = early {
+                    usable.add(file);
+                }
+                Ok(())
+            }
+        });
+        try_join_all(all).await.map(drop)
+    }
+
+    /// Fetches a snapshot in the background, unless that is already in progress.
+    pub fn begin_obtaining(self: &Arc<Self>, id: SnapshotId) {
+        let state = self.cluster.state();
+        let content = state
+            .snapshots
+            .get(&id)
+            .and_then(|found| found.content.clone());
+        let Some(content) = content.filter(|_| !self.transfers.snapshots().contains_key(&id))
+        else {
+            return;
+        };
+        // Register the snapshot at once, so that no second download starts.
+        let mut files = Files::default();
+        files.add_content(&content);
+        let kept = Kept::begin(self, id, &files);
+        let storage = Arc::clone(self);
+        self.tasks.spawn(async move {
+            let _kept = kept;
+            tokio::select! {
+                () = storage.cancel.cancelled() => {}
+                obtained = storage.obtain(id, &content, Until::Whole) => if let Err(error) = obtained {
+                    tracing::warn!(snapshot = %id, error = %chain(&error), "cannot fetch a snapshot; trying again");
+                    sleep(Duration::from_secs(1)).await;
+                }
+            }
+        });
+    }
+
+    /// Syncs the fetched files of a snapshot to disk, and reports that this node holds the snapshot.
+    async fn hold(
+        self: &Arc<Self>,
+        kept: Kept,
+        files: Vec<(FileName, Expected)>,
+        _lineage: Reserved,
+    ) {
+        for (file, _) in files {
+            if let Err(error) = self.to_disk(file).await {
+                tracing::warn!(
+                    snapshot = %kept.id,
+                    %error,
+                    "cannot sync a fetched snapshot to disk; it is not kept here"
+                );
+                return;
+            }
+        }
+        failpoint::reached("transfer.on-disk");
+        self.cluster
+            .report(
+                HoldSnapshot {
+                    snapshot: kept.id,
+                    node: self.cluster.here(),
+                }
+                .into(),
+            )
+            .await;
+        failpoint::reached("transfer.told");
+    }
+
+    /// Syncs a fetched file to disk. Pauses while operations are running.
+    async fn to_disk(&self, file: FileName) -> io::Result<()> {
+        let path = file.path(&self.layout);
+        let folder = path.parent().map(PathBuf::from);
+        match file {
+            FileName::Base(id) => self.sync_memory(&base_name(id)).await?,
+            _ => self.sync_file(&path).await?,
+        }
+        match folder {
+            Some(folder) => sync_folder(&folder),
+            None => Ok(()),
+        }
+    }
+
+    /// Bytes of a snapshot's memory and stream in files that this node does not have.
+    pub(super) fn missing_memory(&self, content: &Content) -> u64 {
+        let missing = content
+            .memory()
+            .filter(|used| !FileName::Base(used.file).path(&self.layout).exists());
+        missing.map(|used| used.bytes).sum::<u64>() + content.stream_bytes
+    }
+
+    /// The nodes that hold a snapshot, online nodes first.
+    fn holders(&self, id: SnapshotId) -> Vec<NodeId> {
+        let state = self.cluster.state();
+        let mut holders: Vec<NodeId> = state
+            .snapshots
+            .get(&id)
+            .map(|snapshot| snapshot.nodes.iter().copied().collect())
+            .unwrap_or_default();
+        self.best_first(&mut holders);
+        holders
+    }
+
+    /// The newest local base of the lineage, which is probably similar to the base of the snapshot.
+    pub(super) fn similar_base(
+        &self,
+        state: &State,
+        lineage: VmId,
+        content: &Content,
+    ) -> Option<PathBuf> {
+        let layout = &self.layout;
+        let bases = state
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.lineage == lineage)
+            .filter_map(|snapshot| Some(snapshot.content.as_ref()?.base))
+            .filter(|base| *base != content.base);
+        let here = bases.map(FileName::Base).filter(|file| {
+            let path = file.path(layout);
+            // A base that is still being fetched cannot be compared.
+            let is_whole = path.exists() && !path.is_symlink();
+            is_whole && self.store.check_file(&file.relative()).is_ok()
+        });
+        here.max().map(|file| file.path(layout))
+    }
+
+    /// Reserves the group id of a lineage on this host.
+    pub fn reserve_lineage(&self, state: &State, lineage: VmId) -> Result<Reserved, StorageError> {
+        let layout = &self.layout;
+        let contents = state
+            .snapshots
+            .values()
+            .filter(|snapshot| snapshot.lineage == lineage)
+            .filter_map(|snapshot| snapshot.content.as_ref());
+        let vms = || {
+            state
+                .vms
+                .of(self.cluster.here())
+                .filter(|vm| vm.lineage == lineage)
+        };
+        let disks = vms().flat_map(|vm| vm.disk.iter().flatten().copied());
+        let mut files = contents
+            .flat_map(file::of_snapshot)
+            .map(|(file, _)| file)
+            .chain(disks.map(FileName::Layer))
+            .map(|file| file.path(layout));
+        let reserved = self
+            .users
+            .reserve_lineage(lineage, &mut files, &mut vms().map(|vm| vm.id));
+        Ok(reserved?)
+    }
+}

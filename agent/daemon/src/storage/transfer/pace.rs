@@ -1,0 +1,90 @@
+//! Schedules sent data: limits the rate, and sends pages for which a guest waits before all others.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep_until, timeout},
+};
+
+/// How far sent data may be ahead of the rate limit.
+const BURST: Duration = Duration::from_millis(20);
+/// How long other data waits for urgent data.
+const GIVES_WAY: Duration = Duration::from_secs(1);
+
+/// Schedules the data that this node sends.
+#[derive(Debug)]
+pub struct Pace {
+    /// Maximum rate in bytes a second; `None` for no limit.
+    rate: Option<u64>,
+    /// Times until which the rate limit is used up, in total and by urgent data alone.
+    paid_until: Mutex<Paid>,
+    /// Number of urgent answers in progress.
+    urgent: watch::Sender<usize>,
+}
+
+/// Times until which the rate limit is used up.
+#[derive(Debug)]
+struct Paid {
+    all: Instant,
+    urgent: Instant,
+}
+
+/// An urgent answer: a guest waits for the data.
+pub struct Urgent<'a>(&'a Pace);
+
+impl Drop for Urgent<'_> {
+    fn drop(&mut self) {
+        self.0.urgent.send_modify(|count| *count -= 1);
+    }
+}
+
+impl Pace {
+    /// `rate` is the limit in bytes a second.
+    pub fn new(rate: Option<u64>) -> Self {
+        Self {
+            rate,
+            paid_until: Mutex::new(Paid {
+                all: Instant::now(),
+                urgent: Instant::now(),
+            }),
+            urgent: watch::Sender::new(0),
+        }
+    }
+
+    /// Waits until `bytes` bytes may be sent. Urgent data waits only for earlier urgent data; other data is delayed to
+    /// keep the total rate.
+    pub async fn wait(&self, bytes: usize, urgent: bool) {
+        if !urgent {
+            let mut urgent = self.urgent.subscribe();
+            // The wait is limited, so that a slow receiver of urgent data cannot block all others. The channel cannot
+            // close: `self` owns the sender.
+            let _free_or_late = timeout(GIVES_WAY, urgent.wait_for(|count| *count == 0)).await;
+        }
+        let Some(rate) = self.rate else { return };
+        let (now, takes) = (
+            Instant::now(),
+            Duration::from_secs_f64(bytes as f64 / rate as f64),
+        );
+        let until = {
+            let mut paid = self.paid_until.lock();
+            paid.all = paid.all.max(now) + takes;
+            if urgent {
+                paid.urgent = paid.urgent.max(now) + takes;
+                paid.urgent
+            } else {
+                paid.all
+            }
+        };
+        if until > now + BURST {
+            sleep_until(until - BURST).await;
+        }
+    }
+
+    /// Delays all data that is not urgent until the result is dropped.
+    pub fn give_way(&self) -> Urgent<'_> {
+        self.urgent.send_modify(|count| *count += 1);
+        Urgent(self)
+    }
+}

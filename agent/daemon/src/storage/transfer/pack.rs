@@ -1,0 +1,301 @@
+//! The format in which parts of a sparse file are sent: the pages with data, compressed and with a checksum. Also
+//! writes received parts.
+
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+
+use os::PAGE;
+use proto::peer::{ByteRange, ReadFileResponse};
+use qemu::sys::vm_read::is_zero;
+use rustix::{
+    fs::{SeekFrom, seek},
+    io::Errno,
+};
+
+use crate::storage::hash::Sha256;
+
+/// Maximum size of a part before compression, in bytes.
+pub const PART: usize = 256 << 10;
+/// Zstandard's level 1 compresses faster than a disk reads.
+const LEVEL: i32 = 1;
+/// The page size, as a file offset.
+const PAGE_BYTES: u64 = PAGE as u64;
+
+/// The digest of a page's content.
+pub type Digest = [u8; 16];
+
+/// Returns the digest of a page, or `None` if all its bytes are zero.
+pub fn digest(page: &[u8]) -> Option<Digest> {
+    if is_empty(page) {
+        return None;
+    }
+    let hash = Sha256::of(page);
+    let mut digest = Digest::default();
+    digest.copy_from_slice(&hash[..16]);
+    Some(digest)
+}
+
+fn is_empty(page: &[u8]) -> bool {
+    match page.len() {
+        PAGE => is_zero(page),
+        _ => page.iter().all(|byte| *byte == 0),
+    }
+}
+
+/// Reads the next data of a sparse file between `at` and `end`, at most `PART` bytes. Returns its offset, which is the
+/// start of a page or `at`, and the bytes. `None` if only a hole follows.
+pub fn next_data(file: &File, at: u64, end: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
+    if at >= end {
+        return Ok(None);
+    }
+    let data = match seek(file, SeekFrom::Data(at)) {
+        Ok(data) => data.max(at),
+        Err(Errno::NXIO) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    // Start at a page boundary, wherever the file system's data begins.
+    let from = (data - data % PAGE_BYTES).max(at);
+    if from >= end {
+        return Ok(None);
+    }
+    let mut bytes = vec![0; (end - from).min(PART as u64) as usize];
+    file.read_exact_at(&mut bytes, from)?;
+    Ok(Some((from, bytes)))
+}
+
+/// Value of `told_to` in the last part of an answer.
+pub const TOLD_ALL: u64 = u64::MAX;
+
+/// Reads ranges of a file in parts.
+pub struct Reader {
+    file: File,
+    ranges: std::vec::IntoIter<Range<u64>>,
+    now: Range<u64>,
+    ended: bool,
+    packer: zstd::bulk::Compressor<'static>,
+}
+
+impl std::fmt::Debug for Reader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Reader")
+            .field("now", &self.now)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Reader {
+    /// `ranges` must be ascending. They are cut at the file's end.
+    pub fn new(file: File, ranges: Vec<Range<u64>>) -> io::Result<Self> {
+        let size = file.metadata()?.len();
+        let within = |range: &Range<u64>| range.start.min(size)..range.end.min(size);
+        let ranges: Vec<_> = ranges.iter().map(within).collect();
+        Ok(Self {
+            file,
+            ranges: ranges.into_iter(),
+            now: 0..0,
+            ended: false,
+            packer: zstd::bulk::Compressor::new(LEVEL)?,
+        })
+    }
+
+    /// Returns the next part; `None` after the last.
+    pub fn part(&mut self) -> io::Result<Option<ReadFileResponse>> {
+        if self.ended {
+            return Ok(None);
+        }
+        let (mut ranges, mut bytes) = (Vec::<ByteRange>::new(), Vec::with_capacity(PART));
+        while bytes.len() < PART {
+            let room = self.now.start + (PART - bytes.len()) as u64;
+            let Some((from, data)) = next_data(&self.file, self.now.start, self.now.end.min(room))?
+            else {
+                // There is a hole, or the range has ended.
+                self.now.start = self.now.end.min(room);
+                if self.now.is_empty() {
+                    match self.ranges.next() {
+                        Some(next) => self.now = next,
+                        None => {
+                            self.ended = true;
+                            break;
+                        }
+                    }
+                }
+                continue;
+            };
+            self.now.start = from + data.len() as u64;
+            // Split the data at page boundaries, so that pages of zeros are found even if a range starts within a page.
+            let mut at = from;
+            let mut rest = &data[..];
+            while !rest.is_empty() {
+                let to_page = (PAGE_BYTES - at % PAGE_BYTES) as usize;
+                let (page, after) = rest.split_at(to_page.min(rest.len()));
+                if !is_empty(page) {
+                    let end = at + page.len() as u64;
+                    match ranges.last_mut() {
+                        Some(last) if last.to == at => last.to = end,
+                        _ => ranges.push(ByteRange { from: at, to: end }),
+                    }
+                    bytes.extend_from_slice(page);
+                }
+                at += page.len() as u64;
+                rest = after;
+            }
+        }
+        Ok(Some(ReadFileResponse {
+            ranges,
+            told_to: match self.ended {
+                true => TOLD_ALL,
+                false => self.now.start,
+            },
+            checksum: crc32fast::hash(&bytes),
+            packed: self.packer.compress(&bytes)?.into(),
+        }))
+    }
+}
+
+/// Reasons why a received part is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum BadPart {
+    /// The part cannot be decompressed.
+    #[error("a part of the file cannot be unpacked")]
+    Packed(#[source] io::Error),
+    /// The checksum is wrong.
+    #[error("a part of the file is damaged: its checksum is {found:08x} and was {sent:08x}")]
+    Checksum {
+        /// Checksum of the received data.
+        found: u32,
+        /// Checksum from the sender.
+        sent: u32,
+    },
+    /// The data does not fit the ranges of the part, or the ranges were not requested.
+    #[error(
+        "a part of the file has {bytes} bytes for ranges of {ranges}, or ranges that were not requested"
+    )]
+    Ranges {
+        /// Number of received bytes.
+        bytes: usize,
+        /// Total length of the ranges.
+        ranges: u64,
+    },
+}
+
+/// Decompresses a part and returns its data. Checks the checksum, and that the part's ranges lie within `wanted`, which
+/// must be ascending.
+pub fn unpack(part: &ReadFileResponse, wanted: &[Range<u64>]) -> Result<Vec<u8>, BadPart> {
+    let bytes = zstd::bulk::decompress(&part.packed, PART).map_err(BadPart::Packed)?;
+    let found = crc32fast::hash(&bytes);
+    if found != part.checksum {
+        let sent = part.checksum;
+        return Err(BadPart::Checksum { found, sent });
+    }
+    let (mut room, mut before) = (0u64, 0);
+    let mut fits = true;
+    for range in &part.ranges {
+        let is_wanted = |wanted: &Range<u64>| wanted.start <= range.from && range.to <= wanted.end;
+        fits &= before <= range.from && range.from < range.to && wanted.iter().any(is_wanted);
+        room = room.saturating_add(range.to.saturating_sub(range.from));
+        before = range.to;
+    }
+    if !fits || room != bytes.len() as u64 {
+        let (bytes, ranges) = (bytes.len(), room);
+        return Err(BadPart::Ranges { bytes, ranges });
+    }
+    Ok(bytes)
+}
+
+/// Writes a part's data to its ranges of the file.
+pub fn write(file: &File, ranges: &[ByteRange], mut bytes: &[u8]) -> io::Result<()> {
+    for range in ranges {
+        let (now, rest) = bytes.split_at((range.to - range.from) as usize);
+        file.write_all_at(now, range.from)?;
+        bytes = rest;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn sparse(pages: &[(u64, u8)], size: u64) -> File {
+        let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        file.set_len(size).unwrap();
+        for (page, byte) in pages {
+            let at = page * PAGE_BYTES;
+            let bytes = vec![*byte; PAGE.min((size - at) as usize)];
+            file.write_all_at(&bytes, at).unwrap();
+        }
+        file
+    }
+
+    fn content(file: &File) -> Vec<u8> {
+        let mut bytes = vec![0; file.metadata().unwrap().len() as usize];
+        file.read_exact_at(&mut bytes, 0).unwrap();
+        bytes
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_arrive_as_they_are(
+            pages in proptest::collection::btree_map(0u64..300, 0u8..3, 0..60),
+            cuts in proptest::collection::btree_set(0u64..301 * PAGE_BYTES, 0..9),
+        ) {
+            let size = 300 * PAGE_BYTES + 700;
+            let pages: Vec<_> = pages.into_iter().collect();
+            let from = sparse(&pages, size);
+            let to = sparse(&[], size);
+            let cuts: Vec<u64> = cuts.into_iter().collect();
+            let ranges: Vec<_> = cuts.chunks_exact(2).map(|pair| pair[0]..pair[1]).collect();
+            let mut reader = Reader::new(from.try_clone().unwrap(), ranges.clone()).unwrap();
+            while let Some(part) = reader.part().unwrap() {
+                let bytes = unpack(&part, &ranges).unwrap();
+                prop_assert!(bytes.len() <= PART);
+                write(&to, &part.ranges, &bytes).unwrap();
+            }
+            let (from, to) = (content(&from), content(&to));
+            let mut expected = vec![0; from.len()];
+            for range in &ranges {
+                let range = range.start.min(size) as usize..range.end.min(size) as usize;
+                expected[range.clone()].copy_from_slice(&from[range]);
+            }
+            prop_assert!(to == expected, "at {:?}", to.iter().zip(&expected).position(|(one, other)| one != other));
+        }
+    }
+
+    #[test]
+    fn a_part_that_is_not_what_was_asked_for_is_refused() {
+        let file = sparse(&[(0, 1), (5, 2)], 6 * PAGE_BYTES);
+        let wanted: Vec<Range<u64>> = std::iter::once(0..6 * PAGE_BYTES).collect();
+        let part = || {
+            let mut reader = Reader::new(file.try_clone().unwrap(), wanted.clone()).unwrap();
+            reader.part().unwrap().unwrap()
+        };
+        assert_eq!(part().ranges.len(), 2);
+        assert_eq!(unpack(&part(), &wanted).unwrap().len(), 2 * PAGE);
+        let refused = |change: &dyn Fn(&mut ReadFileResponse), wanted: &[Range<u64>]| {
+            let mut part = part();
+            change(&mut part);
+            unpack(&part, wanted).unwrap_err()
+        };
+        let nothing = |_: &mut ReadFileResponse| {};
+        let ranges = |bad| matches!(bad, BadPart::Ranges { .. });
+        assert!(ranges(refused(
+            &nothing,
+            &[0..PAGE_BYTES, PAGE_BYTES..2 * PAGE_BYTES]
+        )));
+        assert!(ranges(refused(&|part| part.ranges[1].to += 1, &wanted)));
+        assert!(ranges(refused(&|part| part.ranges.swap(0, 1), &wanted)));
+        assert!(ranges(refused(
+            &|part| part.ranges[0].from = u64::MAX,
+            &wanted
+        )));
+        let damaged = refused(&|part| part.checksum ^= 1, &wanted);
+        assert!(matches!(damaged, BadPart::Checksum { .. }));
+        let cut = refused(&|part| part.packed.truncate(9), &wanted);
+        assert!(matches!(cut, BadPart::Packed(_)));
+        // Data that decompresses to more than the maximum size of a part.
+        let bomb = zstd::bulk::compress(&vec![0; 4 * PART], LEVEL).unwrap();
+        let bomb = refused(&|part| part.packed = bomb.clone().into(), &wanted);
+        assert!(matches!(bomb, BadPart::Packed(_)));
+    }
+}

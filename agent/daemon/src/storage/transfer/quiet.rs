@@ -1,0 +1,75 @@
+//! Delays background downloads while guests wait for pages. A guest that has just started needs one page after another.
+//! Each page arrives sooner if the link carries nothing else, and the sending host compresses nothing else.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// Background downloads start once no guest has waited for a page for this long.
+const QUIET: Duration = Duration::from_millis(100);
+/// Maximum delay of a file's download, because some guests read continuously.
+const AT_LATEST: Duration = Duration::from_millis(1500);
+
+/// The last time at which a guest on this node waited for a page.
+#[derive(Debug, Default)]
+pub struct Quiet(Mutex<Option<Instant>>);
+
+impl Quiet {
+    fn last(&self) -> parking_lot::MutexGuard<'_, Option<Instant>> {
+        self.0.lock()
+    }
+
+    /// Records that a guest waits for a page now.
+    pub fn end(&self) {
+        *self.last() = Some(Instant::now());
+    }
+
+    /// Waits until no guest has waited for a while, or until the file whose download began at `file_began` has been
+    /// delayed long enough.
+    pub async fn begun(&self, file_began: Instant) {
+        loop {
+            let last = *self.last();
+            let until = last.map(|last| (last + QUIET).min(file_began + AT_LATEST));
+            match until.filter(|until| *until > Instant::now()) {
+                Some(until) => sleep_until(until).await,
+                None => return,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Timers have a resolution of milliseconds, and never end early.
+    fn is_about(took: Duration, meant: Duration) -> bool {
+        (meant..=meant + Duration::from_millis(2)).contains(&took)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_nobody_waits_for_comes_when_it_is_quiet_and_soon_all_the_same() {
+        let (quiet, began) = (Quiet::default(), Instant::now());
+        quiet.begun(began).await;
+        assert!(is_about(began.elapsed(), Duration::ZERO));
+        quiet.end();
+        quiet.begun(began).await;
+        assert!(is_about(began.elapsed(), QUIET));
+
+        let began = Instant::now();
+        let asks = async {
+            loop {
+                quiet.end();
+                sleep_until(Instant::now() + QUIET / 2).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = asks => {}
+            () = quiet.begun(began) => {}
+        }
+        let took = began.elapsed();
+        assert!(is_about(took, AT_LATEST), "{took:?}");
+    }
+}

@@ -1,0 +1,92 @@
+//! The transfers that are under way.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use domain::SnapshotId;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Semaphore;
+
+use super::{file::FileName, pace::Pace, quiet::Quiet, wanted::Progress};
+use crate::{helpers::lazy_files::Arriving, storage::files::Files};
+
+/// Maximum number of parts that are read for other nodes at once.
+const SENDING: usize = 8;
+
+/// File transfers of this node.
+#[derive(Debug)]
+pub struct Transfers {
+    /// Limits the concurrent reads for other nodes.
+    pub(super) sending: Arc<Semaphore>,
+    /// Limits the rate of sent data.
+    pub(super) pace: Pace,
+    /// Tracks whether guests on this node wait for pages.
+    pub(super) quiet: Quiet,
+    /// One lock for each file that is being fetched, so that only one task fetches it.
+    files: Mutex<BTreeMap<FileName, Arc<tokio::sync::Mutex<()>>>>,
+    /// Files that are in use while they are being downloaded.
+    pub arriving: Arriving,
+    /// Snapshots whose files are being fetched, or have arrived but were not reported yet.
+    snapshots: Mutex<BTreeMap<SnapshotId, Coming>>,
+}
+
+/// A snapshot that is being fetched.
+#[derive(Debug)]
+pub(super) struct Coming {
+    pub(super) files: Files,
+    pub(super) progress: Arc<Progress>,
+    /// Number of tasks that want the snapshot.
+    pub(super) wanted_by: usize,
+}
+
+impl Transfers {
+    /// `rate` limits the sent data, in bytes a second.
+    pub fn new(rate: Option<u64>, arriving: Arriving) -> Self {
+        Self {
+            sending: Arc::new(Semaphore::new(SENDING)),
+            pace: Pace::new(rate),
+            quiet: Quiet::default(),
+            files: Mutex::default(),
+            arriving,
+            snapshots: Mutex::default(),
+        }
+    }
+
+    pub(super) fn snapshots(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Coming>> {
+        self.snapshots.lock()
+    }
+
+    /// Files of snapshots that are being fetched, or have arrived but were not reported yet. The state does not refer
+    /// to these files on this node yet, so file collection must spare them.
+    pub fn wanted(&self) -> Files {
+        let mut files = Files::default();
+        for coming in self.snapshots().values() {
+            files.add(&coming.files);
+        }
+        files
+    }
+
+    /// The progress of each snapshot that is being fetched.
+    pub fn progress(&self) -> Vec<(SnapshotId, Arc<Progress>)> {
+        let coming = self.snapshots();
+        coming
+            .iter()
+            .map(|(id, coming)| (*id, Arc::clone(&coming.progress)))
+            .collect()
+    }
+
+    /// Snapshots that are being fetched, or have arrived but were not reported yet.
+    pub fn coming(&self) -> BTreeSet<SnapshotId> {
+        self.snapshots().keys().copied().collect()
+    }
+
+    /// Returns the lock for a file, which its downloader must hold.
+    pub(super) fn turn(&self, file: FileName) -> Arc<tokio::sync::Mutex<()>> {
+        let mut files = self.files.lock();
+        // Remove locks that no task holds or waits for.
+        files.retain(|_, turn| Arc::strong_count(turn) > 1);
+        Arc::clone(files.entry(file).or_default())
+    }
+}

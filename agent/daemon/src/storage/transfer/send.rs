@@ -1,0 +1,169 @@
+//! Answers other nodes that fetch files: sends the length and page digests of a file, and requested parts.
+
+use std::{fs::File, io, ops::Range, sync::Arc};
+
+use os::{PAGE, failpoint};
+use proto::peer::{DescribeFileResponse, HeldFile, ReadFileRequest, ReadFileResponse};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::{
+    file::FileName,
+    pack::{Reader, digest, next_data},
+};
+use crate::storage::{Storage, names::base_name};
+
+/// Number of messages that are prepared before the receiver takes them.
+const AHEAD: usize = 2;
+/// Maximum number of ranges in a request.
+const MOST_RANGES: usize = 4096;
+/// Maximum number of digests in a message: 64 KiB.
+const MOST_DIGESTS: usize = 4096;
+
+/// A stream of messages in an answer.
+pub type Parts<T> = ReceiverStream<Result<T, Status>>;
+
+/// Sends the length of a file and, with `digests`, the digests of its pages.
+pub async fn describe(
+    storage: &Arc<Storage>,
+    file: Option<HeldFile>,
+    digests: bool,
+) -> Result<Parts<DescribeFileResponse>, Status> {
+    let file = open(storage, file).await?;
+    let turn = Arc::clone(&storage.transfers.sending).acquire_owned().await;
+    let turn = turn.map_err(|closed| Status::unavailable(closed.to_string()))?;
+    let size = file.metadata().map_err(failed)?.len();
+    let (sender, receiver) = mpsc::channel(AHEAD);
+    storage.tasks.spawn_blocking(move || {
+        let _turn = turn;
+        let first = DescribeFileResponse {
+            size,
+            last: !digests,
+            ..Default::default()
+        };
+        // The receiver may have disconnected.
+        if sender.blocking_send(Ok(first)).is_err() || !digests {
+            return;
+        }
+        let told = tell_pages(&file, size, |run| sender.blocking_send(Ok(run)).is_ok());
+        let end = told.map_err(failed).map(|()| DescribeFileResponse {
+            last: true,
+            ..Default::default()
+        });
+        let _gone = sender.blocking_send(end);
+    });
+    Ok(ReceiverStream::new(receiver))
+}
+
+/// Calls `tell` with runs of page digests, until it returns `false`. Pages of zeros have no digest.
+pub(super) fn tell_pages(
+    file: &File,
+    size: u64,
+    mut tell: impl FnMut(DescribeFileResponse) -> bool,
+) -> io::Result<()> {
+    let (mut run, mut at) = (DescribeFileResponse::default(), 0);
+    let mut digests = Vec::new();
+    while let Some((from, data)) = next_data(file, at, size)? {
+        at = from + data.len() as u64;
+        for (page, bytes) in (from / PAGE as u64..).zip(data.chunks(PAGE)) {
+            let Some(digest) = digest(bytes) else {
+                continue;
+            };
+            let goes_on = run.first_page + (digests.len() / digest.len()) as u64 == page;
+            if (!goes_on || digests.len() / digest.len() == MOST_DIGESTS) && !digests.is_empty() {
+                run.digests = std::mem::take(&mut digests).into();
+                if !tell(std::mem::take(&mut run)) {
+                    return Ok(());
+                }
+            }
+            if digests.is_empty() {
+                run.first_page = page;
+            }
+            digests.extend_from_slice(&digest);
+        }
+    }
+    run.digests = digests.into();
+    if !run.digests.is_empty() {
+        tell(run);
+    }
+    Ok(())
+}
+
+/// Sends the data in the requested ranges of a file.
+pub async fn read(
+    storage: &Arc<Storage>,
+    request: ReadFileRequest,
+) -> Result<Parts<ReadFileResponse>, Status> {
+    let ranges: Vec<Range<u64>> = request.ranges.iter().map(|one| one.from..one.to).collect();
+    let ascend = ranges.windows(2).all(|pair| pair[0].end <= pair[1].start);
+    if !ascend || ranges.len() > MOST_RANGES || ranges.iter().any(Range::is_empty) {
+        return Err(Status::invalid_argument(
+            "the ranges are empty, too many, or not ascending",
+        ));
+    }
+    let file = open(storage, request.file).await?;
+    let mut reader = Reader::new(file, ranges).map_err(failed)?;
+    let (sender, receiver) = mpsc::channel(AHEAD);
+    let context = Arc::clone(storage);
+    let urgent = request.urgent;
+    storage.tasks.spawn(async move {
+        let _others_wait = urgent.then(|| context.transfers.pace.give_way());
+        loop {
+            // Each part needs its own turn, so that all receivers make progress.
+            let Ok(turn) = context.transfers.sending.acquire().await else {
+                return;
+            };
+            let read = tokio::task::spawn_blocking(move || (reader.part(), reader)).await;
+            drop(turn);
+            let part;
+            (part, reader) = match read {
+                Ok(read) => read,
+                Err(panic) => {
+                    let _gone = sender.send(Err(failed(io::Error::other(panic)))).await;
+                    return;
+                }
+            };
+            let part = match part {
+                Ok(None) => return,
+                Ok(Some(part)) => {
+                    context.transfers.pace.wait(part.packed.len(), urgent).await;
+                    failpoint::reached("transfer.part-read");
+                    Ok(part)
+                }
+                Err(error) => Err(failed(error)),
+            };
+            let ends = part.is_err();
+            if sender.send(part).await.is_err() || ends {
+                return;
+            }
+        }
+    });
+    Ok(ReceiverStream::new(receiver))
+}
+
+/// Opens a local file that may be sent to other nodes.
+async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, Status> {
+    let name = file.as_ref().and_then(FileName::of);
+    let name = name.ok_or_else(|| Status::invalid_argument("the file name is invalid"))?;
+    storage
+        .store
+        .check_file(&name.relative())
+        .map_err(|unusable| Status::not_found(unusable.to_string()))?;
+    let (path, bases) = (
+        name.path(&storage.layout),
+        storage.host.engine.bases.clone(),
+    );
+    let open = move || match name {
+        FileName::Base(id) => bases.read(&base_name(id)),
+        _ => File::open(path),
+    };
+    tokio::task::spawn_blocking(open)
+        .await
+        .map_err(|panic| failed(io::Error::other(panic)))?
+        .map_err(|error| Status::not_found(format!("the file is not here: {error}")))
+}
+
+fn failed(error: io::Error) -> Status {
+    Status::internal(format!("the file cannot be read: {error}"))
+}

@@ -1,0 +1,130 @@
+//! Gives running VMs the layers and devices that the replicated state names.
+//!
+//! Operations do this for their VMs before they answer. [`Attacher`] does it in all other cases, also after a killed agent.
+//! Every step can be repeated.
+
+pub mod devices;
+mod guest;
+pub mod layers;
+
+use std::{sync::Arc, time::Duration};
+
+use client::failure::chain;
+use domain::{HostDevice, Layers, OperationId, State, Vm, VmId};
+use tokio::time::Instant;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{VmHandle, Vms, status::VmPhase};
+use crate::{cluster::Cluster, storage::Storage};
+
+/// Time until a VM is checked again although the state has not changed. Doubles each time.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+/// Maximum of that time. A check of layers wakes the guest.
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
+/// What there is to do for a VM.
+#[derive(Debug, PartialEq, Eq)]
+struct Work {
+    boot: u64,
+    /// Set if the guest has not confirmed its layers, or has not given up replaced ones.
+    layers: Option<Layers>,
+    devices: Vec<HostDevice>,
+    unplugging: Vec<OperationId>,
+}
+
+impl Work {
+    fn of(state: &State, vm: &Vm) -> Option<Self> {
+        let layers = &vm.spec.attachments.layers;
+        let is_open = layers.is_changing || layers.replaced().next().is_some();
+        if !(is_open || vm.spec.has_devices()) || vm.is_going_back || vm.reported_boot != vm.boot {
+            return None;
+        }
+        Some(Self {
+            boot: vm.boot,
+            layers: is_open.then(|| layers.clone()),
+            devices: state.devices_of(vm.id, vm.node),
+            unplugging: state
+                .unplugging(vm.id)
+                .map(|operation| operation.id)
+                .collect(),
+        })
+    }
+}
+
+fn runs(handle: &VmHandle, boot: u64) -> bool {
+    handle.seen().phase == VmPhase::Running { boot }
+}
+
+/// Attaches layers and devices in the background.
+#[derive(Debug, Clone)]
+pub struct Attacher {
+    /// The membership in the cluster.
+    pub cluster: Arc<Cluster>,
+    /// The files of layers.
+    pub storage: Arc<Storage>,
+    /// The VMs of this node.
+    pub vms: Arc<Vms>,
+    /// Cancelled when the agent ends.
+    pub cancel: CancellationToken,
+    /// All tasks of the agent.
+    pub tasks: TaskTracker,
+}
+
+impl Attacher {
+    /// Starts a task for each running VM of this node that needs one. The state must have been up to date once.
+    pub fn tend(&self, state: &State) {
+        for vm in state.vms.of(self.cluster.here()) {
+            if Work::of(state, vm).is_some()
+                && let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot))
+                && let Ok(turn) = Arc::clone(&handle.attached.tending).try_lock_owned()
+            {
+                let (context, id) = (self.clone(), vm.id);
+                self.tasks.spawn(async move {
+                    let _turn = turn;
+                    tokio::select! {
+                        () = context.cancel.cancelled() => {}
+                        () = handle.gone() => {}
+                        () = context.follow(id, &handle) => {}
+                    }
+                });
+            }
+        }
+    }
+
+    /// Works until nothing is left to do, or the VM no longer runs.
+    async fn follow(&self, id: VmId, handle: &VmHandle) {
+        let work_in = |state: &State| {
+            let vm = state
+                .vms
+                .get(&id)
+                .filter(|vm| vm.node == self.cluster.here())?;
+            Work::of(state, vm).filter(|work| runs(handle, work.boot))
+        };
+        let mut pause = FIRST_PAUSE;
+        while let Some(work) = work_in(&self.cluster.state()) {
+            if let Some(layers) = &work.layers
+                && let Err(error) = layers::apply_and_report(
+                    &self.cluster,
+                    &self.storage,
+                    (id, work.boot),
+                    handle,
+                    layers,
+                )
+                .await
+            {
+                tracing::warn!(vm = %id, error = %chain(&error), "cannot change the layers of a VM; trying again");
+            }
+            devices::attach(&self.cluster, &self.vms, id, None).await;
+            let has_changed =
+                |state: &Arc<State>| (work_in(state).as_ref() != Some(&work)).then_some(());
+            pause = match self
+                .cluster
+                .wait_for(Instant::now() + pause, has_changed)
+                .await
+            {
+                Some(()) => FIRST_PAUSE,
+                None => LONGEST_PAUSE.min(pause * 2),
+            };
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! The commands to a VM's task.
+
+use std::{io, os::fd::OwnedFd, time::Duration};
+
+use domain::HostDevice;
+use os::priority::ComesFirst;
+use qemu::{
+    checksum::{CheckedStream, StreamRef},
+    machine::{
+        Launch, MachineError, Shape,
+        capture::{Afterwards, CaptureError, Captured, Expected, Mode, Ticket},
+    },
+    names::{LayerName, StreamName, VmName},
+    shelf::Shelf,
+};
+use tokio::{sync::oneshot, time::Instant};
+
+use crate::{helpers::fence::FenceError, host::devices::binding::BindError};
+
+/// What a guest gets before it boots.
+#[derive(Debug, Default)]
+pub struct Equipment {
+    /// The files of its layers.
+    pub shelf: Shelf,
+    /// Its devices. The firmware reserves addresses only for devices that it finds.
+    pub devices: Vec<HostDevice>,
+    /// Installs the guest agent on its disk.
+    pub installer: Option<qemu::machine::Rescue>,
+}
+
+/// What the guest of a loaded process does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Then {
+    /// The guest stays paused.
+    Pause,
+    /// The guest runs.
+    Run,
+    /// The guest runs, as a VM that has moved here from another node.
+    Arrive,
+}
+
+impl Then {
+    /// `Pause` if `paused` is true, else `Run`.
+    pub fn unless_paused(paused: bool) -> Self {
+        if paused { Self::Pause } else { Self::Run }
+    }
+}
+
+/// The reason why a command to a VM failed.
+#[derive(Debug, thiserror::Error)]
+pub enum CommandError {
+    /// The VM has no process.
+    #[error("it has no process")]
+    NoProcess,
+    /// The VM has a process.
+    #[error("it has a process")]
+    HasProcess,
+    /// The VM's guest runs already.
+    #[error("it runs already")]
+    Runs,
+    /// The VM's guest does not run.
+    #[error("it is not running")]
+    NotRunning,
+    /// An action on the process or its files failed.
+    #[error(transparent)]
+    Machine(#[from] MachineError),
+    /// The VM may not run here now.
+    #[error(transparent)]
+    Fenced(#[from] FenceError),
+    /// The host cannot give up the device with this address.
+    #[error("device {0}")]
+    Device(String, #[source] BindError),
+    /// The VM's folder cannot be deleted.
+    #[error("cannot delete the VM's folder")]
+    Folder(#[source] io::Error),
+}
+
+/// A command to a VM's task.
+#[derive(Debug)]
+pub enum Command {
+    /// Boot the VM from its disk.
+    Boot {
+        /// How to start the process.
+        launch: Box<Launch>,
+        /// How long the guest may take until it reports that it is ready.
+        patience: Duration,
+        /// Layers and devices.
+        equipment: Equipment,
+    },
+    /// Record that the VM could not be started.
+    CannotStart {
+        /// Number of the boot.
+        boot: u64,
+        /// The reason.
+        problem: String,
+    },
+    /// Start the VM from a snapshot.
+    Restore {
+        /// How to start the process.
+        launch: Box<Launch>,
+        /// The snapshot's stream.
+        stream: StreamRef,
+        /// The files of the VM's layers.
+        shelf: Shelf,
+        /// True if the VM stays paused after the start.
+        paused: bool,
+    },
+    /// Pause the guest.
+    Pause,
+    /// Resume the guest.
+    Resume,
+    /// Send a power button event, and kill the process if the guest does not react.
+    Stop,
+    /// Kill the process.
+    Kill,
+    /// End the VM at its guest's request.
+    Exit {
+        /// The guest's exit code.
+        code: i32,
+        /// Answered when the process has ended.
+        done: oneshot::Sender<()>,
+    },
+    /// Kill the process and end the task. Only files are left.
+    Destroy,
+    /// As [`Command::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest can
+    /// no longer run and the VM's folder is gone, while the kernel is still removing the old process.
+    MakeWay {
+        /// Receives the answer.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Kill the process, because the VM's state is saved in a snapshot.
+    PutAway {
+        /// Answered when the VM has no process.
+        done: oneshot::Sender<()>,
+    },
+    /// Freeze the layers of the disk of a VM without a process. The VM must not be started in the meantime.
+    FreezeDisk {
+        /// Name of the new layer for later writes. Must never have been used.
+        layer: LayerName,
+        /// Size of the disk in bytes.
+        disk_bytes: u64,
+        /// Answered with the frozen layers, the newest first. `None` if the VM has never run here.
+        done: oneshot::Sender<Result<Option<Vec<LayerName>>, CommandError>>,
+    },
+    /// Grow the disk of a running guest.
+    GrowDisk {
+        /// New size of the disk in bytes.
+        disk_bytes: u64,
+        /// Answered when QEMU has notified the guest.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Change the files of the VM's layers.
+    SetShelf {
+        /// All files.
+        shelf: Shelf,
+        /// Answered when the guest can read them.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Plug devices of the host in.
+    Plug {
+        /// All devices of the VM.
+        devices: Vec<HostDevice>,
+        /// Answered with false if they were plugged in already.
+        done: oneshot::Sender<Result<bool, CommandError>>,
+    },
+    /// Tell whether devices of the host are plugged in.
+    HasDevices {
+        /// Receives the answer.
+        done: oneshot::Sender<Result<bool, CommandError>>,
+    },
+    /// Unplug all devices of the host.
+    Unplug {
+        /// Answered when the guest has ejected them.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Start a process that waits for a stream.
+    Prestart {
+        /// How to start the process.
+        launch: Box<Launch>,
+        /// Answered when the process waits.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Give a process that was started in advance its memory and disk.
+    Shape {
+        /// The memory and disk.
+        shape: Box<Shape>,
+        /// Answered when the process waits for its stream.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Load a stream into the waiting process.
+    Load {
+        /// The stream.
+        stream: CheckedStream,
+        /// Answered when the stream is loaded.
+        done: oneshot::Sender<Result<(), CommandError>>,
+    },
+    /// Turn a loaded process into the VM `name`, and start its guest unless it must stay paused.
+    Go {
+        /// Name of the VM.
+        name: VmName,
+        /// Number of the VM's boot.
+        boot: u64,
+        /// What the guest does next.
+        then: Then,
+        /// The files of the VM's layers.
+        shelf: Shelf,
+        /// Answered with the time at which the guest started.
+        done: oneshot::Sender<Result<Instant, CommandError>>,
+    },
+    /// Return the socket to the VM's network card in its group's network.
+    GroupEnd {
+        /// Answered with the socket and the process id.
+        done: oneshot::Sender<Result<(OwnedFd, u32), CommandError>>,
+    },
+    /// Tell which files a capture will refer to.
+    Expect {
+        /// Answered at once. The VM has priority over other guests while the caller keeps the second value.
+        done: oneshot::Sender<Result<(Expected, ComesFirst), CaptureError>>,
+    },
+    /// Prepare a capture.
+    Prepare {
+        /// The snapshot.
+        stream: StreamName,
+        /// Name of the new overlay for later writes. Must never have been used.
+        layer: LayerName,
+        /// Mode of the capture.
+        mode: Mode,
+    },
+    /// Discard the preparations for this snapshot.
+    Unprepare(StreamName),
+    /// Capture the VM.
+    Capture {
+        /// The snapshot.
+        stream: StreamName,
+        /// Name of the new overlay for later writes. Must never have been used.
+        layer: LayerName,
+        /// Size of the VM's disk in bytes.
+        disk_bytes: u64,
+        /// Mode of the capture.
+        mode: Mode,
+        /// What the guest does after the capture.
+        afterwards: Afterwards,
+        /// Ticket for a joint capture of several VMs.
+        with: Option<Ticket>,
+        /// Answered when the snapshot's files are written.
+        done: oneshot::Sender<Result<Captured, CaptureError>>,
+    },
+}

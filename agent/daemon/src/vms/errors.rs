@@ -1,0 +1,146 @@
+//! Reasons why operations fail.
+
+use std::{sync::Arc, time::Duration};
+
+use client::failure::chain;
+use domain::{Rejection, SnapshotId};
+use proto::Cause;
+use qemu::{checksum::StreamUnfit, machine::capture::CaptureError, record::RecordError};
+use tokio::task::JoinError;
+
+use super::{
+    Gone,
+    attach::{devices::DeviceError, layers::LayerError},
+    command::CommandError,
+    launch::Unfit,
+};
+use crate::{
+    helpers::switch::SwitchError,
+    host::admission::NoRoom,
+    storage::{
+        errors::{StorageError, Unusable},
+        lineages::NoUser,
+    },
+};
+
+/// The reason why an operation, or one of its VMs, failed.
+#[derive(Debug, thiserror::Error)]
+pub enum OperationError {
+    /// The operation was cancelled.
+    #[error("it was cancelled")]
+    Cancelled,
+    /// The agent ends. The next one completes the operation.
+    #[error("its agent ends")]
+    AgentEnds,
+    /// The replicated state or this node lacks something.
+    #[error("{0}")]
+    Missing(&'static str),
+    /// The host has no room.
+    #[error(transparent)]
+    NoRoom(#[from] NoRoom),
+    /// Files are not here.
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// Files cannot be used.
+    #[error(transparent)]
+    Unusable(#[from] Unusable),
+    /// A process cannot get a user.
+    #[error(transparent)]
+    NoUser(#[from] NoUser),
+    /// The host cannot run the VM.
+    #[error(transparent)]
+    Unfit(#[from] Unfit),
+    /// The VM cannot be captured with its devices.
+    #[error("the guest does not release its devices")]
+    Devices(#[from] DeviceError),
+    /// A fork does not have the requested layers.
+    #[error("cannot mount its layers")]
+    Layers(#[from] LayerError),
+    /// The capture failed.
+    #[error(transparent)]
+    Capture(#[from] CaptureError),
+    /// The capture's stream cannot be loaded.
+    #[error(transparent)]
+    Stream(#[from] Arc<StreamUnfit>),
+    /// A command to a VM failed.
+    #[error(transparent)]
+    Command(#[from] CommandError),
+    /// A VM was deleted.
+    #[error(transparent)]
+    Gone(#[from] Gone),
+    /// The cluster refused a report.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The network of the VM's group cannot be used.
+    #[error(transparent)]
+    Switch(#[from] SwitchError),
+    /// A process that was started in advance is useless, and does not end.
+    #[error("its process does not end, after this problem: {0}")]
+    Stuck(String),
+    /// Another node refused its part.
+    #[error("{0}")]
+    Refused(String),
+    /// The VM's snapshot was lost.
+    #[error("its snapshot {snapshot} is on no node any more: {reason}")]
+    Lost {
+        /// The snapshot.
+        snapshot: SnapshotId,
+        /// Why no node has it.
+        reason: String,
+    },
+    /// Something was not on disk in time.
+    #[error("its snapshot was not on disk within {} s", .0.as_secs())]
+    NotOnDisk(Duration),
+    /// The new node did not answer in time.
+    #[error("its new node did not take it over within {} s", .0.as_secs())]
+    NotTakenOver(Duration),
+    /// A member of a group could not be captured.
+    #[error("cannot capture member {name}")]
+    Member {
+        /// Name of the member.
+        name: String,
+        /// The cause.
+        #[source]
+        source: Box<Self>,
+    },
+    /// A VM's record cannot be read.
+    #[error(transparent)]
+    Record(#[from] RecordError),
+    /// An error that was also stored, or sent to another task.
+    #[error(transparent)]
+    Shared(Arc<Self>),
+    /// A task has panicked.
+    #[error("a task failed")]
+    Task(#[from] JoinError),
+}
+
+impl From<&'static str> for OperationError {
+    fn from(missing: &'static str) -> Self {
+        Self::Missing(missing)
+    }
+}
+
+impl OperationError {
+    /// True if a file system is full.
+    pub fn is_disk_full(&self) -> bool {
+        match self {
+            Self::Capture(error) => error.is_disk_full(),
+            Self::Shared(error) => error.is_disk_full(),
+            _ => false,
+        }
+    }
+
+    /// True if a capture failed only because the capture of another member of the group did.
+    pub fn is_by_another(&self) -> bool {
+        matches!(self, Self::Capture(CaptureError::Together(_)))
+    }
+
+    /// The text for the replicated state. Clients and other nodes recognise some causes by its first word, see
+    /// [`Cause`].
+    pub fn reason(&self) -> String {
+        match self.is_disk_full() {
+            true => format!("{}{}", Cause::NoDisk, chain(self)),
+            false => chain(self),
+        }
+    }
+}

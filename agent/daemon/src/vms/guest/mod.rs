@@ -1,0 +1,363 @@
+//! The guests' agents, from the host's side. One task for each VM (`session`) greets the guest with its identity
+//! ([`identity`]) and tracks whether the guest's agent answers. All data from guests is treated as hostile.
+
+pub mod becoming;
+mod clock;
+pub mod identity;
+mod introductions;
+mod keys;
+mod look;
+pub mod ports;
+mod qemu;
+mod session;
+pub mod wait;
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use ::qemu::port::{Connection, Line, line};
+use guest::channel::{
+    link::{Link, Stream},
+    message::{
+        Answer, Failed, FirstBoot, Forward, Identity, Mounts, Note, Request, Welcome, note, request,
+    },
+    mux::Broken,
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, timeout_at},
+};
+
+/// Capacity of the queue of requests from all guests of a node.
+pub const REQUESTS: usize = 64;
+
+/// A request from a guest.
+#[derive(Debug)]
+pub struct Asked {
+    /// Id of the guest's VM.
+    pub vm: String,
+    /// The request.
+    pub what: request::What,
+    /// The stream for the answer.
+    pub stream: Stream,
+}
+
+/// A session that a guest has accepted.
+#[derive(Debug)]
+pub struct Session {
+    /// The streams of the session.
+    pub link: Link,
+    /// The guest's answer to the greeting.
+    pub welcome: Welcome,
+    /// Start of the session.
+    pub since: Instant,
+    /// The guest's clock.
+    pub clock: Arc<Clock>,
+}
+
+/// Maximum number of failed steps reported for a guest.
+const MOST_STEPS: usize = 32;
+/// Maximum length of the report on a failed step, in characters.
+const LONGEST_STEP: usize = 400;
+
+impl Session {
+    /// The steps that failed while the guest applied its identity, by name, with the reason. The text comes from the
+    /// guest, so it is shortened and cleaned.
+    pub fn failed_steps(&self) -> Vec<String> {
+        let one =
+            |failed: &Failed| shown(&format!("{}: {}", failed.step, failed.reason), LONGEST_STEP);
+        self.welcome
+            .failed
+            .iter()
+            .take(MOST_STEPS)
+            .map(one)
+            .collect()
+    }
+}
+
+/// Cleans text from a guest for display and storage: removes control characters, and keeps at most `most` characters.
+pub fn shown(text: &str, most: usize) -> String {
+    let fit = text.chars().filter(|c| !c.is_control());
+    fit.take(most).collect()
+}
+
+/// State of the contact with a guest's agent.
+#[derive(Debug, Clone, Default)]
+pub enum Contact {
+    /// The agent has not answered.
+    #[default]
+    Silent,
+    /// The agent answers.
+    Speaking(Arc<Session>),
+    /// The agent is QEMU's guest agent, and answers.
+    Qemu(Arc<Qemu>),
+    /// The agent violates the protocol, for this reason.
+    Unsound(String),
+}
+
+/// The agent of one VM's guest.
+#[derive(Debug, Clone)]
+pub struct Guest {
+    line: Line,
+    identity: watch::Sender<Option<Arc<Introduction>>>,
+    contact: watch::Sender<Contact>,
+    /// See [`Guest::is_absent`].
+    unexpected: Arc<AtomicBool>,
+}
+
+/// The identity for a guest, and the kind of its agent.
+#[derive(Debug, Clone)]
+pub struct Introduction {
+    /// The identity.
+    pub identity: Identity,
+    /// True if the guest runs QEMU's guest agent, which does not apply identities.
+    pub is_qemu: bool,
+    /// The settings of the first boot, if this is it.
+    pub first_boot: Option<FirstBoot>,
+}
+
+/// Reasons why a guest's agent cannot be asked.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unheard {
+    /// The agent does not answer.
+    #[error("the guest's agent does not answer")]
+    Silent,
+    /// The guest has started without an agent.
+    #[error("the guest has no agent")]
+    Absent,
+    /// The agent did not answer in time, after a restart of the VM or of this agent.
+    #[error("the guest's agent does not answer yet")]
+    NotYet,
+    /// The agent violates the protocol.
+    #[error("the guest's agent violates the protocol: {0}")]
+    Unsound(String),
+    /// QEMU's guest agent does not support the request.
+    #[error("QEMU's guest agent does not support this: {0}")]
+    Unable(&'static str),
+    /// The guest does not run.
+    #[error(transparent)]
+    AtRest(#[from] AtRest),
+    /// The time limit of a program has passed, but the guest's agent has not ended it.
+    #[error("the guest's agent did not end the program in time")]
+    Late,
+    /// The request could not be sent, or was interrupted.
+    #[error(transparent)]
+    Broken(#[from] Broken),
+}
+
+/// Reasons why a guest does not run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum AtRest {
+    /// A user paused the VM.
+    #[error("it is paused")]
+    Paused,
+    /// QEMU stopped the VM because the host's disk is full.
+    #[error("it stands still because its host's disk is full")]
+    DiskFull,
+    /// The VM was suspended.
+    #[error("it is suspended")]
+    Suspended,
+    /// The VM is stopped.
+    #[error("it is stopped")]
+    Stopped,
+    /// The VM ended unexpectedly.
+    #[error("it has failed")]
+    Failed,
+    /// The VM's process has not started yet.
+    #[error("it is being started")]
+    Starting,
+}
+
+/// The task's ends of the channels to a [`Guest`].
+#[derive(Debug)]
+pub struct Ends {
+    connections: mpsc::Receiver<Connection>,
+    identity: watch::Receiver<Option<Arc<Introduction>>>,
+    contact: watch::Sender<Contact>,
+    becoming: Becoming,
+}
+
+impl Guest {
+    /// Creates a guest without contact, and the channel ends for its task, see [`session::run`].
+    pub fn new(becoming: Becoming) -> (Self, Ends) {
+        let (line, connections) = line();
+        let guest = Self {
+            line,
+            identity: watch::Sender::new(None),
+            contact: watch::Sender::new(Contact::Silent),
+            unexpected: Arc::default(),
+        };
+        let ends = Ends {
+            connections,
+            identity: guest.identity.subscribe(),
+            contact: guest.contact.clone(),
+            becoming,
+        };
+        (guest, ends)
+    }
+
+    /// Receives the connections to the guest from the VM's processes.
+    pub fn line(&self) -> Line {
+        self.line.clone()
+    }
+
+    /// Sets the guest's identity, which is used in greetings from now on. Does nothing if the incarnation has not
+    /// changed.
+    pub fn introduce(&self, introduction: Introduction) {
+        let same = self.is_known_as(&introduction.identity.incarnation);
+        if !same {
+            self.identity.send_replace(Some(Arc::new(introduction)));
+        }
+    }
+
+    /// Changes the layers in later greetings, for a guest that reboots. The current session continues.
+    pub fn remember(&self, mounts: &Mounts) {
+        self.identity.send_if_modified(|known| {
+            if let Some(known) = known
+                .as_mut()
+                .filter(|known| known.identity.incarnation == mounts.incarnation)
+            {
+                Arc::make_mut(known).identity.mounts.clone_from(&mounts.all);
+            }
+            false
+        });
+    }
+
+    /// True if the identity of this incarnation has been set.
+    pub fn is_known_as(&self, incarnation: &str) -> bool {
+        let known = self.identity.borrow();
+        known
+            .as_ref()
+            .is_some_and(|known| known.identity.incarnation == incarnation)
+    }
+
+    /// The current state of the contact.
+    pub fn contact(&self) -> Contact {
+        self.contact.borrow().clone()
+    }
+
+    /// Notifies of changes to the contact.
+    pub fn watch(&self) -> watch::Receiver<Contact> {
+        self.contact.subscribe()
+    }
+
+    /// Waits until the guest answers as `incarnation`. Returns the time of the answer, and the steps that failed.
+    /// `None` if the deadline passes first.
+    pub async fn became(
+        &self,
+        incarnation: &str,
+        deadline: Instant,
+    ) -> Option<(Instant, Vec<String>)> {
+        let mut contact = self.contact.subscribe();
+        let is_it = |contact: &Contact| match contact {
+            Contact::Speaking(session) if session.welcome.incarnation == incarnation => {
+                Some((session.since, session.failed_steps()))
+            }
+            Contact::Qemu(qemu) if qemu.incarnation == incarnation => {
+                Some((qemu.since, qemu.failed.clone()))
+            }
+            _ => None,
+        };
+        let became = contact.wait_for(|contact| is_it(contact).is_some());
+        match timeout_at(deadline, became).await {
+            Ok(Ok(contact)) => is_it(&contact),
+            Ok(Err(_)) | Err(_) => None,
+        }
+    }
+
+    /// The current session.
+    pub fn session(&self) -> Result<Arc<Session>, Unheard> {
+        match &*self.contact.borrow() {
+            Contact::Speaking(session) => Ok(Arc::clone(session)),
+            Contact::Silent => Err(Unheard::Silent),
+            Contact::Qemu(_) => Err(Unheard::Unable("it has no streams")),
+            Contact::Unsound(why) => Err(Unheard::Unsound(why.clone())),
+        }
+    }
+
+    /// Opens a stream for a request.
+    pub fn open(&self, what: request::What) -> Result<Stream, Unheard> {
+        Ok(self.session()?.link.open(&Request::from(what))?)
+    }
+
+    /// Tells the guest the time after a stop of the VM. Does nothing if the agent does not answer: its next greeting
+    /// contains the time.
+    pub fn tell_time(&self) {
+        match &*self.contact.borrow() {
+            Contact::Speaking(session) => {
+                session.link.note(&Note {
+                    what: Some(note::What::ClockNs(now_ns())),
+                });
+                session.clock.was_told();
+            }
+            Contact::Qemu(qemu) => qemu.tell_time(),
+            Contact::Silent | Contact::Unsound(_) => {}
+        }
+    }
+
+    /// Records whether the guest is believed to have an agent. It is greeted in any case: a user may install one.
+    pub fn expect_agent(&self, is_expected: bool) {
+        self.unexpected.store(!is_expected, Ordering::Relaxed);
+    }
+
+    /// True if it is useless to wait for the agent.
+    pub fn is_absent(&self) -> bool {
+        // QEMU's agent may start long after the login prompt.
+        let is_qemu = self
+            .identity
+            .borrow()
+            .as_ref()
+            .is_some_and(|known| known.is_qemu);
+        if is_qemu || self.answers() {
+            self.expect_agent(true);
+        }
+        self.unexpected.load(Ordering::Relaxed)
+    }
+
+    /// True if an agent of either kind answers.
+    pub fn answers(&self) -> bool {
+        matches!(
+            &*self.contact.borrow(),
+            Contact::Speaking(_) | Contact::Qemu(_)
+        )
+    }
+}
+
+/// Connects to a port of a guest. Returns once the connection is open.
+pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, Unheard> {
+    let forward = Forward {
+        host: host.to_owned(),
+        port,
+    };
+    let stream = guest.open(request::What::Forward(forward))?;
+    match stream.hear::<Answer>().await? {
+        Some(answer) if answer.error.is_empty() => Ok(stream),
+        Some(answer) => {
+            let why = shown(&answer.error, LONGEST_STEP);
+            Err(Broken::Failed(format!("port {port} of the guest: {why}")).into())
+        }
+        None => Err(Broken::Closed.into()),
+    }
+}
+
+/// The host's clock: nanoseconds since 1970.
+fn now_ns() -> u64 {
+    // A clock before 1970 counts as 1970.
+    let now: Duration = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    now.as_nanos() as u64
+}
+
+pub use self::{
+    becoming::Becoming,
+    clock::Clock,
+    look::look,
+    qemu::{MOST_INPUT, Qemu, Ran},
+    session::run,
+};

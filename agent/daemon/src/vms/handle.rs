@@ -1,0 +1,178 @@
+//! Handles through which other tasks observe and command a VM.
+
+use std::sync::Arc;
+
+use domain::VmId;
+use os::process::ProcessId;
+use qemu::{
+    console::{Pen, Wire},
+    names::VmName,
+    port::Line,
+};
+use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
+
+use super::{
+    command::Command,
+    guest::Guest,
+    status::{VmPhase, VmStatus},
+};
+use crate::helpers::fence::Sight;
+
+/// A handle to a VM of this node, for use by other tasks.
+#[derive(Debug, Clone)]
+pub struct VmHandle {
+    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) seen: Arc<watch::Sender<VmStatus>>,
+    pub(super) process: Arc<watch::Sender<Option<ProcessId>>>,
+    pub(super) console: Wire,
+    pub(super) guest: Guest,
+    pub(super) user: Option<(u32, u32)>,
+    pub(super) attached: Arc<Attached>,
+}
+
+/// What the tasks share that give a VM its layers and devices.
+#[derive(Debug, Default)]
+pub(super) struct Attached {
+    /// Locked by the one task that does this in the background.
+    pub tending: Arc<Mutex<()>>,
+    /// The process whose guest knows that its devices are plugged in. Locked while they are attached or detached.
+    pub told: Mutex<Option<ProcessId>>,
+    /// Why the devices could not be attached.
+    pub warning: watch::Sender<Option<String>>,
+}
+
+/// The VM's task has ended, because the VM is being deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the VM is being deleted")]
+pub struct Gone;
+
+impl VmHandle {
+    /// The observed condition of the VM.
+    pub fn seen(&self) -> VmStatus {
+        self.seen.borrow().clone()
+    }
+
+    /// Process id of the VM's QEMU, or 0 without a process.
+    pub fn pid(&self) -> u32 {
+        self.process().map_or(0, |process| process.pid)
+    }
+
+    /// The VM's QEMU process; `None` without a process.
+    pub fn process(&self) -> Option<ProcessId> {
+        *self.process.borrow()
+    }
+
+    /// What the fencing needs to know.
+    pub fn sight(&self) -> Sight {
+        let (seen, process) = (self.seen(), self.process());
+        let has_ended = matches!(seen.phase, VmPhase::Absent | VmPhase::Ended { .. });
+        Sight {
+            process,
+            runs: matches!(
+                seen.phase,
+                VmPhase::Booting { .. } | VmPhase::Running { .. } | VmPhase::Paused { .. }
+            ),
+            is_over: has_ended && !seen.busy && process.is_none(),
+        }
+    }
+
+    /// Parameters that are the same in each start of the VM.
+    pub fn place(&self) -> Place {
+        Place {
+            user: self.user,
+            console: self.console.clone(),
+            port: self.guest.line(),
+        }
+    }
+
+    /// Group id of the VM's lineage.
+    pub fn lineage(&self) -> Option<u32> {
+        self.user.map(|(_, gid)| gid)
+    }
+
+    /// Why the VM's devices could not be attached.
+    pub fn device_warning(&self) -> Option<String> {
+        self.attached.warning.borrow().clone()
+    }
+
+    /// The guest's agent.
+    pub fn guest(&self) -> &Guest {
+        &self.guest
+    }
+
+    /// Receives the VM's console output from now on.
+    pub fn follow_console(&self) -> broadcast::Receiver<Vec<u8>> {
+        self.console.follow()
+    }
+
+    /// Takes the exclusive right to write to the VM's console. `None` while another client has it.
+    pub fn take_pen(&self) -> Option<Pen> {
+        self.console.take_pen()
+    }
+
+    /// Sends a command without waiting for its result. The VM counts as busy until the command is done. `false` if the
+    /// queue is full or the task has ended; the next plan then repeats the action.
+    pub fn act(&self, command: Command) -> bool {
+        self.seen.send_modify(|seen| seen.busy = true);
+        let sent = self.commands.try_send(command).is_ok();
+        if !sent {
+            self.seen.send_modify(|seen| seen.busy = false);
+        }
+        sent
+    }
+
+    /// Sends a command, and waits for its answer.
+    pub async fn ask<T>(
+        &self,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Result<T, Gone> {
+        let (done, answer) = oneshot::channel();
+        self.commands.send(command(done)).await.map_err(|_| Gone)?;
+        answer.await.map_err(|_| Gone)
+    }
+
+    /// Kills the VM's process, and deletes its files. Waits only until the command is queued.
+    pub async fn destroy(&self) {
+        // If the task has ended, there is nothing left to destroy.
+        let _gone = self.tell(Command::Destroy).await;
+    }
+
+    /// True if the guest has been started in this process, and now runs or is paused.
+    pub fn has_started(&self) -> bool {
+        matches!(
+            self.seen().phase,
+            VmPhase::Running { .. } | VmPhase::Paused { .. }
+        )
+    }
+
+    /// Waits until the VM's task has ended.
+    pub async fn gone(&self) {
+        self.commands.closed().await;
+    }
+
+    /// True if the VM's task has ended.
+    pub fn is_gone(&self) -> bool {
+        self.commands.is_closed()
+    }
+
+    /// Sends a command, and waits only until the queue has room for it.
+    pub async fn tell(&self, command: Command) -> Result<(), Gone> {
+        self.commands.send(command).await.map_err(|_| Gone)
+    }
+}
+
+/// Parameters that are the same in each start of a VM.
+#[derive(Debug, Clone)]
+pub struct Place {
+    /// User and group id of the process. The group is that of the lineage.
+    pub user: Option<(u32, u32)>,
+    /// Connects the console to its readers and writers.
+    pub console: Wire,
+    /// Receives the connections to the guest's agent.
+    pub port: Line,
+}
+
+/// Name of a VM's folder.
+pub fn vm_name(vm: VmId) -> VmName {
+    VmName(vm.to_string())
+}

@@ -1,0 +1,338 @@
+//! Translates the replicated state into the parameters with which a machine is started: a VM's spec, image and
+//! snapshot, applied to this host.
+
+mod errors;
+mod machine;
+
+use std::{fs, path::Path, sync::Arc, time::Duration};
+
+use domain::{FileId, Image, ImageId, Layers, Network, State, Vm, VmId, VmSpec};
+use os::cgroups::Limits;
+use qemu::{
+    console::{LOGIN, ReadyLine},
+    hardware::{Accelerator, Device, Hardware},
+    layout,
+    machine::{Launch, Rescue},
+    names::LayerName,
+    past::Past,
+    shelf::Shelf,
+    spec::{self, NetworkLine, Start},
+};
+use ulid::Ulid;
+
+pub use self::errors::{Unfit, image};
+use super::{
+    first_boot,
+    guest::identity::{self, number},
+    handle::Place,
+};
+use crate::{
+    host::fitness::Fitness,
+    storage::{blobs::hex, names},
+};
+
+pub use self::machine::{hardware, hardware_of, snapshot_hardware};
+
+/// Boot timeout. Applies only to images with a ready line.
+pub fn patience(image: &Image) -> Duration {
+    Duration::from_millis(image.boot_timeout_ms)
+}
+
+/// The VM, or future VM, for which a process is started.
+#[derive(Debug, Clone)]
+pub struct Child {
+    /// Id of the VM, which is also the name of its first overlay.
+    pub id: VmId,
+    /// Number of the boot.
+    pub boot: u64,
+    /// The VM's spec.
+    pub spec: VmSpec,
+}
+
+impl Child {
+    /// For an existing VM.
+    pub fn of(vm: &Vm) -> Self {
+        Self {
+            id: vm.id,
+            boot: vm.boot,
+            spec: vm.spec.clone(),
+        }
+    }
+}
+
+/// The parameters to boot a VM from its disk. `layers` are the existing disk layers; `None` if the VM has never been
+/// started.
+pub fn boot(
+    state: &State,
+    vm: &Vm,
+    fitness: &Fitness,
+    place: Place,
+    layers: Option<Vec<LayerName>>,
+    has_run: bool,
+) -> Result<Launch, Unfit> {
+    let image = image(state, &vm.spec)?;
+    let hardware = hardware_of(state, vm, fitness)?;
+    let mut cmdline = [image.cmdline.as_str(), vm.spec.cmdline.as_str()]
+        .join(" ")
+        .trim()
+        .to_owned();
+    if let (Accelerator::Tcg, Some(khz)) = (hardware.accelerator, fitness.tsc_khz) {
+        cmdline = format!("{cmdline} {}", spec::counter_words(khz));
+    }
+    let start = match &image.kernel {
+        Some(kernel) => Start::Boot {
+            kernel: layout::image(&hex(&kernel.sha256)),
+            initrd: image
+                .initrd
+                .as_ref()
+                .map(|initrd| layout::image(&hex(&initrd.sha256))),
+            cmdline,
+        },
+        None if image.firmware.is_some() => Start::Firmware,
+        None => return Err(Unfit::NoKernel(image.name.clone())),
+    };
+    let new_layer = layers.is_none();
+    let launch = of_image(&Child::of(vm), hardware, image, place);
+    let network = match &vm.group {
+        Some(group) => NetworkLine {
+            group_mac: guest::group::mac(number(group)),
+            ..launch.network
+        },
+        None => launch.network,
+    };
+    Ok(Launch {
+        network,
+        boot: vm.boot,
+        has_run,
+        ready_line: match &image.ready_line {
+            Some(line) => ReadyLine::Text(line.clone()),
+            None if start == Start::Firmware => match &vm.first_boot {
+                Some(first) if first.installs_agent => ReadyLine::Login,
+                // No agent will follow, or the guest has one already, which answers earlier.
+                _ => ReadyLine::Text(LOGIN.to_owned()),
+            },
+            None => ReadyLine::None,
+        },
+        start,
+        layers: layers.unwrap_or_else(|| {
+            if vm.spec.disk_bytes > 0 {
+                vec![names::layer_name(vm.id.0)]
+            } else {
+                vec![]
+            }
+        }),
+        new_layer,
+        ..launch
+    })
+}
+
+/// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
+pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Unfit> {
+    let first = vm.first_boot.as_ref();
+    let Some(first) = first.filter(|_| state.boots_from_disk(&vm.spec)) else {
+        return Ok(None);
+    };
+    let agent = match first.installs_agent {
+        true => fs::read(program).map_err(|_| Unfit::NoGuestProgram(program.to_owned()))?,
+        false => Vec::new(),
+    };
+    Ok(Some(Arc::new(first_boot::disk(vm, first, &agent))))
+}
+
+/// Returns the system that installs the guest agent on a disk without cloud-init, if this boot is the disk's first.
+/// `tiny` is the folder with the tiny image. Without that, only cloud-init can install the agent.
+pub fn installer(
+    vm: &Vm,
+    launch: &Launch,
+    fitness: &Fitness,
+    tiny: &Path,
+    program: &Path,
+) -> Result<Option<Rescue>, Unfit> {
+    let installs = vm.first_boot.as_ref().is_some_and(|it| it.installs_agent);
+    if !installs || launch.start != Start::Firmware || launch.has_run {
+        return Ok(None);
+    }
+    let (kernel, initrd) = (tiny.join("vmlinuz"), tiny.join("initrd"));
+    if !kernel.exists() {
+        tracing::warn!(
+            vm = vm.name, folder = %tiny.display(),
+            "there is no tiny image (--guest), so only cloud-init can install the guest agent"
+        );
+        return Ok(None);
+    }
+    let agent = fs::read(program).map_err(|_| Unfit::NoGuestProgram(program.to_owned()))?;
+    let mut cmdline = first_boot::INSTALLER_CMDLINE.to_owned();
+    if let (Accelerator::Tcg, Some(khz)) = (launch.hardware.accelerator, fitness.tsc_khz) {
+        cmdline = format!("{cmdline} {}", spec::counter_words(khz));
+    }
+    Ok(Some(Rescue {
+        kernel,
+        initrd,
+        archive: first_boot::installer(&agent),
+        cmdline,
+    }))
+}
+
+/// Changes `launch` for a VM that has never run on this node, and whose disk came from another node.
+pub fn on_disk(launch: Launch, disk: &[FileId]) -> Launch {
+    let own = launch
+        .layers
+        .iter()
+        .map(|_| names::layer_name(Ulid::new().0));
+    let layers = own
+        .chain(disk.iter().copied().map(names::layer_name))
+        .collect();
+    Launch {
+        has_run: true,
+        layers,
+        ..launch
+    }
+}
+
+/// The parameters to start a fork from the files of a snapshot, which may not be captured yet.
+pub fn restore(
+    state: &State,
+    child: &Child,
+    hardware: Hardware,
+    place: Place,
+    below: &[LayerName],
+) -> Result<Launch, Unfit> {
+    let image = image(state, &child.spec)?;
+    // For a VM that is reset to its own snapshot, the first overlay is already one of the lower layers.
+    let own = Some(names::layer_name(child.id.0)).filter(|own| !below.contains(own));
+    let own = own.unwrap_or_else(|| names::layer_name(Ulid::new().0));
+    let layers = if child.spec.disk_bytes > 0 {
+        std::iter::once(own).chain(below.iter().cloned()).collect()
+    } else {
+        vec![]
+    };
+    Ok(Launch {
+        layers,
+        ..of_image(child, hardware, image, place)
+    })
+}
+
+/// Properties that cannot be changed in a process that waits without a disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Kind {
+    /// The machine.
+    pub hardware: Hardware,
+    /// Resource limits.
+    pub limits: Limits,
+    /// Group id of the lineage whose files the process may read. `None` if the agent does not change users.
+    pub lineage: Option<u32>,
+    /// True if the guest may connect to outside networks.
+    pub egress: bool,
+    /// The image on which the process's disk is based.
+    pub image: ImageId,
+    /// Name of the image's disk file.
+    image_disk: Option<String>,
+    /// QEMU version. After an upgrade, an old process cannot load snapshots from new ones.
+    qemu: String,
+}
+
+impl Kind {
+    /// The properties that children with this spec need in this lineage.
+    pub fn of(
+        state: &State,
+        spec: &VmSpec,
+        hardware: Hardware,
+        lineage: Option<u32>,
+        fitness: &Fitness,
+    ) -> Result<Self, Unfit> {
+        Ok(Self {
+            qemu: fitness.qemu_version().to_owned(),
+            hardware,
+            limits: limits(spec),
+            lineage,
+            egress: egress(spec),
+            image: spec.image,
+            image_disk: image_disk(image(state, spec)?),
+        })
+    }
+}
+
+/// The parameters to start a process that belongs to no VM, and has no disk yet.
+pub fn shapeless(id: VmId, kind: Kind, place: Place) -> Launch {
+    let layers = match kind.hardware.devices.contains(&Device::Disk) {
+        true => vec![names::layer_name(id.0)],
+        false => vec![],
+    };
+    Launch {
+        start: Start::Shapeless,
+        layers,
+        new_layer: false,
+        image_disk: kind.image_disk,
+        ..skeleton(id, 1, kind.hardware, (kind.limits, kind.egress), place)
+    }
+}
+
+/// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.
+pub fn shelf(state: &State, layers: &Layers) -> Shelf {
+    let file =
+        |(slot, layer): (&u32, &ImageId)| Some((*slot, image_disk(state.images.get(layer)?)?));
+    layers.slots.iter().filter_map(file).collect()
+}
+
+fn image_disk(image: &Image) -> Option<String> {
+    image.disk.as_ref().map(|disk| hex(&disk.blob.sha256))
+}
+
+/// Parameters for a VM whose disk is based on its image's disk.
+fn of_image(vm: &Child, hardware: Hardware, image: &Image, place: Place) -> Launch {
+    Launch {
+        disk_bytes: vm.spec.disk_bytes,
+        image_disk: image_disk(image),
+        ..skeleton(
+            vm.id,
+            vm.boot,
+            hardware,
+            (limits(&vm.spec), egress(&vm.spec)),
+            place,
+        )
+    }
+}
+
+/// True if a VM's guest may connect to outside networks.
+fn egress(spec: &VmSpec) -> bool {
+    spec.network == (Network::User { egress: true })
+}
+
+/// Common parameters. `may` holds the resource limits, and whether the guest may connect to outside networks.
+fn skeleton(id: VmId, boot: u64, hardware: Hardware, may: (Limits, bool), place: Place) -> Launch {
+    let (limits, egress) = may;
+    Launch {
+        vm: super::vm_name(id),
+        boot,
+        has_run: false,
+        past: Past::default(),
+        user: place.user,
+        hardware,
+        limits,
+        start: Start::Incoming,
+        layers: vec![],
+        disk_bytes: 0,
+        new_layer: true,
+        image_disk: None,
+        ready_line: ReadyLine::None,
+        seed: None,
+        console: place.console,
+        network: NetworkLine {
+            mac: identity::mac(id),
+            egress,
+            // A VM that is loaded from a stream gets its address from there.
+            group_mac: guest::group::mac(0),
+        },
+        port: Some(place.port),
+        in_reserve: false,
+    }
+}
+
+/// Resource limits of a VM's process.
+pub fn limits(spec: &VmSpec) -> Limits {
+    Limits {
+        cpu_percent: spec.limits.cpu_percent,
+        memory_bytes: spec.limits.memory_bytes,
+        pids: spec.limits.pids,
+    }
+}

@@ -1,0 +1,248 @@
+//! Chooses the machine of a VM on this host: its type, accelerator, CPU model and devices.
+
+use std::path::Path;
+
+use domain::{
+    Accelerator, Content, Firmware, GuestAgent, Machine, Network, State, Vm, VmSpec, compatible,
+    features::{DISPLAY_CARD, MEMORY_LAYERS},
+};
+use qemu::{
+    hardware::{self, Device, Hardware, MachineType, UEFI_FIRMWARE},
+    program::{Program, Wanted},
+};
+
+use super::{Unfit, image};
+use crate::host::fitness::Fitness;
+
+/// The machine for a spec on this host.
+pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Unfit> {
+    let image = image(state, spec)?;
+    let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
+    if image.firmware.is_some() {
+        hardware.devices.push(Device::Generation);
+    }
+    if image.firmware == Some(Firmware::Uefi) {
+        if !Path::new(UEFI_FIRMWARE).exists() {
+            return Err(Unfit::NoUefi);
+        }
+        hardware.devices.push(Device::Uefi);
+    }
+    // Last, so that network cards keep the addresses, and thus the names, that they had under older agents.
+    if [Device::Disk, Device::Port]
+        .iter()
+        .all(|needed| hardware.devices.contains(needed))
+    {
+        hardware.devices.push(Device::Shelf);
+    }
+    if state.has_feature(MEMORY_LAYERS) {
+        hardware.devices.push(Device::Balloon);
+    }
+    if image.firmware == Some(Firmware::Bios) && state.has_feature(DISPLAY_CARD) {
+        hardware.devices.push(Device::Display);
+    }
+    Ok(hardware)
+}
+
+/// The machine for the next boot of a VM on this host.
+pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Unfit> {
+    let mut hardware = hardware(state, &vm.spec, fitness)?;
+    if vm.group.is_some() {
+        let before_shelf = hardware.devices.partition_point(|device| {
+            ![Device::Shelf, Device::Balloon, Device::Display].contains(device)
+        });
+        hardware.devices.insert(before_shelf, Device::GroupNetwork);
+    }
+    Ok(hardware)
+}
+
+/// As [`hardware`], for a known guest agent.
+fn hardware_with(spec: &VmSpec, agent: GuestAgent, fitness: &Fitness) -> Result<Hardware, Unfit> {
+    let program = program(fitness)?;
+    let accelerator = match (spec.accelerator, &fitness.kvm) {
+        (Accelerator::Kvm, Err(problem)) => return Err(Unfit::Kvm(problem.clone())),
+        (Accelerator::Kvm | Accelerator::Auto, Ok(())) => hardware::Accelerator::Kvm,
+        (Accelerator::Tcg, _) | (Accelerator::Auto, Err(_)) => hardware::Accelerator::Tcg,
+    };
+    let mut devices = Vec::new();
+    if spec.disk_bytes > 0 {
+        devices.push(Device::Disk);
+    }
+    devices.push(Device::Rng);
+    devices.extend(match agent {
+        GuestAgent::ForkyPig => &[Device::Port, Device::FewPorts][..],
+        GuestAgent::Qemu => &[Device::QemuPort, Device::FewPorts],
+        GuestAgent::None => &[],
+    });
+    if spec.network != Network::None {
+        devices.push(Device::Network);
+    }
+    let machine = program.machine(match spec.machine {
+        Machine::Microvm => Wanted::Microvm,
+        Machine::Q35 => Wanted::Q35,
+    });
+    let cpu_model = spec
+        .cpu_model
+        .clone()
+        .unwrap_or_else(|| accelerator.best_cpu().to_owned());
+    // Other CPU models may lack features that a kernel needs to run without an interval timer.
+    let knows_its_rates = [accelerator.best_cpu(), "max"].contains(&cpu_model.as_str())
+        && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
+    if machine == MachineType::Microvm && !knows_its_rates {
+        devices.push(Device::Pit);
+    }
+    if machine == MachineType::Microvm && accelerator == hardware::Accelerator::Kvm {
+        devices.push(Device::Rtc);
+    }
+    Ok(Hardware {
+        machine,
+        accelerator,
+        cpu_model,
+        cpus: spec.cpus,
+        memory_bytes: spec.memory_bytes,
+        devices,
+    })
+}
+
+/// The machine with which a snapshot can be restored on this host.
+pub fn snapshot_hardware(
+    spec: &VmSpec,
+    content: &Content,
+    fitness: &Fitness,
+) -> Result<Hardware, Unfit> {
+    let program = program(fitness)?;
+    let made_by = &content.qemu_version;
+    if !compatible::loads(&program.version, made_by, &content.machine) {
+        return Err(Unfit::QemuVersion {
+            made_by: made_by.clone(),
+            here: program.version.clone(),
+        });
+    }
+    let accelerator = match content.accelerator {
+        Accelerator::Kvm => {
+            fitness.kvm.clone().map_err(Unfit::Kvm)?;
+            if !compatible::is_same_processor(&content.processor, &fitness.processor) {
+                return Err(Unfit::Processor {
+                    made_on: content.processor.clone(),
+                    here: fitness.processor.to_string(),
+                });
+            }
+            hardware::Accelerator::Kvm
+        }
+        Accelerator::Tcg => hardware::Accelerator::Tcg,
+        Accelerator::Auto => return Err(Unfit::Unknown("auto".to_owned())),
+    };
+    let machine = machine_type(&content.machine, program)?;
+    let known = [
+        Device::Disk,
+        Device::Rng,
+        Device::Port,
+        Device::QemuPort,
+        Device::FewPorts,
+        Device::Network,
+        Device::GroupNetwork,
+        Device::Pit,
+        Device::Rtc,
+        Device::Uefi,
+        Device::Generation,
+        Device::Shelf,
+        Device::Balloon,
+        Device::Display,
+    ];
+    let devices = content
+        .devices
+        .iter()
+        .map(|name| {
+            known
+                .iter()
+                .copied()
+                .find(|device| device.name() == name)
+                .ok_or_else(|| Unfit::Unknown(name.clone()))
+        })
+        .collect::<Result<_, _>>()?;
+    Ok(Hardware {
+        machine,
+        accelerator,
+        cpu_model: content.cpu_model.clone(),
+        cpus: spec.cpus,
+        memory_bytes: spec.memory_bytes,
+        devices,
+    })
+}
+
+/// This host's QEMU.
+fn program(fitness: &Fitness) -> Result<&Program, Unfit> {
+    let program = fitness.qemu.as_deref();
+    program.map_err(|problem| Unfit::Qemu(problem.clone()))
+}
+
+/// Looks up a snapshot's machine type. Fails if this host's QEMU does not have it.
+fn machine_type(name: &str, program: &Program) -> Result<MachineType, Unfit> {
+    let machine = MachineType::named(name).filter(|machine| program.has(machine));
+    machine.ok_or_else(|| Unfit::Machine {
+        made_on: name.to_owned(),
+        here: program.version.clone(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::ImageId;
+    use qemu::program::Qemu;
+
+    use super::*;
+
+    #[test]
+    fn the_error_names_a_machine_type_that_qemu_lacks() {
+        let program = Qemu::new("qemu-system-x86_64").program().unwrap();
+        let here = program.machine(Wanted::Q35);
+        assert_eq!(machine_type(here.name(), &program), Ok(here));
+        let microvm = machine_type("microvm", &program);
+        assert_eq!(microvm, Ok(MachineType::Microvm));
+        let refused = machine_type("pc-q35-99.2", &program)
+            .unwrap_err()
+            .to_string();
+        assert!(refused.contains("\"pc-q35-99.2\""), "{refused}");
+        assert!(refused.contains(&program.version), "{refused}");
+    }
+
+    #[test]
+    fn a_microvm_gets_an_interval_timer_only_if_needed() {
+        let has_pit = |machine, cpu_model: Option<&str>, accelerator, tsc_khz| {
+            let spec = VmSpec {
+                image: ImageId(1),
+                memory_bytes: 1 << 28,
+                machine,
+                accelerator,
+                cpu_model: cpu_model.map(str::to_owned),
+                restart: domain::RestartPolicy::Never,
+                ..VmSpec::default()
+            };
+            let fitness = Fitness {
+                qemu: Ok(Qemu::new("qemu-system-x86_64").program().unwrap()),
+                kvm: Ok(()),
+                tsc_khz,
+                processor: "".into(),
+            };
+            let devices = hardware_with(&spec, GuestAgent::ForkyPig, &fitness)
+                .unwrap()
+                .devices;
+            devices.contains(&Device::Pit)
+        };
+        let known = Some(2_000_000);
+        assert!(!has_pit(Machine::Microvm, None, Accelerator::Tcg, known));
+        assert!(has_pit(Machine::Microvm, None, Accelerator::Tcg, None));
+        assert!(!has_pit(Machine::Microvm, None, Accelerator::Kvm, None));
+        assert!(has_pit(
+            Machine::Microvm,
+            Some("qemu64"),
+            Accelerator::Kvm,
+            known
+        ));
+        assert!(!has_pit(
+            Machine::Q35,
+            Some("qemu64"),
+            Accelerator::Tcg,
+            None
+        ));
+    }
+}

@@ -1,0 +1,304 @@
+//! Starts QEMU processes for the children of a snapshot, loads the snapshot into them, and starts their guests.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{Content, State, VmId};
+use futures::future::{BoxFuture, FutureExt as _, Shared};
+use qemu::{
+    checksum::{CheckedStream, StreamUnfit},
+    hardware::Hardware,
+    machine::Shape,
+    names::{LayerName, StreamName},
+};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{Instant, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    VmHandle, Vms,
+    attach::layers,
+    command::{Command, Then},
+    errors::OperationError,
+    launch::{self, Child, Kind},
+    vm_name,
+    waiting::{Blank, Blanks},
+};
+use crate::{
+    cluster::Cluster,
+    host::Host,
+    storage::{Storage, lineages::NoUser, names},
+};
+
+/// How long a killed process may take to end.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The lineage and the disk with which a child's process is started. It gets its memory with its stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backing {
+    /// Group id of the lineage. `None` if the agent does not change users.
+    pub lineage: Option<u32>,
+    /// The layers below the child's own overlay.
+    pub layers: Vec<LayerName>,
+}
+
+/// A child's process that is being started. It will wait for its stream.
+#[derive(Debug)]
+pub struct Starting {
+    /// The files that the snapshot was expected to have.
+    pub backing: Backing,
+    /// The size that the disk was expected to have.
+    pub disk_bytes: u64,
+    /// Ends when the process waits.
+    pub started: AbortOnDropHandle<Result<(), OperationError>>,
+}
+
+/// The verification of a stream, shared by all children that load the stream.
+pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<StreamUnfit>>>>;
+
+/// Makes processes for children: forks, ready forks, and VMs that are reset or move here.
+#[derive(Debug)]
+pub struct Launcher {
+    cluster: Arc<Cluster>,
+    host: Arc<Host>,
+    storage: Arc<Storage>,
+    vms: Arc<Vms>,
+    /// Processes that were started in advance.
+    pub waiting: Blanks,
+    /// Limits how many processes are started or loaded at once. More would only slow each other down.
+    starts: Semaphore,
+}
+
+impl Launcher {
+    /// Creates a launcher that keeps `waiting` processes in advance.
+    pub fn new(
+        cluster: &Arc<Cluster>,
+        host: &Arc<Host>,
+        storage: &Arc<Storage>,
+        vms: &Arc<Vms>,
+        waiting: u32,
+    ) -> Self {
+        let processors = std::thread::available_parallelism().map_or(2, usize::from);
+        Self {
+            cluster: cluster.clone(),
+            host: host.clone(),
+            storage: storage.clone(),
+            vms: vms.clone(),
+            waiting: Blanks::new(
+                cluster.clone(),
+                host.clone(),
+                storage.clone(),
+                vms.clone(),
+                waiting,
+            ),
+            starts: Semaphore::new(2 * processors),
+        }
+    }
+
+    /// The backing of a snapshot whose files are on this node.
+    pub fn backing(&self, content: &Content) -> Result<Backing, NoUser> {
+        Ok(Backing {
+            lineage: self.vms.lineage_of(&names::base_name(content.base))?,
+            layers: content
+                .layers
+                .iter()
+                .copied()
+                .map(names::layer_name)
+                .collect(),
+        })
+    }
+
+    /// Verifies a snapshot's stream. The work starts when the result is first awaited.
+    pub fn check_stream(&self, content: &Content) -> StreamCheck {
+        let (engine, storage) = (self.vms.engine().clone(), self.storage.clone());
+        let stream = names::stream(content);
+        let check = async move {
+            let checked = CheckedStream::check(&engine.bases, stream).await;
+            checked
+                .inspect_err(|error| storage.store.note_unfit(error))
+                .map_err(Arc::new)
+        };
+        check.boxed().shared()
+    }
+
+    /// Starts a child's process, which then waits for its stream. Uses a waiting process, if one fits. `stream` is given
+    /// if all files of the snapshot are on this node.
+    pub async fn start(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        stream: Option<StreamName>,
+    ) -> Result<(), OperationError> {
+        let _permit = self.permit().await?;
+        let (state, fitness) = (self.cluster.state(), self.host.fitness.now());
+        let kind = Kind::of(
+            &state,
+            &child.spec,
+            hardware.clone(),
+            backing.lineage,
+            &fitness,
+        )?;
+        if let Some(process) = self.waiting.take(&kind) {
+            let Err(problem) = self.assign(&process, child, backing, stream).await else {
+                return Ok(());
+            };
+            tracing::warn!(vm = %child.id, problem = problem.reason(), "cannot use a waiting process; starting another");
+            process.handle.destroy().await;
+            timeout(EXIT_TIMEOUT, process.handle.gone())
+                .await
+                .map_err(|_| OperationError::Stuck(problem.reason()))?;
+        }
+        self.spawn(&state, child, hardware, backing).await
+    }
+
+    /// Like [`Self::start`], but leaves the waiting processes to forks that users wait for.
+    pub async fn start_new(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+    ) -> Result<(), OperationError> {
+        let _permit = self.permit().await?;
+        self.spawn(&self.cluster.state(), child, hardware, backing)
+            .await
+    }
+
+    /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged.
+    pub async fn load(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        check: StreamCheck,
+        starting: Option<Starting>,
+    ) -> Result<VmHandle, OperationError> {
+        if let Some(handle) = self.vms.get(child.id).filter(VmHandle::has_started) {
+            return Ok(handle);
+        }
+        let is_waiting = match starting {
+            // The parent may have been resized between the start of the process and the operation.
+            Some(starting)
+                if starting.backing == *backing && starting.disk_bytes == child.spec.disk_bytes =>
+            {
+                matches!(starting.started.await, Ok(Ok(())))
+            }
+            Some(starting) => {
+                // The captured files differ from the expected ones, so the process that was started in advance is useless.
+                tracing::debug!(vm = %child.id, expected = ?starting.backing, captured = ?backing, "restarting a child");
+                drop(starting.started.await);
+                false
+            }
+            None => false,
+        };
+        let start = async {
+            if !is_waiting {
+                self.storage.fetch_image_disk(child.spec.image).await?;
+                self.start(child, hardware, backing, None).await?;
+            }
+            Ok::<_, OperationError>(())
+        };
+        let (checked, started) = tokio::join!(check, start);
+        started?;
+        let loaded = async {
+            let stream = checked?;
+            let handle = self
+                .vms
+                .get(child.id)
+                .ok_or("it was deleted while it was being made")?;
+            let _permit = self.permit().await?;
+            handle.ask(|done| Command::Load { stream, done }).await??;
+            Ok(handle)
+        };
+        let loaded = loaded.await;
+        if loaded.is_err() {
+            self.vms.destroy(child.id).await;
+        }
+        loaded
+    }
+
+    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`Then::Pause`] the guest
+    /// stays paused.
+    pub async fn resume(
+        &self,
+        handle: &VmHandle,
+        id: VmId,
+        boot: u64,
+        then: Then,
+    ) -> Result<Instant, OperationError> {
+        if handle.has_started() {
+            // An earlier agent had already started the child.
+            return Ok(Instant::now());
+        }
+        let (name, state) = (vm_name(id), self.cluster.state());
+        let wanted = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
+        let shelf =
+            layers::fetch(&self.cluster, &self.storage, &wanted.unwrap_or_default()).await?;
+        Ok(handle
+            .ask(|done| Command::Go {
+                name,
+                boot,
+                then,
+                shelf,
+                done,
+            })
+            .await??)
+    }
+
+    async fn permit(&self) -> Result<SemaphorePermit<'_>, OperationError> {
+        self.starts
+            .acquire()
+            .await
+            .map_err(|_| OperationError::AgentEnds)
+    }
+
+    /// Turns a waiting process into a child's process.
+    async fn assign(
+        &self,
+        process: &Blank,
+        child: &Child,
+        backing: &Backing,
+        stream: Option<StreamName>,
+    ) -> Result<(), OperationError> {
+        if !self.vms.rename(process.id, child.id) {
+            return Err("there are already files or a process of the child".into());
+        }
+        attach_disk(&process.handle, backing, child.spec.disk_bytes, stream).await
+    }
+
+    async fn spawn(
+        &self,
+        state: &State,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+    ) -> Result<(), OperationError> {
+        let handle = self.vms.get_or_create(child.id, backing.lineage)?;
+        let launch = Box::new(launch::restore(
+            state,
+            child,
+            hardware,
+            handle.place(),
+            &backing.layers,
+        )?);
+        Ok(handle
+            .ask(|done| Command::Prestart { launch, done })
+            .await??)
+    }
+}
+
+/// Gives a process without a disk its disk. It then waits for its stream.
+pub async fn attach_disk(
+    handle: &VmHandle,
+    backing: &Backing,
+    disk_bytes: u64,
+    stream: Option<StreamName>,
+) -> Result<(), OperationError> {
+    let shape = Box::new(Shape {
+        stream,
+        below: backing.layers.clone(),
+        disk_bytes,
+    });
+    Ok(handle.ask(|done| Command::Shape { shape, done }).await??)
+}

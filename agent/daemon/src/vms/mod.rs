@@ -1,0 +1,378 @@
+//! The VMs of this node: a task for each VM, and what all VMs share (user ids, folders, the engine).
+
+pub mod activity;
+pub mod attach;
+pub mod command;
+mod ending;
+pub mod errors;
+mod first_boot;
+pub mod guest;
+mod handle;
+pub mod launch;
+pub mod launcher;
+pub mod network;
+pub mod pool;
+pub mod report;
+pub mod secrets;
+pub mod status;
+pub mod task;
+mod users;
+pub mod waiting;
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use domain::{GuestAgent, Source, State, Vm, VmId};
+use parking_lot::{Mutex, MutexGuard};
+use qemu::{console::Wire, machine::Engine, past::Past, record::VmRecord};
+use tokio::{
+    runtime::Handle,
+    sync::{Notify, mpsc, oneshot, watch},
+    time::timeout,
+};
+use tokio_util::task::TaskTracker;
+
+use self::{
+    guest::{Asked, Becoming, Guest, Introduction, identity},
+    secrets::Secrets,
+    status::{VmPhase, VmStatus},
+    task::{Next, VmTask},
+};
+use crate::{helpers::fence::Fence, storage::lineages::NoUser};
+
+pub use self::handle::vm_name;
+
+pub use self::handle::{Gone, VmHandle};
+
+/// Capacity of a VM's command queue. The reconciler sends one command at a time; an operation adds a few.
+const COMMANDS: usize = 8;
+/// How long to wait for the processes of VMs from an earlier agent.
+const ADOPTED_WITHIN: Duration = Duration::from_secs(2);
+
+/// All VMs of this node.
+#[derive(Debug)]
+pub struct Vms {
+    engine: Arc<Engine>,
+    handles: Mutex<BTreeMap<VmId, VmHandle>>,
+    /// The user id before the first one for QEMU processes; `None` if the agent does not change users.
+    first_user: Option<u32>,
+    /// Reserved group ids of lineages whose files are being fetched.
+    reserved: Arc<Mutex<BTreeMap<VmId, Arc<u32>>>>,
+    tasks: TaskTracker,
+    /// The runtime for the tasks of VMs, independent of the caller's runtime.
+    threads: Handle,
+    /// Notified when a VM's condition changes.
+    changed: Arc<Notify>,
+    fence: Arc<Fence>,
+    /// Receives the requests from guests.
+    asked: mpsc::Sender<Asked>,
+    becoming: Becoming,
+    /// Secrets for the guests of forks, in memory only.
+    pub secrets: Secrets,
+}
+
+impl Vms {
+    /// Creates the collection. QEMU processes and lineages get user and group ids after `first_user`. Requests from
+    /// guests go to `asked`. Must be called on the runtime for work on VMs.
+    pub fn new(
+        engine: Arc<Engine>,
+        first_user: Option<u32>,
+        changed: Arc<Notify>,
+        asked: mpsc::Sender<Asked>,
+        fence: Arc<Fence>,
+    ) -> Self {
+        Self {
+            engine,
+            handles: Mutex::default(),
+            first_user,
+            reserved: Arc::default(),
+            tasks: TaskTracker::new(),
+            threads: Handle::current(),
+            changed,
+            fence,
+            asked,
+            becoming: Becoming::default(),
+            secrets: Secrets::default(),
+        }
+    }
+
+    /// The runtime for work on VMs, which sometimes blocks.
+    pub fn threads(&self) -> &Handle {
+        &self.threads
+    }
+
+    /// The engine.
+    pub fn engine(&self) -> &Arc<Engine> {
+        &self.engine
+    }
+
+    /// The fencing for VMs with high availability.
+    pub fn fence(&self) -> &Arc<Fence> {
+        &self.fence
+    }
+
+    /// Counts guests that have not applied their new identity yet.
+    pub fn becoming(&self) -> &Becoming {
+        &self.becoming
+    }
+
+    fn handles(&self) -> MutexGuard<'_, BTreeMap<VmId, VmHandle>> {
+        self.handles.lock()
+    }
+
+    /// Returns a VM's handle, if the VM has files or a process on this node.
+    pub fn get(&self, vm: VmId) -> Option<VmHandle> {
+        self.handles().get(&vm).cloned()
+    }
+
+    /// The observed condition of all VMs.
+    pub fn observe(&self) -> BTreeMap<VmId, VmStatus> {
+        self.handles()
+            .iter()
+            .map(|(id, handle)| (*id, handle.seen()))
+            .collect()
+    }
+
+    /// The handles of all VMs.
+    pub fn all(&self) -> Vec<(VmId, VmHandle)> {
+        self.handles()
+            .iter()
+            .map(|(id, handle)| (*id, handle.clone()))
+            .collect()
+    }
+
+    /// The process id of a VM's QEMU process, or 0 if the VM does not run here.
+    pub fn pid_of(&self, vm: VmId) -> u32 {
+        self.get(vm).map_or(0, |handle| handle.pid())
+    }
+
+    /// The phase of a VM that has files or a process on this node.
+    pub fn phase_of(&self, vm: VmId) -> Option<VmPhase> {
+        self.get(vm).map(|handle| handle.seen().phase)
+    }
+
+    /// Kills a VM's process and deletes its files, if it has any on this node.
+    pub async fn destroy(&self, vm: VmId) {
+        if let Some(handle) = self.get(vm) {
+            handle.destroy().await;
+        }
+    }
+
+    /// The process ids of all QEMU processes.
+    pub fn pids(&self) -> Vec<u32> {
+        let all = self.all().into_iter();
+        all.map(|(_, handle)| handle.pid())
+            .filter(|pid| *pid != 0)
+            .collect()
+    }
+
+    /// Returns a VM's handle, and creates the VM's task if there is none. A new VM belongs to the lineage with the
+    /// given group id, or to a new lineage.
+    pub fn get_or_create(
+        self: &Arc<Self>,
+        vm: VmId,
+        lineage: Option<u32>,
+    ) -> Result<VmHandle, NoUser> {
+        let mut handles = self.handles();
+        // A VM whose task has ended will soon be removed from the map.
+        if let Some(handle) = handles.get(&vm).filter(|handle| !handle.is_gone()) {
+            return Ok(handle.clone());
+        }
+        let user = self.free_user(&handles, lineage)?;
+        let (handle, _) = self.start(&mut handles, vm, user, false);
+        Ok(handle)
+    }
+
+    /// Re-registers a VM under `to`, when a waiting process becomes a fork. Returns `false` if `to` exists or `from`
+    /// does not. The VM's task gets its new name with [`Command::Go`](command::Command::Go).
+    pub fn rename(&self, from: VmId, to: VmId) -> bool {
+        let mut handles = self.handles();
+        if handles.contains_key(&to) {
+            return false;
+        }
+        match handles.remove(&from) {
+            Some(handle) => handles.insert(to, handle).is_none(),
+            None => false,
+        }
+    }
+
+    /// Re-registers a VM under `to`, and replaces the VM that was registered there. See
+    /// [`Command::MakeWay`](command::Command::MakeWay).
+    pub fn replace(&self, from: VmId, to: VmId) {
+        let mut handles = self.handles();
+        if let Some(handle) = handles.remove(&from) {
+            handles.insert(to, handle);
+        }
+    }
+
+    /// Sends a VM's guest its identity for this boot, if the VM runs here.
+    pub fn introduce(&self, state: &State, vm: &Vm, boot: u64) {
+        let Some(handle) = self.get(vm.id) else {
+            return;
+        };
+        let operation = vm.operation.filter(|_| vm.has_secrets);
+        let secrets = operation.and_then(|operation| self.secrets.get(operation));
+        let image = state.images.get(&vm.spec.image);
+        let agent = image.map(|image| image.guest_agent);
+        // A guest with our kernel may have been captured just before its agent started.
+        let lacked_agent = match vm.source {
+            Source::Snapshot(id) if state.boots_from_disk(&vm.spec) => {
+                let content = state.snapshots.get(&id).and_then(|it| it.content.as_ref());
+                content.is_some_and(|content| !content.agent)
+            }
+            _ => false,
+        };
+        let guest = handle.guest();
+        guest.expect_agent(agent != Some(GuestAgent::None) && !lacked_agent);
+        guest.introduce(Introduction {
+            identity: identity::identity(state, vm, boot, secrets.as_deref()),
+            is_qemu: agent == Some(GuestAgent::Qemu),
+            first_boot: identity::first_boot(vm),
+        });
+    }
+
+    /// Takes over the VMs of an earlier agent and their processes. Returns once all have answered, or after a time
+    /// limit: a process may wait for memory from another node, and that download continues only after this returns. The
+    /// VM's task then keeps trying.
+    pub async fn adopt(self: &Arc<Self>) -> io::Result<()> {
+        let mut found = Vec::new();
+        for entry in std::fs::read_dir(self.engine.layout.vms())? {
+            let name = entry?.file_name();
+            let Some(vm) = name.to_str().and_then(|name| name.parse::<VmId>().ok()) else {
+                tracing::warn!(
+                    ?name,
+                    "ignoring a folder among the VMs whose name is not a VM id"
+                );
+                continue;
+            };
+            let record = VmRecord::load(&self.engine.layout.vm(&vm_name(vm)));
+            found.push((vm, record.ok().flatten().and_then(|record| record.user)));
+        }
+        // Register the recorded user ids first, so that none of them is given to another VM.
+        found.sort_by_key(|(_, user)| user.is_none());
+        let mut asked = Vec::new();
+        for (vm, user) in found {
+            let mut handles = self.handles();
+            let user = match user {
+                Some(user) => Some(user),
+                // The record may become readable later. A new user id is safe: the user cannot open the VM's files, and
+                // the process never runs as root.
+                None => self.free_user(&handles, None).map_err(io::Error::other)?,
+            };
+            let (_, adopted) = self.start(&mut handles, vm, user, true);
+            drop(handles);
+            asked.push(adopted);
+        }
+        let count = asked.len();
+        let mut answered = 0;
+        let all = async {
+            for adopted in asked {
+                // If the task has ended, there is nothing to take over.
+                let _ended = adopted.await;
+                answered += 1;
+            }
+        };
+        if timeout(ADOPTED_WITHIN, all).await.is_err() {
+            tracing::warn!(
+                vms = count,
+                answered,
+                "not all VMs of the earlier agent answer yet"
+            );
+        }
+        Ok(())
+    }
+
+    /// Registers a VM, and starts its task. With `adopt`, the task first takes over the process from an earlier agent,
+    /// and then notifies the receiver.
+    fn start(
+        self: &Arc<Self>,
+        handles: &mut BTreeMap<VmId, VmHandle>,
+        vm: VmId,
+        user: Option<(u32, u32)>,
+        adopt: bool,
+    ) -> (VmHandle, oneshot::Receiver<()>) {
+        let phase = if adopt {
+            VmPhase::Unknown
+        } else {
+            VmPhase::Absent
+        };
+        let seen = Arc::new(watch::Sender::new(VmStatus {
+            busy: adopt,
+            has_run: false,
+            held: false,
+            disk_full: false,
+            boots_again: None,
+            past: Past::default(),
+            runs_on: None,
+            has_group_card: false,
+            phase,
+        }));
+        let process = Arc::new(watch::Sender::new(None));
+        let (commands, receiver) = mpsc::channel(COMMANDS);
+        let console = Wire::default();
+        let (guest, ends) = Guest::new(self.becoming.clone());
+        let handle = VmHandle {
+            commands,
+            seen: Arc::clone(&seen),
+            process: Arc::clone(&process),
+            console: console.clone(),
+            guest: guest.clone(),
+            attached: Arc::default(),
+            user,
+        };
+        handles.insert(vm, handle.clone());
+        let own = handle.commands.downgrade();
+        let speaking = guest::run(ends, self.asked.clone());
+        let speaking = self.tasks.spawn_on(speaking, &self.threads);
+        let engine = Arc::clone(&self.engine);
+        let fence = Arc::clone(&self.fence);
+        let mut task = VmTask::new(engine, vm_name(vm), seen, process, console, guest, fence);
+        let (adopted, done) = oneshot::channel();
+        let vms = Arc::clone(self);
+        let mut watcher = handle.seen.subscribe();
+        let mut contact = handle.guest.watch();
+        let changed = Arc::clone(&self.changed);
+        let life = async move {
+            let work = async {
+                let next = if adopt {
+                    task.adopt().await
+                } else {
+                    Next::Stay
+                };
+                // The caller may not wait for this.
+                let _nobody_waits = adopted.send(());
+                if next == Next::Stay {
+                    task.run(receiver).await;
+                }
+            };
+            let forward_changes = async {
+                loop {
+                    tokio::select! {
+                        seen = watcher.changed() => if seen.is_err() { return },
+                        heard = contact.changed() => if heard.is_err() { return },
+                    }
+                    changed.notify_one();
+                }
+            };
+            tokio::select! {
+                () = work => {}
+                () = forward_changes => {}
+            }
+            speaking.abort();
+            // Find the entry by its channel, because the VM's id may have changed.
+            if let Some(own) = own.upgrade() {
+                vms.handles()
+                    .retain(|_, other| !other.commands.same_channel(&own));
+            }
+            vms.changed.notify_one();
+        };
+        self.tasks.spawn_on(life, &self.threads);
+        (handle, done)
+    }
+
+    /// Releases all VMs, whose processes keep running. Returns when all tasks have finished their current work.
+    pub async fn close(&self) {
+        self.handles().clear();
+        self.tasks.close();
+        self.tasks.wait().await;
+    }
+}

@@ -1,0 +1,88 @@
+//! Connects the QEMU processes of group members to their group's network.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{InGroup, State, VmId};
+use tokio::{sync::Notify, time::sleep};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use super::{VmHandle, Vms, command::Command, errors::OperationError, guest::identity::number};
+use crate::helpers::switch::{Member, Switch};
+
+/// Pause after a failed attempt.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// The networks of this node's groups.
+#[derive(Debug)]
+pub struct Networks {
+    /// Forwards the frames between the members.
+    pub switch: Switch,
+    /// The VMs of this node.
+    pub vms: Arc<Vms>,
+    /// Wakes the reconciler.
+    pub wake: Arc<Notify>,
+    /// Cancelled when the agent ends.
+    pub cancel: CancellationToken,
+    /// All tasks of the agent.
+    pub tasks: TaskTracker,
+}
+
+impl Networks {
+    /// Connects a VM's process in the background: to its group's network or, if the VM has left its group, to a network
+    /// without other members, which cuts it off.
+    pub fn plug_soon(self: &Arc<Self>, state: &State, vm: VmId) {
+        let group = state.vms.get(&vm).map(|vm| vm.group.clone());
+        let (Some(group), Some(handle)) = (group, self.vms.get(vm)) else {
+            return;
+        };
+        if !self.switch.begin(vm) {
+            return;
+        }
+        let this = Arc::clone(self);
+        let plugging = async move {
+            if let Err(problem) = this.connect(vm, &handle, group.as_ref()).await {
+                let problem = problem.reason();
+                tracing::warn!(%vm, problem, "cannot connect a VM to its group's network; trying again");
+                this.cancel.run_until_cancelled(sleep(PAUSE)).await;
+                this.wake.notify_one();
+            }
+        };
+        self.tasks.spawn_on(plugging, self.vms.threads());
+    }
+
+    /// Connects a VM's process to the group's network, and waits until that is done.
+    pub async fn plug(
+        &self,
+        vm: VmId,
+        handle: &VmHandle,
+        group: &InGroup,
+    ) -> Result<(), OperationError> {
+        // No other task connects a VM that does not run yet, so the result can be ignored.
+        self.switch.begin(vm);
+        self.connect(vm, handle, Some(group)).await
+    }
+
+    async fn connect(
+        &self,
+        vm: VmId,
+        handle: &VmHandle,
+        group: Option<&InGroup>,
+    ) -> Result<(), OperationError> {
+        let member = Member {
+            group: group.map_or(vm, |group| group.id),
+            number: group.map_or(0, number),
+        };
+        let plugged = async {
+            let (end, pid) = handle.ask(|done| Command::GroupEnd { done }).await??;
+            self.switch.plug(&member, &end).await?;
+            Ok::<_, OperationError>(pid)
+        };
+        let (pid, outcome) = match plugged.await {
+            Ok(pid) => (pid, Ok(())),
+            Err(problem) => (0, Err(Arc::new(problem))),
+        };
+        self.switch
+            .end(vm, pid, outcome.clone().map_err(|problem| problem as _));
+        outcome.map_err(OperationError::Shared)
+    }
+}

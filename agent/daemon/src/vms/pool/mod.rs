@@ -1,0 +1,302 @@
+//! The pool of prepared forks: complete children of a snapshot that are started, loaded and paused. A fork takes one,
+//! gives it its name, and starts the guest.
+//!
+//! Until then, a pool member belongs to no VM. It has an id, a folder, a user id and an overlay of its own. Its record
+//! says that its guest never ran, so a later agent that finds it after a crash deletes it.
+
+mod plan;
+mod refill;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use domain::{SnapshotId, VmId};
+use futures::future::join_all;
+use os::failpoint;
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout},
+};
+
+use super::{VmHandle, waiting::Blank};
+
+pub use self::refill::Refill;
+
+/// How long a fork counts as recent.
+const RECENT: Duration = Duration::from_secs(120);
+/// Interval between two checks without news, because memory may have become short.
+const TICK: Duration = Duration::from_secs(1);
+/// How long no forks of a snapshot are prepared after one failed or ended unexpectedly.
+const AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// A prepared fork that belongs to no VM.
+#[derive(Debug)]
+pub struct Member {
+    /// Its temporary id.
+    pub id: VmId,
+    /// Its task.
+    pub handle: VmHandle,
+    _hold: Hold,
+}
+
+impl Member {
+    fn is_alive(&self) -> bool {
+        self.handle.pid() != 0
+    }
+}
+
+/// A process that is being killed.
+#[derive(Debug)]
+struct Leaving {
+    handle: VmHandle,
+    _hold: Option<Hold>,
+}
+
+impl From<Member> for Leaving {
+    fn from(member: Member) -> Self {
+        Self {
+            handle: member.handle,
+            _hold: Some(member._hold),
+        }
+    }
+}
+
+impl From<Blank> for Leaving {
+    fn from(blank: Blank) -> Self {
+        Self {
+            handle: blank.handle,
+            _hold: None,
+        }
+    }
+}
+
+/// Held while a process may have a snapshot's files open: see [`Pool::held`].
+type Hold = Arc<()>;
+
+/// Limits of a node's pool.
+#[derive(Debug, Clone, Copy)]
+pub struct Bounds {
+    /// Maximum number of forks prepared for snapshots that are forked often.
+    pub unasked: u32,
+    /// Memory that must stay free, in bytes.
+    pub reserve: u64,
+}
+
+/// All prepared forks of a node.
+#[derive(Debug)]
+pub struct Pool {
+    bounds: Bounds,
+    members: Mutex<BTreeMap<SnapshotId, Vec<Member>>>,
+    /// Processes that are being killed.
+    leaving: Mutex<Vec<Leaving>>,
+    holds: Mutex<BTreeMap<SnapshotId, Hold>>,
+    forked: Mutex<BTreeMap<SnapshotId, Vec<Instant>>>,
+    /// Snapshots for which a fork could not be prepared, and when.
+    failed: Mutex<BTreeMap<SnapshotId, Instant>>,
+    changed: Notify,
+}
+
+impl Pool {
+    /// Creates an empty pool.
+    pub fn new(bounds: Bounds) -> Self {
+        Self {
+            bounds,
+            members: Mutex::default(),
+            leaving: Mutex::default(),
+            holds: Mutex::default(),
+            forked: Mutex::default(),
+            failed: Mutex::default(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Snapshots whose files may be open in a process of the pool. These files must not be removed.
+    pub fn held(&self) -> BTreeSet<SnapshotId> {
+        let mut holds = self.holds.lock();
+        holds.retain(|_, hold| Arc::strong_count(hold) > 1);
+        holds.keys().copied().collect()
+    }
+
+    fn hold(&self, snapshot: SnapshotId) -> Hold {
+        Arc::clone(self.holds.lock().entry(snapshot).or_default())
+    }
+
+    /// Number of prepared forks for each snapshot.
+    pub fn ready(&self) -> Vec<(SnapshotId, u32)> {
+        let members = self.members.lock();
+        let alive = |of: &Vec<Member>| of.iter().filter(|member| member.is_alive()).count() as u32;
+        members.iter().map(|(id, of)| (*id, alive(of))).collect()
+    }
+
+    /// Takes up to `count` prepared forks of a snapshot. The caller must return unused ones with [`Pool::give_back`].
+    pub fn take(&self, snapshot: SnapshotId, count: u32) -> Vec<Member> {
+        self.forked
+            .lock()
+            .entry(snapshot)
+            .or_default()
+            .push(Instant::now());
+        let mut members = self.members.lock();
+        let Some(of) = members.get_mut(&snapshot) else {
+            return Vec::new();
+        };
+        let (alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(Member::is_alive);
+        let mut alive = alive;
+        let rest = alive.split_off(alive.len().min(count as usize));
+        *of = rest.into_iter().chain(dead).collect();
+        alive
+    }
+
+    /// Returns unused forks to the pool.
+    pub fn give_back(&self, snapshot: SnapshotId, taken: Vec<Member>) {
+        if !taken.is_empty() {
+            self.members
+                .lock()
+                .entry(snapshot)
+                .or_default()
+                .extend(taken);
+        }
+        self.look_again();
+    }
+
+    /// Wakes the pool's task, because forks were taken or an operation has ended.
+    pub fn look_again(&self) {
+        self.changed.notify_one();
+    }
+
+    fn recent(&self) -> BTreeMap<SnapshotId, u32> {
+        let mut forked = self.forked.lock();
+        forked.retain(|_, times| {
+            times.retain(|at| at.elapsed() < RECENT);
+            !times.is_empty()
+        });
+        forked
+            .iter()
+            .map(|(id, times)| (*id, times.len() as u32))
+            .collect()
+    }
+
+    /// Number of pool members for which there is memory, including the existing ones.
+    fn room(&self, there: usize) -> u32 {
+        match qemu::host::available_memory() {
+            Ok(free) => plan::room(free, self.bounds.reserve, there as u32),
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the free memory: no forks are prepared");
+                0
+            }
+        }
+    }
+
+    /// Pauses a snapshot for a while, so that one that cannot be loaded does not block the others.
+    fn note_failure(&self, snapshot: SnapshotId, problem: &str) {
+        tracing::warn!(%snapshot, problem, "cannot prepare a fork");
+        self.failed.lock().insert(snapshot, Instant::now());
+    }
+
+    fn failing(&self) -> BTreeSet<SnapshotId> {
+        let mut failed = self.failed.lock();
+        failed.retain(|_, at| at.elapsed() < AFTER_FAILURE);
+        failed.keys().copied().collect()
+    }
+
+    /// Removes members that are not wanted. Returns the snapshot of each missing one, repeated for each missing member.
+    fn compare(&self, wanted: &BTreeMap<SnapshotId, u32>) -> Vec<SnapshotId> {
+        let mut leaving = Vec::new();
+        let mut members = self.members.lock();
+        for (snapshot, of) in members.iter_mut() {
+            let keep = wanted.get(snapshot).copied().unwrap_or_default() as usize;
+            let (mut alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(Member::is_alive);
+            if !dead.is_empty() {
+                self.note_failure(*snapshot, "its process ended by itself");
+            }
+            leaving.extend(dead);
+            leaving.extend(alive.split_off(alive.len().min(keep)));
+            *of = alive;
+        }
+        members.retain(|_, of| !of.is_empty());
+        self.leaving
+            .lock()
+            .extend(leaving.into_iter().map(Leaving::from));
+        let failing = self.failing();
+        let missing = |(snapshot, count): (&SnapshotId, &u32)| {
+            let there = members.get(snapshot).map_or(0, Vec::len);
+            std::iter::repeat_n(*snapshot, (*count as usize).saturating_sub(there))
+        };
+        wanted
+            .iter()
+            .filter(|(snapshot, _)| !failing.contains(snapshot))
+            .flat_map(missing)
+            .collect()
+    }
+
+    /// Kills the processes that have left the pool. Returns when they have ended, or after a time limit; the next call
+    /// tries again. The result is `true` if a process has ended.
+    async fn end_leaving(&self) -> bool {
+        let handles: Vec<VmHandle> = self
+            .leaving
+            .lock()
+            .iter()
+            .map(|leaving| leaving.handle.clone())
+            .collect();
+        let ending = handles.iter().map(|handle| async {
+            handle.destroy().await;
+            handle.gone().await;
+        });
+        if timeout(TICK, join_all(ending)).await.is_err() {
+            tracing::warn!("prepared forks do not end; trying again");
+        }
+        let mut leaving = self.leaving.lock();
+        let before = leaving.len();
+        leaving.retain(|leaving| !leaving.handle.is_gone());
+        let ended = leaving.len() < before;
+        if ended {
+            failpoint::reached("pool.given-up");
+        }
+        ended
+    }
+
+    /// Kills all processes of the pool and the `waiting` ones, so that none of them outlives an orderly end of the agent.
+    pub async fn close(&self, waiting: Vec<Blank>) {
+        let all = std::mem::take(&mut *self.members.lock());
+        let members = all.into_values().flatten().map(Leaving::from);
+        self.leaving
+            .lock()
+            .extend(members.chain(waiting.into_iter().map(Leaving::from)));
+        self.end_leaving().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_snapshot_that_does_not_load_is_left_alone_for_a_while_and_the_others_are_not() {
+        let pool = Pool::new(Bounds {
+            unasked: 0,
+            reserve: 0,
+        });
+        let (bad, good) = (SnapshotId(1), SnapshotId(2));
+        let wanted = BTreeMap::from([(bad, 2), (good, 1)]);
+        pool.note_failure(bad, "it is damaged");
+        assert_eq!(pool.compare(&wanted), [good]);
+        tokio::time::advance(AFTER_FAILURE).await;
+        assert_eq!(pool.compare(&wanted), [bad, bad, good]);
+    }
+
+    #[test]
+    fn files_are_held_until_the_last_that_may_have_them_open_is_gone() {
+        let pool = Pool::new(Bounds {
+            unasked: 0,
+            reserve: 0,
+        });
+        let (first, second) = (pool.hold(SnapshotId(1)), pool.hold(SnapshotId(1)));
+        drop(first);
+        assert_eq!(pool.held(), BTreeSet::from([SnapshotId(1)]));
+        drop(second);
+        assert_eq!(pool.held(), BTreeSet::new());
+    }
+}

@@ -1,0 +1,176 @@
+//! Keeps the pool filled, and processes waiting.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{SnapshotId, State, VmId};
+use futures::future::join_all;
+use os::{failpoint, ticks::next_tick};
+use tokio::{sync::Notify, time::sleep};
+use tokio_util::sync::CancellationToken;
+use ulid::Ulid;
+
+use super::{Leaving, Member, Pool, TICK, plan};
+use crate::{
+    cluster::Cluster,
+    host::Host,
+    storage::Storage,
+    vms::{
+        Vms,
+        command::Command,
+        errors::OperationError,
+        launch::{self, Child},
+        launcher::Launcher,
+    },
+};
+
+/// Minimum pause after a check that news have caused.
+const PACE: Duration = Duration::from_millis(20);
+
+/// The task that fills the pool.
+#[derive(Debug)]
+pub struct Refill {
+    /// The pool.
+    pub pool: Arc<Pool>,
+    /// Starts the processes.
+    pub launcher: Arc<Launcher>,
+    /// The membership in the cluster.
+    pub cluster: Arc<Cluster>,
+    /// The machine that this agent runs on.
+    pub host: Arc<Host>,
+    /// The files of snapshots.
+    pub storage: Arc<Storage>,
+    /// The VMs of this node.
+    pub vms: Arc<Vms>,
+    /// Wakes the reconciler.
+    pub wake: Arc<Notify>,
+    /// Cancelled when the agent ends.
+    pub cancel: CancellationToken,
+}
+
+impl Refill {
+    /// Runs until the agent ends. Starts processes only while `is_idle` says that no operation runs.
+    pub async fn run(self, is_idle: impl Fn() -> bool) {
+        let mut published = self.cluster.raft.published();
+        let mut pressure = self.host.density.pressure();
+        let mut had_news = true;
+        loop {
+            let state = Arc::clone(&published.borrow_and_update().view);
+            if self.step(&state, &is_idle).await {
+                continue;
+            }
+            // The pool is not urgent, so collect further changes for one check.
+            if had_news {
+                sleep(PACE).await;
+            }
+            had_news = tokio::select! {
+                () = self.cancel.cancelled() => return,
+                changed = published.changed() => if changed.is_ok() { true } else { return },
+                () = self.pool.changed.notified() => true,
+                // The pressure is published at each of its own checks, which are rare enough.
+                changed = pressure.changed() => if changed.is_ok() { false } else { return },
+                () = next_tick(TICK) => false,
+            };
+        }
+    }
+
+    /// Removes ready forks that are not wanted, and starts missing ones. Returns `true` if more work is waiting.
+    async fn step(&self, state: &State, is_idle: impl Fn() -> bool) -> bool {
+        let (pool, waiting) = (&self.pool, &self.launcher.waiting);
+        let count = pool.members.lock().values().map(Vec::len).sum();
+        // When memory is short, ready forks are discarded before any running VM is affected.
+        let room = if self.host.density.is_short() {
+            0
+        } else {
+            pool.room(count)
+        };
+        let wanted = plan::wanted(
+            state,
+            self.cluster.here(),
+            &pool.recent(),
+            pool.bounds.unasked,
+            room,
+        );
+        let missing = pool.compare(&wanted);
+        let (leaving, missing_process) = waiting.compare(state, room > 0);
+        pool.leaving
+            .lock()
+            .extend(leaving.into_iter().map(Leaving::from));
+        if pool.end_leaving().await {
+            // Files that were held may now be removed.
+            self.wake.notify_one();
+        }
+        // Running forks have priority. Their end wakes this task.
+        if self.cancel.is_cancelled() || !is_idle() {
+            return false;
+        }
+        if missing.is_empty()
+            && let Some(kind) = missing_process
+        {
+            let started = waiting.make(kind, true).await;
+            if let Err(problem) = &started {
+                tracing::warn!(
+                    problem = problem.reason(),
+                    "cannot start a process in advance; trying again later"
+                );
+            }
+            return started.is_ok();
+        }
+        let at_once = std::thread::available_parallelism().map_or(2, usize::from);
+        let making = missing.iter().take(at_once).map(|snapshot| async {
+            match self.make(state, *snapshot).await {
+                Ok(member) => pool
+                    .members
+                    .lock()
+                    .entry(*snapshot)
+                    .or_default()
+                    .push(member),
+                Err(problem) => pool.note_failure(*snapshot, &problem.reason()),
+            }
+        });
+        join_all(making).await;
+        missing.len() > at_once
+    }
+
+    /// Starts and loads a fork of the snapshot.
+    async fn make(&self, state: &State, id: SnapshotId) -> Result<Member, OperationError> {
+        let hold = self.pool.hold(id);
+        let gone = "its snapshot is gone";
+        let snapshot = state.snapshots.get(&id).ok_or(gone)?;
+        let content = snapshot.content.as_ref().ok_or(gone)?;
+        let hardware =
+            launch::snapshot_hardware(&snapshot.spec, content, &self.host.fitness.now())?;
+        let child = Child {
+            id: VmId(Ulid::new().0),
+            boot: 1,
+            spec: snapshot.spec.clone(),
+        };
+        self.storage.fetch_image(snapshot.spec.image).await?;
+        self.storage.store.check_usable(id, content)?;
+        let backing = self.launcher.backing(content)?;
+        let loaded = async {
+            let (stream, ()) = tokio::try_join!(
+                async { Ok(self.launcher.check_stream(content).await?) },
+                self.launcher.start_new(&child, hardware, &backing),
+            )?;
+            let handle = self.vms.get(child.id).ok_or(gone)?;
+            handle.ask(|done| Command::Load { stream, done }).await??;
+            Ok(handle)
+        };
+        let member = |handle| Member {
+            id: child.id,
+            handle,
+            _hold: hold,
+        };
+        match loaded.await {
+            Ok(handle) => {
+                failpoint::reached("pool.made");
+                Ok(member(handle))
+            }
+            Err(problem) => {
+                let begun = self.vms.get(child.id).map(member).map(Leaving::from);
+                self.pool.leaving.lock().extend(begun);
+                Err(problem)
+            }
+        }
+    }
+}

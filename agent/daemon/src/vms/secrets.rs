@@ -1,0 +1,226 @@
+//! Secrets for the guests of forks. They exist only in the memory of the nodes that carry out a fork. The node that
+//! takes the request hands the secrets over before it proposes the fork; the nodes that create children pass them to
+//! the guests.
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use domain::{OperationId, names};
+use parking_lot::Mutex;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+use zeroize::Zeroizing;
+
+/// How long secrets are kept after they were last handed over.
+const KEPT: Duration = Duration::from_secs(10 * 60);
+/// Maximum number of secrets of a fork.
+const MOST: usize = 64;
+/// Maximum length of one secret, in bytes.
+const LONGEST: usize = 16 << 10;
+/// Maximum total length of a fork's secrets, in bytes.
+const LONGEST_TOGETHER: usize = 32 << 10;
+
+/// One secret. Its memory is zeroed when it is dropped.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(Zeroizing<Vec<u8>>);
+
+impl Secret {
+    /// The value.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret")
+    }
+}
+
+/// The reason why secrets are refused. Never contains a value.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct BadSecrets(String);
+
+/// The secrets of one fork, by key.
+pub type Given = BTreeMap<String, Secret>;
+
+/// Takes the secrets out of a request. `None` if there are none.
+///
+/// # Errors
+/// There are too many secrets, a secret is too long, or a key is invalid.
+pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<Given>>, BadSecrets> {
+    let refuse = |problem| Err(BadSecrets(problem));
+    if message.len() > MOST {
+        return refuse(format!("must be at most {MOST}"));
+    }
+    if let Some(key) = message.keys().find(|key| !names::is_key(key)) {
+        let shown = names::shown(key);
+        return refuse(format!("{shown} is not a key: {}", names::KEY_RULE));
+    }
+    if let Some((key, _)) = message.iter().find(|(_, value)| value.len() > LONGEST) {
+        return refuse(format!(
+            "the value of {key} must be at most {LONGEST} bytes"
+        ));
+    }
+    let bytes: usize = message.values().map(Bytes::len).sum();
+    if bytes > LONGEST_TOGETHER {
+        return refuse(format!(
+            "must be at most {LONGEST_TOGETHER} bytes together, and are {bytes}"
+        ));
+    }
+    let secret = |value: Bytes| Secret(Zeroizing::new(value.to_vec()));
+    let given: Given = message
+        .into_iter()
+        .map(|(key, value)| (key, secret(value)))
+        .collect();
+    Ok((!given.is_empty()).then(|| Arc::new(given)))
+}
+
+/// Converts secrets for a message to another node.
+pub fn message(given: &Given) -> BTreeMap<String, Bytes> {
+    let value = |secret: &Secret| Bytes::from_owner(secret.0.clone());
+    given
+        .iter()
+        .map(|(key, secret)| (key.clone(), value(secret)))
+        .collect()
+}
+
+/// The secrets that this node keeps for forks.
+#[derive(Default)]
+pub struct Secrets {
+    held: Mutex<BTreeMap<OperationId, Held>>,
+    /// Notified when secrets were added.
+    more: Notify,
+}
+
+struct Held {
+    given: Arc<Given>,
+    until: Instant,
+}
+
+impl fmt::Debug for Secrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Secrets")
+            .field("operations", &self.held.lock().len())
+            .finish()
+    }
+}
+
+impl Secrets {
+    /// Keeps an operation's secrets for ten minutes. A repeated call extends the time but keeps the first values, so
+    /// that all children get the same secrets.
+    pub fn put(&self, operation: OperationId, given: Arc<Given>) {
+        let until = Instant::now() + KEPT;
+        self.held
+            .lock()
+            .entry(operation)
+            .and_modify(|held| held.until = until)
+            .or_insert(Held { given, until });
+        self.more.notify_one();
+    }
+
+    /// Returns an operation's secrets, or `None` if there are none or they have expired.
+    pub fn get(&self, operation: OperationId) -> Option<Arc<Given>> {
+        let held = self.held.lock();
+        let found = held.get(&operation)?;
+        (found.until > Instant::now()).then(|| Arc::clone(&found.given))
+    }
+
+    /// Deletes secrets when they expire. Never returns.
+    pub async fn expire(&self) {
+        loop {
+            match self.sweep() {
+                Some(next) => drop(timeout_at(next, self.more.notified()).await),
+                None => self.more.notified().await,
+            }
+        }
+    }
+
+    /// Deletes expired secrets. Returns the time at which the next secrets expire.
+    fn sweep(&self) -> Option<Instant> {
+        let now = Instant::now();
+        let mut held = self.held.lock();
+        held.retain(|_, held| held.until > now);
+        held.values().map(|held| held.until).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn given(values: &[(&str, usize)]) -> BTreeMap<String, Bytes> {
+        let value = |bytes: usize| Bytes::from(vec![b'x'; bytes]);
+        values
+            .iter()
+            .map(|(key, bytes)| ((*key).to_owned(), value(*bytes)))
+            .collect()
+    }
+
+    #[test]
+    fn secrets_have_keys_and_limits() {
+        let many: BTreeMap<_, _> = (0..65).map(|n| (format!("k{n}"), Bytes::new())).collect();
+        for (bad, says) in [
+            (given(&[("1a", 1)]), "1a"),
+            (given(&[("a b", 1)]), "a b"),
+            (given(&[("k", LONGEST + 1)]), "value of k"),
+            (
+                given(&[("a", LONGEST), ("b", LONGEST), ("c", 1)]),
+                "together",
+            ),
+            (many, "at most 64"),
+        ] {
+            let refused = take(bad).unwrap_err().to_string();
+            assert!(
+                refused.contains(says) && !refused.contains("xx"),
+                "{refused}"
+            );
+        }
+        assert_eq!(take(BTreeMap::new()).unwrap(), None);
+        let most = given(&[("a", LONGEST), ("b", LONGEST)]);
+        let taken = take(most.clone()).unwrap().unwrap();
+        assert_eq!(message(&taken), most);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn they_are_kept_for_ten_minutes_after_they_came_last() {
+        let secrets = Secrets::default();
+        let (first, second) = (OperationId(1), OperationId(2));
+        let some = |bytes| take(given(&[("k", bytes)])).unwrap().unwrap();
+        secrets.put(first, some(1));
+        assert_eq!(secrets.get(first), Some(some(1)));
+        assert_eq!(secrets.get(second), None);
+
+        tokio::time::advance(KEPT / 2).await;
+        secrets.put(second, some(2));
+        assert_eq!(secrets.sweep(), Some(Instant::now() + KEPT / 2));
+        secrets.put(first, some(9));
+        assert_eq!(secrets.get(first), Some(some(1)), "the first values count");
+
+        tokio::time::advance(KEPT / 2).await;
+        assert!(
+            secrets.get(first).is_some(),
+            "the second call extended the time"
+        );
+        tokio::time::advance(KEPT / 2).await;
+        assert_eq!((secrets.get(first), secrets.get(second)), (None, None));
+        assert_eq!(format!("{secrets:?}"), "Secrets { operations: 2 }");
+        assert_eq!(secrets.sweep(), None);
+        assert_eq!(format!("{secrets:?}"), "Secrets { operations: 0 }");
+    }
+
+    #[test]
+    fn they_are_not_printed() {
+        let kept = take(BTreeMap::from([(
+            "key".to_owned(),
+            Bytes::from_static(b"hunter2"),
+        )]));
+        assert_eq!(
+            format!("{:?}", kept.unwrap().unwrap()),
+            r#"{"key": Secret}"#
+        );
+    }
+}

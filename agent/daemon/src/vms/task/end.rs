@@ -1,0 +1,212 @@
+//! Handles the end of a VM's process, and records it.
+
+use client::failure::chain;
+use os::failpoint;
+use qemu::{
+    console,
+    machine::{Ending, Machine, MachineError},
+    names::LayerName,
+    past::{Cause, End},
+    record::{Stage, VmRecord},
+};
+use tokio::sync::oneshot;
+
+use super::{Next, VmTask, answer};
+use crate::{
+    cluster::clock,
+    vms::{command::CommandError, ending, status::VmPhase},
+};
+
+impl VmTask {
+    pub(super) async fn ended(&mut self, ending: Result<Ending, MachineError>) {
+        if let Some(machine) = &mut self.machine {
+            machine.drain_console().await;
+        }
+        let (cause, detail) = match ending {
+            Ok(ending) => ending::explain(&ending, self.stopping.is_some(), &self.console_log()),
+            Err(error) => (Cause::Crash, chain(&error)),
+        };
+        self.process_ended(cause, detail).await;
+    }
+
+    /// Handles the loss of the VM's process. A boot in progress is tried again, or has failed.
+    pub(super) async fn process_ended(&mut self, cause: Cause, detail: String) {
+        let record = self.machine.as_ref().map(Machine::record);
+        let boot = record.map_or(0, |record| record.boot);
+        let preparing = record.is_some_and(|record| record.stage == Stage::Preparing);
+        self.drop_machine();
+        let stopping = self.stopping.take().is_some();
+        if let Some(under_way) = self.boot.take()
+            && !stopping
+        {
+            let problem = format!("{detail} before the guest was up");
+            let cause = ending::of_boot(cause);
+            return self.boot_failed(under_way, cause, &problem).await;
+        }
+        if preparing {
+            // The process never became a VM, so there is no end to record.
+            self.keep_none();
+            let end = End {
+                cause,
+                detail,
+                at: clock::of_host(),
+                exit_code: None,
+            };
+            return self.publish(VmPhase::Ended { boot, end });
+        }
+        self.has_ended(boot, cause, detail);
+    }
+
+    /// The stored console output of the guest.
+    pub(super) fn console_log(&self) -> Vec<u8> {
+        let path = self.engine.layout.vm(&self.name).console_log();
+        console::read_log(&path).unwrap_or_else(|error| {
+            tracing::debug!(vm = %self.name, %error, "cannot read a VM's console output");
+            Vec::new()
+        })
+    }
+
+    pub(super) async fn kill(&mut self, reason: &str) {
+        if self.machine.is_none() && matches!(self.seen.borrow().phase, VmPhase::Ended { .. }) {
+            // The process had already ended by itself.
+            return;
+        }
+        self.boot = None;
+        let boot = self
+            .machine
+            .as_ref()
+            .map_or(0, |machine| machine.record().boot);
+        self.end_process().await;
+        self.has_ended(boot, Cause::Stopped, reason.to_owned());
+    }
+
+    /// Ends the VM at its guest's request.
+    pub(super) async fn exit(&mut self, code: i32) {
+        let Some(machine) = &self.machine else { return };
+        let boot = machine.record().boot;
+        self.boot = None;
+        self.end_process().await;
+        self.has_ended_with(
+            boot,
+            End {
+                cause: Cause::Exited,
+                detail: format!("its guest ended it with the code {code}"),
+                at: clock::of_host(),
+                exit_code: Some(code),
+            },
+        );
+    }
+
+    pub(super) async fn destroy(&mut self) -> Next {
+        self.boot = None;
+        let scrap = self.unused_layer();
+        self.end_process().await;
+        failpoint::reached("remove.process-ended");
+        if let Some(layer) = scrap
+            && let Err(error) = std::fs::remove_file(self.engine.layout.layer(&layer))
+        {
+            tracing::debug!(vm = %self.name, %error, "cannot remove an unused overlay; \
+             it stays until unused files are collected");
+        }
+        failpoint::reached("remove.overlay-deleted");
+        let deleted = std::fs::remove_dir_all(self.engine.layout.vm(&self.name).path());
+        failpoint::reached("remove.folder-deleted");
+        match deleted {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                tracing::warn!(vm = %self.name, %error, "cannot delete a VM's folder; trying again later");
+                self.not_busy();
+                Next::Stay
+            }
+            _ => Next::Leave,
+        }
+    }
+
+    pub(super) async fn make_way(
+        &mut self,
+        done: oneshot::Sender<Result<(), CommandError>>,
+    ) -> Next {
+        self.boot = None;
+        let struck = match &mut self.machine {
+            Some(machine) => machine.strike().map_err(CommandError::from),
+            None => Ok(()),
+        };
+        failpoint::reached("reset.struck");
+        let gone = struck.and_then(|()| {
+            match std::fs::remove_dir_all(self.engine.layout.vm(&self.name).path()) {
+                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                    Err(CommandError::Folder(error))
+                }
+                _ => Ok(()),
+            }
+        });
+        let next = match gone {
+            Ok(()) => Next::Leave,
+            Err(_) => Next::Stay,
+        };
+        answer(done, gone);
+        if next == Next::Leave {
+            self.end_process().await;
+        }
+        next
+    }
+
+    /// The overlay of a process whose guest never ran. Nothing else can refer to this overlay.
+    pub(super) fn unused_layer(&self) -> Option<LayerName> {
+        let record = self.machine.as_ref()?.record();
+        (!record.has_run)
+            .then(|| record.layers.first().cloned())
+            .flatten()
+    }
+
+    pub(super) async fn end_process(&mut self) {
+        self.stopping = None;
+        if let Some(machine) = &mut self.machine
+            && let Err(error) = machine.kill().await
+        {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot kill a VM's process");
+        }
+        self.drop_machine();
+    }
+    /// Records that the VM's process has ended and why, so that a later agent can report it.
+    pub(super) fn has_ended(&self, boot: u64, cause: Cause, detail: String) {
+        let end = End {
+            cause,
+            detail,
+            at: clock::of_host(),
+            exit_code: None,
+        };
+        self.has_ended_with(boot, end);
+    }
+
+    fn has_ended_with(&self, boot: u64, end: End) {
+        let mut past = self.seen.borrow().past.clone();
+        past.end(boot, end.clone());
+        self.keep(|record| {
+            record.stage = Stage::Ended;
+            record.past = past.clone();
+        });
+        self.seen.send_modify(|seen| seen.past = past);
+        self.publish(VmPhase::Ended { boot, end });
+    }
+
+    /// Records that a process which was not a VM yet has ended.
+    pub(super) fn keep_none(&self) {
+        self.keep(|record| record.stage = Stage::Preparing);
+    }
+
+    /// Records in the VM's record, if there is one, that the VM has no process, and applies `change`.
+    pub(super) fn keep(&self, change: impl FnOnce(&mut VmRecord)) {
+        let dir = self.engine.layout.vm(&self.name);
+        let kept = VmRecord::load(&dir).and_then(|record| match record {
+            Some(mut record) => {
+                record.process = None;
+                change(&mut record);
+                record.save(&dir)
+            }
+            None => Ok(()),
+        });
+        if let Err(error) = kept {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot record how a VM ended");
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! User and group ids of QEMU processes. Each VM has its own user. Each lineage has its own group, which owns the files
+//! of the lineage.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    ops::RangeInclusive,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use async_trait::async_trait;
+use client::failure::chain;
+use domain::VmId;
+use qemu::{
+    names::{BaseName, LayerName},
+    record::VmRecord,
+};
+
+use super::{VmHandle, Vms, command::Command, vm_name};
+use crate::storage::{
+    files::Files,
+    lineages::{FileUsers, NoUser, Reserved, USERS},
+};
+
+impl Vms {
+    /// The range of user and group ids; `None` if the agent does not change users.
+    fn numbers(&self) -> Option<RangeInclusive<u32>> {
+        self.first_user.map(|first| first + 1..=first + USERS)
+    }
+
+    /// Returns a free user id, with the group id of the lineage or a free one.
+    pub(super) fn free_user(
+        &self,
+        handles: &BTreeMap<VmId, VmHandle>,
+        lineage: Option<u32>,
+    ) -> Result<Option<(u32, u32)>, NoUser> {
+        let Some(mut numbers) = self.numbers() else {
+            return Ok(None);
+        };
+        let in_use = handles.values().filter_map(|other| other.user);
+        let users: BTreeSet<u32> = in_use.map(|(uid, _)| uid).collect();
+        let uid = numbers.clone().find(|uid| !users.contains(uid));
+        let gid = match lineage {
+            Some(gid) => Some(gid),
+            None => {
+                let groups = self.groups(handles).map_err(NoUser::Unseen)?;
+                numbers.find(|gid| !groups.contains(gid))
+            }
+        };
+        uid.zip(gid).map(Some).ok_or(NoUser::AllTaken)
+    }
+
+    /// Group ids of all lineages with files or VMs on this node.
+    fn groups(&self, handles: &BTreeMap<VmId, VmHandle>) -> io::Result<BTreeSet<u32>> {
+        // Files may outlive their VM.
+        let mut groups = self.engine.layout.lineages()?;
+        groups.extend(handles.values().filter_map(VmHandle::lineage));
+        groups.extend(self.reserved.lock().values().map(|group| **group));
+        Ok(groups)
+    }
+
+    /// Group id of the lineage to which a base belongs; `None` if the agent does not change users.
+    pub fn lineage_of(&self, base: &BaseName) -> Result<Option<u32>, NoUser> {
+        let file = self.engine.layout.base(base);
+        self.lineage_of_file(&file, || format!("base {base}"))
+    }
+
+    /// As [`Vms::lineage_of`], for a disk layer.
+    pub fn lineage_of_layer(&self, layer: &LayerName) -> Result<Option<u32>, NoUser> {
+        let file = self.engine.layout.layer(layer);
+        self.lineage_of_file(&file, || format!("layer {layer}"))
+    }
+
+    fn lineage_of_file(
+        &self,
+        file: &Path,
+        name: impl Fn() -> String,
+    ) -> Result<Option<u32>, NoUser> {
+        let Some(numbers) = self.numbers() else {
+            return Ok(None);
+        };
+        match std::fs::metadata(file).map_err(NoUser::Unseen)?.gid() {
+            // The file's group may have been changed. A QEMU process must never run in a group of the host itself.
+            other if !numbers.contains(&other) => Err(NoUser::Foreign(name())),
+            group => Ok(Some(group)),
+        }
+    }
+}
+
+#[async_trait]
+impl FileUsers for Vms {
+    fn reserve_lineage(
+        &self,
+        lineage: VmId,
+        files: &mut dyn Iterator<Item = PathBuf>,
+        vms: &mut dyn Iterator<Item = VmId>,
+    ) -> Result<Reserved, NoUser> {
+        let Some(mut numbers) = self.numbers() else {
+            return Ok(Reserved { group: None });
+        };
+        let handles = self.handles();
+        if let Some(group) = self.reserved.lock().get(&lineage) {
+            let group = Some(Arc::clone(group));
+            return Ok(Reserved { group });
+        }
+        let mut of_files = files
+            .filter_map(|file| Some(std::fs::metadata(file).ok()?.gid()))
+            .filter(|group| numbers.contains(group));
+        let mut of_vms = vms.filter_map(|vm| handles.get(&vm)?.lineage());
+        let here = of_files.next().or_else(|| of_vms.next());
+        let group = match here {
+            Some(group) => group,
+            None => {
+                let groups = self.groups(&handles).map_err(NoUser::Unseen)?;
+                let free = numbers.find(|group| !groups.contains(group));
+                free.ok_or(NoUser::AllTaken)?
+            }
+        };
+        let group = Arc::new(group);
+        let mut reserved = self.reserved.lock();
+        // Drop unused reservations: the lineage's files, if there are any, now keep the id in use.
+        reserved.retain(|_, group| Arc::strong_count(group) > 1);
+        reserved.insert(lineage, Arc::clone(&group));
+        Ok(Reserved { group: Some(group) })
+    }
+
+    async fn end_those_that_need(&self, files: &Files, problem: &str) {
+        let layout = &self.engine.layout;
+        for (vm, handle) in self.all() {
+            let record = match VmRecord::load(&layout.vm(&vm_name(vm))) {
+                Ok(Some(record)) => record,
+                // Without a record, the VM uses no files.
+                Ok(None) => continue,
+                Err(error) => {
+                    tracing::warn!(%vm, error = %chain(&error), "cannot tell which files a VM needs");
+                    continue;
+                }
+            };
+            let mut needs = Files::default();
+            needs.add_record(&record);
+            if !needs.is_disjoint(files) {
+                tracing::error!(%vm, problem, "killing a VM: files that it needs cannot be fetched");
+                // If the VM's task has ended, so has the VM.
+                let _gone = handle.tell(Command::Kill).await;
+            }
+        }
+    }
+}

@@ -1,0 +1,171 @@
+//! QEMU processes that are started in advance and belong to no snapshot yet. Each one waits without memory and disk
+//! layers, which it gets when a child of its kind is started. The image is already open. They serve children that were
+//! not prepared, and cost one process each.
+
+use std::{sync::Arc, time::Duration};
+
+use domain::{State, VmId};
+use parking_lot::Mutex;
+use qemu::machine::Launch;
+use tokio::time::Instant;
+use ulid::Ulid;
+
+use super::{
+    VmHandle, Vms,
+    command::Command,
+    errors::OperationError,
+    launch::{self, Kind},
+};
+use crate::{cluster::Cluster, host::Host, storage::Storage};
+
+/// How long the profile that a child needed last is preferred.
+const RECENT: Duration = Duration::from_secs(120);
+/// How long no process is started after one failed or ended unexpectedly.
+const AFTER_FAILURE: Duration = Duration::from_secs(5);
+
+/// A waiting process that belongs to no VM.
+#[derive(Debug)]
+pub struct Blank {
+    /// Its temporary id.
+    pub id: VmId,
+    /// Its task.
+    pub handle: VmHandle,
+    kind: Kind,
+}
+
+/// The waiting processes of a node.
+#[derive(Debug)]
+pub struct Blanks {
+    cluster: Arc<Cluster>,
+    host: Arc<Host>,
+    storage: Arc<Storage>,
+    vms: Arc<Vms>,
+    /// Number of processes to keep.
+    count: usize,
+    waiting: Mutex<Vec<Blank>>,
+    /// The kind that was needed last, and when.
+    last: Mutex<Option<(Kind, Instant)>>,
+    /// Time of the last failed start or unexpected end.
+    failed: Mutex<Option<Instant>>,
+}
+
+impl Blanks {
+    /// Creates an empty collection that keeps `count` processes.
+    pub fn new(
+        cluster: Arc<Cluster>,
+        host: Arc<Host>,
+        storage: Arc<Storage>,
+        vms: Arc<Vms>,
+        count: u32,
+    ) -> Self {
+        Self {
+            cluster,
+            host,
+            storage,
+            vms,
+            count: count as usize,
+            waiting: Mutex::default(),
+            last: Mutex::default(),
+            failed: Mutex::default(),
+        }
+    }
+
+    /// Takes a waiting process of this kind, if there is one, and records that the kind was needed.
+    pub fn take(&self, kind: &Kind) -> Option<Blank> {
+        *self.last.lock() = Some((kind.clone(), Instant::now()));
+        let mut waiting = self.waiting.lock();
+        let fits = |blank: &Blank| blank.kind == *kind && blank.handle.pid() != 0;
+        let found = waiting.iter().position(fits)?;
+        Some(waiting.swap_remove(found))
+    }
+
+    /// Ensures that a process of this kind is waiting, for a child that will soon be created here.
+    pub async fn expect(&self, kind: Kind) {
+        *self.last.lock() = Some((kind.clone(), Instant::now()));
+        let waits = self.waiting.lock().iter().any(|blank| blank.kind == kind);
+        if self.count > 0
+            && !waits
+            && let Err(problem) = self.make(kind, false).await
+        {
+            // The start of the child will meet and report the same problem.
+            tracing::debug!(
+                problem = problem.reason(),
+                "cannot start a process in advance"
+            );
+        }
+    }
+
+    /// The kind of process to keep: the one needed recently, or else the kind of the newest VM on this node.
+    fn wanted(&self, state: &State) -> Option<Kind> {
+        let last = self.last.lock().clone();
+        if let Some((kind, at)) = last
+            && at.elapsed() < RECENT
+            && state.images.contains_key(&kind.image)
+        {
+            return Some(kind);
+        }
+        let here = state.vms.of(self.cluster.here());
+        let newest = here.max_by_key(|vm| (vm.created_at, vm.id))?;
+        let lineage = self.vms.get(newest.id)?.lineage();
+        let fitness = self.host.fitness.now();
+        let hardware = launch::hardware_of(state, newest, &fitness).ok()?;
+        Kind::of(state, &newest.spec, hardware, lineage, &fitness).ok()
+    }
+
+    /// Returns the processes that are no longer needed, and the kind of a missing one. `room` is true if there is
+    /// memory for waiting processes.
+    pub fn compare(&self, state: &State, room: bool) -> (Vec<Blank>, Option<Kind>) {
+        let wanted = self.wanted(state).filter(|_| room && self.count > 0);
+        let mut waiting = self.waiting.lock();
+        let leaves = |blank: &mut Blank| {
+            blank.handle.pid() == 0 || wanted.as_ref().is_none_or(|kind| blank.kind != *kind)
+        };
+        let leaving: Vec<Blank> = waiting.extract_if(.., leaves).collect();
+        if leaving.iter().any(|blank| blank.handle.pid() == 0) {
+            self.note_failure();
+        }
+        let rests = self
+            .failed
+            .lock()
+            .is_some_and(|at| at.elapsed() < AFTER_FAILURE);
+        let missing = wanted.filter(|_| !rests && waiting.len() < self.count);
+        (leaving, missing)
+    }
+
+    /// Pauses new starts for a while.
+    fn note_failure(&self) {
+        *self.failed.lock() = Some(Instant::now());
+    }
+
+    /// Removes and returns all waiting processes.
+    pub fn take_all(&self) -> Vec<Blank> {
+        std::mem::take(&mut *self.waiting.lock())
+    }
+
+    /// Starts a process of this kind. `in_reserve` is false if a child will need it soon.
+    pub async fn make(&self, kind: Kind, in_reserve: bool) -> Result<(), OperationError> {
+        self.storage
+            .fetch_image_disk(kind.image)
+            .await
+            .inspect_err(|_| self.note_failure())?;
+        let id = VmId(Ulid::new().0);
+        let handle = self.vms.get_or_create(id, kind.lineage)?;
+        let launch = Launch {
+            in_reserve,
+            ..launch::shapeless(id, kind.clone(), handle.place())
+        };
+        let started = handle
+            .ask(|done| Command::Prestart {
+                launch: Box::new(launch),
+                done,
+            })
+            .await?;
+        if started.is_err() {
+            self.note_failure();
+            handle.destroy().await;
+        } else {
+            self.waiting.lock().push(Blank { id, handle, kind });
+        }
+        Ok(started?)
+    }
+}

@@ -1,5 +1,0 @@
-//! `fpagent`: the daemon and its client in one program.
-
-fn main() -> std::process::ExitCode {
-    program::main()
-}

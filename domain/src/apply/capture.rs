@@ -1,0 +1,145 @@
+//! Starts captures of VMs: for snapshots, and as the first step of forks, suspensions and moves.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{
+    expiry,
+    new_operation::{self, NewOperation, Target},
+    preconditions::check_capturable,
+    replicas,
+};
+use crate::{
+    command::CreateSnapshot,
+    ids::{OperationId, SnapshotId},
+    kind::Kind,
+    model::{Life, Millis, OperationKind, Snapshot, Source, State, Vm},
+    names,
+    owners::{Actor, Captured, Ownership},
+    quotas::Usage,
+    response::{Outcome, Rejection},
+};
+
+pub(super) fn create_snapshot(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    command: &CreateSnapshot,
+) -> Outcome {
+    let CreateSnapshot {
+        operation,
+        vm,
+        name,
+        mode,
+        life: lifetime,
+        replicas,
+        candidates,
+        expires_at,
+    } = command;
+    new_operation::check_id(state, *operation, 0)?;
+    names::check_owner("owner", &by.owner)?;
+    expiry::check(state, by, &by.owner, now, *lifetime)?;
+    let vm = Arc::clone(names::vm(state, by, vm)?);
+    check_capturable(state, &vm)?;
+    if let Some(name) = name {
+        check_name(state, name, &by.owner, None)?;
+    }
+    state.check_quota(&by.owner, Usage::of_snapshot())?;
+    let copies = match replicas {
+        0 => BTreeSet::new(),
+        wanted => replicas::of_capture(state, vm.node, *wanted, candidates)?,
+    };
+    let new = NewOperation {
+        kind: OperationKind::Snapshot,
+        owner: by.owner.clone(),
+        mode: *mode,
+        count: 0,
+        paused: false,
+        to: None,
+        expires_at: *expires_at,
+        group: None,
+    };
+    let outcome = begin(state, now, *operation, &vm, name.clone(), new);
+    if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
+        let snapshot = Arc::make_mut(snapshot);
+        snapshot.life = *lifetime;
+        (snapshot.replicas, snapshot.copies) = (*replicas, copies);
+    }
+    outcome
+}
+
+/// Starts an operation that captures a VM. Adds the snapshot that it creates, with the given name.
+pub(super) fn begin(
+    state: &mut State,
+    now: Millis,
+    id: OperationId,
+    vm: &Vm,
+    name: Option<String>,
+    new: NewOperation,
+) -> Outcome {
+    add_snapshot(state, now, id, vm, &new.owner, name);
+    let target = Target {
+        vm: Some(vm.id),
+        snapshot: id.snapshot(),
+        node: vm.node,
+    };
+    new_operation::begin(state, now, id, target, new)
+}
+
+/// Adds the snapshot that an operation creates. It has no content until the capture is complete.
+pub(super) fn add_snapshot(
+    state: &mut State,
+    now: Millis,
+    operation: OperationId,
+    vm: &Vm,
+    owner: &str,
+    name: Option<String>,
+) {
+    let snapshot = Snapshot {
+        id: operation.snapshot(),
+        name,
+        ownership: Ownership::of(owner),
+        vm: Captured::of(vm),
+        parent: match vm.source {
+            Source::Image => None,
+            Source::Snapshot(parent) => Some(parent),
+        },
+        nodes: BTreeSet::new(),
+        spec: vm.spec.clone(),
+        family: vm.family,
+        member: vm.group.as_ref().map(|group| group.number),
+        lineage: vm.lineage,
+        operation,
+        content: None,
+        lost: String::new(),
+        warm: 0,
+        replicas: 0,
+        copies: BTreeSet::new(),
+        is_scheduled: false,
+        life: Life::Unbounded,
+        created_at: now,
+    };
+    state.snapshots.insert(snapshot.id, Arc::new(snapshot));
+}
+
+/// Refuses a snapshot name that is invalid or taken by another snapshot of the owner. `own` is the snapshot to be
+/// named, if it exists.
+pub(super) fn check_name(
+    state: &State,
+    name: &str,
+    owner: &str,
+    own: Option<SnapshotId>,
+) -> Result<(), Rejection> {
+    names::check_name("name", name)?;
+    let is_other = |snapshot: &Arc<Snapshot>| {
+        Some(snapshot.id) != own
+            && snapshot.name.as_deref() == Some(name)
+            && snapshot.ownership.owner == owner
+    };
+    if state.snapshots.values().any(is_other) {
+        return Err(Rejection::NameTaken {
+            kind: Kind::Snapshot,
+            name: name.to_owned(),
+        });
+    }
+    Ok(())
+}

@@ -1,0 +1,190 @@
+//! What the end of a reset, a suspension or a move changes in its VM.
+
+use std::sync::Arc;
+
+use super::{removal, serving};
+use crate::{
+    ids::{NodeId, OperationId, SnapshotId, VmId},
+    model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, Source, State, Vm, VmSpec},
+    version::SECOND,
+};
+
+/// Records the result of a reset. On success the VM continues from the snapshot. On failure it is unchanged, or has no
+/// process if the old one had already been ended.
+pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
+    let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
+        return;
+    };
+    let (Some(vm), Some(result)) = (operation.vm, operation.results.get(&0)) else {
+        return;
+    };
+    let failed = !result.error.is_empty();
+    let Some(snapshot) = state.snapshots.get(&operation.snapshot).map(Arc::clone) else {
+        return;
+    };
+    if failed && !result.gave_way {
+        return;
+    }
+    let stream_bytes = snapshot.stream_bytes();
+    let before = state.vms.change(&vm, |vm| {
+        let before = std::mem::replace(&mut vm.source, Source::Snapshot(operation.snapshot));
+        // The request was refused unless this is possible.
+        if let Some(spec) = spec_after(vm, &snapshot) {
+            vm.spec = spec;
+        }
+        vm.disk = None;
+        vm.lineage = snapshot.lineage;
+        vm.family = match &snapshot.family {
+            // A snapshot from another owner starts a new family: that owner's `self_fork` limit does not apply to this
+            // VM.
+            Some(_) if snapshot.vm.owner != vm.ownership.owner => Some(vm.id),
+            family => *family,
+        };
+        vm.goes_on_from(stream_bytes);
+        vm.boot += 1;
+        vm.reported_boot = vm.boot;
+        vm.generation += 1;
+        vm.power = match (failed, operation.paused) {
+            (false, true) => Power::Paused,
+            _ => Power::Running,
+        };
+        vm.phase = match (failed, operation.paused) {
+            (true, _) => Phase::Failed,
+            (false, true) => Phase::Paused,
+            (false, false) => Phase::Running,
+        };
+        vm.reason.clone_from(&result.error);
+        vm.failed_steps.clone_from(&result.failed_steps);
+        (vm.ending, vm.restarts, vm.next_start) = (None, 0, None);
+        vm.rests_from = None;
+        before
+    });
+    if let Some(before) = before {
+        collect_source(state, now, before);
+    }
+    serving::follow_power(state, now, vm);
+}
+
+/// Records the result of a suspension. On success the VM has no process and its state is on disk. On failure it
+/// continues to run.
+pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
+    let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
+        return;
+    };
+    let done = |result: &ChildResult| result.error.is_empty();
+    if operation.results.get(&0).is_some_and(done)
+        && let Some(vm) = operation.vm
+    {
+        let moment = state.snapshots.get(&operation.snapshot);
+        let stream_bytes = moment.map_or(0, |moment| moment.stream_bytes());
+        state.vms.change(&vm, |vm| {
+            vm.goes_on_from(stream_bytes);
+            vm.source = Source::Snapshot(operation.snapshot);
+            vm.power = Power::Suspended;
+            vm.phase = Phase::Suspended;
+            vm.reported_boot = vm.boot;
+            vm.generation += 1;
+            vm.reason.clear();
+            vm.next_start = None;
+        });
+        serving::follow_power(state, now, vm);
+        if state.version >= SECOND {
+            replace_earlier_moment(state, now, operation.snapshot);
+        }
+    }
+    // Deletes the snapshot if the suspension failed or the VM was deleted in the meantime.
+    removal::collect(state, now, Some(operation.snapshot));
+}
+
+/// Lets a suspension take the place of the VM's previous one in the tree of snapshots. Otherwise a VM that sleeps often
+/// would keep all of its suspensions. Each snapshot names all files that it needs.
+fn replace_earlier_moment(state: &mut State, now: Millis, id: SnapshotId) {
+    let earlier = state.snapshots.get(&id).and_then(|moment| {
+        let parent = state.snapshots.get(&moment.parent?)?;
+        (parent.vm.vm == moment.vm.vm && parent.name.is_none()).then(|| Arc::clone(parent))
+    });
+    if let (Some(earlier), Some(moment)) = (earlier, state.snapshots.get_mut(&id)) {
+        Arc::make_mut(moment).parent = earlier.parent;
+        removal::collect(state, now, Some(earlier.id));
+    }
+}
+
+/// Discards the saved state of a suspended VM that is stopped. Its next start boots from its disk.
+pub(super) fn forget_moment(state: &mut State, now: Millis, vm: VmId) {
+    let Some(moment) = state.vms.get(&vm).and_then(|vm| match vm.source {
+        Source::Image => None,
+        Source::Snapshot(id) => Some(id),
+    }) else {
+        return;
+    };
+    let before = match state.snapshots.get(&moment).and_then(|found| found.parent) {
+        Some(parent) => Source::Snapshot(parent),
+        None => Source::Image,
+    };
+    state.vms.change(&vm, |vm| vm.source = before);
+    removal::collect(state, now, Some(moment));
+}
+
+fn collect_source(state: &mut State, now: Millis, source: Source) {
+    let from: Option<SnapshotId> = match source {
+        Source::Image => None,
+        Source::Snapshot(id) => Some(id),
+    };
+    removal::collect(state, now, from);
+}
+
+/// Records the result of a completed move: the VM runs on the destination, or has no process if it could not be
+/// continued there.
+pub(super) fn was_moved(state: &mut State, now: Millis, id: OperationId) {
+    let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
+        return;
+    };
+    let has_moment = state
+        .snapshots
+        .get(&operation.snapshot)
+        .is_some_and(|snapshot| snapshot.content.is_some());
+    if let (Some(vm), Some(result), true) = (operation.vm, operation.results.get(&0), has_moment) {
+        state
+            .vms
+            .change(&vm, |vm| note_moved(vm, &operation, result));
+    }
+    // A running VM no longer needs the snapshot. A failed one keeps it as its source.
+    removal::collect(state, now, Some(operation.snapshot));
+}
+
+fn note_moved(vm: &mut Vm, operation: &Operation, result: &ChildResult) {
+    vm.reported_boot = vm.boot;
+    vm.reason.clone_from(&result.error);
+    vm.phase = match (result.error.is_empty(), vm.power) {
+        (true, Power::Paused) => Phase::Paused,
+        (true, _) => Phase::Running,
+        (false, _) => {
+            vm.source = Source::Snapshot(operation.snapshot);
+            Phase::Failed
+        }
+    };
+}
+
+/// Removes a VM from the node's list of VMs that could not be moved.
+pub(super) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
+    let stays = |node: &&mut Arc<crate::model::Node>| {
+        let drain = node.drain.as_ref();
+        drain.is_some_and(|drain| drain.stays.contains_key(&vm))
+    };
+    if let Some(node) = state.nodes.get_mut(&node).filter(stays)
+        && let Some(drain) = &mut Arc::make_mut(node).drain
+    {
+        drain.stays.remove(&vm);
+    }
+}
+
+/// The specification of a VM after a reset. The VM keeps its devices. A snapshot of its own brings back the layers of that
+/// time; with another VM's snapshot it keeps its layers. `None` if these are too many.
+pub(super) fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
+    let (own, mut spec) = (&vm.spec.attachments, snapshot.spec.clone());
+    spec.attachments.devices = own.devices.clone();
+    if snapshot.vm.vm != vm.id {
+        spec.attachments.layers = spec.attachments.layers.with(own.layers.mounts.clone())?;
+    }
+    Some(spec)
+}

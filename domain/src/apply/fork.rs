@@ -1,0 +1,268 @@
+//! Forks VMs and snapshots.
+
+use std::sync::Arc;
+
+use super::{
+    capture, devices, expiry,
+    fields::{check_labels, invalid},
+    layers,
+    new_operation::{self, NewOperation, Target},
+    origin::{self, Origin},
+    placement::{self, Wanted},
+    serving, settings,
+};
+use crate::{
+    MAX_CHILDREN,
+    command::{Fork, ForkSource, Placing},
+    ids::{NodeId, OperationId},
+    kind::Kind,
+    model::{Content, Millis, OperationKind, Place, Power, State, Vm},
+    names,
+    owners::Actor,
+    problem::Problem,
+    response::{Outcome, Rejection},
+    version::SECOND,
+};
+
+pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -> Outcome {
+    let Fork {
+        operation,
+        source,
+        count,
+        name,
+        mode,
+        paused,
+        labels,
+        settings,
+        by_guest,
+        has_secrets,
+        attach,
+        serving,
+        placing,
+        constraints,
+        candidates,
+        life: lifetime,
+        expires_at,
+    } = command;
+    if !(1..=MAX_CHILDREN).contains(count) {
+        return Err(invalid(
+            "count",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CHILDREN,
+            },
+        ));
+    }
+    new_operation::check_id(state, *operation, *count)?;
+    check_labels(labels)?;
+    placement::check(constraints)?;
+    settings::check(settings)?;
+    expiry::check(state, by, &by.owner, now, *lifetime)?;
+    names::check_owner("owner", &by.owner)?;
+    layers::check(&attach.mounts)?;
+    devices::check(attach)?;
+    let mut origin = origin::find(state, by, *operation, source, candidates)?;
+    origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
+    devices::request(&mut origin.spec, attach)?;
+    if *by_guest {
+        check_guest_may_fork(state, &origin, *count)?;
+    }
+    // A fork requested by a guest belongs to the owner of the guest's VM.
+    let owner = match (by_guest, &origin.captured) {
+        (true, Some(vm)) => vm.ownership.owner.clone(),
+        _ => by.owner.clone(),
+    };
+    let moment = origin.moment(state);
+    let wanted = Wanted {
+        by,
+        labels,
+        constraints,
+        candidates,
+        count: *count,
+    };
+    let places = placement::of_forks(state, &moment, placing, &wanted)?;
+    let names = child_names(state, &owner, name.as_deref(), &origin.prefix, *count)?;
+
+    let mut template = Vm {
+        serving: Arc::clone(serving),
+        labels: labels.clone(),
+        power: if *paused {
+            Power::Paused
+        } else {
+            Power::Running
+        },
+        settings: settings.clone(),
+        by_guest: *by_guest,
+        has_secrets: *has_secrets,
+        life: *lifetime,
+        own_bytes: moment.own_bytes(),
+        ..origin.first_child(*operation, &owner, now)
+    };
+    serving::check(serving, &template)?;
+    serving::begin(&mut template, now);
+    state.check_quota(&owner, origin.usage(*count))?;
+    let children = names.into_iter().zip(places);
+    let children = children.map(|(name, node)| Vm {
+        name,
+        node,
+        ..template.clone()
+    });
+    let new = NewOperation {
+        kind: OperationKind::Fork,
+        owner,
+        mode: *mode,
+        count: *count,
+        paused: *paused,
+        to: None,
+        expires_at: *expires_at,
+        group: None,
+    };
+    create_children(state, now, *operation, &origin, children.collect(), new)
+}
+
+/// Refuses a fork requested by a guest unless it forks its own VM, is allowed to, and stays within the family's limit.
+fn check_guest_may_fork(state: &State, origin: &Origin, count: u32) -> Result<(), Rejection> {
+    let Some(vm) = &origin.captured else {
+        return Err(invalid("source", Problem::NotOwnVm));
+    };
+    let Some(family) = vm.family else {
+        return Err(Rejection::WrongState {
+            kind: Kind::Vm,
+            name: vm.name.clone(),
+            problem: Problem::SelfForkForbidden,
+        });
+    };
+    let alive = state
+        .vms
+        .values()
+        .filter(|member| member.family == Some(family) && member.takes_a_place())
+        .count();
+    let most = vm.spec.self_fork;
+    if alive as u64 + u64::from(count) > u64::from(most) {
+        let room = u64::from(most).saturating_sub(alive as u64);
+        return Err(Rejection::NoCapacity {
+            short: count - (room as u32).min(count),
+            wanted: count,
+            reasons: vec![Problem::FamilyFull {
+                vm: vm.name.clone(),
+                max: most,
+                alive,
+                count,
+            }],
+        });
+    }
+    Ok(())
+}
+
+/// Starts a validated fork. `children` are the VMs to create, in order. Their ids and places are assigned here.
+pub(super) fn create_children(
+    state: &mut State,
+    now: Millis,
+    operation: OperationId,
+    origin: &Origin,
+    children: Vec<Vm>,
+    new: NewOperation,
+) -> Outcome {
+    if let Some(vm) = &origin.captured {
+        capture::add_snapshot(state, now, operation, vm, &new.owner, None);
+    }
+    let count = children.len() as u32;
+    for (index, child) in (0..count).zip(children) {
+        let id = operation.child(index);
+        let place = Some(Place { index, count });
+        state.vms.insert(id, Arc::new(Vm { id, place, ..child }));
+    }
+    let target = Target {
+        vm: origin.captured.as_ref().map(|vm| vm.id),
+        snapshot: origin.snapshot,
+        node: origin.node,
+    };
+    new_operation::begin(state, now, operation, target, new)
+}
+
+/// Names for a fork's children. A single child gets the requested name; several get it as a prefix, with numbers.
+/// Without a requested name, the prefix is the parent's name, followed by the next free numbers.
+fn child_names(
+    state: &State,
+    owner: &str,
+    requested: Option<&str>,
+    parent: &str,
+    count: u32,
+) -> Result<Vec<String>, Rejection> {
+    let is_taken = |name: &String| state.vms.named(owner, name).is_some();
+    let names: Vec<String> = match requested {
+        Some(name) => {
+            names::check_name("name", name)?;
+            let names: Vec<String> = match count {
+                1 => vec![name.to_owned()],
+                _ => (1..=count)
+                    .map(|number| format!("{name}-{number}"))
+                    .collect(),
+            };
+            if let Some(name) = names.iter().find(|name| is_taken(name)) {
+                return Err(Rejection::NameTaken {
+                    kind: Kind::Vm,
+                    name: name.clone(),
+                });
+            }
+            names
+        }
+        None => {
+            let parent = match state.version {
+                ..SECOND => parent,
+                _ => shorten(parent),
+            };
+            let mut taken = state.vms.numbers_of(owner, parent).peekable();
+            (1u32..)
+                .filter(|number| taken.next_if_eq(number).is_none())
+                .map(|number| format!("{parent}-{number}"))
+                .take(count as usize)
+                .collect()
+        }
+    };
+    check_names(&names)?;
+    Ok(names)
+}
+
+/// Truncates a parent's name to leave room for a child's number.
+fn shorten(parent: &str) -> &str {
+    const LONGEST: usize = names::MAX_NAME - "-99999".len();
+    // Names are ASCII, so every index is a character boundary.
+    parent.get(..LONGEST).unwrap_or(parent)
+}
+
+/// Refuses generated names that are too long.
+pub(super) fn check_names(all: &[String]) -> Result<(), Rejection> {
+    if let Some(name) = all.iter().find(|name| !names::is_valid(name)) {
+        let problem = Problem::GeneratedNameTooLong {
+            name: name.clone(),
+            max: names::MAX_NAME,
+        };
+        return Err(invalid("name", problem));
+    }
+    Ok(())
+}
+
+/// Predicts on which nodes the children of a fork would be placed now. Later forks may be placed elsewhere.
+pub fn places_of_fork(
+    state: &State,
+    source: &ForkSource,
+    placing: &Placing,
+    wanted: &Wanted<'_>,
+) -> Result<Vec<NodeId>, Rejection> {
+    let origin = origin::find(state, wanted.by, OperationId(0), source, wanted.candidates)?;
+    placement::of_forks(state, &origin.moment(state), placing, wanted)
+}
+
+/// Nodes among the candidates where a VM can continue, best first. `content` is the snapshot that it continues from, or
+/// `None` if it will be captured first.
+pub(super) fn place_of_moved(
+    state: &State,
+    vm: &Arc<Vm>,
+    content: Option<&Content>,
+    placing: &Placing,
+    wanted: &Wanted<'_>,
+) -> Result<Vec<NodeId>, Rejection> {
+    let origin = Origin::of_moved(Arc::clone(vm), content);
+    placement::of_forks(state, &origin.moment(state), placing, wanted)
+}

@@ -1,0 +1,187 @@
+//! Lifetimes of objects: leases, and the deletion of expired objects.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{expiry::check, fields::invalid, operation, removal, schedule, vm};
+use crate::{
+    command::ObjectName,
+    ids::{LeaseId, SnapshotId, VmId},
+    kind::Kind,
+    model::{Lease, Life, Millis, OperationKind, Overdue, State},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+};
+
+/// Permitted durations of a lease in milliseconds. A shorter lease could expire during the election of a leader.
+pub(super) const LEASE_TTL: std::ops::RangeInclusive<Millis> = 10_000..=24 * 3_600_000;
+/// Maximum number of leases of an owner.
+const MOST_LEASES: usize = 1_000;
+/// Failure reason for a capture whose snapshot has expired.
+const TOO_LATE: &str = "its snapshot was not to be kept for longer";
+
+pub(super) fn create(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    id: LeaseId,
+    ttl: Millis,
+) -> Outcome {
+    names::check_owner("owner", &by.owner)?;
+    if !LEASE_TTL.contains(&ttl) {
+        return Err(invalid("ttl", Problem::BadLeaseTtl));
+    }
+    if state.leases.contains_key(&id) {
+        return Err(removal::id_taken(Kind::Lease, id));
+    }
+    let own = state
+        .leases
+        .values()
+        .filter(|lease| lease.owner == by.owner);
+    if own.count() >= MOST_LEASES {
+        return Err(Rejection::OverQuota {
+            owner: by.owner.clone(),
+            exceeded: vec![Problem::TooManyLeases { max: MOST_LEASES }],
+        });
+    }
+    let lease = Lease {
+        owner: by.owner.clone(),
+        ttl,
+        expires_at: now.saturating_add(ttl),
+        created_at: now,
+    };
+    state.leases.insert(id, lease);
+    Ok(Response::Lease(id))
+}
+
+pub(super) fn renew(state: &mut State, by: &Actor, now: Millis, lease: &str) -> Outcome {
+    let id = names::lease(state, by, lease)?.0;
+    if let Some(lease) = state.leases.get_mut(&id) {
+        let end = now.saturating_add(lease.ttl);
+        lease.expires_at = lease.expires_at.max(end);
+    }
+    Ok(Response::Lease(id))
+}
+
+/// Ends a lease and deletes the objects bound to it. Does nothing if the lease has ended.
+pub(super) fn end_lease(state: &mut State, now: Millis, id: LeaseId) {
+    state.leases.remove(&id);
+    let overdue = Overdue {
+        vms: state.vms.leased(id).collect(),
+        snapshots: of_snapshots(state, |life| life == Life::Leased(id)),
+        ..Overdue::default()
+    };
+    remove(state, now, overdue);
+}
+
+pub(super) fn set(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    object: &ObjectName,
+    life: Life,
+) -> Outcome {
+    match object {
+        ObjectName::Image(_) => Err(invalid("object", Problem::ImageHasNoLifetime)),
+        ObjectName::Vm(name) => {
+            let vm = names::vm(state, by, name)?;
+            vm.check_ruled_by(by)?;
+            let id = vm.id;
+            check(state, by, &vm.ownership.owner, now, life)?;
+            state.vms.change(&id, |vm| vm.life = life);
+            Ok(Response::Vm(id))
+        }
+        ObjectName::Snapshot(name) => {
+            let snapshot = names::snapshot(state, by, name)?;
+            snapshot.check_ruled_by(by)?;
+            let id = snapshot.id;
+            check(state, by, &snapshot.ownership.owner, now, life)?;
+            if let Some(snapshot) = state.snapshots.get_mut(&id) {
+                Arc::make_mut(snapshot).life = life;
+            }
+            Ok(Response::Snapshot(id))
+        }
+    }
+}
+
+/// Deletes expired leases and all objects whose lifetime is over. Never refused.
+pub(super) fn expire(state: &mut State, now: Millis) -> Outcome {
+    let overdue = state.overdue(now);
+    for lease in &overdue.leases {
+        state.leases.remove(lease);
+    }
+    remove(state, now, overdue);
+    Ok(Response::Done)
+}
+
+fn remove(state: &mut State, now: Millis, overdue: Overdue) {
+    for id in overdue.vms {
+        schedule::forget(state, now, id);
+        vm::remove(state, now, id);
+    }
+    for id in overdue.snapshots {
+        let_go(state, now, id);
+    }
+    for id in overdue.maps {
+        state.maps.remove(&id);
+    }
+}
+
+/// Removes everything that keeps a snapshot. It is deleted now or with its last dependent.
+fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
+    let Some(snapshot) = state.snapshots.get_mut(&id).map(Arc::make_mut) else {
+        return;
+    };
+    snapshot.name = None;
+    snapshot.is_scheduled = false;
+    snapshot.life = Life::Unbounded;
+    snapshot.warm = 0;
+    let maker = snapshot.operation;
+    let captures_for_it = state.operations.get(&maker);
+    if captures_for_it.is_some_and(|operation| operation.kind == OperationKind::Snapshot) {
+        // No effect if the operation has ended.
+        let _done = operation::fail_operation(state, now, maker, TOO_LATE, false);
+    }
+    removal::collect(state, now, Some(id));
+}
+
+fn of_snapshots(state: &State, is_over: impl Fn(Life) -> bool) -> Vec<SnapshotId> {
+    let all = state.snapshots.values();
+    all.filter(|snapshot| is_over(snapshot.life))
+        .map(|snapshot| snapshot.id)
+        .collect()
+}
+
+impl State {
+    /// Objects whose lifetime is over at `now`.
+    pub fn overdue(&self, now: Millis) -> Overdue {
+        let leases = self.leases.iter();
+        let leases: Vec<LeaseId> = leases
+            .filter(|(_, lease)| lease.expires_at <= now)
+            .map(|(id, _)| *id)
+            .collect();
+        let ended: BTreeSet<LeaseId> = leases.iter().copied().collect();
+        let is_over = |life| match life {
+            Life::Unbounded => false,
+            Life::Until(end) => end <= now,
+            Life::Leased(lease) => ended.contains(&lease),
+        };
+        let leased = leases.iter().flat_map(|lease| self.vms.leased(*lease));
+        let maps = self.maps.values();
+        let maps = maps.filter(|map| map.kept_until().is_some_and(|end| end <= now));
+        let vms: Vec<VmId> = self.vms.ending_by(now).chain(leased).collect();
+        Overdue {
+            vms,
+            snapshots: of_snapshots(self, is_over),
+            maps: maps.map(|map| map.id).collect(),
+            leases,
+        }
+    }
+}
+
+pub(super) fn end(state: &mut State, by: &Actor, now: Millis, lease: &str) -> Outcome {
+    let id = names::lease(state, by, lease)?.0;
+    end_lease(state, now, id);
+    Ok(Response::EndedLease(id))
+}

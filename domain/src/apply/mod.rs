@@ -1,0 +1,227 @@
+//! The only function that changes the state. The state machine calls it for every committed proposal, in log order.
+//!
+//! Each command first validates everything and then changes the state. A refused command therefore leaves the state
+//! unchanged.
+
+mod authority;
+mod capture;
+mod completion;
+mod devices;
+mod drain;
+mod expiry;
+mod fields;
+mod fork;
+mod group;
+mod ha;
+mod image;
+mod keys;
+mod layers;
+mod leaving;
+mod life;
+mod map;
+mod membership;
+mod moving;
+mod new_operation;
+mod new_vm;
+mod operation;
+mod origin;
+mod placement;
+mod preconditions;
+mod published;
+mod quota;
+mod removal;
+mod replicas;
+mod reset;
+mod resize;
+mod schedule;
+mod serving;
+mod settings;
+mod share;
+mod snapshot;
+mod vm;
+
+use self::fields::invalid;
+use crate::{
+    command::Command,
+    events::Before,
+    model::{Millis, State},
+    owners::Actor,
+    problem::Problem,
+    proposal::Proposal,
+    requests::RequestRecord,
+    response::{Outcome, Rejection},
+    version::THIRD,
+};
+
+pub(super) use authority::revoke;
+pub use devices::find_device;
+pub use fork::places_of_fork;
+pub(super) use membership::add_node;
+pub use placement::Wanted;
+pub use removal::{dependents_of_image, dependents_of_snapshot};
+
+/// Maximum length of a request id.
+const MAX_REQUEST_ID: usize = 64;
+
+/// Applies a proposal to the state.
+///
+/// A known request id returns the stored outcome of the first attempt, accepted or refused, without any further effect.
+/// A refusal changes nothing except that the outcome of the request is stored.
+pub fn apply(state: &mut State, proposal: &Proposal) -> Outcome {
+    let Some(key) = &proposal.request else {
+        return command(state, &proposal.by, proposal.now, &proposal.command);
+    };
+    if !is_request_id(&key.id) {
+        return Err(invalid("requestId", Problem::BadRequestId));
+    }
+    if let Some(known) = state.requests.get(&proposal.by.owner, &key.id) {
+        if known.body == key.body {
+            return known.outcome.clone();
+        }
+        return Err(Rejection::RequestIdReused { id: key.id.clone() });
+    }
+    // Versions 1 and 2 store refusals as text. A member that loads the state must get what this member has.
+    let stores_text = state.version < THIRD;
+    let mut outcome = command(state, &proposal.by, proposal.now, &proposal.command);
+    if let (Err(rejection), true) = (&mut outcome, stores_text) {
+        rejection.replace_codes_by_text();
+    }
+    state.requests.insert(
+        &proposal.by.owner,
+        &key.id,
+        RequestRecord {
+            body: key.body,
+            outcome: outcome.clone(),
+        },
+    );
+    outcome
+}
+
+/// True if a request id has a valid form.
+fn is_request_id(id: &str) -> bool {
+    (1..=MAX_REQUEST_ID).contains(&id.len())
+        && id
+            .bytes()
+            .all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
+}
+
+/// Carries out a command and records its events.
+fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
+    let before = Before::of(state);
+    let outcome = carry_out(state, by, now, command);
+    // A refusal changes nothing, so it has no events.
+    if outcome.is_ok() {
+        devices::assign(state);
+        before.tell(state, now);
+    }
+    outcome
+}
+
+/// Dispatches a command to its module.
+fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
+    match command {
+        Command::Found(c) => membership::found(state, now, c.cluster, &c.name, &c.address),
+        Command::CreateToken(c) => membership::create_token(state, now, c),
+        Command::RevokeToken(c) => membership::revoke_token(state, &c.id),
+        Command::IssueCertificate(c) => membership::issue_certificate(state, now, c),
+        Command::RevokeCertificate(c) => membership::revoke_certificate(state, now, &c.certificate),
+        Command::ReplaceAuthority(c) => authority::replace(state, now, c),
+        Command::SignWithNewAuthority(c) => authority::sign_with_new(state, c.number, &c.absent),
+        Command::FinishAuthority(c) => authority::finish(state, now, c.force),
+        Command::ReportTrust(c) => authority::report_trust(state, c.node, &c.trust),
+        Command::Join(c) => membership::join(state, now, c),
+        Command::WithdrawJoin(c) => membership::withdraw_join(state, &c.key_hash),
+        Command::ForgetNewcomers(_) => leaving::forget_newcomers(state, now),
+        Command::ReportNode(c) => membership::report_node(state, c.node, &c.address, &c.capacity),
+        Command::RaiseVersion(c) => membership::raise_version(state, c.to),
+        Command::EnableFeatures(c) => membership::enable_features(state, &c.features),
+        Command::MoveNode(c) => membership::move_node(state, c.node, &c.address),
+        Command::DeleteNode(c) => leaving::delete_node(state, by, now, &c.node, c.force),
+        Command::LabelNode(c) => membership::label_node(state, &c.node, &c.set, &c.remove),
+        Command::CordonNode(c) => membership::cordon_node(state, &c.node, c.schedulable),
+        Command::DrainNode(c) => drain::drain_node(state, now, c),
+        Command::WakeNode(c) => drain::wake(state, c.node),
+        Command::StayOnNode(c) => moving::stay_on_node(state, c.node, c.vm, &c.reason),
+
+        Command::ImportImage(c) => image::import(state, by, now, c),
+        Command::ReportImage(c) => image::report(state, c.image, c.node),
+        Command::DeleteImage(c) => image::delete(state, by, now, &c.image),
+        Command::SetBootTimeout(c) => {
+            image::set_boot_timeout(state, by, &c.image, c.boot_timeout_ms)
+        }
+
+        Command::CreateVm(c) => new_vm::create(state, by, now, c),
+        Command::SetPower(c) => vm::set_power(state, by, now, &c.vm, c.action),
+        Command::DeleteVm(c) => vm::delete(state, by, now, &c.vm, c.force),
+        Command::ResizeVm(c) => resize::resize(state, by, &c.vm, c.disk_bytes),
+        Command::SetLayers(c) => layers::set(state, by, &c.vm, &c.to),
+        Command::ReportLayers(c) => layers::report(state, c),
+        Command::ReportDevices(c) => devices::report(state, c.node, &c.all),
+        Command::ReleaseDevice(c) => devices::release(state, &c.node, &c.address, &c.name),
+        Command::ReclaimDevice(c) => devices::reclaim(state, &c.node, &c.address),
+        Command::CreateKey(c) => keys::create(state, now, c),
+        Command::SetServing(c) => serving::change(state, by, now, &c.vm, c.change),
+        Command::ReportPorts(c) => published::report(state, c.vm, &c.ports),
+        Command::ReportVms(c) => vm::report(state, c.node, &c.reports),
+        Command::ReportSteps(c) => vm::report_steps(state, c.vm, c.boot, &c.failed),
+
+        Command::CreateSnapshot(c) => capture::create_snapshot(state, by, now, c),
+        Command::Fork(c) => fork::fork(state, by, now, c),
+        Command::ForkGroup(c) => group::fork(state, by, now, c),
+        Command::GroupCaptured(c) => group::captured(state, now, &c.captured),
+        Command::ReportGroup(c) => group::report(state, now, &c.results),
+        Command::DeleteGroup(c) => group::delete(state, by, now, &c.group, c.force),
+        Command::ResetVm(c) => reset::reset(state, by, now, c),
+        Command::SuspendVm(c) => reset::suspend(state, by, now, c),
+        Command::MoveVm(c) => moving::begin(state, by, now, c),
+        Command::Arrive(c) => moving::arrive(state, now, c),
+        Command::SnapshotReady(c) => operation::snapshot_ready(state, now, c.operation, &c.content),
+        Command::ReportChildren(c) => {
+            operation::report_children(state, now, c.operation, &c.results)
+        }
+        Command::FailOperation(c) => {
+            operation::give_up(state, now, c.operation, &c.reason, c.cancelled)
+        }
+        Command::CloseParts(c) => operation::close_parts(state, now, c.node, &c.reason),
+        Command::CancelOperation(c) => operation::cancel_operation(state, by, &c.operation),
+        Command::TagSnapshot(c) => snapshot::tag(state, by, &c.snapshot, &c.name),
+        Command::WarmSnapshot(c) => {
+            snapshot::warm(state, by, &c.snapshot, c.vm.as_deref(), c.count)
+        }
+        Command::ReplicateSnapshot(c) => replicas::replicate(state, by, c),
+        Command::ProtectVm(c) => ha::protect(state, by, now, c),
+        Command::GuardVms(c) => ha::guarded(state, c.node, &c.vms),
+        Command::RestoreVms(c) => ha::restore(state, now, c.node, c.silent_for, &c.candidates),
+        Command::TakeScheduled(c) => schedule::take(state, now, c),
+        Command::PlaceCopies(c) => replicas::place(state, &c.candidates, &c.lost),
+        Command::DeleteSnapshot(c) => removal::delete_snapshot(state, by, now, &c.snapshot),
+        Command::LostSnapshot(c) => {
+            removal::lost_snapshot(state, now, c.snapshot, c.node, &c.reason)
+        }
+        Command::HoldSnapshot(c) => snapshot::hold(state, now, c.snapshot, c.node),
+        Command::SecureSnapshot(c) => {
+            snapshot::secure(state, now, c.snapshot, c.node, &c.checksums)
+        }
+
+        Command::CreateLease(c) => life::create(state, by, now, c.id, c.ttl),
+        Command::RenewLease(c) => life::renew(state, by, now, &c.lease),
+        Command::EndLease(c) => life::end(state, by, now, &c.lease),
+        Command::SetLife(c) => life::set(state, by, now, &c.object, c.life),
+        Command::Expire(_) => life::expire(state, now),
+
+        Command::StartMap(c) => map::start(state, by, now, c),
+        Command::PlaceMap(c) => map::place(state, now, c.map, c.epoch, &c.candidates),
+        Command::TakeMap(c) => map::take(state, now, c),
+        Command::ReportMap(c) => map::report(state, c),
+        Command::EndMap(c) => map::finish(state, now, c),
+        Command::CancelMap(c) => map::cancel(state, by, now, &c.map),
+        Command::DeleteMap(c) => map::delete(state, by, now, &c.map, c.force),
+
+        Command::Share(c) => share::share(state, by, &c.object, c.with.as_deref(), c.stop),
+
+        Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
+        Command::DeleteQuota(c) => quota::delete(state, &c.owner),
+
+        Command::Purged(c) => removal::purged(state, c.node, &c.objects),
+    }
+}

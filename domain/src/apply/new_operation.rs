@@ -1,0 +1,87 @@
+//! Starts operations: checks their ids and adds them to the state. [`super::operation`] handles their progress and end.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{fields::invalid, removal};
+use crate::{
+    ids::{DERIVED_IDS, NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
+    model::{CaptureMode, Millis, ObjectId, Operation, OperationKind, OperationState, State},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+};
+
+/// Refuses an operation if its id, or an id derived from it, was used before.
+pub(super) fn check_id(state: &State, operation: OperationId, count: u32) -> Result<(), Rejection> {
+    if !operation.0.is_multiple_of(DERIVED_IDS) {
+        return Err(invalid(
+            "operation",
+            Problem::UnalignedOperationId { unit: DERIVED_IDS },
+        ));
+    }
+    let children = operation.child(0)..operation.child(count);
+    let buried = ObjectId::Vm(children.start)..ObjectId::Vm(children.end);
+    let snapshot = operation.snapshot();
+    if state.operations.contains_key(&operation)
+        || state.snapshots.contains_key(&snapshot)
+        || state.tombstones.contains_key(&ObjectId::Snapshot(snapshot))
+        || state.vms.range(children).next().is_some()
+        || state.tombstones.range(buried).next().is_some()
+    {
+        return Err(removal::id_taken(Kind::Operation, operation));
+    }
+    Ok(())
+}
+
+/// Parameters of a new operation.
+pub(super) struct NewOperation {
+    pub(super) kind: OperationKind,
+    pub(super) owner: String,
+    pub(super) mode: CaptureMode,
+    pub(super) count: u32,
+    pub(super) paused: bool,
+    /// Destination of a move.
+    pub(super) to: Option<NodeId>,
+    pub(super) expires_at: Millis,
+    /// The first operation of a group fork.
+    pub(super) group: Option<OperationId>,
+}
+
+/// The objects that an operation works on, and their node.
+pub(super) struct Target {
+    /// The VM that is captured or reset.
+    pub(super) vm: Option<VmId>,
+    pub(super) snapshot: SnapshotId,
+    pub(super) node: NodeId,
+}
+
+/// Adds an open operation. Its id must have passed [`check_id`].
+pub(super) fn begin(
+    state: &mut State,
+    now: Millis,
+    id: OperationId,
+    target: Target,
+    new: NewOperation,
+) -> Outcome {
+    let operation = Operation {
+        id,
+        owner: new.owner,
+        kind: new.kind,
+        state: OperationState::Open,
+        vm: target.vm,
+        snapshot: target.snapshot,
+        mode: new.mode,
+        count: new.count,
+        paused: new.paused,
+        results: BTreeMap::new(),
+        node: target.node,
+        created_at: now,
+        to: new.to,
+        expires_at: new.expires_at,
+        ended_at: None,
+        cancel_requested: false,
+        group: new.group,
+    };
+    state.operations.insert(id, Arc::new(operation));
+    Ok(Response::Operation(id))
+}

@@ -1,0 +1,293 @@
+//! Creates VMs from images.
+
+use std::sync::Arc;
+
+use super::{
+    devices, expiry,
+    fields::{SECTOR, check_labels, check_line, invalid},
+    group, ha as on_loss, layers, placement, published, removal, schedule as schedules, serving,
+};
+use crate::{
+    command::{Attach, CreateVm},
+    kind::Kind,
+    model::{
+        Attachments, FirstBoot, GuestAgent, Ha, Image, Limits, Machine, Millis, ObjectId, Source,
+        State, Vm, VmSpec,
+    },
+    names,
+    owners::Actor,
+    problem::Problem,
+    quotas::Usage,
+    response::{Outcome, Rejection, Response},
+};
+
+/// Memory sizes are multiples of this, in bytes: the size of a huge page.
+const MEMORY_UNIT: u64 = 2 << 20;
+/// Minimum memory of a VM in bytes.
+const MIN_MEMORY: u64 = 32 << 20;
+/// Maximum number of virtual processors.
+const MAX_CPUS: u32 = 255;
+/// Minimum memory limit of a QEMU process in bytes. QEMU itself needs half of it.
+const MIN_MEMORY_LIMIT: u64 = 64 << 20;
+/// Minimum thread limit. QEMU needs threads of its own, one for each virtual processor, and some for disk I/O.
+const MIN_PIDS: u32 = 16;
+/// Maximum thread limit: Linux's own maximum.
+const MAX_PIDS: u32 = 4_194_304;
+/// Maximum `self_fork` limit of a family.
+const MAX_SELF_FORK: u32 = 1_000;
+/// Maximum size of what a guest gets when it boots for the first time, bytes.
+const MAX_FIRST_BOOT: usize = 64 << 10;
+
+pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateVm) -> Outcome {
+    let CreateVm {
+        id,
+        name,
+        image,
+        node,
+        constraints,
+        candidates,
+        spec,
+        labels,
+        life: how_long,
+        schedule,
+        ha,
+        group,
+        node_ports,
+        first_boot,
+        attach,
+        serving,
+    } = command;
+    names::check_name("name", name)?;
+    names::check_owner("owner", &by.owner)?;
+    if !(1..=MAX_CPUS).contains(&spec.cpus) {
+        return Err(invalid(
+            "cpus",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CPUS,
+            },
+        ));
+    }
+    if spec.memory_bytes < MIN_MEMORY || !spec.memory_bytes.is_multiple_of(MEMORY_UNIT) {
+        return Err(invalid("memory", Problem::BadMemory));
+    }
+    if let Some(group) = group {
+        names::check_name("group", group)?;
+    }
+    check_line("cmdline", &spec.cmdline)?;
+    if let Some(model) = &spec.cpu_model {
+        check_cpu_model(model)?;
+    }
+    check_limits(&spec.limits)?;
+    check_labels(labels)?;
+    expiry::check(state, by, &by.owner, now, *how_long)?;
+    placement::check(constraints)?;
+    let publish = published::check(&spec.publish, spec.network)?;
+    if spec.self_fork > MAX_SELF_FORK {
+        return Err(invalid(
+            "selfFork",
+            Problem::AtMost {
+                max: MAX_SELF_FORK as usize,
+            },
+        ));
+    }
+    check_attach(attach, group.is_some(), first_boot.as_ref())?;
+    let image = names::image(state, by, image)?;
+    if image.is_layer {
+        return Err(invalid(
+            "image",
+            Problem::ImageIsLayer {
+                name: image.name.clone(),
+            },
+        ));
+    }
+    check_start(image, spec.machine, first_boot.as_ref())?;
+    if image.nodes.is_empty() {
+        return Err(Rejection::WrongState {
+            kind: Kind::Image,
+            name: image.name.clone(),
+            problem: Problem::ImageLost,
+        });
+    }
+    let mut spec = VmSpec {
+        image: image.id,
+        disk_bytes: disk_size(image, spec.disk_bytes)?,
+        publish,
+        attachments: Attachments::default(),
+        ..spec.clone()
+    };
+    spec.attachments.layers = layers::changed(state, by, &spec, &attach.mounts)?;
+    devices::request(&mut spec, attach)?;
+    if state.vms.named(&by.owner, name).is_some() {
+        return Err(Rejection::NameTaken {
+            kind: Kind::Vm,
+            name: name.clone(),
+        });
+    }
+    if state.vms.contains_key(id) || state.tombstones.contains_key(&ObjectId::Vm(*id)) {
+        return Err(removal::id_taken(Kind::Vm, id));
+    }
+    let wanted = placement::Wanted {
+        by,
+        labels,
+        constraints,
+        candidates,
+        count: 1,
+    };
+    // Ports that the user chose are checked for one node only.
+    if spec.attachments.devices.waits && node_ports.is_empty() {
+        spec.attachments.devices.nodes =
+            placement::allowed(state, &wanted, node.as_deref(), &spec)?;
+    }
+    let joined = match group {
+        Some(group) => Some(group::join(state, by, group, *id)?),
+        None => None,
+    };
+    let node = match joined.as_ref().and_then(|joined| joined.node) {
+        Some(with) => group::beside(state, &wanted, node.as_deref(), with, &spec, image)?,
+        None => placement::of_vm(state, &wanted, node.as_deref(), &spec, image)?,
+    };
+    let node_ports = published::chosen(state, node, &spec.publish, node_ports)?;
+    if let Some(schedule) = schedule {
+        schedules::check(state, schedule, node, candidates)?;
+    }
+    let mut vm = Vm {
+        labels: labels.clone(),
+        family: (spec.self_fork > 0).then_some(*id),
+        life: *how_long,
+        schedule: *schedule,
+        // No confirmation by the node is needed: it sees the setting before it starts the VM for the first time.
+        ha: if *ha { Ha::Restore } else { Ha::Off },
+        group: joined.map(|joined| joined.group),
+        ports: node_ports,
+        first_boot: first_boot.clone().map(Arc::new),
+        serving: Arc::clone(serving),
+        ..Vm::new(*id, name.clone(), &by.owner, node, spec, Source::Image, now)
+    };
+    if *ha {
+        on_loss::check_alone(&vm)?;
+    }
+    state.check_quota(&by.owner, Usage::of_vm(&vm))?;
+    serving::check(serving, &vm)?;
+    serving::begin(&mut vm, now);
+    state.vms.insert(*id, Arc::new(vm));
+    Ok(Response::Vm(*id))
+}
+
+/// Refuses layers and devices that are invalid, or do not go with other options.
+fn check_attach(
+    attach: &Attach,
+    is_member: bool,
+    first_boot: Option<&FirstBoot>,
+) -> Result<(), Rejection> {
+    if !attach.mounts.is_empty() && first_boot.is_some_and(|first| !first.installs_agent) {
+        return Err(layers::no_agent());
+    }
+    if is_member && attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
+        return Err(invalid("device", Problem::DevicesInGroup));
+    }
+    layers::check(&attach.mounts)?;
+    devices::check(attach)
+}
+
+/// Refuses VMs that could not be started.
+fn check_start(
+    image: &Image,
+
+    machine: Machine,
+    first_boot: Option<&FirstBoot>,
+) -> Result<(), Rejection> {
+    let name = &image.name;
+    match (image.kernel.is_some(), image.firmware) {
+        (false, None) => {
+            return Err(invalid("image", Problem::NoKernel { name: name.clone() }));
+        }
+        (false, Some(_)) if machine == Machine::Microvm => {
+            return Err(invalid("machine", Problem::NeedsQ35 { name: name.clone() }));
+        }
+        _ => {}
+    }
+    let Some(first_boot) = first_boot else {
+        return Ok(());
+    };
+    let has_agent = first_boot.installs_agent && image.guest_agent == GuestAgent::ForkyPig;
+    let is_script = first_boot.user_data.is_empty() || first_boot.user_data.starts_with("#!");
+    if image.kernel.is_some() && !(has_agent && is_script) {
+        return Err(invalid(
+            "firstBoot",
+            Problem::NoCloudInit { name: name.clone() },
+        ));
+    }
+    let keys: usize = first_boot.ssh_keys.iter().map(String::len).sum();
+    if keys + first_boot.user_data.len() + first_boot.password.len() > MAX_FIRST_BOOT {
+        return Err(invalid(
+            "firstBoot",
+            Problem::FirstBootTooLarge {
+                max: MAX_FIRST_BOOT,
+            },
+        ));
+    }
+    for line in first_boot.ssh_keys.iter().chain([&first_boot.password]) {
+        check_line("firstBoot", line)?;
+    }
+    Ok(())
+}
+
+/// Refuses limits that QEMU cannot work with.
+fn check_limits(limits: &Limits) -> Result<(), Rejection> {
+    if limits
+        .cpu_percent
+        .is_some_and(|percent| !(1..=MAX_CPUS * 100).contains(&percent))
+    {
+        return Err(invalid(
+            "limits.cpu",
+            Problem::BadCpuLimit { max: MAX_CPUS },
+        ));
+    }
+    if limits
+        .memory_bytes
+        .is_some_and(|bytes| !(MIN_MEMORY_LIMIT..=i64::MAX as u64).contains(&bytes))
+    {
+        return Err(invalid("limits.memory", Problem::MemoryLimitTooLow));
+    }
+    if limits
+        .pids
+        .is_some_and(|pids| !(MIN_PIDS..=MAX_PIDS).contains(&pids))
+    {
+        return Err(invalid(
+            "limits.pids",
+            Problem::OutOfRange {
+                min: MIN_PIDS,
+                max: MAX_PIDS,
+            },
+        ));
+    }
+    Ok(())
+}
+
+fn check_cpu_model(model: &str) -> Result<(), Rejection> {
+    check_line("cpuModel", model)?;
+    let allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.,=+-".contains(&b);
+    if model.is_empty() || !model.bytes().all(allowed) {
+        return Err(invalid("cpuModel", Problem::BadCpuModel));
+    }
+    Ok(())
+}
+
+/// The disk's size in bytes; 0 for no disk.
+fn disk_size(image: &Image, asked: u64) -> Result<u64, Rejection> {
+    let least = image.disk.as_ref().map_or(0, |disk| disk.virtual_bytes);
+    if asked == 0 {
+        return Ok(least);
+    }
+    if asked < least {
+        return Err(invalid(
+            "disk",
+            Problem::DiskSmallerThanImage { bytes: least },
+        ));
+    }
+    if !asked.is_multiple_of(SECTOR) {
+        return Err(invalid("disk", Problem::UnalignedDisk { sector: SECTOR }));
+    }
+    Ok(asked)
+}

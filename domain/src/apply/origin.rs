@@ -1,0 +1,201 @@
+//! The source of a fork: a VM, which is captured first, or a snapshot.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{placement, preconditions};
+use crate::{
+    command::{Candidate, ForkSource},
+    ids::{NodeId, OperationId, SnapshotId, VmId},
+    kind::Kind,
+    model::{Accelerator, Content, Machine, Millis, Source, State, Vm, VmSpec},
+    names,
+    owners::{Actor, Captured, Owned as _},
+    problem::Problem,
+    quotas::Usage,
+    response::Rejection,
+};
+
+/// Name prefix for forks of an unnamed snapshot whose VM the user may not see.
+const NAMELESS: &str = "fork";
+
+/// The source of a fork's children.
+pub(super) struct Origin {
+    /// The VM to capture first. `None` if a snapshot is forked.
+    pub(super) captured: Option<Arc<Vm>>,
+    /// The snapshot that is forked, or will be created by the capture.
+    pub(super) snapshot: SnapshotId,
+    parent: Captured,
+    /// Default prefix for the children's names.
+    pub(super) prefix: String,
+    /// The children's specification.
+    pub(super) spec: VmSpec,
+    family: Option<VmId>,
+    lineage: VmId,
+    /// The VM's node, or one of the nodes that hold the snapshot.
+    pub(super) node: NodeId,
+    /// All nodes that hold the source.
+    holders: BTreeSet<NodeId>,
+    /// The snapshot's content. `None` if the source is a VM.
+    content: Option<Content>,
+}
+
+impl Origin {
+    /// A VM as the source. It is captured first.
+    pub(super) fn of_vm(vm: Arc<Vm>, operation: OperationId) -> Self {
+        Self {
+            prefix: vm.name.clone(),
+            snapshot: operation.snapshot(),
+            parent: Captured::of(&vm),
+            spec: vm.spec.clone(),
+            family: vm.family,
+            lineage: vm.lineage,
+            node: vm.node,
+            holders: BTreeSet::from([vm.node]),
+            content: None,
+            captured: Some(vm),
+        }
+    }
+
+    /// A VM that continues on another node: from `content`, or from a capture that is still to come.
+    pub(super) fn of_moved(vm: Arc<Vm>, content: Option<&Content>) -> Self {
+        Self {
+            content: content.cloned(),
+            ..Self::of_vm(vm, OperationId(0))
+        }
+    }
+
+    /// Resources that `count` forks add to an owner's usage.
+    pub(super) fn usage(&self, count: u32) -> Usage {
+        let kept = match self.captured {
+            Some(_) => Usage::of_snapshot(),
+            None => Usage::default(),
+        };
+        let each = Usage {
+            vms: 1,
+            cpus: u64::from(self.spec.cpus),
+            memory_bytes: self.spec.memory_bytes,
+            disk_bytes: self.spec.disk_bytes,
+            ..Usage::default()
+        };
+        each.times(count).plus(kept)
+    }
+
+    /// The template for the children: the first child, with the properties that all share.
+    pub(super) fn first_child(&self, operation: OperationId, owner: &str, now: Millis) -> Vm {
+        let id = operation.child(0);
+        let (name, source) = (self.prefix.clone(), Source::Snapshot(self.snapshot));
+        // A fork by another owner starts a new family. The original family's `self_fork` limit belongs to its owner.
+        let family = match self.family {
+            Some(_) if self.parent.owner != owner => Some(id),
+            family => family,
+        };
+        Vm {
+            parent: Some(self.parent.clone()),
+            operation: Some(operation),
+            family,
+            lineage: self.lineage,
+            ..Vm::new(id, name, owner, self.node, self.spec.clone(), source, now)
+        }
+    }
+
+    /// The requirements for restoring the source. For a VM, they follow from how its node runs it.
+    pub(super) fn moment(&self, state: &State) -> placement::Moment<'_> {
+        let capacity = state
+            .nodes
+            .get(&self.node)
+            .and_then(|node| node.capacity.as_ref());
+        let accelerator = match (self.spec.accelerator, capacity) {
+            (Accelerator::Auto, Some(capacity)) => capacity.accelerators.first().copied(),
+            (asked, _) => Some(asked),
+        };
+        let (accelerator, processor, qemu_version) = match (&self.content, capacity) {
+            (Some(content), _) => (
+                content.accelerator,
+                content.processor.clone(),
+                content.qemu_version.clone(),
+            ),
+            (None, Some(capacity)) => (
+                accelerator.unwrap_or(Accelerator::Auto),
+                capacity.processor.clone(),
+                capacity.qemu_version.clone(),
+            ),
+            (None, None) => (Accelerator::Auto, String::new(), String::new()),
+        };
+        placement::Moment {
+            node: self.node,
+            holders: &self.holders,
+            lineage: self.lineage,
+            spec: &self.spec,
+            content: self.content.as_ref(),
+            accelerator,
+            processor,
+            qemu_version,
+            machine: match (&self.content, self.spec.machine) {
+                (Some(content), _) => &content.machine,
+                (None, Machine::Microvm) => "microvm",
+                (None, Machine::Q35) => "pc-q35-",
+            },
+            version: state.version,
+        }
+    }
+}
+
+/// Finds the source that a user has named, for a fork by `operation`.
+pub(super) fn find(
+    state: &State,
+    by: &Actor,
+    operation: OperationId,
+    source: &ForkSource,
+    candidates: &[Candidate],
+) -> Result<Origin, Rejection> {
+    match source {
+        ForkSource::Vm(vm) => {
+            let vm = Arc::clone(names::vm(state, by, vm)?);
+            preconditions::check_capturable(state, &vm)?;
+            Ok(Origin::of_vm(vm, operation))
+        }
+        ForkSource::Snapshot { snapshot, vm } => {
+            let snapshot = match vm {
+                Some(vm) => names::snapshot_of(state, by, snapshot, Some(vm))?,
+                None => names::snapshot(state, by, snapshot)?,
+            };
+            let refuse = |problem: Problem| Rejection::WrongState {
+                kind: Kind::Snapshot,
+                name: snapshot.shown_name(),
+                problem,
+            };
+            let Some(content) = &snapshot.content else {
+                return Err(refuse(Problem::CaptureIncomplete));
+            };
+            // Prefer a node that is online.
+            let mut holders = snapshot.nodes.iter();
+            let holder = holders.find(|node| {
+                let mut online = candidates.iter();
+                online.any(|candidate| candidate.node == **node)
+            });
+            let node = holder.or(snapshot.nodes.first()).ok_or_else(|| {
+                refuse(Problem::SnapshotLost {
+                    reason: snapshot.lost.clone(),
+                })
+            })?;
+            // Use the VM's name only if the user may see the VM.
+            let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {
+                (true, _) => &snapshot.vm.name,
+                (false, Some(name)) => name,
+                (false, None) => NAMELESS,
+            };
+            Ok(Origin {
+                prefix: prefix.to_owned(),
+                captured: None,
+                snapshot: snapshot.id,
+                parent: snapshot.vm.clone(),
+                spec: snapshot.spec.clone(),
+                family: snapshot.family,
+                lineage: snapshot.lineage,
+                node: *node,
+                holders: snapshot.nodes.clone(),
+                content: Some(content.clone()),
+            })
+        }
+    }
+}

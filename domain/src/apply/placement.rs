@@ -1,0 +1,450 @@
+//! Placement of new VMs: describes the nodes and the request to the planner. The planner runs when a command is
+//! applied. Commands are applied in the same order on all nodes, so the second of two simultaneous requests sees the
+//! resources that the first one took.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::fields::{check_labels_in, invalid};
+use crate::{
+    command::{Candidate, Constraints, Placing, Room},
+    compatible,
+    devices::enough_for,
+    estimates::memory_of_boot,
+    ids::{NodeId, VmId},
+    kind::Kind,
+    model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
+    names,
+    owners::Actor,
+    placement::{Host, Order, Refusal, Request, Unfit, places},
+    problem::Problem,
+    response::Rejection,
+    version::SECOND,
+};
+
+/// Initial disk space of a new VM in bytes: the overlay's tables, the record and the console log.
+const EACH_DISK: u64 = 1 << 20;
+/// Assumed size of a stream that is not captured yet, in bytes.
+const STREAM_GUESS: u64 = 1 << 20;
+/// Maximum number of entries in `apart_from`.
+const MAX_APART: usize = 16;
+/// Maximum length of a VM's name with its owner.
+const MAX_VM: usize = 2 * names::MAX_NAME + 1;
+
+/// The parts of a request that matter for placement.
+#[derive(Debug)]
+pub struct Wanted<'a> {
+    /// The requesting user. `apart_from` can refer only to VMs that this user may see.
+    pub by: &'a Actor,
+    /// Labels of the new VMs.
+    pub labels: &'a Labels,
+    /// Which nodes may take the VMs.
+    pub constraints: &'a Constraints,
+    /// The online nodes and their free resources.
+    pub candidates: &'a [Candidate],
+    /// Number of VMs.
+    pub count: u32,
+}
+
+/// Refuses invalid constraints.
+pub(super) fn check(constraints: &Constraints) -> Result<(), Rejection> {
+    check_labels_in("nodeLabels", &constraints.node_labels)?;
+    let apart_from = &constraints.apart_from;
+    if apart_from.len() > MAX_APART {
+        return Err(invalid("apartFrom", Problem::AtMost { max: MAX_APART }));
+    }
+    for what in apart_from {
+        match what.split_once('=') {
+            Some((key, value)) => {
+                let label = Labels::from([(key.to_owned(), value.to_owned())]);
+                check_labels_in("apartFrom", &label)?;
+            }
+            None if what.is_empty() || what.len() > MAX_VM => {
+                return Err(invalid("apartFrom", Problem::BadApartFrom));
+            }
+            None => {}
+        }
+    }
+    Ok(())
+}
+
+/// Chooses the node for a VM that boots from an image.
+pub(super) fn of_vm(
+    state: &State,
+    wanted: &Wanted<'_>,
+    asked: Option<&str>,
+    spec: &VmSpec,
+    image: &Image,
+) -> Result<NodeId, Rejection> {
+    let nodes = Nodes::of(state, wanted, asked)?;
+    let request = Request {
+        count: wanted.count,
+        order: Order::Lightest,
+        memory_bytes: memory_of_boot(spec.memory_bytes),
+        cpus: spec.cpus,
+        disk_bytes: EACH_DISK,
+        one_each: nodes.one_each,
+    };
+    let image_bytes = bytes_of(image);
+    let hosts = nodes.hosts(|node, host| {
+        host.unfit = host.unfit.or_else(|| unable(node, spec.accelerator));
+        if !image.nodes.contains(&node.id) {
+            (host.moves_bytes, host.disk_bytes) = (image_bytes, image_bytes);
+        }
+    });
+    let chosen =
+        with_devices(state, spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))?;
+    // `places` returns one node for each VM, so there is a first one.
+    chosen.first().copied().ok_or(Rejection::NoCapacity {
+        short: wanted.count,
+        wanted: wanted.count,
+        reasons: Vec::new(),
+    })
+}
+
+/// The nodes that a request for one VM allows, regardless of room.
+pub(super) fn allowed(
+    state: &State,
+    wanted: &Wanted<'_>,
+    asked: Option<&str>,
+    spec: &VmSpec,
+) -> Result<BTreeSet<NodeId>, Rejection> {
+    let nodes = Nodes::of(state, wanted, asked)?;
+    let all = nodes.looked_at.iter();
+    let fit = all.filter(|node| {
+        nodes
+            .unfit(node)
+            .or(unable(node, spec.accelerator))
+            .is_none()
+    });
+    Ok(fit.map(|node| node.id).collect())
+}
+
+/// Runs the planner with the free devices of each node as a further limit. If the VMs may wait, allows longer and longer
+/// queues for each device until they fit.
+fn with_devices(
+    state: &State,
+    spec: &VmSpec,
+    request: &Request,
+    mut hosts: Vec<Host<'_>>,
+) -> Result<Vec<NodeId>, Refusal> {
+    let devices = &spec.attachments.devices;
+    let mut queue = 0_u32;
+    loop {
+        for host in hosts.iter_mut().filter(|_| spec.has_devices()) {
+            let free = enough_for(state.free_on(host.node), &devices.wanted);
+            let all = enough_for(state.released_on(host.node).collect(), &devices.wanted);
+            host.unfit = host.unfit.or((all == 0).then_some(Unfit::NoDevices));
+            host.devices_for = Some(free + all * queue);
+        }
+        match places(request, &hosts) {
+            Err(_) if devices.waits && queue < request.count => queue = (2 * queue).max(1),
+            placed => return placed,
+        }
+    }
+}
+
+/// A snapshot, or a VM that will be captured, with the requirements for restoring it.
+pub(super) struct Moment<'a> {
+    /// The VM's node, or one of the nodes that hold the snapshot.
+    pub node: NodeId,
+    /// All nodes that hold the files.
+    pub holders: &'a BTreeSet<NodeId>,
+    pub lineage: VmId,
+    pub spec: &'a VmSpec,
+    /// The snapshot's content. `None` if the capture is still to come.
+    pub content: Option<&'a Content>,
+    pub accelerator: Accelerator,
+    pub processor: String,
+    pub qemu_version: String,
+    /// QEMU's name of the machine type. Only its prefix if the capture is still to come.
+    pub machine: &'a str,
+    /// The state's format version: see [`crate::version`].
+    pub version: u32,
+}
+
+/// Whether a node can load a snapshot with its QEMU and its processor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Fits {
+    qemu: bool,
+    processor: bool,
+}
+
+impl Moment<'_> {
+    fn stream_bytes(&self) -> u64 {
+        self.content.map_or(0, |content| content.stream_bytes)
+    }
+
+    /// Estimated private memory of a new fork in bytes.
+    pub(super) fn own_bytes(&self) -> u64 {
+        self.spec.memory_of_fork(self.stream_bytes())
+    }
+
+    /// Why `node` cannot restore the snapshot.
+    fn unfit<'a>(&'a self, node: &'a Node) -> Option<Unfit<'a>> {
+        if let Some(unable) = unable(node, self.accelerator) {
+            return Some(unable);
+        }
+        let Capacity {
+            qemu_version,
+            processor,
+            ..
+        } = node.capacity.as_ref()?;
+        let fits = self.fits(qemu_version, processor);
+        if !fits.qemu {
+            return Some(Unfit::OtherQemu {
+                has: qemu_version,
+                wanted: &self.qemu_version,
+            });
+        }
+        let is_other = self.accelerator == Accelerator::Kvm && !fits.processor;
+        is_other.then_some(Unfit::OtherProcessor {
+            has: processor,
+            wanted: &self.processor,
+        })
+    }
+
+    fn fits(&self, qemu: &str, processor: &str) -> Fits {
+        // Members that only know version 1 compare for equality. All members must decide alike.
+        if self.version < SECOND {
+            return Fits {
+                qemu: qemu == self.qemu_version,
+                processor: processor == self.processor,
+            };
+        }
+        Fits {
+            qemu: compatible::loads(qemu, &self.qemu_version, self.machine),
+            processor: compatible::is_same_processor(processor, &self.processor),
+        }
+    }
+
+    /// Data that `node` lacks, in bytes: the estimated total, and the part that is known exactly.
+    fn lacking(&self, state: &State, node: NodeId) -> (u64, u64) {
+        if self.holders.contains(&node) {
+            return (0, 0);
+        }
+        let image = state.images.get(&self.spec.image);
+        let image = image.filter(|image| !image.nodes.contains(&node));
+        let image = image.map_or(0, |image| bytes_of(image));
+        let has_base = state
+            .vms
+            .has_line(node, self.lineage, self.spec.memory_bytes);
+        let (moves, known) = match (self.content, has_base) {
+            (Some(content), true) => (content.stream_bytes, content.stream_bytes),
+            (Some(content), false) => {
+                let all = content.stream_bytes.saturating_add(content.base_bytes);
+                (all.saturating_add(content.layer_bytes), all)
+            }
+            (None, true) => (STREAM_GUESS, 0),
+            (None, false) => (self.spec.memory_bytes, 0),
+        };
+        // At least 1, because only nodes that hold the snapshot need no transfer.
+        let moves = moves.saturating_add(image).max(1);
+        (moves, known.saturating_add(image))
+    }
+}
+
+/// Chooses the nodes for the forks of one request, ordered by the forks' numbers.
+pub(super) fn of_forks(
+    state: &State,
+    moment: &Moment<'_>,
+    placing: &Placing,
+    wanted: &Wanted<'_>,
+) -> Result<Vec<NodeId>, Rejection> {
+    let placing = match placing {
+        Placing::WithSource if moment.spec.has_devices() => &Placing::Near,
+        placing => placing,
+    };
+    let (nodes, order) = match placing {
+        Placing::WithSource => (Nodes::with_source(state, wanted, moment.node)?, Order::Near),
+        Placing::On(node) => (Nodes::of(state, wanted, Some(node))?, Order::Near),
+        Placing::Near => (Nodes::of(state, wanted, None)?, Order::Near),
+        Placing::Spread => (Nodes::of(state, wanted, None)?, Order::Spread),
+    };
+    let request = Request {
+        count: wanted.count,
+        order,
+        memory_bytes: moment.own_bytes(),
+        cpus: moment.spec.cpus,
+        disk_bytes: EACH_DISK,
+        one_each: nodes.one_each,
+    };
+    let stays = *placing == Placing::WithSource;
+    let memory_bytes = moment.spec.memory_bytes;
+    let hosts = nodes.hosts(|node, host| {
+        if !stays {
+            host.unfit = host.unfit.or_else(|| moment.unfit(node));
+        }
+        (host.moves_bytes, host.disk_bytes) = moment.lacking(state, node.id);
+        if !state.vms.has_line(node.id, moment.lineage, memory_bytes) {
+            host.shared_bytes = memory_bytes;
+        }
+    });
+    with_devices(state, moment.spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))
+}
+
+/// The nodes considered for a request, and its constraints.
+struct Nodes<'a> {
+    state: &'a State,
+    looked_at: Vec<&'a Node>,
+    rooms: BTreeMap<NodeId, Option<Room>>,
+    /// Whether an offline node is accepted.
+    waits: bool,
+    node_labels: &'a Labels,
+    /// Nodes with VMs that the request must be kept apart from, each with the matching entry of `apart_from`.
+    apart: BTreeMap<NodeId, &'a str>,
+    /// Whether each node takes at most one VM of the request.
+    one_each: bool,
+}
+
+impl<'a> Nodes<'a> {
+    /// Considers all nodes, or only the requested one.
+    fn of(state: &'a State, wanted: &Wanted<'a>, asked: Option<&str>) -> Result<Self, Rejection> {
+        let looked_at: Vec<&Node> = match asked {
+            None => state.nodes.values().map(|node| &**node).collect(),
+            Some(asked) => {
+                let node = names::node(state, asked)?;
+                check_schedulable(node)?;
+                vec![node]
+            }
+        };
+        Self::new(state, wanted, looked_at, false)
+    }
+
+    /// Considers only the node that has the source. If it is offline, it carries out the fork when it returns.
+    fn with_source(
+        state: &'a State,
+        wanted: &Wanted<'a>,
+        source: NodeId,
+    ) -> Result<Self, Rejection> {
+        let node = state.nodes.get(&source);
+        if let Some(node) = node {
+            check_schedulable(node)?;
+        }
+        let looked_at = node.map(|node| &**node).into_iter().collect();
+        Self::new(state, wanted, looked_at, true)
+    }
+
+    fn new(
+        state: &'a State,
+        wanted: &Wanted<'a>,
+        looked_at: Vec<&'a Node>,
+        waits: bool,
+    ) -> Result<Self, Rejection> {
+        let Constraints {
+            node_labels,
+            apart_from,
+        } = wanted.constraints;
+        let by = wanted.by;
+        let whose = (!by.is_admin).then_some(by.owner.as_str());
+        let (mut apart, mut one_each) = (BTreeMap::new(), false);
+        for what in apart_from {
+            match what.split_once('=') {
+                Some((key, value)) => {
+                    let there = state.vms.nodes_labelled(key, value, whose);
+                    apart.extend(there.map(|node| (node, what.as_str())));
+                    one_each |= wanted.labels.get(key).is_some_and(|has| has == value);
+                }
+                None => {
+                    apart.insert(names::vm(state, by, what)?.node, what.as_str());
+                }
+            }
+        }
+        let rooms = wanted.candidates.iter();
+        Ok(Self {
+            state,
+            looked_at,
+            rooms: rooms.map(|one| (one.node, one.room)).collect(),
+            waits,
+            node_labels,
+            apart,
+            one_each,
+        })
+    }
+
+    /// Describes each node to the planner. `more` adds what depends on the kind of request.
+    fn hosts<'n>(&'n self, more: impl Fn(&'n Node, &mut Host<'n>)) -> Vec<Host<'n>> {
+        let host = |node: &&'n Node| {
+            let node: &'n Node = node;
+            let capacity = node.capacity.as_ref();
+            let mut host = Host {
+                node: node.id,
+                name: &node.name,
+                zone: node.zone(),
+                unfit: self.unfit(node),
+                // An offline node may be accepted before it has reported its capacity; nothing is known about its
+                // limits then.
+                memory_bytes: capacity.map_or(u64::MAX, |capacity| capacity.memory_bytes),
+                cpus: capacity.map_or(1, |capacity| capacity.cpus),
+                load: self.state.vms.load_of(node.id),
+                vms: self.state.vms.count_of(node.id),
+                room: self.rooms.get(&node.id).copied().flatten(),
+                shared_bytes: 0,
+                moves_bytes: 0,
+                disk_bytes: 0,
+                devices_for: None,
+            };
+            more(node, &mut host);
+            host
+        };
+        self.looked_at.iter().map(host).collect()
+    }
+
+    /// Why a node cannot take any VM of the request, regardless of room.
+    fn unfit(&self, node: &'a Node) -> Option<Unfit<'a>> {
+        if !node.schedulable {
+            return Some(Unfit::Cordoned);
+        }
+        if !self.waits && !self.rooms.contains_key(&node.id) {
+            return Some(Unfit::Offline);
+        }
+        let mut lacking = self.node_labels.iter();
+        if let Some((key, value)) =
+            lacking.find(|(key, value)| node.labels.get(*key) != Some(value))
+        {
+            return Some(Unfit::Unlabelled { key, value });
+        }
+        self.apart.get(&node.id).map(|what| Unfit::Has(what))
+    }
+}
+
+/// Refuses a cordoned node.
+pub(super) fn check_schedulable(node: &Node) -> Result<(), Rejection> {
+    if node.schedulable {
+        return Ok(());
+    }
+    Err(Rejection::WrongState {
+        kind: Kind::Node,
+        name: node.name.clone(),
+        problem: Problem::Cordoned,
+    })
+}
+
+fn refused(wanted: &Wanted<'_>, refusal: Refusal) -> Rejection {
+    Rejection::NoCapacity {
+        short: refusal.short,
+        wanted: wanted.count,
+        reasons: refusal.reasons,
+    }
+}
+
+/// Total size of an image's files in bytes.
+fn bytes_of(image: &Image) -> u64 {
+    let files = [&image.kernel, &image.initrd].into_iter().flatten();
+    let files = files.chain(image.disk.as_ref().map(|disk| &disk.blob));
+    files.fold(0, |sum, blob| sum.saturating_add(blob.size_bytes))
+}
+
+/// Why a node cannot run a VM with this accelerator.
+fn unable(node: &Node, accelerator: Accelerator) -> Option<Unfit<'_>> {
+    let Some(capacity) = &node.capacity else {
+        return Some(Unfit::Unreported);
+    };
+    if capacity.qemu_version.is_empty() {
+        return Some(Unfit::NoQemu);
+    }
+    let has = match accelerator {
+        Accelerator::Auto => !capacity.accelerators.is_empty(),
+        Accelerator::Kvm | Accelerator::Tcg => capacity.accelerators.contains(&accelerator),
+    };
+    (!has).then_some(Unfit::Lacks(accelerator))
+}

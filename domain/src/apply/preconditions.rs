@@ -1,0 +1,101 @@
+//! Checks whether the state of a VM allows a command.
+
+use std::sync::Arc;
+
+use crate::{
+    ids::VmId,
+    kind::Kind,
+    model::{Operation, OperationKind, OperationState, Phase, Power, State, Vm},
+    owners::Actor,
+    problem::Problem,
+    response::Rejection,
+};
+
+/// Refuses a VM that is being reset, suspended, resumed or moved.
+pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    let exclusive = |kind| {
+        matches!(
+            kind,
+            OperationKind::Reset | OperationKind::Suspend | OperationKind::Move
+        )
+    };
+    match open_of(state, vm.id, exclusive) {
+        None => Ok(()),
+        // The message may contain the operation's id: the id reveals nothing to users who only share the VM.
+        Some(open) => {
+            let operation = open.id;
+            let problem = match open.kind {
+                OperationKind::Move => Problem::BeingMoved { operation },
+                _ => Problem::BeingReset { operation },
+            };
+            Err(wrong_state(vm, problem))
+        }
+    }
+}
+
+/// Refuses a VM that is being captured.
+pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(), Rejection> {
+    let Some(under_way) = open_of(state, vm.id, |_| true) else {
+        return Ok(());
+    };
+    let problem = match under_way.is_seen_by(by) {
+        true => Problem::BeingCaptured {
+            operation: under_way.id,
+        },
+        false => Problem::BeingCapturedByOther,
+    };
+    Err(wrong_state(vm, problem))
+}
+
+pub(super) fn open_of(
+    state: &State,
+    vm: VmId,
+    wanted: impl Fn(OperationKind) -> bool,
+) -> Option<&Arc<Operation>> {
+    state.operations.values().find(|operation| {
+        operation.state == OperationState::Open
+            && operation.vm == Some(vm)
+            && wanted(operation.kind)
+    })
+}
+
+pub(super) fn wrong_state(vm: &Vm, problem: Problem) -> Rejection {
+    Rejection::WrongState {
+        kind: Kind::Vm,
+        name: vm.name.clone(),
+        problem,
+    }
+}
+
+/// Refuses a VM that is not running, or that is being reset, suspended, resumed or moved.
+pub(super) fn check_capturable(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    check_free(state, vm)?;
+    let problem = match (vm.power, vm.phase) {
+        (Power::Suspended, _) | (_, Phase::Suspended) => Problem::Suspended,
+        (Power::Stopped { .. }, _) => Problem::StoppedNotCapturable,
+        (Power::Running | Power::Paused, Phase::Running | Phase::Paused) => return Ok(()),
+        (Power::Running | Power::Paused, Phase::Pending) => Problem::Pending,
+        (Power::Running | Power::Paused, Phase::Restarting) => Problem::Restarting,
+        (Power::Running | Power::Paused, Phase::Stopped | Phase::Failed) => {
+            Problem::NotRunningNotCapturable
+        }
+    };
+    Err(Rejection::WrongState {
+        kind: Kind::Vm,
+        name: vm.name.clone(),
+        problem,
+    })
+}
+
+/// Refuses a VM whose guest can learn of a change neither now nor at its next boot.
+pub(super) fn check_running_or_stopped(vm: &Vm) -> Result<(), Rejection> {
+    let problem = match (vm.power, vm.phase) {
+        (Power::Suspended, _) => Problem::Suspended,
+        (Power::Stopped { .. }, _)
+        | (_, Phase::Stopped | Phase::Failed)
+        | (Power::Running, Phase::Running) => return Ok(()),
+        (Power::Paused, _) | (_, Phase::Paused) => Problem::PausedNotChangeable,
+        (Power::Running, _) => Problem::Starting,
+    };
+    Err(wrong_state(vm, problem))
+}

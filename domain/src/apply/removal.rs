@@ -1,0 +1,276 @@
+//! Dependencies between objects, tombstones, and the deletion of snapshots.
+//!
+//! An object is deleted in this order: the state replaces it by a tombstone, its nodes delete their files and report
+//! that, and the tombstone is removed.
+
+use std::{collections::BTreeSet, fmt::Display, sync::Arc};
+
+use crate::{
+    ids::{ImageId, NodeId, SnapshotId},
+    kind::Kind,
+    model::{
+        Life, Map, Millis, ObjectId, Operation, OperationKind, OperationState, Snapshot, State,
+        Tombstone, Vm,
+    },
+    names,
+    owners::{Actor, Owned},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+    version::SECOND,
+};
+
+/// Maximum number of dependents listed in a refusal.
+const LISTED: usize = 20;
+
+/// Objects that depend on a snapshot, each with its kind: VMs started from it, snapshots of those VMs, maps that fork
+/// it, and operations that reset a VM to it.
+pub fn dependents_of_snapshot(state: &State, by: &Actor, id: SnapshotId) -> Vec<Problem> {
+    dependents(state, by, id, |_| true)
+}
+
+/// Like [`dependents_of_snapshot`], but includes only VMs for which `counts` is true.
+fn dependents(
+    state: &State,
+    by: &Actor,
+    id: SnapshotId,
+    counts: impl Fn(&Vm) -> bool,
+) -> Vec<Problem> {
+    let vms = state.vms.made_from(id).filter(|vm| counts(vm));
+    let snapshots = state.snapshots.values();
+    let snapshots = snapshots.filter(|snapshot| snapshot.parent == Some(id));
+    let resets = resets_to(state, id).map(|operation| {
+        operation.is_seen_by(by).then(|| Problem::Dependent {
+            kind: Kind::Operation,
+            name: operation.id.to_string(),
+        })
+    });
+    let all = vms.map(|vm| label(vm, by));
+    known(
+        all.chain(snapshots.map(|snapshot| label(snapshot, by)))
+            .chain(maps_of(state, id).map(|map| label(map, by)))
+            .chain(resets),
+    )
+}
+
+/// The object's kind and name as shown to `by`. `None` if this user may not see it.
+fn label<T: Owned>(one: &Arc<T>, by: &Actor) -> Option<Problem> {
+    let is_seen = one.ownership().is_seen_by(by);
+    is_seen.then(|| dependent(one, by))
+}
+
+/// Names an object in a list of dependents.
+pub(super) fn dependent<T: Owned>(one: &Arc<T>, by: &Actor) -> Problem {
+    Problem::Dependent {
+        kind: T::KIND,
+        name: one.name_for(by),
+    }
+}
+
+/// Keeps the visible labels and adds the number of hidden ones.
+fn known(all: impl Iterator<Item = Option<Problem>>) -> Vec<Problem> {
+    let (mut known, mut others) = (Vec::new(), 0);
+    for one in all {
+        match one {
+            Some(one) => known.push(one),
+            None => others += 1,
+        }
+    }
+    if others > 0 {
+        known.push(Problem::HiddenDependents { count: others });
+    }
+    known
+}
+
+/// Open operations that reset a VM to the snapshot.
+fn resets_to(state: &State, id: SnapshotId) -> impl Iterator<Item = &Arc<Operation>> + '_ {
+    let to_it = move |operation: &&Arc<Operation>| {
+        operation.kind == OperationKind::Reset
+            && operation.snapshot == id
+            && operation.state == OperationState::Open
+    };
+    state.operations.values().filter(to_it)
+}
+
+/// Running maps that fork the snapshot.
+fn maps_of(state: &State, id: SnapshotId) -> impl Iterator<Item = &Arc<Map>> + '_ {
+    let maps = state.maps.values();
+    maps.filter(move |map| map.is_running() && map.snapshot == id)
+}
+
+/// VMs and snapshots that need an image or a layer, each with its kind.
+pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<Problem> {
+    let vms = state
+        .vms
+        .values()
+        .filter(|vm| vm.spec.images().any(|image| image == id));
+    let snapshots = state.snapshots.values();
+    let snapshots = snapshots.filter(|snapshot| snapshot.spec.images().any(|image| image == id));
+    let all = vms.map(|vm| label(vm, by));
+    known(all.chain(snapshots.map(|snapshot| label(snapshot, by))))
+}
+
+pub(super) fn refuse_dependents(
+    kind: Kind,
+    name: &str,
+    mut dependents: Vec<Problem>,
+) -> Result<(), Rejection> {
+    if dependents.is_empty() {
+        return Ok(());
+    }
+    if dependents.len() > LISTED {
+        let more = dependents.len() - LISTED;
+        dependents.truncate(LISTED);
+        dependents.push(Problem::MoreDependents { count: more });
+    }
+    Err(Rejection::InUse {
+        kind,
+        name: name.to_owned(),
+        dependents,
+    })
+}
+
+pub(super) fn id_taken(kind: Kind, id: impl Display) -> Rejection {
+    Rejection::WrongState {
+        kind,
+        name: id.to_string(),
+        problem: Problem::IdTaken,
+    }
+}
+
+/// Creates a tombstone for the nodes that hold files of an object.
+pub(super) fn bury(
+    state: &mut State,
+    now: Millis,
+    object: ObjectId,
+    name: &str,
+    nodes: &BTreeSet<NodeId>,
+) {
+    if !nodes.is_empty() {
+        let tombstone = Tombstone {
+            name: name.to_owned(),
+            nodes: nodes.clone(),
+            created_at: now,
+        };
+        state.tombstones.insert(object, tombstone);
+    }
+}
+
+fn has_dependents(state: &State, id: SnapshotId) -> bool {
+    state.vms.made_from(id).next().is_some()
+        || state
+            .snapshots
+            .values()
+            .any(|snapshot| snapshot.parent == Some(id))
+        || resets_to(state, id).next().is_some()
+        || maps_of(state, id).next().is_some()
+}
+
+/// True while the operation that creates the snapshot is open.
+pub(super) fn is_being_made(state: &State, snapshot: &Snapshot) -> bool {
+    state
+        .operations
+        .get(&snapshot.operation)
+        .is_some_and(|operation| operation.state == OperationState::Open)
+}
+
+/// Removes a snapshot regardless of its dependents.
+pub(super) fn remove_snapshot(
+    state: &mut State,
+    now: Millis,
+    id: SnapshotId,
+) -> Option<Arc<Snapshot>> {
+    let snapshot = state.snapshots.remove(&id)?;
+    bury(
+        state,
+        now,
+        ObjectId::Snapshot(id),
+        &snapshot.shown_name(),
+        &snapshot.nodes,
+    );
+    Some(snapshot)
+}
+
+/// Deletes a snapshot that nothing keeps, then its ancestors in the same way. A snapshot is kept by a name, a schedule
+/// or a limited lifetime if it is ready, and in any case by an open operation that creates it and by its dependents.
+pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) {
+    let mut next = from;
+    while let Some(id) = next {
+        let Some(snapshot) = state.snapshots.get(&id) else {
+            return;
+        };
+        let is_kept =
+            snapshot.name.is_some() || snapshot.is_scheduled || snapshot.life != Life::Unbounded;
+        let wanted = is_kept && snapshot.content.is_some();
+        if wanted || is_being_made(state, snapshot) || has_dependents(state, id) {
+            return;
+        }
+        next = remove_snapshot(state, now, id).and_then(|snapshot| snapshot.parent);
+    }
+}
+
+pub(super) fn delete_snapshot(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    snapshot: &str,
+) -> Outcome {
+    let snapshot = Arc::clone(names::snapshot(state, by, snapshot)?);
+    snapshot.check_ruled_by(by)?;
+    let name = snapshot.shown_name();
+    if is_being_made(state, &snapshot) {
+        return Err(Rejection::WrongState {
+            kind: Kind::Snapshot,
+            name,
+            problem: Problem::SnapshotBeingMade {
+                operation: snapshot.operation,
+            },
+        });
+    }
+    // A VM that was reset to a snapshot of its own needs it until the VM boots or is reset again. That alone does not
+    // prevent the deletion: the snapshot loses its name and is deleted once the VM no longer needs it.
+    let others = dependents(state, by, snapshot.id, |vm| {
+        state.version < SECOND || vm.id != snapshot.vm.vm
+    });
+    refuse_dependents(Kind::Snapshot, &name, others)?;
+    if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
+        let kept = Arc::make_mut(kept);
+        (kept.name, kept.is_scheduled, kept.life) = (None, false, Life::Unbounded);
+        (kept.warm, kept.replicas) = (0, 0);
+    }
+    collect(state, now, Some(snapshot.id));
+    Ok(Response::DeletedSnapshot(snapshot.id))
+}
+
+/// Never refused: the snapshot may be gone.
+pub(super) fn lost_snapshot(
+    state: &mut State,
+    now: Millis,
+    id: SnapshotId,
+    node: NodeId,
+    reason: &str,
+) -> Outcome {
+    if let Some(snapshot) = state.snapshots.get_mut(&id)
+        && snapshot.nodes.contains(&node)
+    {
+        let snapshot = Arc::make_mut(snapshot);
+        snapshot.nodes.remove(&node);
+        reason.clone_into(&mut snapshot.lost);
+        if snapshot.nodes.is_empty() {
+            collect(state, now, Some(id));
+        }
+    }
+    Ok(Response::Done)
+}
+
+/// Never refused: the objects may be gone.
+pub(super) fn purged(state: &mut State, node: NodeId, objects: &[ObjectId]) -> Outcome {
+    for object in objects {
+        if let Some(tombstone) = state.tombstones.get_mut(object) {
+            tombstone.nodes.remove(&node);
+            if tombstone.nodes.is_empty() {
+                state.tombstones.remove(object);
+            }
+        }
+    }
+    Ok(Response::Done)
+}

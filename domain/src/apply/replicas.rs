@@ -1,0 +1,313 @@
+//! Chooses the nodes that must hold copies of snapshots: when copies are requested, and when the leader finds that a
+//! node is lost. The chosen nodes fetch the files. Copies on other nodes are kept.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::fields::invalid;
+use crate::{
+    command::{Candidate, ReplicateSnapshot, Room},
+    compatible,
+    ids::{NodeId, SnapshotId},
+    kind::Kind,
+    model::{Content, Node, Snapshot, State},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+    version::SECOND,
+};
+
+/// Memory load 1.0 in millionths.
+const FULL: u128 = 1_000_000;
+
+/// The snapshot that copies are placed for.
+pub(super) struct Copied<'a> {
+    /// Nodes that must be chosen first: those chosen earlier, or the node of the capture.
+    pub first: &'a BTreeSet<NodeId>,
+    /// Nodes that hold the snapshot.
+    pub holders: &'a BTreeSet<NodeId>,
+    /// The snapshot's content. `None` if the capture is still to come.
+    pub content: Option<&'a Content>,
+}
+
+pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapshot) -> Outcome {
+    let ReplicateSnapshot {
+        snapshot,
+        vm,
+        replicas,
+        candidates,
+    } = command;
+    let found = Arc::clone(names::snapshot_of(state, by, snapshot, vm.as_deref())?);
+    found.check_ruled_by(by)?;
+    let refuse = |problem: Problem| Rejection::WrongState {
+        kind: Kind::Snapshot,
+        name: found.shown_name(),
+        problem,
+    };
+    let content = found.content.as_ref();
+    let content = content.ok_or_else(|| refuse(Problem::SnapshotNotReady))?;
+    let rooms = rooms(candidates);
+    let is_online = |node: &&NodeId| rooms.contains_key(node);
+    let online: BTreeSet<NodeId> = found.nodes.iter().filter(is_online).copied().collect();
+    if online.is_empty() {
+        return Err(refuse(match found.nodes.is_empty() {
+            true => Problem::SnapshotLost {
+                reason: found.lost.clone(),
+            },
+            false => Problem::HoldersOffline,
+        }));
+    }
+    // Keep earlier choices that are online and hold the snapshot.
+    let first = found.copies.intersection(&online).copied().collect();
+    let copied = Copied {
+        first: &first,
+        holders: &online,
+        content: Some(content),
+    };
+    let copies = chosen(state, &copied, *replicas, &rooms)?;
+    if let Some(snapshot) = state.snapshots.get_mut(&found.id) {
+        let snapshot = Arc::make_mut(snapshot);
+        (snapshot.replicas, snapshot.copies) = (*replicas, copies);
+    }
+    Ok(Response::Snapshot(found.id))
+}
+
+/// Chooses the nodes for copies of a snapshot that `node` will capture.
+pub(super) fn of_capture(
+    state: &State,
+    node: NodeId,
+    replicas: u32,
+    candidates: &[Candidate],
+) -> Result<BTreeSet<NodeId>, Rejection> {
+    let here = BTreeSet::from([node]);
+    let copied = Copied {
+        first: &here,
+        holders: &here,
+        content: None,
+    };
+    chosen(state, &copied, replicas, &rooms(candidates))
+}
+
+/// Like [`of_capture`], but accepts fewer nodes than requested.
+pub(super) fn as_many_as_there_are(
+    state: &State,
+    node: NodeId,
+    replicas: u32,
+    candidates: &[Candidate],
+) -> BTreeSet<NodeId> {
+    let here = BTreeSet::from([node]);
+    let copied = Copied {
+        first: &here,
+        holders: &here,
+        content: None,
+    };
+    pick(state, &copied, replicas, &rooms(candidates)).chosen
+}
+
+/// Never refused: the lost nodes may have returned, and the snapshots may be gone.
+pub(super) fn place(state: &mut State, candidates: &[Candidate], lost: &[NodeId]) -> Outcome {
+    for (id, copies) in state.copies_to_replace(candidates, lost) {
+        if let Some(snapshot) = state.snapshots.get_mut(&id) {
+            Arc::make_mut(snapshot).copies = copies;
+        }
+    }
+    Ok(Response::Done)
+}
+
+/// Removes a node that left the cluster from all chosen copies.
+pub(super) fn forget_node(state: &mut State, node: NodeId) {
+    let theirs = state.snapshots.values();
+    let theirs: Vec<SnapshotId> = theirs
+        .filter(|snapshot| snapshot.copies.contains(&node))
+        .map(|snapshot| snapshot.id)
+        .collect();
+    for id in theirs {
+        if let Some(snapshot) = state.snapshots.get_mut(&id) {
+            Arc::make_mut(snapshot).copies.remove(&node);
+        }
+    }
+}
+
+impl State {
+    /// Snapshots that need other nodes for their copies, each with the new selection. Copies are replaced if their node
+    /// is in `lost` or has left the cluster. A lost node stays selected if no other node can replace it. Nothing
+    /// changes for a snapshot that no online node holds.
+    pub fn copies_to_replace(
+        &self,
+        candidates: &[Candidate],
+        lost: &[NodeId],
+    ) -> Vec<(SnapshotId, BTreeSet<NodeId>)> {
+        let rooms = rooms(candidates);
+        let is_lost = |node: &NodeId| lost.contains(node);
+        let mut replaced = Vec::new();
+        for snapshot in self.snapshots.values() {
+            let lacks = (snapshot.copies.len() as u64) < u64::from(snapshot.replicas);
+            if snapshot.replicas < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {
+                continue;
+            }
+            let is_there = |node: &&NodeId| rooms.contains_key(node) && !is_lost(node);
+            let holders: BTreeSet<NodeId> =
+                snapshot.nodes.iter().filter(is_there).copied().collect();
+            if holders.is_empty() || snapshot.content.is_none() {
+                continue;
+            }
+            let copies = self.replaced(snapshot, &holders, &rooms, lost);
+            if copies != snapshot.copies {
+                replaced.push((snapshot.id, copies));
+            }
+        }
+        replaced
+    }
+
+    fn replaced(
+        &self,
+        snapshot: &Snapshot,
+        holders: &BTreeSet<NodeId>,
+        rooms: &BTreeMap<NodeId, Option<Room>>,
+        lost: &[NodeId],
+    ) -> BTreeSet<NodeId> {
+        let stays = |node: &&NodeId| !lost.contains(node);
+        let first: BTreeSet<NodeId> = snapshot.copies.iter().filter(stays).copied().collect();
+        let copied = Copied {
+            first: &first,
+            holders,
+            content: snapshot.content.as_ref(),
+        };
+        let wanted = snapshot.replicas;
+        let mut copies = pick(self, &copied, wanted, rooms).chosen;
+        let missing = (wanted as usize).saturating_sub(copies.len());
+        let given_up = snapshot.copies.iter().filter(|node| lost.contains(node));
+        copies.extend(given_up.take(missing));
+        copies
+    }
+}
+
+fn rooms(candidates: &[Candidate]) -> BTreeMap<NodeId, Option<Room>> {
+    candidates.iter().map(|one| (one.node, one.room)).collect()
+}
+
+/// Chooses `wanted` nodes, or explains why there are too few.
+fn chosen(
+    state: &State,
+    copied: &Copied<'_>,
+    wanted: u32,
+    rooms: &BTreeMap<NodeId, Option<Room>>,
+) -> Result<BTreeSet<NodeId>, Rejection> {
+    if wanted == 0 {
+        return Err(invalid("replicas", Problem::LessThanOne));
+    }
+    let picked = pick(state, copied, wanted, rooms);
+    if picked.chosen.len() as u64 >= u64::from(wanted) {
+        return Ok(picked.chosen);
+    }
+    let possible = picked.chosen.len();
+    let nodes = state.nodes.len();
+    let mut reasons = vec![Problem::FewHolders { possible, nodes }];
+    reasons.extend(picked.unfit);
+    Err(Rejection::TooFewNodes { wanted, reasons })
+}
+
+struct Picked {
+    chosen: BTreeSet<NodeId>,
+    /// Why the other nodes were not chosen.
+    unfit: Vec<Problem>,
+}
+
+/// Chooses up to `wanted` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
+/// few chosen nodes, nodes that could run the snapshot, low load, free disk space.
+fn pick(
+    state: &State,
+    copied: &Copied<'_>,
+    wanted: u32,
+    rooms: &BTreeMap<NodeId, Option<Room>>,
+) -> Picked {
+    let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
+    let (mut fit, mut unfit) = (Vec::new(), Vec::new());
+    for node in state.nodes.values() {
+        let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
+        match unfit_for(node, copied.content, rooms).filter(|_| !is_there) {
+            Some(reason) => unfit.push(reason),
+            None => fit.push(node),
+        }
+    }
+    while (chosen.len() as u64) < u64::from(wanted) {
+        let in_zone = |zone: &str| {
+            let nodes = chosen.iter().filter_map(|node| state.nodes.get(node));
+            nodes.filter(|node| node.zone() == zone).count()
+        };
+        let best = fit.iter().min_by_key(|node| {
+            (
+                !copied.first.contains(&node.id),
+                !copied.holders.contains(&node.id),
+                in_zone(node.zone()),
+                !could_run(state.version, node, copied.content),
+                load(state, node),
+                Reverse(
+                    rooms
+                        .get(&node.id)
+                        .copied()
+                        .flatten()
+                        .map(|room| room.disk_mib),
+                ),
+                node.id,
+            )
+        });
+        let Some(best) = best.map(|node| node.id) else {
+            break;
+        };
+        chosen.insert(best);
+        fit.retain(|node| node.id != best);
+    }
+    Picked { chosen, unfit }
+}
+
+/// Why a node cannot receive a copy.
+fn unfit_for(
+    node: &Node,
+    content: Option<&Content>,
+    rooms: &BTreeMap<NodeId, Option<Room>>,
+) -> Option<Problem> {
+    let name = || node.name.clone();
+    let Some(room) = rooms.get(&node.id) else {
+        return Some(Problem::NodeOffline { node: name() });
+    };
+    if node.drain.is_some() {
+        return Some(Problem::NodeDraining { node: name() });
+    }
+    if !node.schedulable {
+        return Some(Problem::NodeCordoned { node: name() });
+    }
+    let needed = content.map_or(0, Content::bytes) >> 20;
+    let free_mib = u64::from(room.as_ref()?.disk_mib);
+    (free_mib <= needed).then(|| Problem::NodeLacksDiskForCopy {
+        node: name(),
+        free_mib,
+        needed_mib: needed + 1,
+    })
+}
+
+/// True if the node could run the snapshot. Other nodes may still hold copies.
+fn could_run(version: u32, node: &Node, content: Option<&Content>) -> bool {
+    node.capacity.as_ref().is_some_and(|capacity| {
+        content.is_none_or(|content| {
+            let (here, made_by) = (&capacity.qemu_version, &content.qemu_version);
+            let loads = match version {
+                ..SECOND => here == made_by,
+                _ => compatible::loads(here, made_by, &content.machine),
+            };
+            loads && capacity.accelerators.contains(&content.accelerator)
+        })
+    })
+}
+
+/// Share of the node's memory that is promised to VMs, in millionths.
+fn load(state: &State, node: &Node) -> u128 {
+    let promised = state.vms.load_of(node.id).promised_bytes();
+    let memory = node.capacity.as_ref();
+    let memory = memory.map_or(1, |capacity| capacity.memory_bytes.max(1));
+    u128::from(promised) * FULL / u128::from(memory)
+}

@@ -1,0 +1,187 @@
+//! Scheduled snapshots: when they are taken, how many are kept, and when older ones are deleted.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{
+    capture,
+    fields::invalid,
+    new_operation::{self, NewOperation},
+    preconditions::{self, check_capturable},
+    removal, replicas,
+};
+use crate::{
+    command::{Candidate, TakeScheduled},
+    ids::{NodeId, SnapshotId, VmId},
+    model::{
+        CaptureMode, Millis, OperationKind, OperationState, Phase, Schedule, Snapshot, State, Vm,
+    },
+    names,
+    owners::Actor,
+    problem::Problem,
+    quotas::Usage,
+    response::{Outcome, Rejection},
+};
+
+/// Permitted intervals between snapshots of a VM, in milliseconds.
+const EVERY: std::ops::RangeInclusive<Millis> = 10_000..=366 * 24 * 3_600_000;
+/// Permitted numbers of snapshots to keep.
+const KEEP: std::ops::RangeInclusive<u32> = 1..=100;
+
+/// Refuses an invalid schedule, or one whose copies cannot be placed now.
+pub(super) fn check(
+    state: &State,
+    schedule: &Schedule,
+    node: NodeId,
+    candidates: &[Candidate],
+) -> Result<(), Rejection> {
+    if !EVERY.contains(&schedule.every) {
+        return Err(invalid("snapshots.every", Problem::BadInterval));
+    }
+    if !KEEP.contains(&schedule.keep) {
+        return Err(invalid(
+            "snapshots.keep",
+            Problem::OutOfRange {
+                min: *KEEP.start(),
+                max: *KEEP.end(),
+            },
+        ));
+    }
+    replicas::of_capture(state, node, schedule.replicas, candidates).map(drop)
+}
+
+/// Sets or removes a VM's schedule. The schedule must have passed [`check`].
+pub(super) fn set(state: &mut State, now: Millis, vm: VmId, schedule: Option<Schedule>) {
+    state.vms.change(&vm, |vm| {
+        vm.next_snapshot = match (vm.schedule, schedule) {
+            (Some(_), Some(new)) => vm.next_snapshot.min(now.saturating_add(new.every)),
+            _ => now,
+        };
+        vm.schedule = schedule;
+    });
+    prune(state, now, vm);
+}
+
+pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> Outcome {
+    let TakeScheduled {
+        operation,
+        vm,
+        node,
+        candidates,
+        expires_at,
+    } = command;
+    new_operation::check_id(state, *operation, 0)?;
+    let cluster = Actor::cluster();
+    let vm = Arc::clone(names::vm(state, &cluster, &vm.to_string())?);
+    let Some(schedule) = vm.schedule.filter(|_| vm.next_snapshot <= now) else {
+        return Err(preconditions::wrong_state(&vm, Problem::NoSnapshotDue));
+    };
+    if vm.node != *node {
+        return Err(preconditions::wrong_state(&vm, Problem::OnOtherNode));
+    }
+    preconditions::check_not_captured(state, &vm, &cluster)?;
+    check_capturable(state, &vm)?;
+    state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+    let new = NewOperation {
+        kind: OperationKind::Snapshot,
+        owner: vm.ownership.owner.clone(),
+        mode: CaptureMode::Auto,
+        count: 0,
+        paused: false,
+        to: None,
+        expires_at: *expires_at,
+        group: None,
+    };
+    let outcome = capture::begin(state, now, *operation, &vm, None, new);
+    // A snapshot with too few copies is better than none. The leader finds nodes for the others later.
+    let copies = replicas::as_many_as_there_are(state, vm.node, schedule.replicas, candidates);
+    if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
+        let snapshot = Arc::make_mut(snapshot);
+        snapshot.is_scheduled = true;
+        (snapshot.replicas, snapshot.copies) = (schedule.replicas, copies);
+    }
+    state.vms.change(&vm.id, |vm| {
+        // Missed snapshots are not made up for.
+        vm.next_snapshot = now.saturating_add(schedule.every);
+    });
+    outcome
+}
+
+/// Deletes surplus scheduled snapshots of the VM after snapshot `id` has changed. Does nothing if `id` is not a
+/// scheduled snapshot.
+pub(super) fn prune_beside(state: &mut State, now: Millis, id: SnapshotId) {
+    let snapshot = state.snapshots.get(&id);
+    if let Some(vm) = snapshot.filter(|one| one.is_scheduled).map(|one| one.vm.vm) {
+        prune(state, now, vm);
+    }
+}
+
+/// Releases scheduled snapshots that are no longer needed. Kept are the newest `keep` snapshots, and the newest `keep`
+/// among those with all requested copies. A safe snapshot therefore stays until newer ones are safe.
+fn prune(state: &mut State, now: Millis, vm: VmId) {
+    let Some(schedule) = state.vms.get(&vm).and_then(|vm| vm.schedule) else {
+        return;
+    };
+    let all = scheduled(state, vm);
+    let keep = schedule.keep as usize;
+    let ready = all.iter().rev().filter(|one| one.content.is_some());
+    let ready: Vec<&Arc<Snapshot>> = ready.collect();
+    let safe = ready.iter().filter(|one| one.is_held_as_asked());
+    let newest = ready.iter().take(keep);
+    let kept: BTreeSet<SnapshotId> = safe.take(keep).chain(newest).map(|one| one.id).collect();
+    for one in ready.iter().filter(|one| !kept.contains(&one.id)) {
+        let_go(state, now, one.id);
+    }
+}
+
+/// Releases the scheduled snapshots of a deleted VM.
+pub(super) fn forget(state: &mut State, now: Millis, vm: VmId) {
+    for one in scheduled(state, vm) {
+        let_go(state, now, one.id);
+    }
+}
+
+/// Scheduled snapshots of a VM, oldest first.
+fn scheduled(state: &State, vm: VmId) -> Vec<Arc<Snapshot>> {
+    let all = state.snapshots.values();
+    let all = all.filter(|one| one.is_scheduled && one.vm.vm == vm);
+    all.cloned().collect()
+}
+
+fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
+    if let Some(snapshot) = state.snapshots.get_mut(&id) {
+        Arc::make_mut(snapshot).is_scheduled = false;
+    }
+    removal::collect(state, now, Some(id));
+}
+
+impl State {
+    /// VMs of a node that are due for a snapshot and can be captured now, except those in `but`. At most `at_once`
+    /// scheduled captures run at the same time, including those under way.
+    pub fn snapshots_due(
+        &self,
+        node: NodeId,
+        now: Millis,
+        at_once: usize,
+        but: &BTreeSet<VmId>,
+    ) -> Vec<VmId> {
+        let open = self.operations.values();
+        let open = open.filter(|one| one.state == OperationState::Open && one.node == node);
+        let busy: Vec<_> = open
+            .filter_map(|one| Some((one.vm?, one.snapshot)))
+            .collect();
+        let is_scheduled = |id| self.snapshots.get(id).is_some_and(|one| one.is_scheduled);
+        let under_way = busy.iter().filter(|(_, id)| is_scheduled(id)).count();
+        let is_due = |vm: &&Arc<Vm>| {
+            vm.schedule.is_some()
+                && vm.next_snapshot <= now
+                && vm.phase == Phase::Running
+                && !but.contains(&vm.id)
+                && !busy.iter().any(|(id, _)| *id == vm.id)
+        };
+        let mut due: Vec<&Arc<Vm>> = self.vms.of(node).filter(is_due).collect();
+        // Longest waiting first.
+        due.sort_by_key(|vm| (vm.next_snapshot, vm.id));
+        let room = at_once.saturating_sub(under_way);
+        due.into_iter().take(room).map(|vm| vm.id).collect()
+    }
+}

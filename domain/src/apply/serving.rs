@@ -1,0 +1,174 @@
+//! Public ports, sleep times, and the time-outs of sandboxes.
+
+use std::sync::Arc;
+
+use super::{
+    fields::{check_line, invalid},
+    preconditions::wrong_state,
+};
+use crate::{
+    command::ServingChange,
+    ids::VmId,
+    kind::Kind,
+    model::{Life, Millis, Power, Sandbox, Serving, State, Vm},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+};
+
+/// Maximum number of public ports of a VM.
+const MAX_EXPOSED: usize = 64;
+/// Maximum size of a sandbox's metadata in bytes.
+const MAX_METADATA: usize = 16 << 10;
+/// Permitted sleep, time-out and retention times in milliseconds.
+const TIMES: std::ops::RangeInclusive<Millis> = 1_000..=100 * 366 * 24 * 3_600_000;
+
+/// Refuses settings that are invalid, or do not fit the VM.
+pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
+    check_time("sleepAfter", serving.sleep_after)?;
+    if serving.sleep_after.is_some() && (vm.group.is_some() || !vm.spec.publish.is_empty()) {
+        let problem = Problem::CannotWake;
+        return Err(invalid("sleepAfter", problem));
+    }
+    if serving.exposed.len() > MAX_EXPOSED {
+        return Err(invalid(
+            "port",
+            Problem::TooManyPublicPorts { max: MAX_EXPOSED },
+        ));
+    }
+    let Some(sandbox) = &serving.sandbox else {
+        return Ok(());
+    };
+    check_line("template", &sandbox.template)?;
+    check_time("timeout", Some(sandbox.timeout))?;
+    check_time("retention", sandbox.retention)?;
+    let sizes = sandbox
+        .metadata
+        .iter()
+        .map(|(key, value)| key.len() + value.len());
+    match sizes.sum::<usize>() > MAX_METADATA {
+        true => Err(invalid("metadata", Problem::MetadataTooLarge)),
+        false => Ok(()),
+    }
+}
+
+fn check_time(field: &str, time: Option<Millis>) -> Result<(), Rejection> {
+    match time.is_none_or(|time| TIMES.contains(&time)) {
+        true => Ok(()),
+        false => Err(invalid(field, Problem::BadServingTime)),
+    }
+}
+
+/// Starts the time-out of a new VM, if it is a sandbox.
+pub(super) fn begin(vm: &mut Vm, now: Millis) {
+    change_sandbox(vm, |sandbox| {
+        sandbox.ends_at = now.saturating_add(sandbox.timeout)
+    });
+    set_life(vm, now);
+}
+
+pub(super) fn change(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    vm: &str,
+    change: ServingChange,
+) -> Outcome {
+    let vm = Arc::clone(names::vm(state, by, vm)?);
+    vm.check_ruled_by(by)?;
+    let mut serving = Serving::clone(&vm.serving);
+    let sandbox = serving
+        .sandbox
+        .as_mut()
+        .ok_or_else(|| wrong_state(&vm, Problem::NotASandbox));
+    match change {
+        ServingChange::Expose(port) => {
+            // A web address contains no owner, so the first owner keeps it.
+            if state
+                .exposing(&vm.name, port)
+                .is_some_and(|first| first.id != vm.id)
+            {
+                return Err(Rejection::NameTaken {
+                    kind: Kind::Vm,
+                    name: format!("{port}-{}", vm.name),
+                });
+            }
+            serving.exposed.insert(port);
+        }
+        ServingChange::Hide(port) => {
+            serving.exposed.remove(&port);
+        }
+        ServingChange::SleepAfter(time) => serving.sleep_after = time,
+        ServingChange::Timeout(time) => {
+            let sandbox = sandbox?;
+            (sandbox.timeout, sandbox.ends_at) = (time, now.saturating_add(time));
+        }
+        ServingChange::Retention(time) => sandbox?.retention = time,
+    }
+    check(&serving, &vm)?;
+    state.vms.change(&vm.id, |vm| {
+        vm.serving = Arc::new(serving);
+        set_life(vm, now);
+    });
+    Ok(Response::Vm(vm.id))
+}
+
+/// Updates the lifetime of a sandbox's VM after its power state has changed.
+pub(super) fn follow_power(state: &mut State, now: Millis, id: VmId) {
+    if state.sandbox(id).is_some() {
+        state.vms.change(&id, |vm| set_life(vm, now));
+    }
+}
+
+/// Sets the lifetime of a sandbox's VM. The time-out counts only while the VM runs, and starts anew when it resumes.
+fn set_life(vm: &mut Vm, now: Millis) {
+    let runs = vm.power == Power::Running;
+    let end = change_sandbox(vm, |sandbox| {
+        if runs {
+            if sandbox.paused_at.take().is_some() {
+                sandbox.ends_at = now.saturating_add(sandbox.timeout);
+            }
+            // The VM's node suspends a sandbox that pauses.
+            (!sandbox.pauses).then_some(sandbox.ends_at)
+        } else {
+            let since = *sandbox.paused_at.get_or_insert(now);
+            sandbox.retention.map(|time| since.saturating_add(time))
+        }
+    });
+    if let Some(end) = end {
+        vm.life = end.map_or(Life::Unbounded, Life::Until);
+    }
+}
+
+/// Returns `None`, and copies nothing, if the VM is not a sandbox.
+fn change_sandbox<R>(vm: &mut Vm, change: impl FnOnce(&mut Sandbox) -> R) -> Option<R> {
+    vm.serving.sandbox.as_ref()?;
+    Arc::make_mut(&mut vm.serving).sandbox.as_mut().map(change)
+}
+
+impl State {
+    /// True if a port of a VM was made public.
+    pub fn is_exposed(&self, vm: VmId, port: u16) -> bool {
+        self.vms
+            .get(&vm)
+            .is_some_and(|vm| vm.serving.exposed.contains(&port))
+    }
+
+    /// The VM of any owner that has this name and this public port.
+    pub fn exposing(&self, name: &str, port: u16) -> Option<&Arc<Vm>> {
+        self.vms
+            .all_named(name)
+            .find(|vm| vm.serving.exposed.contains(&port))
+    }
+
+    /// The VMs that are sandboxes, ordered by id.
+    pub fn sandboxes(&self) -> impl Iterator<Item = &Arc<Vm>> {
+        self.vms.values().filter(|vm| vm.serving.sandbox.is_some())
+    }
+
+    /// The sandbox that a VM is.
+    pub fn sandbox(&self, vm: VmId) -> Option<&Sandbox> {
+        self.vms.get(&vm)?.serving.sandbox.as_ref()
+    }
+}

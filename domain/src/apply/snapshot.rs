@@ -1,0 +1,102 @@
+//! Changes of existing snapshots: name, number of forks kept ready, copies and safety.
+
+use std::sync::Arc;
+
+use super::{capture::check_name, fields::invalid, schedule};
+use crate::{
+    MAX_CHILDREN,
+    ids::{NodeId, SnapshotId},
+    kind::Kind,
+    model::{Checksums, Content, Millis, Safety, Snapshot, State},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    response::{Outcome, Rejection, Response},
+};
+
+pub(super) fn tag(state: &mut State, by: &Actor, snapshot: &str, name: &str) -> Outcome {
+    let found = names::snapshot(state, by, snapshot)?;
+    found.check_ruled_by(by)?;
+    let id = found.id;
+    check_name(state, name, &found.ownership.owner, Some(id))?;
+    if let Some(snapshot) = state.snapshots.get_mut(&id) {
+        let snapshot = Arc::make_mut(snapshot);
+        snapshot.name = Some(name.to_owned());
+        // A snapshot named by a user is no longer deleted by the VM's schedule.
+        snapshot.is_scheduled = false;
+    }
+    Ok(Response::Snapshot(id))
+}
+
+pub(super) fn warm(
+    state: &mut State,
+    by: &Actor,
+    snapshot: &str,
+    vm: Option<&str>,
+    count: u32,
+) -> Outcome {
+    let found = names::snapshot_of(state, by, snapshot, vm)?;
+    found.check_ruled_by(by)?;
+    if count > MAX_CHILDREN {
+        return Err(invalid(
+            "count",
+            Problem::OutOfRange {
+                min: 0,
+                max: MAX_CHILDREN,
+            },
+        ));
+    }
+    if found.content.is_none() {
+        return Err(not_ready(snapshot));
+    }
+    let id = found.id;
+    if let Some(snapshot) = state.snapshots.get_mut(&id) {
+        Arc::make_mut(snapshot).warm = count;
+    }
+    Ok(Response::Snapshot(id))
+}
+
+/// Never refused: the snapshot may be gone.
+pub(super) fn hold(state: &mut State, now: Millis, id: SnapshotId, node: NodeId) -> Outcome {
+    let is_member = state.nodes.contains_key(&node);
+    if let Some(snapshot) = state.snapshots.get_mut(&id)
+        && snapshot.content.is_some()
+        && is_member
+    {
+        Arc::make_mut(snapshot).nodes.insert(node);
+    }
+    schedule::prune_beside(state, now, id);
+    Ok(Response::Done)
+}
+
+/// Never refused: the snapshot may be gone, or its layers may have changed since the node started.
+pub(super) fn secure(
+    state: &mut State,
+    now: Millis,
+    id: SnapshotId,
+    node: NodeId,
+    checksums: &Checksums,
+) -> Outcome {
+    let held = |snapshot: &Snapshot| {
+        let fits = |content: &Content| {
+            content.layers.len() == checksums.layers.len()
+                && content.files.memory.len() == checksums.memory.len()
+        };
+        snapshot.nodes.contains(&node) && snapshot.content.as_ref().is_some_and(fits)
+    };
+    if let Some(snapshot) = state.snapshots.get_mut(&id).filter(|found| held(found))
+        && let Some(content) = &mut Arc::make_mut(snapshot).content
+    {
+        content.safety = Safety::Disk(checksums.clone());
+    }
+    schedule::prune_beside(state, now, id);
+    Ok(Response::Done)
+}
+
+fn not_ready(name: &str) -> Rejection {
+    Rejection::WrongState {
+        kind: Kind::Snapshot,
+        name: name.to_owned(),
+        problem: Problem::SnapshotNotReady,
+    }
+}

@@ -1,0 +1,226 @@
+//! Starts, stops and deletes VMs, and records reports about them.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{
+    completion::{self, forget_stay},
+    devices, preconditions, removal, schedule as schedules, serving,
+};
+use crate::{
+    command::{PowerAction, VmReport},
+    ids::{NodeId, VmId},
+    kind::Kind,
+    model::{Millis, ObjectId, Phase, Power, Source, State, Unready, Vm},
+    names,
+    owners::{Actor, Owned as _},
+    problem::Problem,
+    quotas::Usage,
+    response::{Outcome, Rejection, Response},
+};
+
+pub(super) fn set_power(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    vm: &str,
+    action: PowerAction,
+) -> Outcome {
+    let found = names::vm(state, by, vm)?;
+    found.check_ruled_by(by)?;
+    preconditions::check_free(state, found)?;
+    let vm = Arc::clone(found);
+    let id = vm.id;
+    let Wanted { power, boots } = wanted_power(&vm, action)?;
+    if !vm.counts_as_running() && matches!(power, Power::Running | Power::Paused) {
+        state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
+    }
+    if boots {
+        devices::check_free(state, &vm)?;
+    }
+    if power != vm.power || boots {
+        state.vms.change(&id, |vm| {
+            vm.power = power;
+            vm.rests_from = None;
+            vm.generation += 1;
+            if boots {
+                vm.boot += 1;
+                vm.boots();
+                vm.phase = Phase::Pending;
+                vm.reason.clear();
+                vm.restarts = 0;
+                vm.failed_steps.clear();
+            }
+            if boots || is_stopped(power) {
+                vm.next_start = None;
+            }
+        });
+    }
+    if vm.power == Power::Suspended {
+        completion::forget_moment(state, now, id);
+    }
+    serving::follow_power(state, now, id);
+    Ok(Response::Vm(id))
+}
+
+fn is_stopped(power: Power) -> bool {
+    matches!(power, Power::Stopped { .. })
+}
+
+/// The effect of a power action.
+struct Wanted {
+    power: Power,
+    /// Whether the VM boots again.
+    boots: bool,
+}
+
+fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
+    let ended = matches!(vm.phase, Phase::Failed | Phase::Stopped);
+    let refuse = |problem: Problem| {
+        Err(Rejection::WrongState {
+            kind: Kind::Vm,
+            name: vm.name.clone(),
+            problem,
+        })
+    };
+    let (power, boots) = match (action, vm.power) {
+        (PowerAction::Stop | PowerAction::ForceStop, Power::Suspended) => {
+            (Power::Stopped { force: true }, false)
+        }
+        (_, Power::Suspended) => {
+            return refuse(Problem::SuspendedNotStartable);
+        }
+        (PowerAction::Start, Power::Stopped { .. }) => (Power::Running, true),
+        (PowerAction::Start, Power::Running | Power::Paused)
+            if ended || vm.next_start.is_some() =>
+        {
+            (Power::Running, true)
+        }
+        (PowerAction::Start, Power::Running) => (Power::Running, false),
+        (PowerAction::Start, Power::Paused) => return refuse(Problem::Paused),
+
+        (PowerAction::Stop, Power::Stopped { force }) => (Power::Stopped { force }, false),
+        (PowerAction::Stop, Power::Running | Power::Paused) => {
+            (Power::Stopped { force: false }, false)
+        }
+        (PowerAction::ForceStop, _) => (Power::Stopped { force: true }, false),
+
+        (PowerAction::Pause | PowerAction::Resume, Power::Stopped { .. }) => {
+            return refuse(Problem::Stopped);
+        }
+        (PowerAction::Pause | PowerAction::Resume, Power::Running | Power::Paused) if ended => {
+            return refuse(Problem::NotRunning);
+        }
+        (PowerAction::Pause, Power::Running | Power::Paused) => (Power::Paused, false),
+        (PowerAction::Resume, Power::Running | Power::Paused) => (Power::Running, false),
+
+        (PowerAction::Restart, Power::Stopped { .. }) => {
+            return refuse(Problem::Stopped);
+        }
+        (PowerAction::Restart, Power::Running | Power::Paused) => (Power::Running, true),
+    };
+    Ok(Wanted { power, boots })
+}
+
+pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, vm: &str, force: bool) -> Outcome {
+    let vm = names::vm(state, by, vm)?;
+    vm.check_ruled_by(by)?;
+    let ended = matches!(vm.phase, Phase::Stopped | Phase::Failed);
+    if !force && !ended && matches!(vm.power, Power::Running | Power::Paused) {
+        return Err(Rejection::WrongState {
+            kind: Kind::Vm,
+            name: vm.name.clone(),
+            problem: Problem::Running,
+        });
+    }
+    let id = vm.id;
+    schedules::forget(state, now, id);
+    remove(state, now, id);
+    Ok(Response::DeletedVm(id))
+}
+
+/// Removes a VM. Also deletes snapshots that only this VM needed.
+pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
+    let Some(vm) = state.vms.remove(&id) else {
+        return;
+    };
+
+    forget_stay(state, vm.node, id);
+    removal::bury(
+        state,
+        now,
+        ObjectId::Vm(id),
+        &vm.name,
+        &BTreeSet::from([vm.node]),
+    );
+    match vm.source {
+        Source::Image => {}
+        Source::Snapshot(snapshot) => removal::collect(state, now, Some(snapshot)),
+    }
+}
+
+/// Never refused: VMs may be gone, moved or restarted since the report.
+pub(super) fn report(state: &mut State, node: NodeId, reports: &[VmReport]) -> Outcome {
+    for report in reports {
+        let Some(vm) = state.vms.get(&report.vm) else {
+            continue;
+        };
+        if vm.node != node || report.boot != vm.boot {
+            continue;
+        }
+        // The report is from before the VM was suspended or resumed.
+        if (vm.power == Power::Suspended) != (report.phase == Phase::Suspended) {
+            continue;
+        }
+        state.vms.change(&report.vm, |vm| note(vm, report));
+    }
+    Ok(Response::Done)
+}
+
+fn note(vm: &mut Vm, report: &VmReport) {
+    vm.phase = report.phase;
+    vm.reason.clone_from(&report.reason);
+    vm.reported_boot = report.boot;
+    if matches!(report.phase, Phase::Running | Phase::Paused) {
+        // The node now has its own record of the disk layers.
+        vm.disk = None;
+    }
+    if report.phase == Phase::Running {
+        vm.first_boot = None;
+    }
+    if report.ending.is_some() {
+        vm.ending.clone_from(&report.ending);
+    }
+    vm.restarts = report.restarts;
+    if vm.restarts > 0 {
+        vm.boots();
+    }
+    // A VM that was stopped in the meantime is not restarted.
+    let waits = report.phase == Phase::Restarting && !is_stopped(vm.power);
+    vm.next_start = report.next_start.filter(|_| waits);
+    // The guest powered off. The VM stays off until a user starts it.
+    if report.phase == Phase::Stopped && !is_stopped(vm.power) {
+        vm.power = Power::Stopped { force: false };
+        vm.generation += 1;
+    }
+}
+
+/// Never refused: the VM may be gone or restarted.
+pub(super) fn report_steps(state: &mut State, vm: VmId, boot: u64, failed: &[String]) -> Outcome {
+    let is_news = |vm: &&Arc<Vm>| vm.boot == boot && vm.failed_steps != failed;
+    if state.vms.get(&vm).filter(is_news).is_some() {
+        state.vms.change(&vm, |vm| {
+            vm.failed_steps = failed.to_vec();
+            hold_if_unready(vm);
+        });
+    }
+    Ok(Response::Done)
+}
+
+/// Pauses a VM with failed setup steps if its specification says so.
+pub(super) fn hold_if_unready(vm: &mut Vm) {
+    let holds = vm.spec.unready == Unready::Hold && !vm.failed_steps.is_empty();
+    if holds && vm.power == Power::Running {
+        vm.power = Power::Paused;
+        vm.generation += 1;
+    }
+}

@@ -1,0 +1,179 @@
+//! Encodes everything that is written to disk or sent to other members. A record is a version byte followed by bincode.
+//!
+//! The log, the state machine and the transport call this module. Replicated values are written by their layouts, in
+//! the version that the cluster uses. All other values are written through serde, in one format.
+
+mod legacy;
+
+use std::collections::BTreeSet;
+
+use bincode::Options as _;
+use serde::{Serialize, de::DeserializeOwned};
+use sha2::{Digest as _, Sha256};
+
+use crate::{
+    Outcome, Proposal, State, features,
+    layout::{Reader, Stored as _, Writer, bincode_options},
+    version::{FIRST, NEWEST, THIRD},
+};
+
+pub use crate::layout::LayoutError;
+
+/// Largest size in bytes to which a record from the network may decode.
+pub const NETWORK_LIMIT: u64 = 32 << 20;
+
+/// Largest size of a proposal in bytes.
+pub const PROPOSAL_LIMIT: u64 = 4 << 20;
+
+/// A record cannot be decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum CodecError {
+    /// The record is empty.
+    #[error("the record is empty")]
+    Empty,
+    /// A newer agent wrote the record.
+    #[error(
+        "the record has version {0}, which this agent does not support: a newer agent is needed"
+    )]
+    Version(u8),
+    /// The state has enabled a feature of a newer agent.
+    #[error(
+        "the cluster uses the feature {0:?}, which this agent does not support: a newer agent is needed"
+    )]
+    Feature(String),
+    /// The record is malformed or too large, or has a field of a newer agent.
+    #[error("the record cannot be decoded")]
+    Malformed(#[from] LayoutError),
+}
+
+/// Starts a record.
+fn begin(version: u32) -> Writer {
+    let mut writer = Writer::new(version);
+    writer.bytes.push(u8::try_from(version).unwrap_or(u8::MAX));
+    writer
+}
+
+/// Splits a record into its version and its body.
+fn split(record: &[u8]) -> Result<(u32, &[u8]), CodecError> {
+    let (&version, body) = record.split_first().ok_or(CodecError::Empty)?;
+    match u32::from(version) {
+        known @ FIRST..=NEWEST => Ok((known, body)),
+        _ => Err(CodecError::Version(version)),
+    }
+}
+
+/// Decodes a whole record with `read`.
+fn read_all<T>(
+    record: &[u8],
+    read: impl FnOnce(&mut Reader<'_>) -> Result<T, LayoutError>,
+) -> Result<T, CodecError> {
+    let (version, body) = split(record)?;
+    let mut reader = Reader::new(version, body);
+    let value = read(&mut reader)?;
+    reader.finish()?;
+    Ok(value)
+}
+
+/// Encodes a value that is not replicated, in the format that every version of this program supports.
+///
+/// # Panics
+///
+/// If the type's `Serialize` implementation fails. No type of this crate does.
+pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+    let mut writer = begin(FIRST);
+    writer.plain(value);
+    writer.bytes
+}
+
+/// Decodes a value that is not replicated, from a record of at most `limit` bytes.
+pub fn decode<T: DeserializeOwned>(record: &[u8], limit: u64) -> Result<T, CodecError> {
+    let (_, body) = split(record)?;
+    let decoded = bincode_options().with_limit(limit).deserialize(body);
+    Ok(decoded.map_err(LayoutError::from)?)
+}
+
+/// Encodes a proposal in the format of `version`.
+pub fn encode_proposal(proposal: &Proposal, version: u32) -> Vec<u8> {
+    encode_proposal_with_features(proposal, version).0
+}
+
+/// Like [`encode_proposal`]. Also returns the features that an agent needs to read and apply the proposal.
+pub fn encode_proposal_with_features(
+    proposal: &Proposal,
+    version: u32,
+) -> (Vec<u8>, BTreeSet<&'static str>) {
+    let mut current = begin(version.max(THIRD));
+    proposal.write(&mut current);
+    if version >= THIRD {
+        return (current.bytes, current.features);
+    }
+    let mut older = begin(version);
+    legacy::write_proposal(proposal, &mut older);
+    (older.bytes, current.features)
+}
+
+/// Decodes a proposal.
+pub fn decode_proposal(record: &[u8]) -> Result<Proposal, CodecError> {
+    read_all(record, |reader| match reader.version {
+        ..THIRD => legacy::read_proposal(reader),
+        _ => reader.read(),
+    })
+}
+
+/// Encodes an outcome for the members of a cluster that uses `version`.
+pub fn encode_outcome(outcome: &Outcome, version: u32) -> Vec<u8> {
+    // Version 2 has no format of its own for outcomes.
+    let mut writer = begin(if version < THIRD { FIRST } else { version });
+    outcome.write(&mut writer);
+    writer.bytes
+}
+
+/// Decodes an outcome.
+pub fn decode_outcome(record: &[u8]) -> Result<Outcome, CodecError> {
+    read_all(record, |reader| reader.read())
+}
+
+fn write_state(state: &State, mut writer: Writer) -> Vec<u8> {
+    state.write(&mut writer);
+    legacy::write_side_tables(state, &mut writer);
+    writer.bytes
+}
+
+/// Encodes a state, in the format of the version that the state has reached.
+pub fn encode_state(state: &State) -> Vec<u8> {
+    write_state(state, begin(state.version))
+}
+
+/// Decodes a state.
+pub fn decode_state(record: &[u8]) -> Result<State, CodecError> {
+    let state = read_all(record, |reader| {
+        let mut state: State = reader.read()?;
+        if state.version != reader.version {
+            let problem = "the version of the state differs from the version of its record";
+            return Err(LayoutError::Invalid(problem));
+        }
+        legacy::read_side_tables(&mut state, reader)?;
+        Ok(state)
+    })?;
+    check_features(&state)?;
+    Ok(state)
+}
+
+/// Refuses a state whose commands this agent would not apply as the other members do.
+pub fn check_features(state: &State) -> Result<(), CodecError> {
+    match state.features.difference(features::supported()).next() {
+        Some(feature) => Err(CodecError::Feature(feature.clone())),
+        None => Ok(()),
+    }
+}
+
+/// Returns the SHA-256 of the encoded state, in hexadecimal. Members compare their copies of the state by it.
+///
+/// From version 3 on, the hash leaves out the texts of refusals that were stored in earlier versions. Each member has
+/// these texts in the words of the release that applied the command.
+pub fn digest(state: &State) -> String {
+    let mut writer = begin(state.version);
+    writer.omits_wording = state.version >= THIRD;
+    let hash = Sha256::digest(write_state(state, writer));
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}

@@ -1,0 +1,32 @@
+//! Commands for sharing and quotas.
+
+use super::fields::ObjectName;
+use crate::{layout::layouts, quotas::Quota};
+
+/// Shares an object with the owner `with`, or with everybody if `with` is `None`. With `stop`, ends the sharing.
+/// Answered with the response for a change of that kind of object.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Share {
+    pub object: ObjectName,
+    pub with: Option<String>,
+    pub stop: bool,
+}
+
+/// Sets an owner's quota. Limits that are `None` stay unchanged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetQuota {
+    pub owner: String,
+    pub quota: Quota,
+}
+
+/// Removes an owner's quota: the owner has no limits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeleteQuota {
+    pub owner: String,
+}
+
+layouts! {
+    struct Share { object, with, stop }
+    struct SetQuota { owner, quota }
+    struct DeleteQuota { owner }
+}

@@ -1,0 +1,80 @@
+//! Decides which QEMU and which processor can run a snapshot. Pure. The planner checks this when it places forks; each
+//! node checks again before it loads a snapshot.
+
+/// True if QEMU version `here` can load a snapshot made by version `made_by` with this machine type. Releases of one
+/// series, such as 10.0.2 and 10.0.13, load each other's snapshots. A newer series loads snapshots of versioned machine
+/// types (`pc-q35-...`). `microvm` is not versioned: its devices may differ between series.
+pub fn loads(here: &str, made_by: &str, machine: &str) -> bool {
+    match (series(here), series(made_by)) {
+        (Some(here), Some(made_by)) => {
+            here == made_by || (machine.starts_with("pc-q35-") && here > made_by)
+        }
+        _ => here == made_by,
+    }
+}
+
+/// Major and minor version number.
+fn series(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
+/// True if a KVM guest from one processor can continue on the other. Both texts have the form of
+/// [`crate::Capacity::processor`]. Texts from version 0.1 have no CPUID part; against them, the names of the
+/// features are compared, as version 0.1 did.
+pub fn is_same_processor(one: &str, other: &str) -> bool {
+    let parts = |text: &'_ str| match text.split_once(", cpuid ") {
+        Some((released, cpuid)) => (released.to_owned(), Some(cpuid.to_owned())),
+        None => (text.to_owned(), None),
+    };
+    match (parts(one), parts(other)) {
+        ((_, Some(one)), (_, Some(other))) => one == other,
+        ((one, _), (other, _)) => one == other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn releases_of_a_series_load_each_others_snapshots() {
+        for machine in ["microvm", "pc-q35-10.0"] {
+            assert!(loads("10.0.13", "10.0.2", machine));
+            assert!(loads("10.0.2", "10.0.13", machine));
+            assert!(!loads("8.2.2", "10.0.2", machine), "an older series");
+        }
+    }
+
+    #[test]
+    fn a_newer_series_loads_versioned_machine_types_only() {
+        assert!(loads("11.1.3", "8.2.2", "pc-q35-8.2"));
+        assert!(loads("10.0.2", "9.2.0", "pc-q35-9.2"));
+        assert!(!loads("11.1.3", "10.0.2", "microvm"));
+    }
+
+    #[test]
+    fn an_unknown_version_loads_its_own_snapshots() {
+        assert!(loads("", "", "microvm"));
+        assert!(!loads("10.0.2", "", "microvm"));
+    }
+
+    #[test]
+    fn processors_are_compared_by_cpuid_where_both_have_it() {
+        let one = "a CPU, stepping 4, features 00000001, cpuid 0000000a";
+        assert!(
+            is_same_processor(one, "a CPU, stepping 4, features 00000002, cpuid 0000000a"),
+            "another kernel"
+        );
+        assert!(!is_same_processor(
+            one,
+            "a CPU, stepping 4, features 00000001, cpuid 0000000b"
+        ));
+        let released = "a CPU, stepping 4, features 00000001";
+        assert!(is_same_processor(one, released) && is_same_processor(released, one));
+        assert!(!is_same_processor(
+            released,
+            "a CPU, stepping 4, features 00000002, cpuid 0000000a"
+        ));
+    }
+}

@@ -1,0 +1,41 @@
+//! Features: the units in which a cluster takes up new fields, commands and rules.
+//!
+//! Each agent reports the features that it supports. The leader enables a feature once all nodes have reported it, and
+//! it stays enabled. Until then no proposal may use it, and `apply` must not act on
+//! it ([`crate::State::has_feature`]).
+//!
+//! A feature that adds a field or a variant is declared by its name in the layout of the type. A feature that only
+//! changes a rule of `apply` is declared here. The name of a released feature never changes.
+
+use std::{collections::BTreeSet, sync::LazyLock};
+
+/// A change of a VM's host ports, public ports, sleep time or sandbox causes the event `VmChanged`.
+pub const SERVING_EVENTS: &str = "serving-events";
+inventory::submit!(Feature(SERVING_EVENTS));
+
+/// The memory of a snapshot can consist of several files, and new VMs have a balloon device.
+pub const MEMORY_LAYERS: &str = "memory-layers";
+
+/// VMs that boot from their disk with a BIOS have a display card, which older agents cannot create for a fork.
+pub const DISPLAY_CARD: &str = "display-card";
+inventory::submit!(Feature(DISPLAY_CARD));
+
+/// The declaration of a feature, by its name.
+pub(crate) struct Feature(pub(crate) &'static str);
+inventory::collect!(Feature);
+
+/// Returns the features of this agent.
+///
+/// With Cargo's feature `next-version`, debug assertions, and `FP_NEXT_VERSION` in the environment, the agent also has
+/// the feature `next`, without any effect. Tests of upgrades use this as the newer program.
+#[expect(clippy::disallowed_methods, reason = "only tests set the variable")]
+pub fn supported() -> &'static BTreeSet<String> {
+    static SUPPORTED: LazyLock<BTreeSet<String>> = LazyLock::new(|| {
+        let declared = inventory::iter::<Feature>().map(|feature| feature.0);
+        let is_next = cfg!(all(feature = "next-version", debug_assertions))
+            && std::env::var_os("FP_NEXT_VERSION").is_some();
+        let all = declared.chain(is_next.then_some("next"));
+        all.map(str::to_owned).collect()
+    });
+    &SUPPORTED
+}

@@ -1,0 +1,81 @@
+//! Invariants of snapshots.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use super::{
+    rule::{Violation, check_names, check_ownership, require},
+    vms::{check_image, check_spec},
+};
+use crate::{
+    ids::SnapshotId,
+    model::{OperationState, Snapshot, Source, State},
+};
+
+pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
+    let named = |snapshot: &'_ Arc<Snapshot>| {
+        let owner = snapshot.ownership.owner.clone();
+        Some((owner, snapshot.name.clone()?))
+    };
+    let named: Vec<(String, String)> = state.snapshots.values().filter_map(named).collect();
+    check_names(named.iter().map(|(owner, name)| (owner.as_str(), name)))?;
+    let used: BTreeSet<SnapshotId> = state
+        .vms
+        .values()
+        .filter_map(|vm| match vm.source {
+            Source::Image => None,
+            Source::Snapshot(snapshot) => Some(snapshot),
+        })
+        .chain(
+            state
+                .snapshots
+                .values()
+                .filter_map(|snapshot| snapshot.parent),
+        )
+        .chain((state.maps.values().filter(|map| map.is_running())).map(|map| map.snapshot))
+        .collect();
+    require(
+        state.snapshots.is_sound(),
+        "snapshots",
+        "counts for each owner are correct",
+    )?;
+    for (id, snapshot) in &state.snapshots {
+        check_ownership(&snapshot.ownership, id)?;
+        require(*id == snapshot.id, id, "a snapshot's key is its id")?;
+        check_image(state, snapshot.spec.image, id)?;
+        check_spec(&snapshot.spec, snapshot.family, id)?;
+        require(
+            snapshot
+                .nodes
+                .iter()
+                .all(|node| state.nodes.contains_key(node)),
+            id,
+            "a snapshot's nodes exist",
+        )?;
+        let copies = snapshot.copies.len() as u64;
+        require(
+            copies <= u64::from(snapshot.replicas)
+                && (snapshot.copies.iter()).all(|node| state.nodes.contains_key(node)),
+            id,
+            "the nodes chosen for copies exist and are at most as many as requested",
+        )?;
+        require(
+            !snapshot.is_scheduled || snapshot.name.is_none(),
+            id,
+            "scheduled snapshots have no name",
+        )?;
+        let parent_exists = snapshot
+            .parent
+            .is_none_or(|parent| state.snapshots.contains_key(&parent));
+        require(parent_exists, id, "a snapshot's parent exists")?;
+        let making = state
+            .operations
+            .get(&snapshot.operation)
+            .filter(|made| made.state == OperationState::Open);
+        require(
+            snapshot.content.is_some() || making.is_some() || used.contains(id),
+            id,
+            "a snapshot without content is being captured or has dependents",
+        )?;
+    }
+    Ok(())
+}

@@ -1,0 +1,93 @@
+//! Images.
+
+use std::collections::BTreeSet;
+
+use super::Millis;
+use crate::{
+    ids::{ImageId, NodeId},
+    layout::layouts,
+    owners::Ownership,
+};
+
+/// An image: kernel, initrd and disk that VMs boot from.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Image {
+    /// The image's id.
+    pub id: ImageId,
+    /// Name, unique among the owner's images.
+    pub name: String,
+    /// The owner, and the owners that the image is shared with.
+    pub ownership: Ownership,
+    /// The kernel, if the image has one.
+    pub kernel: Option<Blob>,
+    /// The initial RAM file system, if the image has one.
+    pub initrd: Option<Blob>,
+    /// The root disk, if the image has one.
+    pub disk: Option<DiskBlob>,
+    /// The kernel command line.
+    pub cmdline: String,
+    /// The line that the guest prints on its console when it is ready.
+    pub ready_line: Option<String>,
+    /// Boot timeout in milliseconds. Applies only to images with a ready line.
+    pub boot_timeout_ms: u64,
+    /// The agent program that runs in the guests.
+    pub guest_agent: GuestAgent,
+    /// Nodes that hold the image's files.
+    pub nodes: BTreeSet<NodeId>,
+    /// Import time.
+    pub created_at: Millis,
+    /// The firmware that starts the disk. Set only for an image without a kernel.
+    pub firmware: Option<Firmware>,
+    /// True for an application layer: its disk is a file system for guests to mount.
+    pub is_layer: bool,
+}
+
+/// The agent program in an image's guests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum GuestAgent {
+    /// `fpguest`, Forky Pig's own agent.
+    #[default]
+    ForkyPig,
+    /// `qemu-ga`, QEMU's agent.
+    Qemu,
+    /// No known agent.
+    None,
+}
+
+/// The firmware that starts the system on an image's disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firmware {
+    /// A BIOS.
+    Bios,
+    /// UEFI.
+    Uefi,
+}
+
+/// A file named by the hash of its content.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Blob {
+    /// SHA-256 of the content.
+    pub sha256: [u8; 32],
+    /// Size in bytes.
+    pub size_bytes: u64,
+}
+
+/// A qcow2 disk without a backing file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskBlob {
+    /// The qcow2 file.
+    pub blob: Blob,
+    /// Disk size in bytes as the guest sees it.
+    pub virtual_bytes: u64,
+}
+
+layouts! {
+    struct Image {
+        id, name, ownership, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, nodes, created_at;
+        1: firmware in base, 2: is_layer in base,
+    }
+    enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
+    enum Firmware { 0: Bios, 1: Uefi }
+    struct Blob { sha256, size_bytes }
+    struct DiskBlob { blob, virtual_bytes }
+}

@@ -1,0 +1,46 @@
+//! The replicated data: the desired state of the cluster, and the few facts about it that every node must know.
+//!
+//! All collections are ordered maps of shared (`Arc`) values; collections that can grow large share their parts too. A
+//! clone of the state is therefore cheap: readers keep their copy while the next command is applied.
+
+mod device;
+mod image;
+mod layers;
+mod life;
+mod map;
+mod node;
+mod operation;
+mod serving;
+mod snapshot;
+mod spec;
+mod state;
+mod values;
+mod vm;
+
+pub use device::*;
+pub use image::*;
+pub use layers::*;
+pub use life::*;
+pub use map::*;
+pub use node::*;
+pub use operation::*;
+pub use serving::*;
+pub use snapshot::*;
+pub use spec::*;
+pub use vm::*;
+
+pub use self::state::{Forgotten, ObjectId, State, Tombstone};
+use crate::layout::layouts;
+
+pub use self::values::{Labels, Millis};
+
+layouts! {
+    struct State {
+        cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
+        operations, maps, tombstones, requests, events, forgotten, replacement;
+        1: features in base,
+    }
+    struct Forgotten { from, to }
+    enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }
+    struct Tombstone { name, nodes, created_at }
+}

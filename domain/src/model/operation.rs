@@ -1,0 +1,115 @@
+//! Operations: long-running work on VMs and snapshots.
+
+use std::collections::BTreeMap;
+
+use super::{CaptureMode, Millis};
+use crate::{
+    ids::{NodeId, OperationId, SnapshotId, VmId},
+    layout::layouts,
+};
+
+/// What an operation does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OperationKind {
+    /// Captures a VM.
+    Snapshot,
+    /// Forks a VM or a snapshot.
+    Fork,
+    /// Sets a VM to a snapshot's state, or resumes a suspended VM. Has one result, for the VM.
+    Reset,
+    /// Captures a VM to disk and ends its process. Has one result, for the VM.
+    Suspend,
+    /// Moves a VM to another node. Has one result, for the VM.
+    Move,
+}
+
+/// An operation's state. Once ended, an operation never changes its state again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OperationState {
+    /// In progress.
+    Open,
+    /// Done. Individual children may have failed.
+    Complete,
+    /// Failed. Everything that it created was removed.
+    Failed {
+        /// The reason.
+        reason: String,
+        /// True if the operation was cancelled.
+        cancelled: bool,
+    },
+}
+
+/// A long-running piece of work.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Operation {
+    /// The operation's id.
+    pub id: OperationId,
+    /// The owner of the operation and of everything that it creates.
+    pub owner: String,
+    /// What the operation does.
+    pub kind: OperationKind,
+    /// The current state.
+    pub state: OperationState,
+    /// The VM that is captured, reset or moved. `None` when a snapshot is forked.
+    pub vm: Option<VmId>,
+    /// The snapshot that is created, forked or reset to.
+    pub snapshot: SnapshotId,
+    /// How to capture the VM.
+    pub mode: CaptureMode,
+    /// Number of results. For a fork, one per child: the children's ids are [`OperationId::child`] of 0 to `count - 1`.
+    /// For a reset, suspend or move, one for the VM.
+    pub count: u32,
+    /// Whether a reset leaves the VM paused.
+    pub paused: bool,
+    /// Known results by their number.
+    pub results: BTreeMap<u32, ChildResult>,
+    /// The node that carries out the operation. For a move, the VM's current node: first the source, then the
+    /// destination.
+    pub node: NodeId,
+    /// The destination of a move.
+    pub to: Option<NodeId>,
+    /// When the operation was requested.
+    pub created_at: Millis,
+    /// Deadline. A node that has not started the operation by then, or was interrupted in it, gives it up.
+    pub expires_at: Millis,
+    /// When the operation ended.
+    pub ended_at: Option<Millis>,
+    /// Whether a user requested cancellation.
+    pub cancel_requested: bool,
+    /// Id of the first operation of a group fork, which has one operation for each member. These operations start,
+    /// capture and end together. `None` for other operations.
+    pub group: Option<OperationId>,
+}
+
+impl Operation {
+    /// True once a moved VM lives on the destination. The move can no longer be cancelled then.
+    pub fn has_arrived(&self) -> bool {
+        self.kind == OperationKind::Move && self.to == Some(self.node)
+    }
+}
+
+/// The result for one child, or for a VM that was reset, suspended or moved.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ChildResult {
+    /// Microseconds from the start of the operation on its node until `cont` returned. For a move, how long the VM
+    /// stood still, counted from `stop` on the source node; 0 if it did not, or if the duration is unknown.
+    pub running_us: u64,
+    /// Microseconds from the same start until the guest finished its setup steps; 0 while unknown.
+    pub ready_us: u64,
+    /// Why the child failed; empty on success.
+    pub error: String,
+    /// True if a failed reset or move had already ended the VM's old process. The VM must be started again.
+    pub gave_way: bool,
+    /// Setup steps that failed, each with its reason.
+    pub failed_steps: Vec<String>,
+}
+
+layouts! {
+    enum OperationKind { 0: Snapshot, 1: Fork, 2: Reset, 3: Suspend, 4: Move }
+    enum OperationState { 0: Open, 1: Complete, 2: Failed { reason, cancelled } }
+    struct Operation {
+        id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
+        cancel_requested, group,
+    }
+    struct ChildResult { running_us, ready_us, error, gave_way, failed_steps }
+}

@@ -1,0 +1,211 @@
+//! The specification of a VM: what a user chooses when creating it, and what its forks inherit.
+
+use super::{DeviceRequest, Layers};
+use crate::{
+    estimates::{memory_of_boot, memory_of_fork},
+    ids::ImageId,
+    layout::layouts,
+};
+
+/// How guest code is executed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Accelerator {
+    /// The best accelerator of the host.
+    Auto,
+    /// KVM.
+    Kvm,
+    /// TCG, QEMU's software emulation.
+    Tcg,
+}
+
+/// The QEMU machine types in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Machine {
+    /// `microvm`: virtio-mmio devices, direct kernel boot.
+    Microvm,
+    /// `q35`: PCI devices, direct kernel boot.
+    Q35,
+}
+
+/// A VM's specification. A fork inherits its parent's.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VmSpec {
+    /// The image that provides the initial disk and the kernel.
+    pub image: ImageId,
+    /// Number of virtual processors.
+    pub cpus: u32,
+    /// Guest memory in bytes.
+    pub memory_bytes: u64,
+    /// Disk size in bytes; 0 for no disk.
+    pub disk_bytes: u64,
+    /// The machine type.
+    pub machine: Machine,
+    /// The accelerator.
+    pub accelerator: Accelerator,
+    /// QEMU's CPU model. `None` selects the accelerator's best model.
+    pub cpu_model: Option<String>,
+    /// Appended to the image's kernel command line.
+    pub cmdline: String,
+    /// Resource limits of the QEMU process.
+    pub limits: Limits,
+    /// Whether the VM is restarted after an unrequested end.
+    pub restart: RestartPolicy,
+    /// The VM's network.
+    pub network: Network,
+    /// Guest TCP ports that the node forwards to. Sorted, without duplicates, never 0.
+    pub publish: Vec<u16>,
+    /// How many living VMs of the family may have been forked by guests. 0 forbids guests to fork.
+    pub self_fork: u32,
+    /// What happens to a fork when one of its setup steps fails.
+    pub unready: Unready,
+    /// Layers and devices.
+    pub attachments: Attachments,
+}
+
+impl Default for VmSpec {
+    /// What `vm create` chooses for an image with a kernel. The image itself is not set.
+    fn default() -> Self {
+        Self {
+            image: ImageId(0),
+            cpus: 1,
+            memory_bytes: 256 << 20,
+            disk_bytes: 0,
+            machine: Machine::Microvm,
+            accelerator: Accelerator::Auto,
+            cpu_model: None,
+            cmdline: String::new(),
+            limits: Limits::default(),
+            restart: RestartPolicy::default(),
+            network: Network::default(),
+            publish: Vec::new(),
+            self_fork: 0,
+            unready: Unready::default(),
+            attachments: Attachments::default(),
+        }
+    }
+}
+
+impl VmSpec {
+    /// The image and all layers: a node needs their files to run the VM.
+    pub fn images(&self) -> impl Iterator<Item = ImageId> {
+        let layers = self.attachments.layers.slots.values().copied();
+        std::iter::once(self.image).chain(layers)
+    }
+
+    /// True if the VM needs devices of its host.
+    pub fn has_devices(&self) -> bool {
+        !self.attachments.devices.wanted.is_empty()
+    }
+
+    /// Estimated private memory of a fork whose stream has `stream_bytes`. A device needs a copy of every page.
+    pub fn memory_of_fork(&self, stream_bytes: u64) -> u64 {
+        match self.has_devices() {
+            true => memory_of_boot(self.memory_bytes),
+            false => memory_of_fork(self.memory_bytes, stream_bytes),
+        }
+    }
+}
+
+/// The part of a specification in which a fork can differ from its parent.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Attachments {
+    /// Application layers.
+    pub layers: Layers,
+    /// Devices of the host.
+    pub devices: DeviceRequest,
+}
+
+/// What a guest gets from cloud-init when it boots for the first time.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FirstBoot {
+    /// Public SSH keys of the system's default user.
+    pub ssh_keys: Vec<String>,
+    /// Password of the default user, hashed for crypt(3). Empty for none.
+    pub password: String,
+    /// The user's own data for cloud-init. Empty for none.
+    pub user_data: String,
+    /// Whether Forky Pig's agent is installed in the guest.
+    pub installs_agent: bool,
+    /// Changes to the program of a container image.
+    pub container: Option<ContainerSettings>,
+}
+
+/// What a VM runs instead of the defaults of its container image.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ContainerSettings {
+    /// Variables to add or replace, as `NAME=VALUE`.
+    pub env: Vec<String>,
+    /// Replaces the image's entry point and removes its command.
+    pub entrypoint: Option<String>,
+    /// Replaces the image's command, unless it is empty.
+    pub command: Vec<String>,
+}
+
+/// A VM's network. Networks are never shared between VMs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Network {
+    /// No network.
+    None,
+    /// QEMU's user-mode network: one per VM, inside its process on the host.
+    User {
+        /// Whether the guest may open connections to the outside.
+        egress: bool,
+    },
+}
+
+impl Default for Network {
+    fn default() -> Self {
+        Self::User { egress: true }
+    }
+}
+
+/// What happens to a fork when one of its setup steps fails. Setup steps give a fork its own identity (hostname, clock,
+/// keys) and run its hooks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Unready {
+    /// The fork runs anyway.
+    #[default]
+    Run,
+    /// The fork is held paused.
+    Hold,
+}
+
+/// Whether a VM is restarted after an unrequested end. A reboot requested by the guest is always carried out.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum RestartPolicy {
+    /// The VM stays stopped.
+    #[default]
+    Never,
+    /// The VM boots from its disk again, unless the guest powered off.
+    OnFailure,
+    /// The VM boots from its disk again, even if the guest powered off.
+    Always,
+}
+
+/// Resource limits of a QEMU process, guest and emulation together. `None` means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Processor time in percent of one processor.
+    pub cpu_percent: Option<u32>,
+    /// Private memory in bytes. Memory shared with the VM's lineage does not count.
+    pub memory_bytes: Option<u64>,
+    /// Number of threads.
+    pub pids: Option<u32>,
+}
+
+layouts! {
+    enum Accelerator { 0: Auto, 1: Kvm, 2: Tcg }
+    enum Machine { 0: Microvm, 1: Q35 }
+    struct VmSpec {
+        image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
+        publish, self_fork, unready;
+        1: attachments in base,
+    }
+    struct Attachments { layers, devices }
+    struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }
+    struct ContainerSettings { env, entrypoint, command }
+    enum Network { 0: None, 1: User { egress } }
+    enum Unready { 0: Run, 1: Hold }
+    enum RestartPolicy { 0: Never, 1: OnFailure, 2: Always }
+    struct Limits { cpu_percent, memory_bytes, pids }
+}

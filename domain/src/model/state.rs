@@ -1,0 +1,102 @@
+//! The whole state.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use super::{
+    Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Snapshot, Token, values::Millis,
+};
+use crate::{
+    authority::Replacement,
+    events::Events,
+    ids::{
+        CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId,
+        TokenId, VmId,
+    },
+    owned_map::OwnedMap,
+    quotas::Quota,
+    requests::Requests,
+    shared_map::SharedMap,
+    vms::Vms,
+};
+
+/// The replicated state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct State {
+    /// The cluster's id. `None` before the first command.
+    pub cluster: Option<ClusterId>,
+    /// Format version of commands and records. All members understand it and write it: see [`crate::version`]. Never
+    /// decreases.
+    pub version: u32,
+    /// Number of the next node to join.
+    pub next_node: NodeId,
+    /// Member nodes.
+    pub nodes: BTreeMap<NodeId, Arc<Node>>,
+    /// The last [`crate::KEPT_REMOVED`] removed nodes.
+    pub removed: BTreeMap<NodeId, Arc<RemovedNode>>,
+    /// Join tokens that are still usable.
+    pub tokens: BTreeMap<TokenId, Token>,
+    /// Users' certificates that have not expired, including revoked ones.
+    pub certificates: BTreeMap<CertificateId, Certificate>,
+    /// Quotas by owner. An owner without an entry has no limit.
+    pub quotas: BTreeMap<String, Quota>,
+    /// Leases held by connected clients.
+    pub leases: BTreeMap<LeaseId, Lease>,
+    /// Images.
+    pub images: OwnedMap<ImageId, Image>,
+    /// Virtual machines.
+    pub vms: Vms,
+    /// Snapshots, including those being captured.
+    pub snapshots: OwnedMap<SnapshotId, Snapshot>,
+    /// Operations: all open ones, and the last [`crate::KEPT_OPERATIONS`] that ended.
+    pub operations: SharedMap<OperationId, Arc<Operation>>,
+    /// Maps that the cluster runs: running ones, and ended ones until their retention time is over.
+    pub maps: OwnedMap<MapId, Map>,
+    /// Deleted objects whose files still exist on some nodes.
+    pub tombstones: SharedMap<ObjectId, Tombstone>,
+    /// Outcomes of the last [`crate::KEPT_REQUESTS`] requests.
+    pub requests: Requests,
+    /// The last [`crate::KEPT_EVENTS`] events.
+    pub events: Events,
+    /// The period whose changes were lost when the state was restored from a backup. `None` if it never was.
+    pub forgotten: Option<Forgotten>,
+    /// The latest replacement of the certificate authority, under way or finished. `None` if there was none.
+    pub replacement: Option<Arc<Replacement>>,
+    /// The features that all members support and use: see [`crate::features`]. None is ever removed.
+    pub features: BTreeSet<String>,
+}
+
+/// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Forgotten {
+    /// Start: the newest time in the restored state, minus an allowance for clock differences.
+    pub from: Millis,
+    /// End: when the state was restored.
+    pub to: Millis,
+}
+
+/// Id of an object that leaves a tombstone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ObjectId {
+    /// An image.
+    Image(ImageId),
+    /// A VM.
+    Vm(VmId),
+    /// A snapshot.
+    Snapshot(SnapshotId),
+    /// Files of a VM that stayed on its former nodes after a move. The VM itself lives on another node or was deleted.
+    Left(VmId),
+}
+
+/// A deleted object whose files still exist on some nodes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Tombstone {
+    /// The object's name, for messages.
+    pub name: String,
+    /// Nodes that have not yet reported the deletion of their files.
+    pub nodes: BTreeSet<NodeId>,
+    /// When the object was deleted.
+    pub created_at: Millis,
+}

@@ -1,0 +1,410 @@
+//! VMs: desired state and reported state.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use super::{Content, FileId, FirstBoot, Labels, Life, Millis, Serving, SnapshotFiles, VmSpec};
+use crate::{
+    estimates::memory_of_boot,
+    ids::{NodeId, OperationId, SnapshotId, VmId},
+    layout::layouts,
+    owners::{Captured, Ownership},
+    problem::Problem,
+};
+
+/// Where a VM's initial state comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Source {
+    /// The VM boots from its image.
+    Image,
+    /// The VM continues from this snapshot: it was forked from, reset to or suspended into the snapshot. Later starts
+    /// boot from the VM's disk.
+    Snapshot(SnapshotId),
+}
+
+/// The desired power state of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Power {
+    /// Running.
+    Running,
+    /// Paused: the process exists, the virtual processors stand still.
+    Paused,
+    /// No process.
+    Stopped {
+        /// True ends a running process at once. False presses the guest's power button first.
+        force: bool,
+    },
+    /// No process; the VM's state is kept on disk in the snapshot that is its source.
+    Suspended,
+}
+
+/// The state of a VM as its node last reported it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// Not reported yet.
+    Pending,
+    /// Running. If the image has a ready line, the guest has printed it.
+    Running,
+    /// Paused.
+    Paused,
+    /// No process, because this was requested or because the guest powered off.
+    Stopped,
+    /// Ended unexpectedly, or could not be started.
+    Failed,
+    /// No process, but the VM can continue from where it was suspended.
+    Suspended,
+    /// Ended, and is being restarted or waits for the restart.
+    Restarting,
+}
+
+/// Why a VM's process ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EndCause {
+    /// A user or the cluster stopped the VM.
+    Stopped,
+    /// The guest powered off.
+    Poweroff,
+    /// The guest rebooted.
+    Reboot,
+    /// The guest's kernel panicked.
+    Panic,
+    /// QEMU exited by itself or was killed.
+    Crash,
+    /// The host's kernel killed QEMU because memory ran out.
+    OutOfMemory,
+    /// The guest did not boot within its timeout, in any attempt.
+    BootFailed,
+    /// QEMU could not be started.
+    StartFailed,
+    /// The host went down.
+    HostLost,
+    /// Unknown: the process was gone when the node's agent returned.
+    Unseen,
+    /// The guest ended the VM with an exit code.
+    Exited,
+}
+
+/// The last end of a VM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Ending {
+    /// The cause.
+    pub cause: EndCause,
+    /// The cause in words, for users.
+    pub detail: String,
+    /// When the node noticed the end, by the node's clock.
+    pub at: Millis,
+    /// The guest's exit code. Only set with [`EndCause::Exited`].
+    pub exit_code: Option<i32>,
+}
+
+/// A virtual machine.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vm {
+    /// The VM's id.
+    pub id: VmId,
+    /// Name, unique among the owner's VMs.
+    pub name: String,
+    /// The owner, and the owners that the VM is shared with.
+    pub ownership: Ownership,
+    /// The node that hosts the VM.
+    pub node: NodeId,
+    /// The specification.
+    pub spec: VmSpec,
+    /// Where the initial state comes from.
+    pub source: Source,
+    /// The VM that this one was forked from.
+    pub parent: Option<Captured>,
+    /// User labels.
+    pub labels: Labels,
+    /// The desired power state.
+    pub power: Power,
+    /// True while an open operation sets the VM to a snapshot.
+    pub is_going_back: bool,
+    /// Incremented with every change of the desired state.
+    pub generation: u64,
+    /// Incremented with every requested start. A process of an older boot is obsolete.
+    pub boot: u64,
+    /// The last reported state.
+    pub phase: Phase,
+    /// Explains `phase` where needed; otherwise empty.
+    pub reason: String,
+    /// The boot that the last report was about.
+    pub reported_boot: u64,
+    /// The last end. `None` if the VM never ended.
+    pub ending: Option<Ending>,
+    /// Automatic restarts since the last requested start.
+    pub restarts: u32,
+    /// When the node will restart the VM, by the node's clock. `None` if no restart is pending.
+    pub next_start: Option<Millis>,
+    /// The operation that created the VM.
+    pub operation: Option<OperationId>,
+    /// Creation time.
+    pub created_at: Millis,
+    /// Settings passed to the guest by the fork that created this VM. Its own forks do not inherit them.
+    pub settings: Labels,
+    /// Position among the forks created together. `None` if the VM was not forked.
+    pub place: Option<Place>,
+    /// The VM whose `self_fork` limit applies to this VM; it may have been deleted. `None` if guests may not fork.
+    /// Belongs to the specification: forks inherit it.
+    pub family: Option<VmId>,
+    /// True if a guest requested this fork, not a user.
+    pub by_guest: bool,
+    /// True if secrets must be passed to the guest. The node holds them; the state does not.
+    pub has_secrets: bool,
+    /// Setup steps that failed in this boot, each with its reason.
+    pub failed_steps: Vec<String>,
+    /// The booted VM that this VM descends from; it may have been deleted. VMs of one lineage can share the files of
+    /// their snapshots.
+    pub lineage: VmId,
+    /// How long the VM is kept.
+    pub life: Life,
+    /// Estimated private memory in bytes, set when the VM was started: see [`crate::memory_of_boot`] and
+    /// [`crate::memory_of_fork`].
+    pub own_bytes: u64,
+    /// Disk layers, newest first, of a VM that was moved without a process. Its new node has no record of these layers
+    /// until the VM is started there. New writes go to a layer on top of them.
+    pub disk: Option<Vec<FileId>>,
+    /// Snapshots that the node takes automatically. Forks do not inherit the schedule.
+    pub schedule: Option<Schedule>,
+    /// When the next scheduled snapshot is due.
+    pub next_snapshot: Millis,
+    /// The power state to restore when the node stops resting. Set only while the VM is suspended for the node's rest.
+    pub rests_from: Option<Power>,
+    /// What happens to the VM when its node is lost. Forks do not inherit this.
+    pub ha: Ha,
+    /// The last restore after a node loss. `None` if there was none.
+    pub restored: Option<Restored>,
+    /// The VM's group. Forking this VM alone creates a VM without a group.
+    pub group: Option<InGroup>,
+    /// The host ports that forward to the VM's published ports, by guest port. The VM keeps them when it is restarted
+    /// or moved.
+    pub ports: BTreeMap<u16, NodePort>,
+    /// What the guest gets when it boots for the first time. Removed when the VM runs.
+    pub first_boot: Option<Arc<FirstBoot>>,
+    /// Public ports, sleep, and what makes the VM a sandbox.
+    pub serving: Arc<Serving>,
+    /// The latest capture of the VM. Read it with [`Vm::builds_on`].
+    pub last_capture: Option<Arc<LastCapture>>,
+}
+
+/// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LastCapture {
+    /// The boot of the VM that was captured.
+    pub boot: u64,
+    /// The snapshot. It may have been deleted.
+    pub snapshot: SnapshotId,
+    /// The parts of files that the snapshot needed.
+    pub files: SnapshotFiles,
+}
+
+/// A host port that forwards to a VM's published port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NodePort {
+    /// The port number on the host.
+    pub port: u16,
+    /// True if a user chose the port. Such a port is never replaced by another.
+    pub chosen: bool,
+}
+
+/// What happens to a VM when its node is lost.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Ha {
+    /// The VM stays assigned to its node and continues when the node returns.
+    #[default]
+    Off,
+    /// Restoring was requested, but the node has not yet confirmed that the VM cannot keep running there unnoticed.
+    Arming,
+    /// The VM is restored on another node from its newest snapshot that another node holds. While it runs, a watchdog
+    /// on its own node guards it.
+    Restore,
+}
+
+/// How a VM was restored after the loss of its node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Restored {
+    /// The lost node.
+    pub from: NodeId,
+    /// The snapshot that the VM continues from.
+    pub snapshot: SnapshotId,
+    /// When the snapshot was captured.
+    pub captured_at: Millis,
+    /// When the lost node was last heard of. Changes between `captured_at` and this time are lost.
+    pub heard_at: Millis,
+    /// When the VM was assigned to its new node.
+    pub at: Millis,
+}
+
+impl Restored {
+    /// Lost running time in milliseconds: from the snapshot until the node was last heard of.
+    pub fn lost(&self) -> Millis {
+        self.heard_at.saturating_sub(self.captured_at)
+    }
+}
+
+/// Membership in a group: VMs that share a network and are forked together. A group exists only through its members.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct InGroup {
+    /// The group's id: the id of its first VM, which may have been deleted.
+    pub id: VmId,
+    /// The group's name, unique among the groups of its owner.
+    pub name: String,
+    /// The member's number, from 1. It determines the VM's address in the group's network. Numbers are unique in a
+    /// group; a copy of a member keeps its number.
+    pub number: u32,
+}
+
+/// Automatic snapshots of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Schedule {
+    /// Interval in milliseconds. Missed snapshots are not made up for.
+    pub every: Millis,
+    /// How many of the newest snapshots are kept.
+    pub keep: u32,
+    /// How many nodes must hold each snapshot.
+    pub replicas: u32,
+}
+
+/// A VM's position among the forks created together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    /// Index, from 0.
+    pub index: u32,
+    /// Number of forks created together.
+    pub count: u32,
+}
+
+impl InGroup {
+    /// Explains why a group member cannot be moved.
+    pub fn why_it_stays(&self) -> Problem {
+        Problem::InGroup {
+            group: self.name.clone(),
+        }
+    }
+}
+
+impl Vm {
+    /// Creates a VM that shall run and has not been reported yet.
+    pub fn new(
+        id: VmId,
+        name: String,
+        owner: &str,
+        node: NodeId,
+        spec: VmSpec,
+        source: Source,
+        created_at: Millis,
+    ) -> Self {
+        let own_bytes = match source {
+            Source::Image => memory_of_boot(spec.memory_bytes),
+            Source::Snapshot(_) => spec.memory_of_fork(0),
+        };
+        Self {
+            id,
+            name,
+            ownership: Ownership::of(owner),
+            node,
+            spec,
+            source,
+            parent: None,
+            labels: Labels::new(),
+            power: Power::Running,
+            is_going_back: false,
+            generation: 1,
+            boot: 1,
+            phase: Phase::Pending,
+            reason: String::new(),
+            reported_boot: 0,
+            ending: None,
+            restarts: 0,
+            next_start: None,
+            operation: None,
+            created_at,
+            settings: Labels::new(),
+            place: None,
+            family: None,
+            by_guest: false,
+            has_secrets: false,
+            failed_steps: Vec::new(),
+            lineage: id,
+            life: Life::Unbounded,
+            own_bytes,
+            disk: None,
+            schedule: None,
+            next_snapshot: created_at,
+            rests_from: None,
+            ha: Ha::Off,
+            restored: None,
+            group: None,
+            ports: BTreeMap::new(),
+            first_boot: None,
+            last_capture: None,
+            serving: Arc::default(),
+        }
+    }
+
+    /// Records that the VM boots from its disk. Its guest will eventually touch all of its memory.
+    pub fn boots(&mut self) {
+        self.own_bytes = memory_of_boot(self.spec.memory_bytes);
+    }
+
+    /// Records that the VM continues from a snapshot whose stream has `stream_bytes` bytes. The rest of its memory is
+    /// shared with its lineage.
+    pub fn goes_on_from(&mut self, stream_bytes: u64) {
+        self.own_bytes = self.spec.memory_of_fork(stream_bytes);
+    }
+
+    /// Records a capture of the VM.
+    pub(crate) fn was_captured(&mut self, snapshot: SnapshotId, content: &Content) {
+        if !content.is_flat() {
+            self.last_capture = Some(Arc::new(LastCapture {
+                boot: self.boot,
+                snapshot,
+                files: content.files.clone(),
+            }));
+        }
+    }
+
+    /// The latest capture in the current boot. Without one, the VM uses no memory files but those of its source.
+    pub fn builds_on(&self) -> Option<&LastCapture> {
+        let last = self.last_capture.as_deref();
+        last.filter(|last| last.boot == self.boot)
+    }
+
+    /// True if the VM has a process or will get one, as far as the state knows.
+    pub fn may_run(&self) -> bool {
+        let is_over = matches!(
+            self.phase,
+            Phase::Stopped | Phase::Failed | Phase::Suspended
+        );
+        !is_over || self.is_going_back
+    }
+
+    /// True if the VM counts against its family's `self_fork` limit. Stopped and failed VMs do not count.
+    pub fn takes_a_place(&self) -> bool {
+        self.by_guest && !matches!(self.phase, Phase::Stopped | Phase::Failed)
+    }
+}
+
+layouts! {
+    enum Source { 0: Image, 1: Snapshot(id) }
+    enum Power { 0: Running, 1: Paused, 2: Stopped { force }, 3: Suspended }
+    enum Phase { 0: Pending, 1: Running, 2: Paused, 3: Stopped, 4: Failed, 5: Suspended, 6: Restarting }
+    enum EndCause {
+        0: Stopped, 1: Poweroff, 2: Reboot, 3: Panic, 4: Crash, 5: OutOfMemory, 6: BootFailed, 7: StartFailed,
+        8: HostLost, 9: Unseen, 10: Exited,
+    }
+    struct Ending { cause, detail, at, exit_code }
+    struct Vm {
+        id, name, ownership, node, spec, source, parent, labels, power, is_going_back, generation, boot, phase, reason,
+        reported_boot, ending, restarts, next_start, operation, created_at, settings, place, family, by_guest,
+        has_secrets, failed_steps, lineage, life, own_bytes, disk, schedule, next_snapshot, rests_from, ha, restored,
+        group;
+        1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
+    }
+    struct LastCapture { boot, snapshot, files }
+    struct NodePort { port, chosen }
+    enum Ha { 0: Off, 1: Arming, 2: Restore }
+    struct Restored { from, snapshot, captured_at, heard_at, at }
+    struct InGroup { id, name, number }
+    struct Schedule { every, keep, replicas }
+    struct Place { index, count }
+}

@@ -1,0 +1,260 @@
+//! Rules for names, and lookup of objects by name or id.
+//!
+//! Used by `apply`, and by the agent for lookups that change nothing. A lookup tries the exact name, then the full id,
+//! then an id prefix that matches only one object. Lookups of owned objects consider only those that the user may see;
+//! all others are treated as missing.
+
+mod rules;
+mod search;
+
+use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
+
+use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
+use crate::{
+    ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId},
+    kind::Kind,
+    model::{Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm},
+    owners::Actor,
+    response::Rejection,
+};
+
+pub use self::rules::{MAX_NAME, check_name, check_owner, is_key, is_valid, shown};
+pub(super) use self::search::not_found;
+pub use super::problem::KEY_RULE;
+
+/// Finds a node by name or number.
+pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Arc<Node>, Rejection> {
+    if let Some(node) = state.nodes.values().find(|node| node.name == text) {
+        return Ok(node);
+    }
+    let number: Option<NodeId> = text.parse().ok();
+    number
+        .and_then(|number| state.nodes.get(&number))
+        .ok_or_else(|| not_found(Kind::Node, text))
+}
+
+/// Finds an image that `by` may see.
+pub fn image<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
+    let named = |name: &str| {
+        let name = name.to_owned();
+        state.images.values().filter(move |one| one.name == name)
+    };
+    find_owned(by, text, named, |range: RangeInclusive<ImageId>| {
+        state.images.range(range)
+    })
+}
+
+/// Finds an application layer that `by` may see.
+pub fn layer<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
+    match image(state, by, text) {
+        Ok(image) if image.is_layer => Ok(image),
+        Ok(_) | Err(Rejection::NotFound { .. }) => Err(not_found(Kind::Layer, text)),
+        refused => refused,
+    }
+}
+
+/// Finds a VM that `by` may see. For a VM that was lost with its node, the refusal says so.
+pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, Rejection> {
+    // Fast path: many other owners may have VMs of this name.
+    if let Some(own) = state.vms.named(&by.owner, text) {
+        return Ok(own);
+    }
+    let named = |name: &str| state.vms.all_named(name);
+    let found = find_owned(by, text, named, |range: RangeInclusive<VmId>| {
+        state.vms.range(range)
+    });
+    match found {
+        Err(Rejection::NotFound { .. }) => Err(lost_or_unknown(state, by, text)),
+        found => found,
+    }
+}
+
+/// Explains why a VM is missing: lost with its node, or unknown.
+fn lost_or_unknown(state: &State, by: &Actor, text: &str) -> Rejection {
+    let id = text.parse().ok();
+    let (owner, name) = split_owner(text);
+    let matches = |(vm, lost): (&VmId, &LostVm)| {
+        let named = lost.name == name && owner.is_none_or(|owner| lost.owner == owner);
+        by.sees(&lost.owner) && (named || Some(*vm) == id)
+    };
+    let node = state.removed.values().rev();
+    match node.into_iter().find(|node| node.vms.iter().any(matches)) {
+        Some(node) => Rejection::GivenUp {
+            kind: Kind::Vm,
+            name: text.to_owned(),
+            node: node.name.clone(),
+        },
+        None => not_found(Kind::Vm, text),
+    }
+}
+
+/// Finds a snapshot that `by` may see. `VM@SNAPSHOT` finds only a snapshot captured from that VM. `@SNAPSHOT` is the
+/// same as `SNAPSHOT`.
+pub fn snapshot<'a>(
+    state: &'a State,
+    by: &Actor,
+    text: &str,
+) -> Result<&'a Arc<Snapshot>, Rejection> {
+    match text.split_once('@') {
+        Some(("", snapshot)) => snapshot_of(state, by, snapshot, None),
+        Some((vm, snapshot)) => snapshot_of(state, by, snapshot, Some(vm)),
+        None => snapshot_of(state, by, text, None),
+    }
+}
+
+/// Finds a snapshot. With `of`, the snapshot must have been captured from that VM, which may have been deleted. If `of`
+/// names an owner and `text` does not, the snapshot is searched among that owner's first.
+pub fn snapshot_of<'a>(
+    state: &'a State,
+    by: &Actor,
+    text: &str,
+    of: Option<&str>,
+) -> Result<&'a Arc<Snapshot>, Rejection> {
+    let owner = of.and_then(|of| split_owner(of).0);
+    let owned = owner
+        .filter(|_| !text.contains('/'))
+        .map(|owner| format!("{owner}/{text}"));
+    let named = |name: &str| {
+        let name = name.to_owned();
+        let all = state.snapshots.values();
+        all.filter(move |one| one.name.as_ref() == Some(&name))
+    };
+    let find = |text: &str| {
+        find_owned(by, text, named, |range: RangeInclusive<SnapshotId>| {
+            state.snapshots.range(range)
+        })
+    };
+    let found = match owned.map(|owned| find(&owned)) {
+        Some(Ok(found)) => found,
+        // The snapshot may belong to another owner, or `text` may be an id.
+        _ => find(text)?,
+    };
+    let Some(of) = of else { return Ok(found) };
+    let captured = &found.vm;
+    let is_captured_from_it = match vm(state, by, of) {
+        Ok(vm) => vm.id == captured.vm,
+        Err(Rejection::NotFound { .. } | Rejection::GivenUp { .. }) => {
+            let (owner, name) = split_owner(of);
+            let named =
+                captured.name == name && captured.owner == owner.unwrap_or(by.owner.as_str());
+            !state.vms.contains_key(&captured.vm)
+                && by.sees(&captured.owner)
+                && (named || of.parse() == Ok(captured.vm))
+        }
+        Err(other) => return Err(other),
+    };
+    if is_captured_from_it {
+        Ok(found)
+    } else {
+        Err(not_found(Kind::Snapshot, &format!("{of}@{text}")))
+    }
+}
+
+/// Finds the members of a group, ordered by their numbers. Users find their own groups; administrators find those of
+/// all owners. Sharing a member does not share its group, because an action on a group affects all members.
+pub fn group<'a>(state: &'a State, by: &Actor, text: &str) -> Result<Vec<&'a Arc<Vm>>, Rejection> {
+    let (owner, name) = split_owner(text);
+    let id = text.parse::<VmId>().ok();
+    let is_seen = |vm: &&Arc<Vm>| by.sees(&vm.ownership.owner);
+    let is_member = |vm: &Vm| {
+        let vm_owner = vm.ownership.owner.as_str();
+        (vm.group.as_ref()).is_some_and(|group| match owner {
+            Some(owner) => group.name == name && vm_owner == owner,
+            None => group.name == name || Some(group.id) == id,
+        })
+    };
+    let found = state
+        .vms
+        .values()
+        .filter(is_seen)
+        .filter(|vm| is_member(vm));
+    let mut found: Vec<&Arc<Vm>> = found.collect();
+    let owners: BTreeSet<&str> = (found.iter())
+        .map(|vm| vm.ownership.owner.as_str())
+        .collect();
+    let group_owner = match owners.get(by.owner.as_str()) {
+        Some(own) => *own,
+        None if owners.len() > 1 => {
+            let named = owners.into_iter().take(LISTED);
+            return Err(Rejection::Ambiguous {
+                kind: Kind::Group,
+                name: shorten(text),
+                matches: named.map(|owner| format!("{owner}/{name}")).collect(),
+            });
+        }
+        None => owners.first().ok_or_else(|| not_found(Kind::Group, text))?,
+    };
+    found.retain(|vm| vm.ownership.owner == group_owner);
+    found.sort_by_key(|vm| vm.group.as_ref().map(|group| group.number));
+    Ok(found)
+}
+
+/// Finds an operation that `by` may see, by its id or an id prefix.
+pub fn operation<'a>(
+    state: &'a State,
+    by: &Actor,
+    text: &str,
+) -> Result<&'a Arc<Operation>, Rejection> {
+    find_by_id(
+        Kind::Operation,
+        text,
+        |range: RangeInclusive<OperationId>| {
+            let within = state.operations.range(range);
+            within.filter(|(_, operation)| operation.is_seen_by(by))
+        },
+    )
+}
+
+/// Finds a lease that `by` may see, by its id or an id prefix.
+pub fn lease<'a>(
+    state: &'a State,
+    by: &Actor,
+    text: &str,
+) -> Result<(LeaseId, &'a Lease), Rejection> {
+    find_by_id(Kind::Lease, text, |range: RangeInclusive<LeaseId>| {
+        let within = state.leases.range(range);
+        within
+            .filter(|(_, lease)| by.sees(&lease.owner))
+            .map(|(id, lease)| (id, (*id, lease)))
+    })
+}
+
+/// Finds a map that `by` may see.
+pub fn map<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Map>, Rejection> {
+    let named = |name: &str| {
+        let name = name.to_owned();
+        let all = state.maps.values();
+        all.filter(move |one| one.name.as_ref() == Some(&name))
+    };
+    find_owned(by, text, named, |range: RangeInclusive<MapId>| {
+        state.maps.range(range)
+    })
+}
+
+/// Finds a join token by its id or an id prefix.
+pub fn token<'a>(state: &'a State, text: &str) -> Result<(TokenId, &'a Token), Rejection> {
+    find_by_id(Kind::Token, text, |range: RangeInclusive<TokenId>| {
+        let within = state.tokens.range(range);
+        within.map(|(id, token)| (id, (*id, token)))
+    })
+}
+
+/// Finds a certificate by its name, if not revoked, or by its id or an id prefix.
+pub fn certificate<'a>(
+    state: &'a State,
+    text: &str,
+) -> Result<(CertificateId, &'a Certificate), Rejection> {
+    let is_named = |one: &Certificate| one.revoked_at.is_none() && one.name == text;
+    let mut all = state.certificates.iter();
+    if let Some((id, named)) = all.find(|(_, one)| is_named(one)) {
+        return Ok((*id, named));
+    }
+    find_by_id(
+        Kind::Certificate,
+        text,
+        |range: RangeInclusive<CertificateId>| {
+            let within = state.certificates.range(range);
+            within.map(|(id, one)| (id, (*id, one)))
+        },
+    )
+}

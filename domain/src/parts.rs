@@ -1,0 +1,69 @@
+//! Divides the work of an operation among nodes. A fork's children may be on several nodes.
+
+use crate::{
+    ids::{NodeId, OperationId},
+    model::{Operation, OperationKind, OperationState, State},
+};
+
+impl State {
+    /// The node that reports the result of a fork's child: the child's own node or, if the child was deleted, the
+    /// operation's node.
+    pub fn node_of_child(&self, operation: &Operation, number: u32) -> NodeId {
+        let child = self.vms.get(&operation.id.child(number));
+        child.map_or(operation.node, |child| child.node)
+    }
+
+    /// True if `node` still has work in an open operation: the capture, or a child without a result.
+    pub fn has_part(&self, operation: &Operation, node: NodeId) -> bool {
+        match operation.kind {
+            OperationKind::Fork => {}
+            // Source and destination both have work until the VM has arrived. After that `operation.node` is the
+            // destination.
+            OperationKind::Move if !operation.has_arrived() => {
+                return operation.node == node || operation.to == Some(node);
+            }
+            OperationKind::Move
+            | OperationKind::Snapshot
+            | OperationKind::Reset
+            | OperationKind::Suspend => {
+                return operation.node == node;
+            }
+        }
+        self.is_to_capture(operation, node) || self.open_children(operation, node).next().is_some()
+    }
+
+    /// True if `node` has yet to capture the operation's VM.
+    pub(super) fn is_to_capture(&self, operation: &Operation, node: NodeId) -> bool {
+        let snapshot = self.snapshots.get(&operation.snapshot);
+        operation.node == node
+            && operation.vm.is_some()
+            && snapshot.is_none_or(|snapshot| snapshot.content.is_none())
+    }
+
+    /// Numbers of the children without a result that `node` must report.
+    pub(super) fn open_children<'a>(
+        &'a self,
+        operation: &'a Operation,
+        node: NodeId,
+    ) -> impl Iterator<Item = u32> + 'a {
+        (0..operation.count)
+            .filter(|number| !operation.results.contains_key(number))
+            .filter(move |number| self.node_of_child(operation, *number) == node)
+    }
+
+    /// Open captures and forks that wait for `node`.
+    pub fn parts_of(&self, node: NodeId) -> Vec<OperationId> {
+        let waits = |operation: &Operation| {
+            operation.state == OperationState::Open
+                && matches!(
+                    operation.kind,
+                    OperationKind::Snapshot | OperationKind::Fork
+                )
+                && self.has_part(operation, node)
+        };
+        let all = self.operations.values();
+        all.filter(|operation| waits(operation))
+            .map(|operation| operation.id)
+            .collect()
+    }
+}

@@ -1,0 +1,30 @@
+//! Placement with the lowest load.
+
+use std::{cmp::Reverse, collections::BinaryHeap};
+
+use super::{Request, hosts::Taker};
+use crate::ids::NodeId;
+
+/// Places the VMs one by one, each on the node whose load with the VM is the lowest. This minimizes the highest load:
+/// the load of a node grows with each VM, so the places chosen are the lightest of all.
+pub(super) fn balance(request: &Request, takers: &[Taker<'_>]) -> Vec<NodeId> {
+    let next = |number: usize, here: u32| {
+        let Taker { host, most } = takers[number];
+        let load = host.load_with(request, here + 1);
+        let moves = if here == 0 { host.moves_bytes } else { 0 };
+        let vms = host.vms + here as usize;
+        (here < most).then_some(Reverse((load, moves, vms, host.node, number, here)))
+    };
+    let mut places: BinaryHeap<_> = (0..takers.len())
+        .filter_map(|number| next(number, 0))
+        .collect();
+    let mut nodes = Vec::with_capacity(request.count as usize);
+    while nodes.len() < request.count as usize {
+        let Some(Reverse((_, _, _, node, number, here))) = places.pop() else {
+            break;
+        };
+        nodes.push(node);
+        places.extend(next(number, here + 1));
+    }
+    nodes
+}

@@ -1,0 +1,55 @@
+//! Tests for the replicated state. Most of them send commands to the test cluster in `world`.
+
+mod authority;
+mod devices;
+mod events;
+mod family;
+mod forks;
+mod groups;
+mod ha;
+mod layers;
+mod leaving;
+mod life;
+mod maps;
+mod membership;
+mod moving;
+mod owners;
+mod placing;
+mod properties;
+mod put_back;
+mod quotas;
+mod removal;
+mod replicas;
+mod requests;
+mod reset;
+mod resize;
+mod resting;
+mod samples;
+mod schedule;
+mod serving;
+mod space;
+mod told;
+mod upgrades;
+mod vms;
+mod world;
+
+use std::sync::Arc;
+
+use self::{
+    samples::{capacity, content, dependent, large, map_job, online, report, result},
+    world::World,
+};
+use super::{codec::digest, response::texts, *};
+
+const MIB: u64 = 1 << 20;
+
+#[test]
+fn equal_states_have_equal_digests() {
+    let (mut one, mut other) = (World::new(), World::new());
+    assert_eq!(digest(&one.state), digest(&other.state));
+    assert_eq!(digest(&one.state).len(), 64);
+    one.running("a");
+    assert_ne!(digest(&one.state), digest(&other.state));
+    other.running("a");
+    assert_eq!(digest(&one.state), digest(&other.state));
+}

@@ -1,0 +1,61 @@
+//! Samples of API keys and served VMs, which exist since version 2.
+
+use std::sync::Arc;
+
+use domain::*;
+
+pub fn serving() -> Arc<Serving> {
+    Arc::new(Serving {
+        sleep_after: Some(600_000),
+        exposed: [8000].into(),
+        sandbox: Some(Sandbox {
+            template: "base".into(),
+            metadata: [("job".into(), "7".into())].into(),
+            timeout: 300_000,
+            pauses: true,
+            resumes: false,
+            retention: Some(3_600_000),
+            is_public: true,
+            salt: 99,
+            ends_at: 400_000,
+            paused_at: Some(200_000),
+        }),
+    })
+}
+
+pub fn commands() -> impl Iterator<Item = (&'static str, Command)> {
+    let record = Certificate {
+        name: "ci".into(),
+        owner: "ann".into(),
+        role: Role::Operator,
+        created_at: 1,
+        expires_at: 2,
+        revoked_at: None,
+        authority: [3; 32],
+        key_hash: None,
+    };
+    let set = |change| {
+        SetServing {
+            vm: "web".into(),
+            change,
+        }
+        .into()
+    };
+    let all = [
+        (
+            "create-key",
+            CreateKey {
+                id: CertificateId(4),
+                record,
+                hash: [5; 32],
+            }
+            .into(),
+        ),
+        ("expose", set(ServingChange::Expose(80))),
+        ("hide", set(ServingChange::Hide(80))),
+        ("sleep-after", set(ServingChange::SleepAfter(Some(1_000)))),
+        ("sandbox-timeout", set(ServingChange::Timeout(2_000))),
+        ("retention", set(ServingChange::Retention(None))),
+    ];
+    all.into_iter()
+}

@@ -1,0 +1,108 @@
+//! What the agent's tasks share.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use fp_guest::channel::{
+    link::Link,
+    message::{Failed, Identity, Settle},
+};
+use tokio::sync::{oneshot, watch};
+
+use super::{
+    exec,
+    identity::{self, Root, Tools},
+    layers, sandbox,
+};
+
+/// Pause between two attempts to open the port. Its driver may be loaded after the agent has
+/// started.
+pub(super) const PORT_PAUSE: Duration = Duration::from_millis(200);
+
+/// The state shared by all tasks of the agent.
+#[derive(Debug)]
+pub(super) struct Agent {
+    pub(super) root: Root,
+    pub(super) image: Image,
+    me: Mutex<Me>,
+    /// The current session.
+    pub(super) link: watch::Sender<Option<Link>>,
+    /// The guest's identity. Subscribers are notified when it changes.
+    pub(super) identity: watch::Sender<Option<Arc<Identity>>>,
+    /// The programs whose stream the host can continue.
+    pub(super) calls: exec::Calls,
+    pub(super) sandbox: sandbox::Service,
+}
+
+impl Agent {
+    pub(super) fn new(root: Root) -> Self {
+        Self {
+            image: Image::of(&root),
+            root,
+            me: Mutex::default(),
+            link: watch::Sender::new(None),
+            identity: watch::Sender::new(None),
+            calls: exec::Calls::default(),
+            sandbox: sandbox::Service::default(),
+        }
+    }
+
+    pub(super) fn me(&self) -> MutexGuard<'_, Me> {
+        self.me.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Properties that are the same in all forks. They are read once, so that answering a greeting
+/// opens no file.
+#[derive(Debug)]
+pub(super) struct Image {
+    pub(super) os: String,
+    pub(super) kernel: String,
+    pub(super) wants_host_keys: bool,
+}
+
+impl Image {
+    fn of(root: &Root) -> Self {
+        Self {
+            os: os_name(root),
+            kernel: rustix::system::uname()
+                .release()
+                .to_string_lossy()
+                .into_owned(),
+            wants_host_keys: identity::wants_host_keys(root),
+        }
+    }
+}
+
+/// The state of the guest's identity.
+#[derive(Debug, Default)]
+pub(super) struct Me {
+    /// Open files for applying an identity.
+    pub(super) tools: Tools,
+    pub(super) layers: layers::Layers,
+    /// The applied incarnation and its failed steps.
+    pub(super) became: Option<(String, Vec<Failed>)>,
+    /// Set if the root file system could not grow at boot. Reported with the first identity only.
+    pub(super) failed_growth: Option<Failed>,
+    /// Whether the follow-up steps of the identity are complete.
+    pub(super) settled: bool,
+    /// Waiting fork requests of programs, by request id. A child's identity is sent to the program
+    /// that requested the child.
+    pub(super) forks: BTreeMap<String, oneshot::Sender<Arc<Identity>>>,
+    /// Whether the follow-up steps need SSH host keys.
+    pub(super) wants_host_keys: bool,
+    /// Passes the host's message to the task that waits to run the follow-up steps.
+    pub(super) settle: Option<oneshot::Sender<Settle>>,
+}
+
+fn os_name(root: &Root) -> String {
+    let text = fs::read_to_string(root.file("etc/os-release")).unwrap_or_default();
+    let name = text
+        .lines()
+        .find_map(|line| line.strip_prefix("PRETTY_NAME="));
+    name.unwrap_or_default().trim_matches('"').to_owned()
+}

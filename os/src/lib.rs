@@ -1,0 +1,18 @@
+//! Interfaces of the host system that know nothing of QEMU or of the cluster: processes, cgroups, KSM, files and timers.
+
+pub mod cgroups;
+pub mod compression;
+pub mod failpoint;
+pub mod ksm;
+pub mod oom;
+pub mod priority;
+pub mod process;
+pub mod processor;
+pub mod sys;
+pub mod ticks;
+pub mod untrusted;
+pub mod vfio;
+pub mod write_back;
+
+/// Size of a page in bytes, in hosts and in guests: 4 KiB on x86.
+pub const PAGE: usize = 4096;

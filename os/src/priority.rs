@@ -1,0 +1,250 @@
+//! Scheduling priorities (nice(2)) of QEMU processes. A process gets a higher priority while its guest is paused or is
+//! being loaded, since a client waits for it and it has little work to do. Without this, pausing a guest took 44 ms
+//! among fifty busy guests, of which QEMU worked 1 ms.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::{
+    process::{ProcessId, is_alive},
+    sys::spawn::{GUEST_NICE, set_nice},
+};
+
+/// Nice value of a process with raised priority. The agent's priority is still higher.
+const FIRST_NICE: i32 = -10;
+/// File with a control group's share of processor time. It matters where the kernel distributes processor time by
+/// control groups.
+const WEIGHT: &str = "cpu.weight";
+const USUAL_WEIGHT: &str = "100";
+const LAST_WEIGHT: &str = "1";
+const FIRST_WEIGHT: &str = "10000";
+
+/// The current priorities of all QEMU processes.
+#[derive(Debug)]
+pub struct Priorities(Mutex<Known>);
+
+#[derive(Debug)]
+struct Known {
+    /// Nice value of processes without raised priority.
+    usual: i32,
+    /// Nice values that were set, by process id.
+    set: BTreeMap<u32, i32>,
+    /// Processes with raised priority, by process id.
+    first: BTreeMap<u32, First>,
+}
+
+#[derive(Debug, Default)]
+struct First {
+    wanted: usize,
+    until: Option<Instant>,
+    group: Option<PathBuf>,
+}
+
+impl First {
+    fn is_over(&self, now: Instant) -> bool {
+        self.wanted == 0 && self.until.is_none_or(|until| until <= now)
+    }
+}
+
+impl Default for Priorities {
+    fn default() -> Self {
+        Self(Mutex::new(Known {
+            usual: GUEST_NICE,
+            set: BTreeMap::new(),
+            first: BTreeMap::new(),
+        }))
+    }
+}
+
+impl Priorities {
+    /// Sets the nice value of all processes in `pids` to `usual`, except of those with raised priority. Also lowers
+    /// raised priorities whose time is over, so this must be called periodically.
+    ///
+    /// Values that this agent did not set itself are always overwritten, since an earlier agent may have set others.
+    pub fn settle(&self, pids: &BTreeSet<u32>, usual: i32) {
+        let mut known = self.known();
+        known.usual = usual;
+        let now = Instant::now();
+        let over: BTreeSet<u32> = known
+            .first
+            .extract_if(.., |_, first| first.is_over(now))
+            .map(|(pid, first)| {
+                set_weight(first.group.as_deref(), USUAL_WEIGHT);
+                pid
+            })
+            .collect();
+        known
+            .set
+            .retain(|pid, _| pids.contains(pid) && !over.contains(pid));
+        drop(known);
+        for pid in pids {
+            // Locks for each process anew: otherwise [`Self::first`] would have to wait for the whole loop.
+            let mut known = self.known();
+            if known.first.contains_key(pid) || known.set.get(pid) == Some(&usual) {
+                continue;
+            }
+            match set_nice(*pid, usual) {
+                Ok(()) => drop(known.set.insert(*pid, usual)),
+                Err(error) => {
+                    tracing::debug!(
+                        pid, %error,
+                        "cannot change the priority of a QEMU process; trying again if it still exists"
+                    );
+                }
+            }
+        }
+    }
+
+    /// Raises the priority of a process until the result is dropped. `group` is the control group of the process.
+    pub fn first(self: &Arc<Self>, process: ProcessId, group: Option<&Path>) -> ComesFirst {
+        let mut known = self.known();
+        let first = known.first.entry(process.pid).or_default();
+        first.wanted += 1;
+        first.group = group.map(Path::to_owned);
+        let is_new = known.set.insert(process.pid, FIRST_NICE) != Some(FIRST_NICE);
+        if is_new {
+            set(process, FIRST_NICE);
+            set_weight(group, FIRST_WEIGHT);
+        }
+        ComesFirst {
+            priorities: Arc::clone(self),
+            process,
+            longer: Duration::ZERO,
+        }
+    }
+
+    fn known(&self) -> MutexGuard<'_, Known> {
+        self.0.lock()
+    }
+}
+
+/// Keeps a process's priority raised until dropped.
+#[derive(Debug)]
+pub struct ComesFirst {
+    priorities: Arc<Priorities>,
+    process: ProcessId,
+    longer: Duration,
+}
+
+impl ComesFirst {
+    /// Keeps the priority raised for at least `longer` after the drop. The next [`Priorities::settle`] after that
+    /// lowers it.
+    pub fn for_longer(mut self, longer: Duration) {
+        self.longer = longer;
+    }
+}
+
+impl Drop for ComesFirst {
+    fn drop(&mut self) {
+        let mut known = self.priorities.known();
+        let (pid, now) = (self.process.pid, Instant::now());
+        let Some(first) = known.first.get_mut(&pid) else {
+            return;
+        };
+        first.wanted = first.wanted.saturating_sub(1);
+        if !self.longer.is_zero() {
+            first.until = Some(now + self.longer);
+        }
+        if first.is_over(now) {
+            set_weight(first.group.as_deref(), USUAL_WEIGHT);
+            known.first.remove(&pid);
+            let usual = known.usual;
+            known.set.insert(pid, usual);
+            set(self.process, usual);
+        }
+    }
+}
+
+/// Gives a new process's control group the smallest share of processor time, until [`Priorities::first`] raises it.
+pub fn last(group: Option<&Path>) {
+    set_weight(group, LAST_WEIGHT);
+}
+
+/// Sets the nice value of a process, unless it has ended.
+fn set(process: ProcessId, nice: i32) {
+    if is_alive(process)
+        && let Err(error) = set_nice(process.pid, nice)
+    {
+        // Only a debug message: the agent reports at its start if it lacks this permission.
+        tracing::debug!(pid = process.pid, nice, %error, "cannot change the priority of a process");
+    }
+}
+
+/// Sets the `cpu.weight` of a control group. Does nothing if the group has no cpu controller.
+fn set_weight(group: Option<&Path>, weight: &str) {
+    let Some(file) = group.map(|group| group.join(WEIGHT)) else {
+        return;
+    };
+    let written = File::options()
+        .write(true)
+        .open(file)
+        .and_then(|mut file| file.write_all(weight.as_bytes()));
+    match written {
+        // The group has no cpu controller, or was removed.
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            tracing::debug!(%error, weight, "cannot change the CPU weight of a control group");
+        }
+        _ => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use rustix::process::{Pid, getpriority_process};
+
+    use super::*;
+    use crate::{process::Process, sys::spawn::Spawn};
+
+    #[tokio::test]
+    async fn who_comes_first_does_so_until_nobody_wants_it_any_more() {
+        let output = File::create("/dev/null").unwrap();
+        let child = Process::start(Spawn::new("/bin/sleep", &["60"], output)).unwrap();
+        let process = child.id();
+        let group = tempfile::tempdir().unwrap();
+        let weight = group.path().join(WEIGHT);
+        fs::write(&weight, USUAL_WEIGHT).unwrap();
+        let pid = process.pid;
+        let nice = || getpriority_process(Pid::from_raw(pid as i32)).unwrap();
+        let share = || fs::read_to_string(&weight).unwrap();
+        let priorities = Arc::new(Priorities::default());
+        let all = BTreeSet::from([pid]);
+        priorities.settle(&all, 7);
+        assert_eq!(nice(), 7);
+
+        let one = priorities.first(process, Some(group.path()));
+        let other = priorities.first(process, Some(group.path()));
+        assert_eq!((nice(), &*share()), (FIRST_NICE, FIRST_WEIGHT));
+        drop(one);
+        // A change of the usual priority does not affect a raised one.
+        priorities.settle(&all, 9);
+        assert_eq!((nice(), &*share()), (FIRST_NICE, FIRST_WEIGHT));
+        drop(other);
+        // Writing to a regular file only overwrites its beginning, so `starts_with`.
+        assert_eq!(nice(), 9);
+        assert!(share().starts_with(USUAL_WEIGHT));
+
+        let raise_for = |time| priorities.first(process, None).for_longer(time);
+        raise_for(Duration::from_secs(3600));
+        priorities.settle(&all, 9);
+        assert_eq!(nice(), FIRST_NICE);
+        raise_for(Duration::from_millis(20));
+        tokio::time::sleep(Duration::from_millis(30)).await;
+        priorities.settle(&all, 9);
+        assert_eq!(nice(), 9);
+        child.kill().unwrap();
+        child.wait().await.unwrap();
+        // The process has ended.
+        drop(priorities.first(process, None));
+        assert!(priorities.known().first.is_empty());
+    }
+}

@@ -1,0 +1,6 @@
+//! Kernel interfaces that no safe crate provides, one module for each. All `unsafe` code of this crate is here.
+
+pub mod cpuid;
+pub mod readiness;
+pub mod spawn;
+pub mod write_back;

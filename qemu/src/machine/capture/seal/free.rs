@@ -1,0 +1,106 @@
+//! Frees the pages of a machine's sealed memory that nothing needs.
+
+use std::sync::Arc;
+
+use os::{PAGE, failpoint};
+use tokio::time::Instant;
+
+use super::{FREEING_INTERVAL, Seal, WORTH_FREEING};
+use crate::{
+    host,
+    machine::{
+        Machine,
+        capture::{
+            CaptureError,
+            draft::large_holes,
+            memory,
+            tasks::{blocking, lock},
+            write,
+        },
+    },
+    memory_map::MemoryMap,
+    names::BaseName,
+    page_set::{PageSet, page_count},
+    shared_memory::SharedMemory,
+    sparse,
+};
+
+impl Machine {
+    /// Makes the shared memory the base `name`. Returns its map, and what is left to do in the pause. Nothing is left if
+    /// an earlier capture sealed the memory and then failed.
+    pub(crate) async fn begin_seal(
+        &mut self,
+        name: &BaseName,
+    ) -> Result<(MemoryMap, Option<Seal>), CaptureError> {
+        let shared = self.open_shared_memory()?;
+        self.engine
+            .bases
+            .keep(name, &shared)
+            .map_err(write("base"))?;
+        failpoint::write("capture.base-kept").map_err(write("base"))?;
+        let (library, pages) = (self.library(), self.record.memory_pages());
+        let mut map = MemoryMap::of_base(name.clone(), pages);
+        blocking(move || {
+            let cannot = || memory("examine the guest's shared memory");
+            let is_shared = library.status().map_err(cannot())?.is_shared;
+            let holes = large_holes(sparse::holes(&shared, 0..pages).map_err(cannot())?);
+            if !is_shared {
+                map.zero(&holes);
+                return Ok((map, None));
+            }
+            Ok((
+                map.clone(),
+                Some(Seal {
+                    memory: shared,
+                    library,
+                    map,
+                    holes,
+                }),
+            ))
+        })
+        .await
+    }
+
+    /// Returns pages of the sealed memory to the host that the guest has overwritten or freed, if there are many.
+    pub async fn free_sealed_pages(&mut self) -> Result<(), CaptureError> {
+        self.freeing.look_at = Instant::now() + FREEING_INTERVAL;
+        let base = self.record.sealed_as.clone();
+        let Some(base) = base.filter(|base| !self.engine.bases.is_in_memory(base)) else {
+            return Ok(());
+        };
+        self.open_memory().await?;
+        let (shared, guest) = (self.open_shared_memory()?, self.memory_ref()?);
+        let (library, bases, pages) = (
+            self.library(),
+            self.engine.bases.clone(),
+            self.record.memory_pages(),
+        );
+        let (pid, settled) = (self.process.id().pid, self.freeing.settled);
+        let free = move || {
+            let freed = library.status()?.freed();
+            let now = [host::own_memory(pid)? as usize / PAGE, page_count(&freed)];
+            if now[0].abs_diff(settled[0]) + now[1].abs_diff(settled[1]) < WORTH_FREEING / 4 {
+                return Ok(settled);
+            }
+            let data = sparse::data(&shared, 0..pages)?;
+            let unused =
+                PageSet::of(&[lock(&guest).resident_pages()?, freed].concat()).within(&data);
+            let is_worth = page_count(&unused) >= WORTH_FREEING.max(page_count(&data) / 16);
+            let must_wait = is_worth && !bases.free_shared(&base, &shared, &unused)?;
+            Ok(if must_wait { settled } else { now })
+        };
+        self.freeing.settled =
+            blocking(move || free().map_err(memory("free pages of the guest's shared memory")))
+                .await?;
+        Ok(())
+    }
+
+    fn open_shared_memory(&mut self) -> Result<Arc<SharedMemory>, CaptureError> {
+        if let Some(shared) = &self.shared_memory {
+            return Ok(Arc::clone(shared));
+        }
+        let opened = SharedMemory::of(&self.process, self.record.hardware.memory_bytes);
+        let opened = opened.map_err(memory("open the guest's shared memory"))?;
+        Ok(Arc::clone(self.shared_memory.insert(Arc::new(opened))))
+    }
+}

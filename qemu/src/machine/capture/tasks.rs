@@ -1,0 +1,25 @@
+//! Runs the blocking parts of a capture.
+
+use std::io;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::task::spawn_blocking;
+
+use super::errors::CaptureError;
+use crate::{machine::system, memory::Memory};
+
+pub(super) fn lock(memory: &Mutex<Memory>) -> MutexGuard<'_, Memory> {
+    // A panic while the lock was held can only leave `delta` too large.
+    memory.lock()
+}
+
+/// Runs blocking work on a separate thread.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, CaptureError> + Send + 'static,
+) -> Result<T, CaptureError> {
+    spawn_blocking(work).await.unwrap_or_else(|panic| {
+        Err(CaptureError::Machine(system(
+            "the capture's thread panicked",
+        )(io::Error::other(panic))))
+    })
+}

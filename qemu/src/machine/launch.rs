@@ -1,0 +1,55 @@
+//! The parameters with which a process is started.
+
+use std::sync::Arc;
+
+use os::cgroups::Limits;
+
+use crate::{
+    console::{ReadyLine, Wire},
+    hardware::Hardware,
+    names::{LayerName, VmName},
+    past::Past,
+    port::Line,
+    spec::{NetworkLine, Start},
+};
+
+/// Parameters for starting a machine.
+#[derive(Debug, Clone)]
+pub struct Launch {
+    /// Name of the VM.
+    pub vm: VmName,
+    /// Boot number of the VM.
+    pub boot: u64,
+    /// Whether the guest ran in an earlier boot.
+    pub has_run: bool,
+    /// History of the VM's earlier processes.
+    pub past: Past,
+    /// User id and group id of the process. The group is the one of the VM's lineage.
+    pub user: Option<(u32, u32)>,
+    /// Machine type, processors, memory and devices.
+    pub hardware: Hardware,
+    /// Resource limits of the process.
+    pub limits: Limits,
+    /// Whether the guest boots a kernel or loads a stream.
+    pub start: Start,
+    /// Content of a disk that is attached only while the guest boots for the first time.
+    pub seed: Option<Arc<Vec<u8>>>,
+    /// Whether nobody waits for the process. It then starts with the lowest priority, which [`Machine::shape`] raises.
+    pub in_reserve: bool,
+    /// Layers of the disk, the writable one first. Empty without a disk.
+    pub layers: Vec<LayerName>,
+    /// Size of the disk, bytes.
+    pub disk_bytes: u64,
+    /// Whether the first layer is new. If so, [`Machine::launch`] creates it.
+    pub new_layer: bool,
+    /// SHA-256 of the image's disk, which lies below the layers.
+    pub image_disk: Option<String>,
+    /// The console line that says that the guest has booted: see [`Console::open`].
+    pub ready_line: ReadyLine,
+    /// Connects the console with its readers and writer.
+    pub console: Wire,
+    /// Network configuration, for machines with a network card.
+    pub network: NetworkLine,
+    /// Receives the connection to the agent in the guest. With `None` the port is not connected.
+    pub port: Option<Line>,
+}

@@ -1,0 +1,81 @@
+//! What a QEMU binary supports, or why it cannot be used.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use crate::hardware::MachineType;
+
+/// The oldest supported QEMU, as (major, minor).
+pub const OLDEST_QEMU: (u32, u32) = (8, 2);
+
+/// Why QEMU cannot be used on this host.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum QemuProblem {
+    /// The program does not exist.
+    #[error("{} is not installed", .0.display())]
+    Missing(PathBuf),
+    /// The program's output is not that of QEMU.
+    #[error("{} is not QEMU: {}", .0.display(), .1)]
+    Strange(PathBuf, String),
+    /// The version is older than [`OLDEST_QEMU`].
+    #[error("QEMU {} is too old: {}.{} or newer is needed", .0, OLDEST_QEMU.0, OLDEST_QEMU.1)]
+    TooOld(String),
+    /// QEMU lacks a feature that every VM needs.
+    #[error("QEMU {version} ({}) has no {lacks}", path.display())]
+    Lacks {
+        /// Path of the binary.
+        path: PathBuf,
+        /// Version of QEMU.
+        version: String,
+        /// The missing feature.
+        lacks: &'static str,
+    },
+}
+
+/// A QEMU binary and the features it supports.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Program {
+    /// Absolute path.
+    pub path: PathBuf,
+    /// Version, such as "10.0.2".
+    pub version: String,
+    /// QEMU's names of all supported machine types.
+    pub(super) machines: BTreeSet<String>,
+    /// The newest versioned `q35` type.
+    pub(super) q35: MachineType,
+    /// Optional QMP features.
+    pub(crate) supports: Supports,
+}
+
+/// QMP features that some supported versions lack.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Supports {
+    /// `migrate-incoming` accepts `exit-on-error` (QEMU 9.1). Without it, QEMU exits if a stream cannot be loaded.
+    pub exit_on_error: bool,
+    /// `blockdev-set-active` exists (QEMU 10.0). Without it, QEMU activates the disks at the end of a load.
+    pub set_active: bool,
+}
+
+impl Program {
+    /// Returns the machine type for a new VM. If the binary has no `microvm` (as on RHEL), such VMs get the newest
+    /// `q35`.
+    pub fn machine(&self, wanted: Wanted) -> MachineType {
+        match wanted {
+            Wanted::Microvm if self.has(&MachineType::Microvm) => MachineType::Microvm,
+            Wanted::Microvm | Wanted::Q35 => self.q35.clone(),
+        }
+    }
+
+    /// Returns whether the binary supports a machine type in exactly this version.
+    pub fn has(&self, machine: &MachineType) -> bool {
+        self.machines.contains(machine.name())
+    }
+}
+
+/// The machine type as users choose it. The agent chooses the version, which depends on the host's QEMU.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Wanted {
+    /// virtio-mmio, no PCI.
+    Microvm,
+    /// PCI.
+    Q35,
+}
