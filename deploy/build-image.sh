@@ -49,7 +49,7 @@ The tiny guest has test programs, which words on its kernel command line start:
   fp.echo               instead of the guest agent, run a program that sends back everything it receives on
                         the virtio serial port org.forkypig.agent
   fp.hostile=KIND       instead of the guest agent, run a program that violates its protocol, to test the
-                        host; `fpguest --help` lists the kinds
+                        host; `fptest --help` lists the kinds
 
 Environment:
   FP_CACHE   directory that keeps downloaded kernel packages, fpguest and mmdebstrap's result
@@ -96,7 +96,7 @@ mapfile -t debs < <(kernel_debs)
 [ ${#debs[@]} != 0 ] || exit 1
 stamp=$({
     basename -a "${debs[@]}"
-    cat "$0" "$repo"/deploy/image/{common,"$kind"}.sh "$fpguest" "$busybox" "${debs[@]}"
+    cat "$0" "$repo"/deploy/image/{common,"$kind"}.sh "$fpguest" "${fpguest%/*}/fptest" "$busybox" "${debs[@]}"
     tar -c -C "$sources" --sort=name --mtime=@0 --owner=0 --group=0 initrd "$kind"
 } | sha256sum | cut -d ' ' -f 1)
 if [ "$(cat "$out/.stamp" 2>/dev/null)" = "$stamp" ] &&

@@ -210,7 +210,7 @@ down() {
         wait_until 30 gone "$n" || failed "$n" "the agent of node$n (pid $(agent_pid "$n")) did not exit within 30 s"
         rm -f "$(node "$n")/agent.pid"
     done
-    # Wait for QEMU only after the agents have exited: the processes of prepared forks end with their agent.
+    # Wait for QEMU only after the agents have exited: the processes of ready forks end with their agent.
     if [ "$with_vms" = 1 ]; then
         wait_until 60 no_guests || die "QEMU processes still run after 60 s: $(guests | tr '\n' ' ')"
     fi

@@ -45,24 +45,27 @@ find_busybox() {
     busybox=$work/busybox/usr/bin/busybox
 }
 
-# Builds fpguest, or copies it from the cache if its inputs have not changed. Prints the program's path.
+# Builds fpguest and, next to it, fptest, or copies them from the cache if their inputs have not changed. Prints the path of
+# fpguest.
 build_fpguest() {
-    local target=x86_64-unknown-linux-gnu program key
-    program=$(target_dir)/$target/guest/fpguest
-    key=$(cd "$repo" && { rustc -vV && find Cargo.{lock,toml} deploy/image/common.sh guest -type f -print0 |
+    local target=x86_64-unknown-linux-gnu folder key program
+    folder=$(target_dir)/$target/guest
+    key=$(cd "$repo" && { rustc -vV && find Cargo.{lock,toml} deploy/image/common.sh guest tests/guest -type f -print0 |
         LC_ALL=C sort -z | xargs -0 sha256sum; } | sha256sum | cut -c 1-16)
-    if [ -x "$cache/fpguest-$key" ]; then
-        cmp -s "$cache/fpguest-$key" "$program" || install -D "$cache/fpguest-$key" "$program"
+    if [ -d "$cache/fpguest-$key" ]; then
+        for program in fpguest fptest; do
+            cmp -s "$cache/fpguest-$key/$program" "$folder/$program" || install -D "$cache/fpguest-$key/$program" "$folder/$program"
+        done
     else
         # Cargo must not take a program from the cache for its own result.
-        rm -f "$program"
+        rm -f "$folder"/{fpguest,fptest}
         (cd "$repo" && RUSTFLAGS="-C target-feature=+crt-static -C relocation-model=static" \
-            cargo build --quiet --package fp-guest --bin fpguest --profile guest --target $target)
-        rm -f "$cache"/fpguest-*
-        cp "$program" "$cache/fpguest.$$"
-        mv "$cache/fpguest.$$" "$cache/fpguest-$key"
+            cargo build --quiet --package fp-guest --package fp-test-guest --bins --profile guest --target $target)
+        rm -rf "$cache"/fpguest-*
+        install -D -t "$cache/fpguest.$$" "$folder"/{fpguest,fptest}
+        mv -T "$cache/fpguest.$$" "$cache/fpguest-$key"
     fi
-    printf '%s\n' "$program"
+    printf '%s\n' "$folder/fpguest"
 }
 
 # Prints the names of the packages that contain the newest kernel for virtual machines, or nothing if apt knows none.

@@ -1,4 +1,4 @@
-# The tiny image: only busybox and fpguest. The initrd and the disk contain the same programs.
+# The tiny image: only busybox, fpguest and fptest. The initrd and the disk contain the same programs.
 # Sourced by build-image.sh.
 # shellcheck shell=bash disable=SC2034,SC2154
 
@@ -42,7 +42,7 @@ build_image() {
     local root=$work/root
     make_busybox_tree "$root" "$disk_modules"
     mkdir -p "$root"/{root,var/lib,var/log}
-    cp "$fpguest" "$root/bin/fpguest"
+    cp "$fpguest" "${fpguest%/*}/fptest" "$root/bin/"
     ln -sf /bin/fpguest "$root/sbin/init"
     cp -a "$sources/initrd/." "$sources/tiny/." "$root/"
     layer_module_files | xargs -r cp -t "$root/etc/container"

@@ -3,7 +3,6 @@
 //!
 //! Strings that refer to objects may hold a name, an id or an unambiguous prefix of an id; `apply` resolves them.
 //! Fields are named like the fields of the objects that they fill; exceptions are documented at the field or command.
-#![allow(missing_docs)] // See above.
 
 mod fields;
 mod gateway;

@@ -41,13 +41,13 @@ impl State {
     pub fn unplugging(&self, vm: VmId) -> impl Iterator<Item = &Operation> {
         let all = self.operations.values().map(|operation| &**operation);
         all.filter(move |operation| {
-            let goes_on = matches!(
+            let continues = matches!(
                 operation.kind,
                 OperationKind::Fork | OperationKind::Snapshot
             );
             operation.vm == Some(vm)
                 && operation.state == OperationState::Open
-                && (!goes_on || self.is_to_capture(operation, operation.node))
+                && (!continues || self.is_to_capture(operation, operation.node))
         })
     }
 

@@ -53,9 +53,7 @@ macro_rules! ulid_types {
 }
 
 ulid_types! {
-    /// A cluster.
     ClusterId,
-    /// An image.
     ImageId,
     /// A virtual machine.
     VmId,

@@ -6,20 +6,14 @@ use crate::layout::layouts;
 
 /// The kind of object that a message is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A node.
+pub enum ObjectKind {
     Node,
     /// A join token.
     Token,
-    /// An image.
     Image,
-    /// A VM.
     Vm,
-    /// A snapshot.
     Snapshot,
-    /// An operation.
     Operation,
-    /// A certificate.
     Certificate,
     /// An owner's quota.
     Quota,
@@ -37,7 +31,7 @@ pub enum Kind {
     Device,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ObjectKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Node => "node",
@@ -59,7 +53,7 @@ impl fmt::Display for Kind {
 }
 
 layouts! {
-    enum Kind {
+    enum ObjectKind {
         0: Node, 1: Token, 2: Image, 3: Vm, 4: Snapshot, 5: Operation, 6: Certificate, 7: Quota, 8: Authority, 9: Lease,
         10: Group, 11: Map, 12: Layer, 13: Device,
     }

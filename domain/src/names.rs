@@ -12,7 +12,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
     ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm},
     owners::Actor,
     response::Rejection,
@@ -30,7 +30,7 @@ pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Arc<Node>, Rejection
     let number: Option<NodeId> = text.parse().ok();
     number
         .and_then(|number| state.nodes.get(&number))
-        .ok_or_else(|| not_found(Kind::Node, text))
+        .ok_or_else(|| not_found(ObjectKind::Node, text))
 }
 
 /// Finds an image that `by` may see.
@@ -48,7 +48,7 @@ pub fn image<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Ima
 pub fn layer<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
     match image(state, by, text) {
         Ok(image) if image.is_layer => Ok(image),
-        Ok(_) | Err(Rejection::NotFound { .. }) => Err(not_found(Kind::Layer, text)),
+        Ok(_) | Err(Rejection::NotFound { .. }) => Err(not_found(ObjectKind::Layer, text)),
         refused => refused,
     }
 }
@@ -80,11 +80,11 @@ fn lost_or_unknown(state: &State, by: &Actor, text: &str) -> Rejection {
     let node = state.removed.values().rev();
     match node.into_iter().find(|node| node.vms.iter().any(matches)) {
         Some(node) => Rejection::GivenUp {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: text.to_owned(),
             node: node.name.clone(),
         },
-        None => not_found(Kind::Vm, text),
+        None => not_found(ObjectKind::Vm, text),
     }
 }
 
@@ -146,7 +146,7 @@ pub fn snapshot_of<'a>(
     if is_captured_from_it {
         Ok(found)
     } else {
-        Err(not_found(Kind::Snapshot, &format!("{of}@{text}")))
+        Err(not_found(ObjectKind::Snapshot, &format!("{of}@{text}")))
     }
 }
 
@@ -177,12 +177,14 @@ pub fn group<'a>(state: &'a State, by: &Actor, text: &str) -> Result<Vec<&'a Arc
         None if owners.len() > 1 => {
             let named = owners.into_iter().take(LISTED);
             return Err(Rejection::Ambiguous {
-                kind: Kind::Group,
+                kind: ObjectKind::Group,
                 name: shorten(text),
                 matches: named.map(|owner| format!("{owner}/{name}")).collect(),
             });
         }
-        None => owners.first().ok_or_else(|| not_found(Kind::Group, text))?,
+        None => owners
+            .first()
+            .ok_or_else(|| not_found(ObjectKind::Group, text))?,
     };
     found.retain(|vm| vm.ownership.owner == group_owner);
     found.sort_by_key(|vm| vm.group.as_ref().map(|group| group.number));
@@ -196,7 +198,7 @@ pub fn operation<'a>(
     text: &str,
 ) -> Result<&'a Arc<Operation>, Rejection> {
     find_by_id(
-        Kind::Operation,
+        ObjectKind::Operation,
         text,
         |range: RangeInclusive<OperationId>| {
             let within = state.operations.range(range);
@@ -211,7 +213,7 @@ pub fn lease<'a>(
     by: &Actor,
     text: &str,
 ) -> Result<(LeaseId, &'a Lease), Rejection> {
-    find_by_id(Kind::Lease, text, |range: RangeInclusive<LeaseId>| {
+    find_by_id(ObjectKind::Lease, text, |range: RangeInclusive<LeaseId>| {
         let within = state.leases.range(range);
         within
             .filter(|(_, lease)| by.sees(&lease.owner))
@@ -233,7 +235,7 @@ pub fn map<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Map>,
 
 /// Finds a join token by its id or an id prefix.
 pub fn token<'a>(state: &'a State, text: &str) -> Result<(TokenId, &'a Token), Rejection> {
-    find_by_id(Kind::Token, text, |range: RangeInclusive<TokenId>| {
+    find_by_id(ObjectKind::Token, text, |range: RangeInclusive<TokenId>| {
         let within = state.tokens.range(range);
         within.map(|(id, token)| (id, (*id, token)))
     })
@@ -250,7 +252,7 @@ pub fn certificate<'a>(
         return Ok((*id, named));
     }
     find_by_id(
-        Kind::Certificate,
+        ObjectKind::Certificate,
         text,
         |range: RangeInclusive<CertificateId>| {
             let within = state.certificates.range(range);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{ids::VmId, kind::Kind, layout::layouts, model::State, response::Rejection};
+use crate::{ids::VmId, kind::ObjectKind, layout::layouts, model::State, response::Rejection};
 
 /// Owner for requests through the Unix socket, and for the cluster's own actions.
 pub const LOCAL_OWNER: &str = "admin";
@@ -52,7 +52,6 @@ impl Actor {
 /// The owner of an object, and the users that it is shared with.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
-    /// The owner.
     pub owner: String,
     /// Whether the object is shared with everybody.
     pub everyone: bool,
@@ -84,7 +83,7 @@ impl Ownership {
 /// An object with an owner and a name.
 pub trait Owned {
     /// The kind of object, for messages.
-    const KIND: Kind;
+    const KIND: ObjectKind;
     /// The object's ownership.
     fn ownership(&self) -> &Ownership;
     /// The object's ownership, mutable.

@@ -5,7 +5,7 @@ use std::fmt;
 
 use crate::{
     ids::{ClusterId, OperationId},
-    kind::Kind,
+    kind::ObjectKind,
     layout::{LayoutError, Reader, Stored, Variants as _, Writer, layouts, variants},
     sizes::size,
     version::THIRD,
@@ -21,7 +21,6 @@ macro_rules! problems {
     )+) => {
         /// One reason for a refusal. Its text continues a sentence that starts with an object or a field, or is one
         /// line of a list.
-        #[allow(missing_docs, reason = "the wording explains the values")]
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum Problem {$(
             #[doc = $wording]
@@ -273,7 +272,7 @@ problems! {
         "{} of {} of snapshot space are used, and this needs a new snapshot", size(*used), size(*allowed);
 
     // Objects that depend on another one
-    170: Dependent { kind: Kind, name: String } => "{kind} {name}";
+    170: Dependent { kind: ObjectKind, name: String } => "{kind} {name}";
     171: HiddenDependents { count: usize } => "{count} of other owners";
     172: MoreDependents { count: usize } => "{count} more";
 
@@ -364,7 +363,6 @@ fn drain_advice(away: &[(String, bool)]) -> String {
 }
 
 /// What a quota limits.
-#[allow(missing_docs, reason = "see the fields of `Usage`")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resource {
     Vms,

@@ -11,7 +11,6 @@ pub struct Proposal {
     pub by: Actor,
     /// The proposer's time.
     pub now: Millis,
-    /// The command.
     pub command: Command,
 }
 

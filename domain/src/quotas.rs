@@ -20,7 +20,6 @@ pub struct Usage {
     pub disk_bytes: u64,
     /// Snapshots, including those made for forks and suspended VMs.
     pub snapshots: u64,
-    /// Images.
     pub images: u64,
 }
 

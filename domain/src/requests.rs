@@ -28,7 +28,6 @@ pub struct Requests {
 pub struct RequestRecord {
     /// SHA-256 of the request's body.
     pub body: [u8; 32],
-    /// The outcome.
     pub outcome: Outcome,
 }
 

@@ -4,7 +4,7 @@ use std::slice;
 
 use crate::{
     ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     layout::layouts,
     problem::Problem,
 };
@@ -48,7 +48,6 @@ pub enum Response {
 /// Why a command was refused. A refused command leaves the state unchanged. In all variants, `kind` and `name` describe
 /// the object as the user named it, `field` is the request's field in camel case, and `problem` continues a sentence
 /// that starts with the object or field.
-#[allow(missing_docs)] // See the doc comments of the type and its variants.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Rejection {
     /// A field has an invalid value.
@@ -56,40 +55,40 @@ pub enum Rejection {
     InvalidField { field: String, problem: Problem },
     /// The object does not exist, or the user may not see it.
     #[error("there is no {kind} {name:?}")]
-    NotFound { kind: Kind, name: String },
+    NotFound { kind: ObjectKind, name: String },
     /// The object was lost when its node was removed.
     #[error("there is no {kind} {name:?} any more: it was lost when node {node} was removed")]
     GivenUp {
-        kind: Kind,
+        kind: ObjectKind,
         name: String,
         node: String,
     },
     /// An id prefix or name matches several objects; `matches` lists some of them.
     #[error("{name:?} matches more than one {kind}: {matches:?}")]
     Ambiguous {
-        kind: Kind,
+        kind: ObjectKind,
         name: String,
         matches: Vec<String>,
     },
     /// The name is already taken.
     #[error("{kind} {name:?} already exists")]
-    NameTaken { kind: Kind, name: String },
+    NameTaken { kind: ObjectKind, name: String },
     /// The user may see the object, but it belongs to another owner.
     #[error(
         "{kind} {name:?} belongs to another owner: only that owner and administrators may do this"
     )]
-    NotOwner { kind: Kind, name: String },
+    NotOwner { kind: ObjectKind, name: String },
     /// Other objects depend on this one; `dependents` lists some of them, each with its kind.
     #[error("{kind} {name:?} is in use by {:?}", texts(dependents))]
     InUse {
-        kind: Kind,
+        kind: ObjectKind,
         name: String,
         dependents: Vec<Problem>,
     },
     /// The object's current state does not allow the command.
     #[error("{kind} {name:?} {problem}")]
     WrongState {
-        kind: Kind,
+        kind: ObjectKind,
         name: String,
         problem: Problem,
     },
@@ -167,7 +166,7 @@ impl Rejection {
 
 /// Why a map's snapshot can never be forked.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum MomentError {
+pub enum TimeError {
     /// The capture failed, with this stored reason.
     #[error("its VM could not be captured: {0}")]
     NotCaptured(String),

@@ -251,7 +251,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         self.chunks.first().map(|chunk| &chunk[self.place])
     }
 
-    fn go_on(&mut self) {
+    fn resume(&mut self) {
         self.place += 1;
         if self
             .chunks
@@ -302,10 +302,10 @@ impl<'a, K: Ord, V: PartialEq> Iterator for Differences<'a, K, V> {
             let was = was.filter(|_| order.is_le());
             let is = is.filter(|_| order.is_ge());
             if was.is_some() {
-                before.go_on();
+                before.resume();
             }
             if is.is_some() {
-                after.go_on();
+                after.resume();
             }
             match (was, is) {
                 (Some((_, was)), Some((_, is))) if was == is => {}

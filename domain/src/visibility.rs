@@ -1,13 +1,13 @@
 //! Who owns and who sees each kind of object.
 
 use crate::{
-    kind::Kind,
+    kind::ObjectKind,
     model::{Image, Map, Operation, Snapshot, Vm},
     owners::{Actor, Captured, Owned, Ownership},
 };
 
 impl Owned for Image {
-    const KIND: Kind = Kind::Image;
+    const KIND: ObjectKind = ObjectKind::Image;
     fn ownership(&self) -> &Ownership {
         &self.ownership
     }
@@ -20,7 +20,7 @@ impl Owned for Image {
 }
 
 impl Owned for Vm {
-    const KIND: Kind = Kind::Vm;
+    const KIND: ObjectKind = ObjectKind::Vm;
     fn ownership(&self) -> &Ownership {
         &self.ownership
     }
@@ -33,7 +33,7 @@ impl Owned for Vm {
 }
 
 impl Owned for Snapshot {
-    const KIND: Kind = Kind::Snapshot;
+    const KIND: ObjectKind = ObjectKind::Snapshot;
     fn ownership(&self) -> &Ownership {
         &self.ownership
     }
@@ -46,7 +46,7 @@ impl Owned for Snapshot {
 }
 
 impl Owned for Map {
-    const KIND: Kind = Kind::Map;
+    const KIND: ObjectKind = ObjectKind::Map;
     fn ownership(&self) -> &Ownership {
         &self.ownership
     }

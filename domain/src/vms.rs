@@ -11,7 +11,7 @@ use crate::{
     ids::{LeaseId, NodeId, SnapshotId, VmId},
     layout::{LayoutError, Reader, Stored, Writer},
     loads::{Load, Loads, Part},
-    model::{Life, Millis, Source, Vm},
+    model::{Life, Millis, Vm, VmSource},
     quotas::Usage,
     shared_map::{Iter, SharedMap},
 };
@@ -215,10 +215,10 @@ impl Vms {
         let (after, owner) = (Usage::of_vm(vm), &vm.ownership.owner);
         self.loads.change(part, Part::of(vm));
         if source != vm.source {
-            if let Source::Snapshot(snapshot) = source {
+            if let VmSource::Snapshot(snapshot) = source {
                 self.sources.remove(&(snapshot, *id));
             }
-            if let Source::Snapshot(snapshot) = vm.source {
+            if let VmSource::Snapshot(snapshot) = vm.source {
                 self.sources.insert((snapshot, *id), ());
             }
         }
@@ -250,7 +250,7 @@ impl Vms {
             }
         }
         self.names.insert(key, id);
-        if let Source::Snapshot(snapshot) = vm.source {
+        if let VmSource::Snapshot(snapshot) = vm.source {
             self.sources.insert((snapshot, id), ());
         }
         if vm.life != Life::Unbounded {
@@ -287,7 +287,7 @@ impl Vms {
                 }
             }
         }
-        if let Source::Snapshot(snapshot) = vm.source {
+        if let VmSource::Snapshot(snapshot) = vm.source {
             self.sources.remove(&(snapshot, *id));
         }
         self.bounded.remove(&(vm.life, *id));

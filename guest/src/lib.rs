@@ -1,29 +1,11 @@
-//! Code shared by `fpguest`, the program inside a guest, and the host: the [`channel`] between
-//! their agents, copying [`files`] over the channel, and the records that test guests write for the
-//! host's tests.
-//!
-//! `fpguest pulse` writes a sequence of records. It writes each record to these places in this
-//! order:
-//!
-//! 1. memory: a locked buffer; a reader of guest RAM finds its pages by their magic ([`pages`]);
-//! 2. raw disk, if requested: the same page at the same position of a block device;
-//! 3. disk: 32 bytes, appended to a file and synced ([`history::parse_disk`]);
-//! 4. console: a line of text ([`record::Record::to_line`]).
-//!
-//! At any instant at which a guest is captured, each place is therefore at most one record ahead of
-//! the next. Every record holds the clock and the time stamp counter at the time of writing, and a
-//! checksum that covers the previous record's checksum. Two forks of a guest share their records up
-//! to the fork and differ afterwards. A lost, repeated, torn or foreign record breaks the chain
-//! ([`history::verify`]).
+//! Code shared by `fpguest`, the program inside a guest, and the host: the [`channel`] between their agents, and copying
+//! [`files`] over the channel.
 
 pub mod channel;
 pub mod container;
-pub mod crc;
 pub mod devices;
 pub mod files;
 pub mod group;
-pub mod history;
 pub mod layers;
-pub mod pages;
-pub mod record;
+pub mod ports;
 pub mod sandbox;

@@ -1,8 +1,8 @@
 //! The protocol between the HTTP gateway and the sandbox service of a guest's agent, which runs commands and handles
 //! files for E2B's clients.
 //!
-//! A call is one byte stream of [`Frame`]s. The gateway sends a [`Call`], and for uploads data and [`Kind::Done`]. The
-//! guest answers with messages and data, and then [`Kind::Done`] or [`Kind::Failed`]. Requests and messages are JSON
+//! A call is one byte stream of [`Frame`]s. The gateway sends a [`Call`], and for uploads data and [`PayloadKind::Done`]. The
+//! guest answers with messages and data, and then [`PayloadKind::Done`] or [`PayloadKind::Failed`]. Requests and messages are JSON
 //! with E2B's field names, so the gateway passes most of them on unchanged. Data is not encoded: that is slow in a guest.
 
 use std::{collections::BTreeMap, io};
@@ -18,7 +18,7 @@ const HEADER: usize = 5;
 /// What a frame carries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
-pub enum Kind {
+pub enum PayloadKind {
     /// JSON.
     Message = 0,
     /// A part of a file, of a command's input, or of its standard output.
@@ -35,17 +35,17 @@ pub enum Kind {
 
 /// A part of a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Frame(pub Kind, pub Bytes);
+pub struct Frame(pub PayloadKind, pub Bytes);
 
 impl Frame {
     /// The last frame of a successful direction.
-    pub const DONE: Self = Self(Kind::Done, Bytes::new());
+    pub const DONE: Self = Self(PayloadKind::Done, Bytes::new());
 
     /// Creates a frame of JSON.
     ///
     /// # Errors
     /// The value is too large for a frame.
-    pub fn json(kind: Kind, value: &impl Serialize) -> io::Result<Self> {
+    pub fn json(kind: PayloadKind, value: &impl Serialize) -> io::Result<Self> {
         match serde_json::to_vec(value)? {
             text if text.len() <= MAX_FRAME => Ok(Self(kind, text.into())),
             _ => Err(io::Error::other("the message is larger than 16 MiB")),
@@ -68,7 +68,7 @@ impl Frame {
             return Ok(None);
         };
         let length = u32::from_be_bytes(*length) as usize;
-        let kind = Kind::try_from(i32::from(kind))
+        let kind = PayloadKind::try_from(i32::from(kind))
             .ok()
             .filter(|_| length <= MAX_FRAME);
         let kind = kind.ok_or(io::ErrorKind::InvalidData)?;
@@ -127,7 +127,6 @@ pub struct Call {
 /// An operation. Those without a comment are E2B's methods of the same name.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all_fields = "camelCase")]
-#[allow(missing_docs, reason = "the fields are E2B's")]
 pub enum What {
     Start(Start),
     Connect {
@@ -217,7 +216,6 @@ pub struct Start {
 /// A program with its arguments, environment and working directory.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-#[allow(missing_docs, reason = "the fields are E2B's")]
 pub struct Process {
     pub cmd: String,
     pub args: Vec<String>,
@@ -239,7 +237,6 @@ pub enum Selector {
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Pty {
-    /// Its size.
     pub size: Cells,
 }
 
@@ -264,7 +261,7 @@ mod tests {
 
         #[test]
         fn frames_arrive_in_pieces_of_any_size(payloads in vec(vec(any::<u8>(), 0..40), 0..8), piece in 1..20_usize) {
-            let sent: Vec<_> = payloads.into_iter().map(|bytes| Frame(Kind::Data, bytes.into())).collect();
+            let sent: Vec<_> = payloads.into_iter().map(|bytes| Frame(PayloadKind::Data, bytes.into())).collect();
             let (mut wire, mut buffer, mut taken) = (BytesMut::new(), BytesMut::new(), Vec::new());
             sent.iter().for_each(|frame| frame.put(&mut wire));
             for piece in wire.chunks(piece) {

@@ -77,7 +77,7 @@ impl Limits {
 
 /// Why the agent has no control group.
 #[derive(Debug, thiserror::Error)]
-pub enum NoGroups {
+pub enum NoCgroup {
     /// The list of mounts cannot be read.
     #[error("cannot read the host's mounts: {0}")]
     Mounts(io::Error),
@@ -94,15 +94,15 @@ pub enum NoGroups {
 
 /// The agent's control group, or the reason why there is none.
 #[derive(Debug)]
-pub struct Groups {
-    agent_group: Result<AgentGroup, NoGroups>,
+pub struct Cgroups {
+    agent_group: Result<AgentCgroup, NoCgroup>,
     /// Groups of ended processes that could not be removed yet, because the kernel still used them.
     ended: Mutex<BTreeSet<PathBuf>>,
 }
 
 /// The agent's control group. It contains one group for each QEMU process.
 #[derive(Debug)]
-struct AgentGroup {
+struct AgentCgroup {
     /// Mount point of cgroup v2.
     mount: PathBuf,
     path: PathBuf,
@@ -110,9 +110,9 @@ struct AgentGroup {
     controllers: BTreeSet<String>,
 }
 
-impl Groups {
+impl Cgroups {
     /// Runs all processes without control groups. `why` is the reason.
-    pub fn none(why: NoGroups) -> Self {
+    pub fn none(why: NoCgroup) -> Self {
         Self {
             agent_group: Err(why),
             ended: Mutex::default(),
@@ -123,15 +123,15 @@ impl Groups {
     /// Removes empty groups that an earlier agent has left there.
     pub fn open(parent: Option<&Path>, name: &str) -> Self {
         let agent_group = mount_point()
-            .map_err(NoGroups::Mounts)
-            .and_then(|mount| mount.ok_or(NoGroups::NotMounted))
+            .map_err(NoCgroup::Mounts)
+            .and_then(|mount| mount.ok_or(NoCgroup::NotMounted))
             .and_then(|mount| {
                 let parent = parent.unwrap_or(&mount).to_owned();
                 if !is_cgroup2(&parent) {
-                    return Err(NoGroups::NotCgroup(parent));
+                    return Err(NoCgroup::NotCgroup(parent));
                 }
-                AgentGroup::create(mount, &parent, name)
-                    .map_err(|error| NoGroups::Create(parent, error))
+                AgentCgroup::create(mount, &parent, name)
+                    .map_err(|error| NoCgroup::Create(parent, error))
             });
         if let Ok(agent_group) = &agent_group {
             agent_group.remove_empty_groups();
@@ -144,7 +144,7 @@ impl Groups {
 
     /// Returns the resources that can be limited: "cpu", "memory", "pids". Fails with the reason if there are no
     /// control groups.
-    pub fn controllers(&self) -> Result<Vec<&str>, &NoGroups> {
+    pub fn controllers(&self) -> Result<Vec<&str>, &NoCgroup> {
         let agent_group = self.agent_group.as_ref()?;
         Ok(["cpu", "memory", "pids"]
             .into_iter()
@@ -254,14 +254,14 @@ fn remove_group(group: &Path) -> bool {
     }
 }
 
-impl Drop for Groups {
+impl Drop for Cgroups {
     fn drop(&mut self) {
         // The group remains if it still contains a VM.
         let _in_use = self.close();
     }
 }
 
-impl AgentGroup {
+impl AgentCgroup {
     fn create(mount: PathBuf, parent: &Path, name: &str) -> io::Result<Self> {
         let path = parent.join(name);
         enable_controllers(parent)?;
@@ -278,17 +278,17 @@ impl AgentGroup {
         })
     }
 
-    /// Removes empty groups. Must not run while [`Groups::prepare`] creates one, since a new group is empty.
+    /// Removes empty groups. Must not run while [`Cgroups::prepare`] creates one, since a new group is empty.
     fn remove_empty_groups(&self) {
-        let groups = match fs::read_dir(&self.path) {
-            Ok(groups) => groups,
+        let cgroups = match fs::read_dir(&self.path) {
+            Ok(cgroups) => cgroups,
             Err(error) => {
                 tracing::warn!(%error, "cannot look for control groups that an earlier agent has left");
                 return;
             }
         };
         // Removing a group that is in use fails, and so does removing a file.
-        for group in groups.flatten() {
+        for group in cgroups.flatten() {
             let _in_use = fs::remove_dir(group.path());
         }
     }

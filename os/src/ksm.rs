@@ -1,7 +1,7 @@
 //! Controls KSM, the kernel's merging of equal pages (Documentation/admin-guide/mm/ksm.rst): changes its settings and
 //! reads what it costs and saves. Whether KSM should run is decided by the caller.
 //!
-//! The settings apply to the whole host. Several agents may run on one host; only the one that holds the [`Lease`]
+//! The settings apply to the whole host. Several agents may run on one host; only the one that holds the [`KsmLock`]
 //! changes the settings. It stores the original settings in the lease's file, so that the next agent can restore them
 //! if this one is killed.
 
@@ -223,7 +223,7 @@ impl Ksm {
 
 /// Content of the lease's file.
 #[derive(Debug, Serialize, Deserialize)]
-struct Kept {
+struct SavedSettings {
     /// Boot id of the host. The settings in the file are valid only for this boot.
     host_boot: String,
     found: Settings,
@@ -232,12 +232,12 @@ struct Kept {
 /// The right to change the host's KSM settings, held until dropped. If the agent is killed, the lease becomes free and
 /// the original settings stay in its file.
 #[derive(Debug)]
-pub struct Lease {
+pub struct KsmLock {
     file: File,
     host_boot: String,
 }
 
-impl Lease {
+impl KsmLock {
     /// Acquires the lease. Returns `None` while another process holds it.
     pub fn take(path: &Path, host_boot: &str) -> io::Result<Option<Self>> {
         if let Some(folder) = path.parent() {
@@ -268,13 +268,13 @@ impl Lease {
         if text.is_empty() {
             return Ok(None);
         }
-        let kept: Kept = serde_json::from_str(&text)?;
+        let kept: SavedSettings = serde_json::from_str(&text)?;
         Ok((kept.host_boot == self.host_boot).then_some(kept.found))
     }
 
     /// Stores the original settings. Call this before changing any of them.
     pub fn keep(&mut self, found: &Settings) -> io::Result<()> {
-        let kept = Kept {
+        let kept = SavedSettings {
             host_boot: self.host_boot.clone(),
             found: found.clone(),
         };
@@ -402,18 +402,18 @@ mod tests {
     fn one_at_a_time_drives_and_what_a_killed_one_found_is_known() {
         let (dir, ksm) = fake();
         let path = dir.path().join("lease");
-        let mut first = Lease::take(&path, "boot").unwrap().unwrap();
-        assert!(Lease::take(&path, "boot").unwrap().is_none());
+        let mut first = KsmLock::take(&path, "boot").unwrap().unwrap();
+        assert!(KsmLock::take(&path, "boot").unwrap().is_none());
         let found = ksm.settings().unwrap();
         first.keep(&found).unwrap();
         drop(first);
-        let mut next = Lease::take(&path, "boot").unwrap().unwrap();
+        let mut next = KsmLock::take(&path, "boot").unwrap().unwrap();
         assert_eq!(next.found().unwrap(), Some(found));
         next.clear().unwrap();
         assert_eq!(next.found().unwrap(), None);
         next.keep(&Settings::default()).unwrap();
         drop(next);
-        let mut later = Lease::take(&path, "another boot").unwrap().unwrap();
+        let mut later = KsmLock::take(&path, "another boot").unwrap().unwrap();
         assert_eq!(later.found().unwrap(), None);
     }
 

@@ -104,7 +104,7 @@ impl Priorities {
     }
 
     /// Raises the priority of a process until the result is dropped. `group` is the control group of the process.
-    pub fn first(self: &Arc<Self>, process: ProcessId, group: Option<&Path>) -> ComesFirst {
+    pub fn first(self: &Arc<Self>, process: ProcessId, group: Option<&Path>) -> RaisedPriority {
         let mut known = self.known();
         let first = known.first.entry(process.pid).or_default();
         first.wanted += 1;
@@ -114,7 +114,7 @@ impl Priorities {
             set(process, FIRST_NICE);
             set_weight(group, FIRST_WEIGHT);
         }
-        ComesFirst {
+        RaisedPriority {
             priorities: Arc::clone(self),
             process,
             longer: Duration::ZERO,
@@ -128,13 +128,13 @@ impl Priorities {
 
 /// Keeps a process's priority raised until dropped.
 #[derive(Debug)]
-pub struct ComesFirst {
+pub struct RaisedPriority {
     priorities: Arc<Priorities>,
     process: ProcessId,
     longer: Duration,
 }
 
-impl ComesFirst {
+impl RaisedPriority {
     /// Keeps the priority raised for at least `longer` after the drop. The next [`Priorities::settle`] after that
     /// lowers it.
     pub fn for_longer(mut self, longer: Duration) {
@@ -142,7 +142,7 @@ impl ComesFirst {
     }
 }
 
-impl Drop for ComesFirst {
+impl Drop for RaisedPriority {
     fn drop(&mut self) {
         let mut known = self.priorities.known();
         let (pid, now) = (self.process.pid, Instant::now());

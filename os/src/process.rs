@@ -71,7 +71,7 @@ impl Process {
 
     /// Re-opens a process that an earlier agent started. Returns `None` if the process has ended.
     pub fn adopt(id: ProcessId) -> io::Result<Option<Self>> {
-        let Some(held) = Held::open(id)? else {
+        let Some(held) = Pidfd::open(id)? else {
             return Ok(None);
         };
         let pidfd = readiness::watch(held.pidfd)?;
@@ -83,7 +83,6 @@ impl Process {
         self.id
     }
 
-    /// The pidfd.
     pub fn pidfd(&self) -> BorrowedFd<'_> {
         self.pidfd.get_ref().as_fd()
     }
@@ -120,12 +119,12 @@ impl Process {
 
 /// A pidfd of any process, used to send signals. Needs no async runtime.
 #[derive(Debug)]
-pub struct Held {
+pub struct Pidfd {
     id: ProcessId,
     pidfd: OwnedFd,
 }
 
-impl Held {
+impl Pidfd {
     /// Opens a process. Returns `None` if the process has ended.
     pub fn open(id: ProcessId) -> io::Result<Option<Self>> {
         let pidfd = match open(id.pid) {

@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn the_released_description_stays_as_it_was() {
-        let told = |name: &str, flags: &str| {
+        let described = |name: &str, flags: &str| {
             let one = |number: u32| {
                 format!(
                     "processor\t: {number}\nmodel name\t: {name}\nstepping\t: 4\ncpu MHz\t\t: 2{number}\nflags\t\t: {flags}\n\n"
@@ -136,7 +136,7 @@ mod tests {
             };
             described_by_flags(&(one(0) + &one(1)))
         };
-        let here = told("a (R) one @ 2 GHz", "fpu sse avx");
+        let here = described("a (R) one @ 2 GHz", "fpu sse avx");
         assert_eq!(
             here,
             format!(
@@ -145,11 +145,11 @@ mod tests {
             )
         );
         assert_eq!(
-            told("a (R) one @ 2 GHz", "avx fpu sse"),
+            described("a (R) one @ 2 GHz", "avx fpu sse"),
             here,
             "in any order"
         );
-        assert_ne!(told("a (R) one @ 2 GHz", "fpu sse"), here);
+        assert_ne!(described("a (R) one @ 2 GHz", "fpu sse"), here);
     }
 
     #[test]

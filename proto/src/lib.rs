@@ -10,7 +10,7 @@ mod cause;
 mod secret;
 
 /// The generated modules, nested like their packages, because generated code refers to other packages by these paths.
-#[allow(missing_docs, clippy::all, unused_qualifications)]
+#[allow(clippy::all, unused_qualifications)]
 mod forkypig {
     pub mod v1 {
         tonic::include_proto!("forkypig.v1");

@@ -217,7 +217,7 @@ pub struct CheckedStream {
 
 /// A stream cannot be loaded.
 #[derive(Debug, thiserror::Error)]
-pub enum StreamUnfit {
+pub enum BadStream {
     /// The stream's checksum is wrong.
     #[error(
         "the snapshot's file streams/{name} is damaged: its checksum is {found:08x} and was {written:08x} when it was written"
@@ -235,7 +235,6 @@ pub enum StreamUnfit {
     Read {
         /// Name of the stream.
         name: StreamName,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -243,7 +242,7 @@ pub enum StreamUnfit {
 
 impl CheckedStream {
     /// Reads a stream and compares its checksum. The work runs on a blocking thread, not in the async runtime.
-    pub async fn check(bases: &Bases, stream: StreamRef) -> Result<Self, StreamUnfit> {
+    pub async fn check(bases: &Bases, stream: StreamRef) -> Result<Self, BadStream> {
         let StreamRef {
             name,
             checksum: written,
@@ -260,13 +259,13 @@ impl CheckedStream {
             .await
             .unwrap_or_else(|panic| Err(io::Error::other(panic)))
         {
-            Ok((found, _)) if found != written => Err(StreamUnfit::Damaged {
+            Ok((found, _)) if found != written => Err(BadStream::Damaged {
                 name,
                 written,
                 found,
             }),
             Ok((_, Ok(map))) => Ok(Self { name, base, map }),
-            Ok((_, Err(source))) | Err(source) => Err(StreamUnfit::Read { name, source }),
+            Ok((_, Err(source))) | Err(source) => Err(BadStream::Read { name, source }),
         }
     }
 
@@ -373,6 +372,6 @@ mod tests {
         );
         std::fs::remove_file(layout.stream(&name)).unwrap();
         let missing = CheckedStream::check(&bases, stream).await;
-        assert!(matches!(missing.unwrap_err(), StreamUnfit::Read { .. }));
+        assert!(matches!(missing.unwrap_err(), BadStream::Read { .. }));
     }
 }

@@ -37,7 +37,7 @@ const BEHIND: usize = 256;
 
 /// Limit for reading the rest of the console after the QEMU process has ended. The output is in the socket's buffer by
 /// then.
-const DRAIN_PATIENCE: Duration = Duration::from_secs(1);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A console that is being read. Dropping it stops the reading.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ type Input = Arc<tokio::sync::Mutex<OwnedWriteHalf>>;
 pub struct Wire {
     output: broadcast::Sender<Vec<u8>>,
     input: Arc<Mutex<Option<Input>>>,
-    pen: Arc<Semaphore>,
+    writer: Arc<Semaphore>,
 }
 
 impl Default for Wire {
@@ -79,7 +79,7 @@ impl Default for Wire {
         Self {
             output: broadcast::Sender::new(BEHIND),
             input: Arc::default(),
-            pen: Arc::new(Semaphore::new(1)),
+            writer: Arc::new(Semaphore::new(1)),
         }
     }
 }
@@ -91,9 +91,9 @@ impl Wire {
     }
 
     /// Returns the right to write to the console. Returns `None` while another writer has it.
-    pub fn take_pen(&self) -> Option<Pen> {
-        let permit = Arc::clone(&self.pen).try_acquire_owned().ok()?;
-        Some(Pen {
+    pub fn take_writer(&self) -> Option<ConsoleWriter> {
+        let permit = Arc::clone(&self.writer).try_acquire_owned().ok()?;
+        Some(ConsoleWriter {
             wire: self.clone(),
             _permit: permit,
         })
@@ -106,12 +106,12 @@ impl Wire {
 
 /// The right to write to a console. Dropping it lets another writer in.
 #[derive(Debug)]
-pub struct Pen {
+pub struct ConsoleWriter {
     wire: Wire,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Pen {
+impl ConsoleWriter {
     /// Sends bytes to the guest. Waits while the guest does not read. If the future is dropped, the guest may have
     /// received a part of the bytes.
     ///
@@ -163,7 +163,7 @@ impl Console {
 
     /// Waits until all output of an ended process is in the log.
     pub async fn drain(&mut self) {
-        if !self.task.is_finished() && timeout(DRAIN_PATIENCE, &mut self.task).await.is_err() {
+        if !self.task.is_finished() && timeout(DRAIN_TIMEOUT, &mut self.task).await.is_err() {
             tracing::debug!(
                 "a console stayed open after its process ended; its last output may be missing from the log"
             );

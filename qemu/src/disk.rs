@@ -47,7 +47,6 @@ pub enum DiskError {
     Io {
         /// The operation that failed.
         what: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },

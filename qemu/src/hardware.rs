@@ -156,8 +156,9 @@ pub enum Device {
     /// Tells the guest's kernel that it is a copy. Linux 5.18 and newer then seeds its random numbers again, also without
     /// an agent in the guest. Only for guests that boot with firmware, which reserves memory for it.
     Generation,
-    /// The disk for application layers: see [`crate::shelf`].
-    Shelf,
+    /// The disk for application layers: see [`crate::layer_disk`].
+    #[serde(rename = "shelf")]
+    LayerDisk,
     /// Lets the guest report free memory, which then returns to the host. The balloon is never inflated.
     Balloon,
     /// A VGA card that nobody looks at, for a disk that boots with a BIOS. Without one, GRUB cannot start Linux if it
@@ -184,7 +185,7 @@ impl Device {
             Self::Rtc => "mc146818rtc",
             Self::Uefi => "ovmf",
             Self::Generation => "vmgenid",
-            Self::Shelf => "virtio-blk-shelf",
+            Self::LayerDisk => "virtio-blk-shelf",
             Self::Balloon => "virtio-balloon",
             Self::Display => "vga",
         }

@@ -17,7 +17,7 @@ use crate::{
 
 /// How long a trial process may take to start. Long, because without write tracking every fork pauses its parent for as
 /// long as copying the memory takes.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Tests with a trial process how this kernel tracks writes. `library` is the path of the preloaded library.
 pub async fn write_tracking(library: &Path) -> io::Result<Option<Tracking>> {
@@ -64,10 +64,10 @@ async fn try_tracking(process: &Process) -> io::Result<Option<Tracking>> {
     // The library has run, and the process has a heap, only once it sleeps.
     let begun = Instant::now();
     while !sleeps(pid)? {
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             return Err(io::Error::other(format!(
                 "a trial process did not start within {} s; is the host busy?",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             )));
         }
         sleep(Duration::from_millis(5)).await;

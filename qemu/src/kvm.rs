@@ -23,7 +23,7 @@ use crate::{program::Program, spec::SANDBOX};
 
 const DEVICE: &str = "/dev/kvm";
 /// Limit for QEMU to open KVM and exit.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Why guests cannot run under KVM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -101,9 +101,9 @@ pub async fn check(
         return Err(KvmProblem::NoDevice);
     }
     let group = group_of(Path::new(DEVICE))?;
-    let groups = readers.into_iter().chain(group).collect();
+    let cgroups = readers.into_iter().chain(group).collect();
     let failed = |error: io::Error| KvmProblem::Refused(error.to_string());
-    let (exit, said) = run(program, user, groups).await.map_err(failed)?;
+    let (exit, said) = run(program, user, cgroups).await.map_err(failed)?;
     match exit {
         Exit::Code(0) => Ok(()),
         exit if said.is_empty() => Err(KvmProblem::Refused(exit.to_string())),
@@ -115,7 +115,7 @@ pub async fn check(
 async fn run(
     program: &Program,
     user: Option<(u32, u32)>,
-    groups: Vec<u32>,
+    cgroups: Vec<u32>,
 ) -> io::Result<(Exit, String)> {
     let (mut ours, theirs) = UnixStream::pair()?;
     let output = File::from(memfd_create("kvm-check", MemfdFlags::CLOEXEC)?);
@@ -140,19 +140,19 @@ async fn run(
     let process = Process::start(Spawn {
         fds: vec![theirs.into()],
         user,
-        groups,
+        cgroups,
         ..Spawn::new(&program.path, &args, output.try_clone()?)
     })?;
     // The write fails if QEMU has exited already. Its output then has the reason.
     let _exited = ours.write_all(b"{\"execute\":\"qmp_capabilities\"}\n{\"execute\":\"quit\"}\n");
-    let exit = match timeout(PATIENCE, process.wait()).await {
+    let exit = match timeout(TIMEOUT, process.wait()).await {
         Ok(exit) => exit?,
         Err(_) => {
             process.kill()?;
             process.wait().await?;
             return Err(io::Error::other(format!(
                 "no answer within {} s",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             )));
         }
     };

@@ -143,18 +143,18 @@ impl Layout {
 
     /// Returns the groups of all lineages that have files on this node.
     pub fn lineages(&self) -> io::Result<BTreeSet<u32>> {
-        let mut groups = BTreeSet::new();
+        let mut cgroups = BTreeSet::new();
         for folder in [self.bases(), self.streams(), self.layers()] {
             for entry in fs::read_dir(folder)? {
                 match entry?.metadata() {
-                    Ok(file) => drop(groups.insert(file.gid())),
+                    Ok(file) => drop(cgroups.insert(file.gid())),
                     // The file was removed during the listing.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     Err(error) => return Err(error),
                 }
             }
         }
-        Ok(groups)
+        Ok(cgroups)
     }
 }
 
@@ -181,7 +181,7 @@ pub fn image(sha256: &str) -> String {
 }
 
 /// Name of the descriptor of the disk for layers, in a VM's folder.
-pub(crate) const SHELF: &str = "shelf.vmdk";
+pub(crate) const LAYER_DISK: &str = "shelf.vmdk";
 
 /// Path of a layer, relative to the data directory.
 pub fn layer(name: &LayerName) -> String {
@@ -257,8 +257,8 @@ impl VmDir {
     }
 
     /// Path of the descriptor of the disk for layers, relative to the data directory.
-    pub fn shelf_for_qemu(&self) -> String {
-        format!("{}/{SHELF}", self.relative)
+    pub fn layer_disk_for_qemu(&self) -> String {
+        format!("{}/{LAYER_DISK}", self.relative)
     }
 
     /// Path of a copy of a kernel, relative to the data directory.

@@ -385,7 +385,7 @@ fn read_blocks(pid: u32, blocks: &[RamBlock]) -> io::Result<Vec<(Block, Vec<u8>)
 
 /// Upper limit for the total size of all RAM blocks except main memory, bytes. They are copied completely, and contain
 /// only firmware and tables.
-const MOST_OTHERS: u64 = 64 << 20;
+const MAX_OTHERS: u64 = 64 << 20;
 /// Bytes of an invalid table that are shown in the error.
 const SHOWN: usize = 2048;
 
@@ -407,7 +407,7 @@ fn parse_blocks(table: &str) -> io::Result<(RamBlock, Vec<RamBlock>)> {
     };
     let mut main = None;
     let mut others = Vec::new();
-    let mut room = MOST_OTHERS;
+    let mut room = MAX_OTHERS;
     for row in table.lines().skip(1).filter(|row| !row.trim().is_empty()) {
         let columns: Vec<&str> = row.split_whitespace().collect();
         let name = (*columns.first().ok_or_else(broken)?).to_owned();

@@ -20,7 +20,7 @@ pub const MAX_FILES: usize = 250;
 
 /// A place in one of a map's files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Source {
+pub struct PageSource {
     /// Position in [`MemoryMap::files`].
     pub file: u32,
     /// Number of the page in the file.
@@ -33,13 +33,13 @@ pub struct Extent {
     /// The pages of the guest.
     pub pages: Range<u32>,
     /// The place of the first page. `None` for zeros.
-    pub source: Option<Source>,
+    pub source: Option<PageSource>,
 }
 
 impl Extent {
     /// The place of one of the extent's pages, or of the page after it.
-    fn source_of(&self, page: u32) -> Option<Source> {
-        self.source.map(|source| Source {
+    fn source_of(&self, page: u32) -> Option<PageSource> {
+        self.source.map(|source| PageSource {
             page: source.page + (page - self.pages.start),
             ..source
         })
@@ -140,7 +140,7 @@ impl MemoryMap {
     pub fn used_pages(&self) -> Vec<Vec<Range<u32>>> {
         let mut used = vec![Vec::new(); self.files.len()];
         for extent in &self.extents {
-            if let Some(Source { file, page }) = extent.source {
+            if let Some(PageSource { file, page }) = extent.source {
                 push(
                     &mut used[file as usize],
                     page..page + extent.pages.len() as u32,
@@ -158,7 +158,7 @@ impl MemoryMap {
         });
         self.replace(runs.iter().map(|(pages, page)| Extent {
             pages: pages.clone(),
-            source: Some(Source { file, page: *page }),
+            source: Some(PageSource { file, page: *page }),
         }));
     }
 
@@ -229,7 +229,7 @@ impl fmt::Display for MemoryMap {
         f.write_str(";")?;
         for (number, extent) in self.extents.iter().enumerate() {
             write!(f, "{}{}", space(number), extent.pages.len())?;
-            if let Some(Source { file, page }) = extent.source {
+            if let Some(PageSource { file, page }) = extent.source {
                 write!(f, "@{file}:{page}")?;
             }
         }
@@ -284,14 +284,14 @@ fn parse_extent(word: &str, start: u32, files: usize) -> Option<Extent> {
             let (file, page) = source.split_once(':')?;
             (
                 number(length)?,
-                Some(Source {
+                Some(PageSource {
                     file: number(file)?,
                     page: number(page)?,
                 }),
             )
         }
     };
-    let fits = |source: Source| {
+    let fits = |source: PageSource| {
         (source.file as usize) < files && source.page.checked_add(length).is_some()
     };
     let pages = start..start.checked_add(length)?;

@@ -157,9 +157,9 @@ pub struct Port {
 }
 
 /// The connection is held until this is dropped.
-pub(crate) struct Held(Arc<Mutex<Gate>>);
+pub(crate) struct PortHold(Arc<Mutex<Gate>>);
 
-impl Drop for Held {
+impl Drop for PortHold {
     fn drop(&mut self) {
         let mut gate = lock(&self.0);
         gate.is_held = false;
@@ -171,9 +171,9 @@ impl Drop for Held {
 
 impl Port {
     /// Stops all reads and writes of the connection.
-    pub(crate) fn hold(&self) -> Held {
+    pub(crate) fn hold(&self) -> PortHold {
         lock(&self.gate).is_held = true;
-        Held(Arc::clone(&self.gate))
+        PortHold(Arc::clone(&self.gate))
     }
 
     /// Returns the number of bytes on the way to the guest and from it. While the connection is held, the numbers

@@ -33,7 +33,7 @@ pub const SOCKET: &str = "memory";
 pub const BLOCK_PAGES: u32 = 512;
 
 /// How long the library may take to answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const NO_FILE: u32 = u32::MAX;
 const FREED: u8 = 1;
 const NEWLY_FREED: u8 = 2;
@@ -158,8 +158,8 @@ impl Library {
         files: &[BorrowedFd<'_>],
     ) -> io::Result<(bool, UnixStream)> {
         let mut socket = UnixStream::connect(self.dir.socket(SOCKET)?.path())?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
         let head = [operation as u32, extents.len() as u32];
         let words = head.iter().chain(extents.as_flattened());
         let request: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();

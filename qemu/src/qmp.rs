@@ -37,18 +37,17 @@ use tokio::{
     },
     sync::{mpsc, oneshot},
     task::JoinHandle,
-    time::timeout,
 };
 use tokio_util::codec::{FramedRead, LinesCodec};
 
 pub use self::{
     commands::{
         BlockResize, BlockStream, BlockdevAdd, BlockdevDel, BlockdevReopen, BlockdevSetActive,
-        BlockdevSnapshot, Capability, Command, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
+        BlockdevSnapshot, Capability, Cont, DeviceAdd, DeviceDel, ExitPreconfig,
         HumanMonitorCommand, Job, JobDismiss, JobFinalize, JobStatus, MigrateIncoming,
-        MigrateSetCapabilities, QmpCapabilities, QomList, QomSet, QueryBlock, QueryBlockstats,
-        QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState, SaveDevicesState, Stop,
-        SystemPowerdown,
+        MigrateSetCapabilities, QmpCapabilities, QmpCommand, QomList, QomSet, QueryBlock,
+        QueryBlockstats, QueryJobs, QueryMigrate, QueryRamblock, QueryStatus, RunState,
+        SaveDevicesState, Stop, SystemPowerdown,
     },
     events::{Event, MigrationStatus, ShutdownCause},
 };
@@ -70,25 +69,21 @@ pub enum QmpError {
     Connection {
         /// The command that was being executed.
         command: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },
     /// QEMU rejected the command.
     #[error("QEMU refused {command}: {reason}")]
     Refused {
-        /// The command.
         command: &'static str,
         /// QEMU's error message.
         reason: String,
     },
     /// QEMU did not answer in time.
-    #[error("QEMU did not answer {command} within {} s", patience.as_secs())]
+    #[error("QEMU did not answer {command} within {} s", timeout.as_secs())]
     TimedOut {
-        /// The command.
         command: &'static str,
-        /// The timeout.
-        patience: Duration,
+        timeout: Duration,
     },
 }
 
@@ -112,7 +107,7 @@ impl Drop for Qmp {
 
 /// A command in its written form.
 #[derive(Serialize)]
-struct Said {
+struct EncodedCommand {
     execute: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     arguments: Option<Value>,
@@ -121,7 +116,7 @@ struct Said {
 
 /// A line from QEMU: an event or an answer.
 #[derive(Deserialize)]
-struct Heard {
+struct QmpLine {
     event: Option<String>,
     id: Option<u64>,
     #[serde(rename = "return")]
@@ -212,7 +207,7 @@ async fn read(
 ) -> io::Result<()> {
     loop {
         let line = next_line(&mut lines).await?;
-        let heard: Heard = serde_json::from_str(&line)?;
+        let heard: QmpLine = serde_json::from_str(&line)?;
         let answer = match (heard.event, heard.error) {
             (Some(name), _) => {
                 match serde_json::from_str(&line).and_then(Event::read) {
@@ -244,10 +239,10 @@ fn first_id() -> u64 {
 
 impl Qmp {
     /// Opens a session on `socket` and returns it with its events. QEMU sends its greeting as soon as its main loop
-    /// runs; `patience` is the time limit for that.
+    /// runs; `timeout` is the time limit for that.
     pub async fn connect(
         socket: &Path,
-        patience: Duration,
+        timeout: Duration,
     ) -> Result<(Self, mpsc::Receiver<Event>), QmpError> {
         let failed = |source| QmpError::Connection {
             command: "greeting",
@@ -259,11 +254,11 @@ impl Qmp {
             let greeting: Greeting = serde_json::from_str(&next_line(&mut lines).await?)?;
             io::Result::Ok((lines, write, greeting.qmp.version.qemu))
         };
-        let (lines, write, version) = timeout(patience, greet)
+        let (lines, write, version) = tokio::time::timeout(timeout, greet)
             .await
             .map_err(|_| QmpError::TimedOut {
                 command: "greeting",
-                patience,
+                timeout,
             })?
             .map_err(failed)?;
         let waiting = Arc::new(Waiting(Mutex::new(Some(VecDeque::new()))));
@@ -296,7 +291,7 @@ impl Qmp {
     ///
     /// Not cancellation safe: dropping the future may leave a partly written command. After a timeout all further
     /// commands fail, and the machine must be adopted again.
-    pub async fn run<C: Command>(&self, command: C) -> Result<C::Answer, QmpError> {
+    pub async fn run<C: QmpCommand>(&self, command: C) -> Result<C::Answer, QmpError> {
         let failed = |source| QmpError::Connection {
             command: C::NAME,
             source,
@@ -304,12 +299,12 @@ impl Qmp {
         if self.is_broken.load(Ordering::Relaxed) {
             return Err(failed(io::Error::other("an earlier command timed out")));
         }
-        match timeout(COMMAND_TIMEOUT, self.say(&command)).await {
+        match tokio::time::timeout(COMMAND_TIMEOUT, self.say(&command)).await {
             Err(_) => {
                 self.is_broken.store(true, Ordering::Relaxed);
                 Err(QmpError::TimedOut {
                     command: C::NAME,
-                    patience: COMMAND_TIMEOUT,
+                    timeout: COMMAND_TIMEOUT,
                 })
             }
             Ok(Err(error)) => Err(failed(error)),
@@ -324,11 +319,11 @@ impl Qmp {
     }
 
     /// Sends a command and waits for its answer.
-    async fn say<C: Command>(&self, command: &C) -> io::Result<Answer> {
+    async fn say<C: QmpCommand>(&self, command: &C) -> io::Result<Answer> {
         let arguments = serde_json::to_value(command)?;
         let has_any = arguments.as_object().is_some_and(|all| !all.is_empty());
         let id = self.next.fetch_add(1, Ordering::Relaxed);
-        let mut line = serde_json::to_vec(&Said {
+        let mut line = serde_json::to_vec(&EncodedCommand {
             execute: C::NAME,
             arguments: has_any.then_some(arguments),
             id,
@@ -434,9 +429,9 @@ mod tests {
                 .await;
             peer.done(third).await;
         };
-        let ((stopped, added, went_on), ()) = tokio::join!(commands, qemu);
+        let ((stopped, added, resumed), ()) = tokio::join!(commands, qemu);
         stopped.unwrap();
-        went_on.unwrap();
+        resumed.unwrap();
         let refused = added.unwrap_err().to_string();
         assert_eq!(refused, "QEMU refused blockdev-add: no such driver");
         assert!(matches!(events.recv().await, Some(Event::Stop { .. })));

@@ -7,11 +7,11 @@ use os::{PAGE, process::ProcessId};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    exits::ExitHistory,
     hardware::Hardware,
     layout::{VmDir, remove_if_there, write_whole},
     memory_map::MemoryMap,
     names::{BaseName, LayerName},
-    past::Past,
 };
 
 /// Progress of a VM's process.
@@ -22,7 +22,7 @@ pub enum Stage {
     Preparing,
     /// The guest runs or has run. Set before `cont` is sent. From then on the process is the VM.
     Running,
-    /// The process has ended. [`VmRecord::past`] has the cause.
+    /// The process has ended. [`VmRecord::exits`] has the cause.
     Ended,
 }
 
@@ -92,8 +92,8 @@ pub struct VmRecord {
     #[serde(default)]
     pub merge_memory: bool,
     /// History of the VM's processes.
-    #[serde(default)]
-    pub past: Past,
+    #[serde(default, rename = "past")]
+    pub exits: ExitHistory,
 }
 
 /// A merge of adjacent layers into one.
@@ -113,7 +113,6 @@ pub struct Merge {
 /// then as well.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Claim {
-    /// The process.
     pub process: ProcessId,
     /// Boot number of the VM.
     pub boot: u64,
@@ -202,7 +201,7 @@ impl VmRecord {
         self.stage = Stage::Running;
         self.boot = claim.boot;
         self.has_run = true;
-        self.past.running_since = Some(claim.at);
+        self.exits.running_since = Some(claim.at);
     }
 
     /// Saves the record. It survives the end of the agent, but not necessarily a crash of the host.
@@ -279,7 +278,7 @@ mod tests {
             held: false,
             has_seed: false,
             merge_memory: false,
-            past: Past::default(),
+            exits: ExitHistory::default(),
             has_devices: false,
         }
     }

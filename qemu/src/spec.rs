@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     hardware::{Accelerator, Device, Hardware, MachineType, UEFI_FIRMWARE},
-    shelf,
+    layer_disk,
 };
 
 /// Number of free PCIe ports of a `q35`, for devices that are added while the VM runs.
@@ -209,8 +209,8 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
         let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
         add("blockdev", node.to_string());
     }
-    if hardware.devices.contains(&Device::Shelf) {
-        add("blockdev", shelf::empty_node().to_string());
+    if hardware.devices.contains(&Device::LayerDisk) {
+        add("blockdev", layer_disk::empty_node().to_string());
     }
     if hardware.devices.contains(&Device::Network) {
         add("netdev", line.network.backend());
@@ -293,10 +293,10 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
                 devices.push(disk);
             }
             (Device::Disk, None) => {}
-            (Device::Shelf, _) => {
-                let mut disk = virtio("blk", shelf::ID);
-                disk["drive"] = json!(shelf::ID);
-                disk["serial"] = json!(shelf::SERIAL);
+            (Device::LayerDisk, _) => {
+                let mut disk = virtio("blk", layer_disk::ID);
+                disk["drive"] = json!(layer_disk::ID);
+                disk["serial"] = json!(layer_disk::SERIAL);
                 // Every fork pays for the queues, and most never use them.
                 disk["num-queues"] = json!(1);
                 disk["queue-size"] = json!(64);

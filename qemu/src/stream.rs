@@ -20,7 +20,7 @@ use std::{
 
 use os::PAGE;
 
-use crate::{leases, memory_map::MemoryMap};
+use crate::{dhcp, memory_map::MemoryMap};
 
 /// Magic number and version of a migration stream: "QEVM", 3.
 const FILE_HEADER: [u8; 8] = [b'Q', b'E', b'V', b'M', 0, 0, 0, 3];
@@ -247,7 +247,7 @@ pub fn assemble<'a>(
     footer(&mut tail);
     let sections = tail.len();
     tail.extend_from_slice(device_sections);
-    leases::forget(&mut tail[sections..]);
+    dhcp::forget(&mut tail[sections..]);
     // An empty description of the devices. QEMU prints a warning if it is missing.
     tail.push(VM_DESCRIPTION);
     tail.extend_from_slice(&0u32.to_be_bytes());

@@ -95,7 +95,6 @@ pub enum ProposeError {
         held_back_by(nodes)
     )]
     Feature {
-        /// The feature.
         feature: &'static str,
         /// The names of the nodes that hold it back.
         nodes: Vec<String>,
@@ -151,7 +150,7 @@ impl std::fmt::Debug for Handle {
 }
 
 /// The content of a stopped member's folder.
-pub type Held = offline::Held<Arc<State>>;
+pub type StoredMember = offline::StoredMember<Arc<State>>;
 
 fn identity(node: NodeId, cluster: ClusterId) -> Identity {
     Identity {
@@ -160,10 +159,10 @@ fn identity(node: NodeId, cluster: ClusterId) -> Identity {
     }
 }
 
-/// Reads the folder of a stopped member. See [`offline::look`].
-pub fn look(dir: &Path, node: NodeId, cluster: ClusterId) -> Result<Held, StartError> {
-    let held = offline::look::<Replicated>(dir, &identity(node, cluster))?;
-    Ok(Held {
+/// Reads the folder of a stopped member. See [`offline::inspect`].
+pub fn inspect(dir: &Path, node: NodeId, cluster: ClusterId) -> Result<StoredMember, StartError> {
+    let held = offline::inspect::<Replicated>(dir, &identity(node, cluster))?;
+    Ok(StoredMember {
         app: held.app.0,
         last: held.last,
         committed: held.committed,

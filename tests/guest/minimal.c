@@ -3,7 +3,7 @@
  * nearly idle. tests/build.rs compiles it into a 32-bit Multiboot kernel for QEMU's `microvm`.
  *
  * It prints the ready line and obeys the power button. With `fp.pulse` on its command line, it writes a record to
- * memory, disk and console, in this order, as `fpguest pulse` does. guest/src/record.rs and guest/src/pages.rs define
+ * memory, disk and console, in this order, as `fptest pulse` does. src/record.rs and src/pages.rs define
  * the formats. The disk has no file system: it holds a copy of the pages in memory, from offset 0.
  */
 typedef unsigned char u8;

@@ -8,7 +8,7 @@ mod vms;
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, time::Duration};
 
 use anyhow::Context as _;
-use os::{cgroups::Groups, failpoint};
+use os::{cgroups::Cgroups, failpoint};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -23,7 +23,7 @@ use crate::{
 pub use self::{agent::Agent, members::free_port};
 pub use crate::{
     processes::{is_alive, signal},
-    timeouts::PATIENCE,
+    timeouts::TIMEOUT,
 };
 
 /// Time limit for the kernel to free the memory of killed processes.
@@ -134,7 +134,7 @@ impl Cluster {
     /// Waits until all agents that answer report that at least `nodes` nodes are online and that there is a leader. An
     /// agent that has just started does not know all nodes yet.
     pub fn wait_online(&self, nodes: usize) -> anyhow::Result<()> {
-        wait_for(&format!("{nodes} nodes online"), PATIENCE, || {
+        wait_for(&format!("{nodes} nodes online"), TIMEOUT, || {
             let mut reports = Vec::new();
             for agent in &self.agents {
                 reports.extend(reports_online(agent, nodes)?);
@@ -156,7 +156,7 @@ impl Cluster {
 
     /// Returns the leader's number. Waits until there is a leader.
     pub fn leader(&self) -> anyhow::Result<usize> {
-        wait_for("a leader", PATIENCE, || {
+        wait_for("a leader", TIMEOUT, || {
             for agent in &self.agents {
                 let Ok(list) = agent.json(&["node", "ls"]) else {
                     continue;
@@ -203,7 +203,7 @@ impl Cluster {
         let answer = request
             .join()
             .map_err(|_| anyhow::anyhow!("the client panicked"))??;
-        wait_for("all operations to end", PATIENCE, || {
+        wait_for("all operations to end", TIMEOUT, || {
             let list = self.node(number).json(&["op", "ls"])?;
             let all = list["items"].as_array().context("no items")?;
             let open = all.iter().any(|operation| operation["state"] == "open");
@@ -286,7 +286,7 @@ impl Drop for Cluster {
             }
         }
         // Processes may use files below the cluster's folder until they have ended.
-        let ended = wait_for("all processes of the cluster to end", PATIENCE, || {
+        let ended = wait_for("all processes of the cluster to end", TIMEOUT, || {
             let left = processes::of_folder(self.folder.path())?;
             for pid in &left {
                 // The process may have ended by itself.
@@ -318,7 +318,7 @@ impl Drop for Cluster {
 /// Removes the control groups that the killed agent of a data directory has left. A killed process stays in its group
 /// until its memory is freed, which is after [`processes::of_folder`] has stopped finding it.
 fn remove_groups(data: &Path) -> anyhow::Result<()> {
-    let groups = Groups::open(None, &::agent::daemon::group_name(data));
+    let groups = Cgroups::open(None, &::agent::daemon::group_name(data));
     wait_for("the control groups to be empty", TEARDOWN, || {
         Ok(groups.close().then_some(()))
     })

@@ -11,7 +11,7 @@ use std::{
 use serde_json::{Value, json};
 
 use crate::{
-    cluster::{Cluster, PATIENCE, free_port},
+    cluster::{Cluster, TIMEOUT, free_port},
     fpagent::{self, Answer},
     image::Image,
     repository, wait_for,
@@ -125,7 +125,7 @@ impl Registry {
         .stderr(Stdio::null())
         .spawn()?;
         let registry = Self { address, process };
-        wait_for("the registry to listen", PATIENCE, || {
+        wait_for("the registry to listen", TIMEOUT, || {
             Ok(TcpStream::connect(&registry.address).ok())
         })?;
         script(

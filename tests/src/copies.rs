@@ -11,14 +11,14 @@ use anyhow::Context as _;
 use qemu::checksum::Sparse;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 
 /// Waits until all transfers have finished, such as that of an image's kernel, then checks that copies of a file have
 /// the same content on all nodes. Fails if no file is on more than one node.
 pub fn agree(cluster: &Cluster) -> anyhow::Result<()> {
-    let all = wait_for("all files to be complete", PATIENCE, || {
+    let all = wait_for("all files to be complete", TIMEOUT, || {
         let all = files(cluster)?;
         let is_part = |name: &String| name.ends_with(".part");
         Ok((!all.keys().any(is_part)).then_some(all))

@@ -13,16 +13,16 @@ const CALLS: [&str; 3] = ["reached", "reached_by", "write"];
 pub fn all() -> anyhow::Result<BTreeSet<String>> {
     let mut names = BTreeSet::new();
     for sources in ["qemu/src", "agent"] {
-        look(&repository().join(sources), &mut names)?;
+        inspect(&repository().join(sources), &mut names)?;
     }
     Ok(names)
 }
 
-fn look(folder: &Path, names: &mut BTreeSet<String>) -> anyhow::Result<()> {
+fn inspect(folder: &Path, names: &mut BTreeSet<String>) -> anyhow::Result<()> {
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
         if path.is_dir() {
-            look(&path, names)?;
+            inspect(&path, names)?;
         } else if path.extension().is_some_and(|ending| ending == "rs") {
             read(&fs::read_to_string(&path)?, names).with_context(|| path.display().to_string())?;
         }

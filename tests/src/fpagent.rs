@@ -120,12 +120,12 @@ pub fn command(host: Option<&Namespace>, address: Option<&str>, args: &[&str]) -
     command
 }
 
-/// Changes a label of `node1` and reads it back, again and again until `goes_on` is false. `addresses` lists the nodes'
+/// Changes a label of `node1` and reads it back, again and again until `continues` is false. `addresses` lists the nodes'
 /// addresses; any node may answer. Fails if a request fails or a read returns an old value. Returns the number of
 /// rounds.
-pub fn work(addresses: &str, goes_on: &AtomicBool) -> anyhow::Result<u32> {
+pub fn work(addresses: &str, continues: &AtomicBool) -> anyhow::Result<u32> {
     let mut rounds = 0;
-    while goes_on.load(Ordering::Relaxed) {
+    while continues.load(Ordering::Relaxed) {
         rounds += 1;
         let label = format!("round={rounds}");
         run(Some(addresses), &["node", "label", "node1", &label])?.success()?;

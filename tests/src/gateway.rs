@@ -12,7 +12,6 @@ use crate::{
 /// A cluster whose nodes all run a gateway.
 #[derive(Debug)]
 pub struct Gateways {
-    /// The cluster.
     pub cluster: Cluster,
     /// The address of each node's gateway, as HOST:PORT.
     pub addresses: Vec<String>,

@@ -12,7 +12,7 @@ use std::{
 use anyhow::Context as _;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent,
     image::Image,
     timeouts, wait_for,
@@ -71,9 +71,9 @@ fn command(
 }
 
 /// Runs a program in a guest and returns its output. Fails if the program's exit code is not 0, or if it runs longer
-/// than [`PATIENCE`].
+/// than [`TIMEOUT`].
 pub fn exec(cluster: &Cluster, through: usize, vm: &str, argv: &[&str]) -> anyhow::Result<String> {
-    let limit = format!("{}s", PATIENCE.as_secs());
+    let limit = format!("{}s", TIMEOUT.as_secs());
     let output = command(cluster, through, vm, &["--timeout", &limit], argv)
         .stdin(Stdio::null())
         .output()?;
@@ -125,7 +125,7 @@ pub fn wait_still(cluster: &Cluster, vm: &str, command: &str) -> anyhow::Result<
         done; :"
     );
     let (mut last, mut times) = (String::new(), 0);
-    let still = wait_for(&format!("{command:?} to sleep"), PATIENCE, || {
+    let still = wait_for(&format!("{command:?} to sleep"), TIMEOUT, || {
         let now = shell(cluster, 2, vm, &look)?;
         let same = now == last && now.contains("S (sleeping)");
         times = if same { times + 1 } else { 0 };
@@ -220,7 +220,7 @@ impl Program {
 
     /// Returns the program's next line of output; `None` at the end of the output.
     pub fn next_line(&self) -> anyhow::Result<Option<String>> {
-        match self.lines.recv_timeout(PATIENCE) {
+        match self.lines.recv_timeout(TIMEOUT) {
             Ok(line) => Ok(Some(line)),
             Err(RecvTimeoutError::Disconnected) => Ok(None),
             Err(RecvTimeoutError::Timeout) => anyhow::bail!("the program printed no line in time"),
@@ -299,8 +299,8 @@ impl Drop for Forward {
 pub fn connect(address: SocketAddr) -> anyhow::Result<TcpStream> {
     let connection = TcpStream::connect(address)?;
     connection.set_nodelay(true)?;
-    connection.set_read_timeout(Some(PATIENCE))?;
-    connection.set_write_timeout(Some(PATIENCE))?;
+    connection.set_read_timeout(Some(TIMEOUT))?;
+    connection.set_write_timeout(Some(TIMEOUT))?;
     Ok(connection)
 }
 
@@ -354,7 +354,7 @@ pub fn clock_offset(
 }
 
 /// Time limit for measuring a clock. Answers are slow when a hundred guests share two processors.
-const LOOKS: Duration = Duration::from_secs(300);
+const SAMPLES: Duration = Duration::from_secs(300);
 
 /// Measures the difference between a clock and this host's clock, and returns its lower and upper bound in seconds.
 /// `look` reads the clock. Repeats this until the difference is known to be at most `most` in either direction. Fails
@@ -382,7 +382,7 @@ pub fn clock_within(
             return Ok((least, greatest));
         }
         anyhow::ensure!(
-            begun.elapsed() < LOOKS,
+            begun.elapsed() < SAMPLES,
             "the clock of {vm} could not be measured exactly enough: it is off by {least} to {greatest} s"
         );
     }

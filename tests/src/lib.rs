@@ -52,11 +52,11 @@ pub fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// Calls `reached` repeatedly until it returns a value, and returns this value. Fails after `patience`. The error names
+/// Calls `reached` repeatedly until it returns a value, and returns this value. Fails after `timeout`. The error names
 /// `what`.
 pub fn wait_for<T>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     mut reached: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {
     let begun = Instant::now();
@@ -67,9 +67,9 @@ pub fn wait_for<T>(
             return Ok(found);
         }
         anyhow::ensure!(
-            begun.elapsed() < patience,
+            begun.elapsed() < timeout,
             "timed out after {} s while waiting for {what}",
-            patience.as_secs_f64()
+            timeout.as_secs_f64()
         );
         std::thread::sleep(pause);
         let longest =

@@ -1,8 +1,8 @@
 //! Forks VMs that write records, and compares the records of parents and children.
 
 use anyhow::Context as _;
-use guest::{history::common_prefix, record::Record};
 use serde_json::Value;
+use test_guest::{history::common_prefix, record::Record};
 
 use crate::{cluster::Cluster, pulse};
 

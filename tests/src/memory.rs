@@ -3,7 +3,7 @@
 use std::{fs, io::ErrorKind, os::unix::fs::MetadataExt as _};
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::shell,
     wait_for,
 };
@@ -73,7 +73,7 @@ pub fn stored(cluster: &Cluster, number: usize) -> anyhow::Result<u64> {
 /// Waits until [`stored`] is at most `bytes`.
 pub fn wait_stored(cluster: &Cluster, number: usize, bytes: u64) -> anyhow::Result<()> {
     let what = format!("node {number} to store at most {} MiB", bytes / MIB);
-    wait_for(&what, PATIENCE, || {
+    wait_for(&what, TIMEOUT, || {
         Ok((stored(cluster, number)? <= bytes).then_some(()))
     })
 }

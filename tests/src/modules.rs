@@ -1,143 +1,275 @@
-//! Checks that the top-level modules of each crate depend on each other in one direction.
+//! Checks that no source files of the product import each other in a cycle, and that the crates depend on each other in the
+//! order of ARCHITECTURE.md.
+//!
+//! A file depends on the files that define the items that its paths name. `mod` and `pub use` are not dependencies, and
+//! tests do not count. Calls of methods are not seen.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
-/// The crates, relative to the repository.
-const CRATES: [&str; 10] = [
-    "agent",
-    "agent/client",
-    "agent/container",
-    "agent/gateway",
-    "agent/program",
-    "agent/trust",
-    "guest",
-    "qemu",
-    "raft",
-    "tests",
-];
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// Top-level modules with the modules that they use.
-type Uses = BTreeMap<String, BTreeSet<String>>;
+use crate::repository;
 
-/// Returns the names that follow `crate::` in a source file. Ignores comments, and tests at the end of the file.
-fn used(source: &str) -> BTreeSet<String> {
-    let code: String = source
-        .lines()
-        .take_while(|line| *line != "#[cfg(test)]")
-        .map(|line| line.split("//").next().unwrap_or_default())
-        .collect();
-    let mut names = BTreeSet::new();
-    for path in code.split("crate::").skip(1) {
-        match path.strip_prefix('{') {
-            None => names.extend(first_name(path)),
-            Some(group) => names.extend(members(group).iter().filter_map(|one| first_name(one))),
-        }
-    }
-    names
+/// The segments of a path.
+type Segments = Vec<String>;
+
+/// The names in one source file.
+#[derive(Debug, Default)]
+struct Module {
+    defined: BTreeSet<String>,
+    /// Imports, by the name that they introduce. `*` may occur several times.
+    imports: Vec<(String, Segments)>,
+    /// Paths in the code, and imports that are not public.
+    used: Vec<Segments>,
 }
 
-fn first_name(path: &str) -> Option<String> {
-    let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    let name: String = path.trim().chars().take_while(|c| is_name(*c)).collect();
-    (!name.is_empty()).then_some(name)
-}
-
-/// Splits the content of a `{…}` group at its own commas.
-fn members(group: &str) -> Vec<String> {
-    let (mut depth, mut members) = (1, vec![String::new()]);
-    for c in group.chars() {
-        match c {
-            '{' => depth += 1,
-            '}' => depth -= 1,
-            _ => {}
-        }
-        match (c, depth) {
-            (_, 0) => break,
-            (',', 1) => members.push(String::new()),
-            _ => members.last_mut().unwrap().push(c),
-        }
+impl Module {
+    fn parse(source: &str) -> Self {
+        let code = source.split("#[cfg(test)]\nmod tests {").next().unwrap();
+        let mut module = Self::default();
+        module.read(code.parse().unwrap());
+        module
     }
-    members
-}
 
-/// Adds what the file or folder at `path` uses to `module`.
-fn read(path: &Path, module: &str, uses: &mut Uses) {
-    let name = path.file_stem().unwrap().to_str().unwrap();
-    if name == "tests" || name.ends_with("_tests") {
-        return;
-    }
-    if path.is_dir() {
-        for entry in fs::read_dir(path).unwrap() {
-            read(&entry.unwrap().path(), module, uses);
+    fn read(&mut self, code: TokenStream) {
+        const DEFINING: [&str; 7] = ["const", "enum", "fn", "static", "struct", "trait", "type"];
+        let (mut tokens, mut previous) = (code.into_iter(), String::new());
+        while let Some(token) = tokens.next() {
+            let text = match token {
+                TokenTree::Group(group) => {
+                    // Skips the restriction in `pub(crate)`.
+                    if previous != "pub" {
+                        self.read(group.stream());
+                        previous.clear();
+                    }
+                    continue;
+                }
+                TokenTree::Ident(word) if word == "use" => {
+                    let tree = tokens.by_ref().take_while(|token| token.to_string() != ";");
+                    let imports = flatten(tree, &[]);
+                    if previous != "pub" {
+                        self.used
+                            .extend(imports.iter().map(|(_, path)| path.clone()));
+                    }
+                    self.imports.extend(imports);
+                    String::new()
+                }
+                TokenTree::Ident(word) => {
+                    match (previous.as_str(), self.used.last_mut()) {
+                        ("::", Some(path)) => path.push(word.to_string()),
+                        (keyword, _) if DEFINING.contains(&keyword) => {
+                            drop(self.defined.insert(word.to_string()))
+                        }
+                        _ => self.used.push(vec![word.to_string()]),
+                    }
+                    word.to_string()
+                }
+                TokenTree::Punct(mark) if mark.as_char() == ':' && previous == ":" => {
+                    "::".to_owned()
+                }
+                other => other.to_string(),
+            };
+            previous = text;
         }
-    } else if path.extension().is_some_and(|ending| ending == "rs") {
-        let mut used = used(&fs::read_to_string(path).unwrap());
-        used.remove(module);
-        uses.entry(module.to_owned()).or_default().extend(used);
     }
 }
 
-fn uses_of(source: &Path) -> Uses {
-    let mut uses = Uses::new();
-    for entry in fs::read_dir(source).unwrap() {
-        let path = entry.unwrap().path();
-        let module = path.file_stem().unwrap().to_str().unwrap().to_owned();
-        if !["lib", "main", "bin"].contains(&module.as_str()) {
-            read(&path, &module, &mut uses);
-        }
-    }
-    let modules: BTreeSet<String> = uses.keys().cloned().collect();
-    uses.values_mut()
-        .for_each(|used| used.retain(|one| modules.contains(one)));
-    uses
-}
-
-/// Removes modules that use no others, until none is left to remove. The rest is in a cycle, or uses one.
-fn without_ends(mut uses: Uses) -> Uses {
-    loop {
-        let ends: BTreeSet<String> = uses
+/// Returns the imports of a `use` tree, each with the name that it introduces.
+fn flatten(tree: impl Iterator<Item = TokenTree>, prefix: &[String]) -> Vec<(String, Segments)> {
+    let tree: Vec<_> = tree.collect();
+    let mut imports = Vec::new();
+    for branch in tree
+        .split(|token| token.to_string() == ",")
+        .filter(|branch| !branch.is_empty())
+    {
+        let words: Vec<_> = branch
             .iter()
-            .filter(|(_, used)| used.is_empty())
-            .map(|(module, _)| module.clone())
+            .map(ToString::to_string)
+            .filter(|word| word != ":")
             .collect();
-        if ends.is_empty() {
-            return uses;
+        let mut path = prefix.to_vec();
+        path.extend(words.iter().take_while(|word| *word != "as").cloned());
+        match branch.last() {
+            Some(TokenTree::Group(group)) if group.delimiter() == Delimiter::Brace => {
+                path.pop();
+                imports.extend(flatten(group.stream().into_iter(), &path));
+            }
+            _ => {
+                path.pop_if(|last| last == "self");
+                let name = if words.contains(&"as".to_owned()) {
+                    words.last()
+                } else {
+                    path.last()
+                };
+                imports.push((name.unwrap().clone(), path));
+            }
         }
-        uses.retain(|module, _| !ends.contains(module));
-        uses.values_mut()
-            .for_each(|used| used.retain(|one| !ends.contains(one)));
     }
+    imports
 }
 
-#[test]
-fn modules_depend_in_one_direction() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    for name in CRATES {
-        let uses = uses_of(&root.join(name).join("src"));
-        assert!(uses.len() > 3, "{name}: {uses:?}");
-        let rest = without_ends(uses);
-        assert!(rest.is_empty(), "{name} has an import cycle: {rest:#?}");
-    }
-}
+/// The files of one library or program, by the paths of their modules.
+#[derive(Debug, Default)]
+struct Crate(BTreeMap<Segments, Module>);
 
-#[test]
-fn imports_are_found() {
-    let source = "use crate::{\n    a::{B, c},\n    d,\n};\nfn f() { crate::e::g() } // crate::h\n#[cfg(test)]\nuse crate::i;";
-    assert_eq!(used(source), ["a", "d", "e"].map(str::to_owned).into());
-    let uses = |all: &[(&str, &str)]| -> Uses {
-        let one = |(module, used): &(&str, &str)| {
-            let used = used.split_whitespace().map(str::to_owned);
-            ((*module).to_owned(), used.collect())
+impl Crate {
+    fn read(&mut self, folder: &Path, parent: &[String]) {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_stem().unwrap().to_str().unwrap();
+            let module = match name {
+                "bin" | "tests" => continue,
+                _ if name.ends_with("_tests") => continue,
+                "main" if folder.join("lib.rs").exists() => continue,
+                "lib" | "main" | "mod" => parent.to_vec(),
+                _ => [parent, &[name.to_owned()]].concat(),
+            };
+            if path.is_dir() {
+                self.read(&path, &module);
+            } else if path.extension().is_some_and(|ending| ending == "rs") {
+                self.0
+                    .insert(module, Module::parse(&fs::read_to_string(&path).unwrap()));
+            }
+        }
+    }
+
+    /// Returns the module that defines the item which `path` names in the module `from`. `None` for other crates, for
+    /// modules and for unknown names.
+    fn resolve(&self, from: &[String], path: &[String], depth: u8) -> Option<Segments> {
+        let (first, rest) = path.split_first().filter(|_| depth < 32)?;
+        let (module, child) = (
+            self.0.get(from)?,
+            [from, std::slice::from_ref(first)].concat(),
+        );
+        let next = |from: &[String], path: &[String]| self.resolve(from, path, depth + 1);
+        match first.as_str() {
+            "crate" => next(&[], rest),
+            "self" => next(from, rest),
+            "super" => next(from.split_last()?.1, rest),
+            _ if !rest.is_empty() && self.0.contains_key(&child) => next(&child, rest),
+            _ if module.defined.contains(first) => Some(from.to_vec()),
+            _ => module
+                .imports
+                .iter()
+                .find_map(|(name, import)| match import.split_last()? {
+                    _ if name == first && import.len() > 1 => next(from, &[import, rest].concat()),
+                    // Only a re-export with `*` from a child is followed.
+                    (_, [of]) if name == "*" && of != "super" => {
+                        next(from, &[&import[..1], path].concat())
+                    }
+                    _ => None,
+                }),
+        }
+    }
+
+    /// Returns the modules that are in a cycle or between two cycles, each with the others of them that it uses.
+    fn cycles(&self) -> BTreeMap<String, BTreeSet<String>> {
+        let uses = |(from, module): (&Segments, &Module)| {
+            let paths = module.used.iter().filter(|path| path.len() > 1);
+            let used = paths
+                .filter_map(|path| self.resolve(from, path, 0))
+                .filter(|to| to != from);
+            (from.join("::"), used.map(|to| to.join("::")).collect())
         };
-        all.iter().map(one).collect()
+        let mut graph: BTreeMap<String, BTreeSet<String>> = self.0.iter().map(uses).collect();
+        loop {
+            let before = graph.clone();
+            graph.retain(|module, used| {
+                used.retain(|other| before.contains_key(other));
+                !used.is_empty() && before.values().any(|used| used.contains(module))
+            });
+            if graph == before {
+                return graph;
+            }
+        }
+    }
+}
+
+/// The folders of the crates in the table of ARCHITECTURE.md, in its order, without the tests.
+fn crates() -> Vec<PathBuf> {
+    let page = fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
+    let table = page
+        .split("## ")
+        .find(|part| part.starts_with("Crates"))
+        .unwrap();
+    let names = table
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+    names
+        .filter(|name| *name != "tests")
+        .map(|name| repository().join(name))
+        .collect()
+}
+
+#[test]
+fn no_files_import_each_other() {
+    let sources = crates().into_iter().map(|folder| folder.join("src"));
+    for folder in sources.chain([repository().join("guest/src/bin/fpguest")]) {
+        let mut files = Crate::default();
+        files.read(&folder, &[]);
+        assert!(!files.0.is_empty(), "{folder:?}");
+        let cycles = files.cycles();
+        assert!(
+            cycles.is_empty(),
+            "{folder:?} has an import cycle: {cycles:#?}"
+        );
+    }
+}
+
+#[test]
+fn crates_use_only_those_above_them_in_the_architecture() {
+    let crates = crates();
+    let siblings = fs::read_dir(repository().join("agent")).unwrap();
+    siblings.for_each(|entry| assert!(crates.contains(&entry.unwrap().path())));
+    for (at, folder) in crates.iter().enumerate() {
+        let manifest = fs::read_to_string(folder.join("Cargo.toml")).unwrap();
+        let uses = |name: &str| {
+            manifest
+                .lines()
+                .any(|line| line.split(['.', ' ']).next() == Some(name))
+        };
+        for later in &crates[at + 1..] {
+            let name = later
+                .file_name()
+                .unwrap()
+                .to_str()
+                .unwrap()
+                .replace("daemon", "agent");
+            assert!(!uses(&name), "{folder:?} uses {name}");
+        }
+        assert!(
+            folder.ends_with("raft") || !uses("openraft") && !uses("sled"),
+            "{folder:?}"
+        );
+    }
+}
+
+#[test]
+fn cycles_are_found_through_exports_and_paths() {
+    let cycles = |b: &str| {
+        let files = [
+            ("", "mod a; mod b; pub use a::A; pub use b::*;"),
+            ("a", "use crate::{B as C}; pub struct A(C);"),
+            ("b", b),
+        ];
+        let path = |name: &str| name.split_terminator("::").map(str::to_owned).collect();
+        Crate(
+            files
+                .map(|(name, source)| (path(name), Module::parse(source)))
+                .into(),
+        )
+        .cycles()
+        .len()
     };
-    assert!(without_ends(uses(&[("a", "b c"), ("b", "c"), ("c", "")])).is_empty());
     assert_eq!(
-        without_ends(uses(&[("a", "b"), ("b", "a c"), ("c", "")])).len(),
-        2
+        cycles("pub struct B; // crate::A\n#[cfg(test)]\nmod tests { use crate::A; }"),
+        0
     );
+    assert_eq!(cycles("pub struct B; pub use crate::A;"), 0);
+    assert_eq!(cycles("pub struct B; fn f() { g(super::A::new()) }"), 2);
+    assert_eq!(cycles("use crate::a::{self}; pub struct B(a::A);"), 2);
 }

@@ -195,8 +195,8 @@ mod tests {
             let receiver = scope.spawn(|| {
                 network.host(to).enter().unwrap();
                 let socket = UdpSocket::bind((address(to), 7000)).unwrap();
-                let patience = Duration::from_millis(1_500);
-                socket.set_read_timeout(Some(patience)).unwrap();
+                let timeout = Duration::from_millis(1_500);
+                socket.set_read_timeout(Some(timeout)).unwrap();
                 socket
             });
             let receiver = receiver.join().unwrap();

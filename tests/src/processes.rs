@@ -92,8 +92,8 @@ pub fn of_folder(folder: &Path) -> anyhow::Result<Vec<u32>> {
     all.retain(|(pid, line)| {
         let cwd = fs::read_link(format!("/proc/{pid}/cwd"));
         let works = cwd.is_ok_and(|cwd| cwd.starts_with(folder));
-        let told = line.windows(name.len()).any(|part| part == name);
-        (works || told) && *pid != std::process::id()
+        let reported = line.windows(name.len()).any(|part| part == name);
+        (works || reported) && *pid != std::process::id()
     });
     Ok(all.into_iter().map(|(pid, _)| pid).collect())
 }
@@ -141,7 +141,7 @@ mod tests {
         ];
         let mut expected = [started[0].id(), started[1].id()];
         expected.sort_unstable();
-        let found = wait_for("both to be found", crate::cluster::PATIENCE, || {
+        let found = wait_for("both to be found", crate::cluster::TIMEOUT, || {
             let found = of_folder(folder.path())?;
             Ok((found.len() == 2).then_some(found))
         });

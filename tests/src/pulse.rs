@@ -8,13 +8,13 @@ use std::{
 };
 
 use anyhow::Context as _;
-use guest::{
+use qemu::{disk, layout::Layout, names::VmName, record::VmRecord, spec};
+use serde_json::Value;
+use test_guest::{
     history::{parse_disk, verify},
     pages::{PAGE_SIZE, Page, Scan},
     record::Record,
 };
-use qemu::{disk, layout::Layout, names::VmName, record::VmRecord, spec};
-use serde_json::Value;
 
 /// Finds a guest's memory in `/proc/PID/maps`: `size` bytes of adjacent writable mappings before QEMU's guard page.
 fn start_of_memory(maps: &str, size: u64) -> Option<u64> {

@@ -13,7 +13,7 @@ use tonic::{
 };
 
 /// Time limit for an answer.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A codec that passes messages on as bytes.
 #[derive(Debug, Clone, Copy, Default)]
@@ -69,7 +69,7 @@ pub async fn call(channel: &Channel, path: &str, message: Vec<u8>) -> anyhow::Re
         answers.message().await
     };
     Ok(
-        match tokio::time::timeout(PATIENCE, asking)
+        match tokio::time::timeout(TIMEOUT, asking)
             .await
             .context("the call was not answered in time")?
         {

@@ -8,7 +8,7 @@ use std::{
 use anyhow::anyhow;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent::{self, Answer},
     wait_for,
 };
@@ -43,7 +43,7 @@ impl Request {
         };
         let before = operations()?;
         let request = Self::begin(cluster, through, args);
-        let new = wait_for("the operation to begin", PATIENCE, || {
+        let new = wait_for("the operation to begin", TIMEOUT, || {
             Ok(operations()?.difference(&before).next().cloned())
         })?;
         Ok((request, new))

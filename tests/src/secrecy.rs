@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path, process::Command};
 
-use crate::{cluster::PATIENCE, processes, wait_for};
+use crate::{cluster::TIMEOUT, processes, wait_for};
 
 /// Returns the files in `folder` and its subfolders that contain `secret`. The secret must not contain a line break.
 pub fn files_with(folder: &Path, secret: &str) -> anyhow::Result<Vec<String>> {
@@ -10,7 +10,7 @@ pub fn files_with(folder: &Path, secret: &str) -> anyhow::Result<Vec<String>> {
     // secret from a file, because the secret must not appear in any command line.
     let pattern = tempfile::NamedTempFile::new()?;
     fs::write(pattern.path(), secret)?;
-    wait_for("a complete search of all files", PATIENCE, || {
+    wait_for("a complete search of all files", TIMEOUT, || {
         let grep = Command::new("grep")
             .args(["--recursive", "--files-with-matches", "--text"])
             .args(["--fixed-strings", "--devices=skip", "--file"])
@@ -79,7 +79,7 @@ mod tests {
         let named = shells.map(|mut shell| shell.spawn().unwrap());
         let pids = named.each_ref().map(|child| format!("/{}/", child.id()));
         // A new program's arguments may not be visible yet when `spawn` returns.
-        let found = wait_for("both to be found", PATIENCE, || {
+        let found = wait_for("both to be found", TIMEOUT, || {
             let found = processes_with(SECRET)?;
             let has = |pid: &String| found.iter().any(|place| place.contains(pid));
             Ok(pids.iter().all(has).then_some(()))

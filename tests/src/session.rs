@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 
@@ -85,7 +85,7 @@ impl Session {
 
     /// Waits until the command's output since its start contains `text`.
     pub fn wait_for(&mut self, text: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.seen.contains(text) {
             let left = deadline.saturating_duration_since(Instant::now());
             let chunk = self.output.recv_timeout(left);
@@ -107,7 +107,7 @@ impl Session {
     pub fn wait_said(&self, text: &str) -> anyhow::Result<()> {
         wait_for(
             &format!("{text:?} on the command's standard error"),
-            PATIENCE,
+            TIMEOUT,
             || Ok(self.problems().contains(text).then_some(())),
         )
     }
@@ -137,7 +137,7 @@ impl Session {
 
     /// Waits until the command ends by itself. Returns its exit code and its standard error.
     pub fn end(mut self) -> anyhow::Result<(Option<i32>, String)> {
-        let status = wait_for("the command to end", PATIENCE, || {
+        let status = wait_for("the command to end", TIMEOUT, || {
             Ok(self.child.try_wait()?)
         })?;
         if let Some(reading) = self.reading.take() {

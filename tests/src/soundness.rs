@@ -13,12 +13,12 @@ use qemu::record::VmRecord;
 use serde_json::Value;
 
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 
 /// Processor time of a guest that proves that the guest runs, in nanoseconds.
-const GOES_ON: u64 = 5_000_000;
+const CONTINUES: u64 = 5_000_000;
 
 /// File names on a node, by folder.
 type Files = BTreeMap<&'static str, BTreeSet<String>>;
@@ -89,7 +89,7 @@ impl Ground {
             }
         }
         let mut difference = String::new();
-        let same = wait_for("all deleted objects to be cleaned up", PATIENCE, || {
+        let same = wait_for("all deleted objects to be cleaned up", TIMEOUT, || {
             difference = self.difference(cluster)?;
             Ok(difference.is_empty().then_some(()))
         });
@@ -218,10 +218,10 @@ impl Acknowledged {
 }
 
 /// Waits until a VM runs.
-pub fn goes_on(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
+pub fn continues(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
     let mut last = Value::Null;
     let mut before = None;
-    let on = wait_for(&format!("{vm} to run"), PATIENCE, || {
+    let on = wait_for(&format!("{vm} to run"), TIMEOUT, || {
         last = cluster.vm(1, vm)?;
         let pid = last["pid"].as_u64().context("no pid")?;
         // The process id is missing until the agent has found the process again.
@@ -230,7 +230,7 @@ pub fn goes_on(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
         }
         let now = guest_time(pid)?;
         let (begun, first) = *before.get_or_insert((pid, now));
-        Ok((begun == pid && now >= first + GOES_ON).then_some(()))
+        Ok((begun == pid && now >= first + CONTINUES).then_some(()))
     });
     on.with_context(|| format!("last known state of the VM: {last}"))
 }
@@ -238,7 +238,7 @@ pub fn goes_on(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
 /// Waits until no operation is open and the state of every VM is known, with no start pending or under way.
 pub fn settled(cluster: &Cluster) -> anyhow::Result<()> {
     let mut open = Vec::new();
-    let settled = wait_for("all operations and VM starts to end", PATIENCE, || {
+    let settled = wait_for("all operations and VM starts to end", TIMEOUT, || {
         let of = |kind, still: &[&str]| -> anyhow::Result<Vec<Value>> {
             let all = items(cluster, kind)?;
             let still = |one: &Value| still.iter().any(|state| one["state"] == **state);
@@ -265,7 +265,7 @@ pub fn usable(cluster: &Cluster) -> anyhow::Result<()> {
     }
     for vm in items(cluster, "vm")? {
         if vm["state"] == "running" {
-            goes_on(cluster, &text(&vm, "name")?)?;
+            continues(cluster, &text(&vm, "name")?)?;
         }
     }
     Ok(())

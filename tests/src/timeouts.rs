@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 /// Time limit for most waits. Without other load, these take about a second.
-pub const PATIENCE: Duration = Duration::from_secs(180);
+pub const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// `--timeout` of the commands that may wait for a guest to boot.
 pub(crate) const COMMAND: &str = "4m";
@@ -13,7 +13,7 @@ pub(crate) const COMMAND: &str = "4m";
 pub(crate) const READY: &str = "5m";
 
 /// Boot timeout of the tiny and the minimal image. Emulated guests sometimes hang early in their boot. The boot timeout
-/// is shorter than [`PATIENCE`], so that the agent restarts such a guest in time.
+/// is shorter than [`TIMEOUT`], so that the agent restarts such a guest in time.
 pub(crate) const BOOT: &str = "90s";
 
 /// Boot timeout of the Debian image.

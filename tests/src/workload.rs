@@ -27,7 +27,7 @@ use anyhow::Context as _;
 pub use self::history::{Cell, History, Operation};
 use self::{client::Client, history::Keys};
 use crate::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     linear::{Verdict, check},
     network::Namespace,
     random::Random,
@@ -221,7 +221,7 @@ pub fn is_linearizable(history: &History) -> anyhow::Result<()> {
 /// the same log index.
 pub fn agree(cluster: &Cluster) -> anyhow::Result<()> {
     let mut last = Vec::new();
-    let agreed = wait_for("all nodes to have the same state", PATIENCE, || {
+    let agreed = wait_for("all nodes to have the same state", TIMEOUT, || {
         last.clear();
         for agent in &cluster.agents {
             let status = agent.json(&["status"])?;

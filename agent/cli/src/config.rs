@@ -16,7 +16,7 @@ use agent::daemon::options::RunOptions;
 use clap::{CommandFactory as _, FromArgMatches as _, parser::ValueSource};
 
 use crate::{
-    args::{Cli, Command},
+    args::{Cli, CliCommand},
     text,
 };
 
@@ -35,7 +35,6 @@ pub enum ConfigError {
     File {
         /// The file.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -174,7 +173,11 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
     } in settings
     {
         let mut known = options.into_iter().flat_map(clap::Command::get_arguments);
-        let Some(option) = known.find(|option| option.get_long() == Some(&name)) else {
+        let is_named = |option: &&clap::Arg| {
+            let aliases = option.get_all_aliases().unwrap_or_default();
+            option.get_long() == Some(&name) || aliases.contains(&name.as_str())
+        };
+        let Some(option) = known.find(is_named) else {
             return Err(ConfigError::Line {
                 line: number,
                 problem: format!("there is no option --{name}; fpagent run --help lists them"),
@@ -201,7 +204,7 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
     }
     let parsed = Cli::from_arg_matches(&command.try_get_matches_from(line)?)?;
     match parsed.command {
-        Command::Run(options) => Ok(*options),
+        CliCommand::Run(options) => Ok(*options),
         _ => Err(Cli::command()
             .error(
                 clap::error::ErrorKind::InvalidSubcommand,

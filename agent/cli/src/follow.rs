@@ -10,7 +10,7 @@ use crate::context::Context;
 use client::failure::{Failure, FailureKind};
 
 /// Time limit for a moved VM to run on its new node.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two queries of the VM.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -37,7 +37,7 @@ impl Followed {
     /// Returns whether the VM's process ended because the VM moved. If so, its new process runs
     /// when this returns.
     pub(crate) async fn has_moved(&mut self, context: &Context) -> Result<bool, Failure> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let found = match get(context, &self.id).await {
                 Ok(found) => found,

@@ -26,10 +26,10 @@ use agent::{
     helpers::{fence, lazy_files, log::say, switch},
 };
 use clap::Parser as _;
+use client::failure::chain;
 use tokio::runtime::{Builder, Runtime};
 
-use self::args::{Cli, Command, Global};
-use client::failure::chain;
+use self::args::{Cli, CliCommand, Global};
 
 /// Exit code for an invalid command line or configuration.
 const WRONG_USAGE: u8 = 2;
@@ -38,7 +38,7 @@ const WRONG_USAGE: u8 = 2;
 pub fn main() -> ExitCode {
     let Cli { global, command } = Cli::parse();
     match command {
-        Command::Run(options) => match &options.config {
+        CliCommand::Run(options) => match &options.config {
             None => serve(*options),
             Some(file) => {
                 let line: Vec<_> = std::env::args_os().collect();
@@ -51,9 +51,9 @@ pub fn main() -> ExitCode {
                 }
             }
         },
-        Command::PageServer { data_dir } => beside_agent(lazy_files::serve::run(&data_dir)),
-        Command::Watchdog => beside_agent(fence::watchdog::run()),
-        Command::Switch { user, group } => beside_agent(switch::serve::run(user.zip(group))),
+        CliCommand::PageServer { data_dir } => beside_agent(lazy_files::serve::run(&data_dir)),
+        CliCommand::Watchdog => beside_agent(fence::watchdog::run()),
+        CliCommand::Switch { user, group } => beside_agent(switch::serve::run(user.zip(group))),
         command => ask(global, command),
     }
 }
@@ -96,7 +96,7 @@ fn threads(name: &str, count: Option<usize>) -> io::Result<Runtime> {
     builder.thread_name(name).enable_all().build()
 }
 
-fn ask(global: Global, command: Command) -> ExitCode {
+fn ask(global: Global, command: CliCommand) -> ExitCode {
     let runtime = match Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

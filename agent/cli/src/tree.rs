@@ -345,14 +345,14 @@ fn snapshot_branch(snapshot: &SnapshotView) -> Branch {
 
 /// The four pieces that lines are drawn with.
 #[derive(Debug, Clone, Copy)]
-pub struct Strokes {
+pub struct LinePieces {
     branch: &'static str,
     last: &'static str,
     through: &'static str,
     nothing: &'static str,
 }
 
-impl Strokes {
+impl LinePieces {
     /// Box-drawing characters.
     pub const UNICODE: Self = Self {
         branch: "├─ ",
@@ -382,7 +382,7 @@ impl Strokes {
 }
 
 /// Draws trees, with one line per VM or snapshot.
-pub fn draw(trees: &[Branch], strokes: Strokes) -> String {
+pub fn draw(trees: &[Branch], strokes: LinePieces) -> String {
     let mut text = String::new();
     for tree in trees {
         text.push_str(&title(tree));
@@ -392,7 +392,7 @@ pub fn draw(trees: &[Branch], strokes: Strokes) -> String {
     text
 }
 
-fn draw_children(branch: &Branch, indent: &str, strokes: Strokes, text: &mut String) {
+fn draw_children(branch: &Branch, indent: &str, strokes: LinePieces, text: &mut String) {
     let count = branch.children.len();
     for (index, child) in branch.children.iter().enumerate() {
         let (stroke, below) = if index + 1 == count {

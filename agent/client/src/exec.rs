@@ -34,7 +34,7 @@ pub async fn open(reach: &Reach, start: ExecStart) -> Result<Opened, Failure> {
 
 /// Continues the call of a program whose connection broke. Returns also the number of bytes of input
 /// that the guest has taken.
-pub async fn go_on(reach: &Reach, asked: ExecContinue) -> Result<(Opened, u64), Failure> {
+pub async fn resume(reach: &Reach, asked: ExecContinue) -> Result<(Opened, u64), Failure> {
     let opened = reach.call(async |attempt| {
         let (sender, mut answers) = call(&attempt, In::Continue(asked.clone())).await?;
         let Some(first) = answers.message().await? else {

@@ -35,7 +35,7 @@ use trust::{
 
 use super::{
     failure::{Failure, FailureKind},
-    retry::{Patience, Step, Trouble, classify},
+    retry::{CallFailure, RetryBudget, Step, classify},
 };
 
 /// Largest answer, bytes: the result of 1,000 forks comes in one message.
@@ -128,11 +128,9 @@ impl Attempt {
         cluster: ClusterServiceClient,
         /// Joining hosts.
         join: JoinServiceClient,
-        /// Nodes.
         nodes: NodeServiceClient,
         /// Work inside VMs.
         guests: GuestServiceClient,
-        /// Images.
         images: ImageServiceClient,
         /// Application layers.
         layers: LayerServiceClient,
@@ -140,11 +138,8 @@ impl Attempt {
         devices: DeviceServiceClient,
         /// VMs and forks.
         vms: VmServiceClient,
-        /// Snapshots.
         snapshots: SnapshotServiceClient,
-        /// Operations.
         operations: OperationServiceClient,
-        /// Owners.
         owners: OwnerServiceClient,
         /// Leases, and how long objects are kept.
         leases: LeaseServiceClient,
@@ -152,7 +147,6 @@ impl Attempt {
         maps: MapServiceClient,
         /// API keys, public ports and sleep.
         gateway: GatewayServiceClient,
-        /// Events.
         events: EventServiceClient,
     }
 }
@@ -321,7 +315,7 @@ impl Reach {
             )
         };
         let begun = Instant::now();
-        let mut patience = Patience::new(self.agents.len(), self.timeout);
+        let mut timeout = RetryBudget::new(self.agents.len(), self.timeout);
         loop {
             let Some(remaining) = self
                 .timeout
@@ -340,7 +334,7 @@ impl Reach {
                 Err(_) => return Err(timed_out()),
             };
             let trouble = classify(&status);
-            match patience.after(trouble, begun.elapsed()) {
+            match timeout.after(trouble, begun.elapsed()) {
                 Step::Again(pause) => {
                     self.preferred
                         .set((self.preferred.get() + 1) % self.agents.len());
@@ -348,8 +342,8 @@ impl Reach {
                 }
                 Step::GiveUp => {
                     return Err(match trouble {
-                        Trouble::TimedOut => timed_out(),
-                        Trouble::Broken => broken(&status, when_open),
+                        CallFailure::TimedOut => timed_out(),
+                        CallFailure::Broken => broken(&status, when_open),
                         _ => status.into(),
                     });
                 }

@@ -13,11 +13,11 @@ const UNREACHED: Duration = Duration::from_secs(2);
 /// Time limit while agents answer that the cluster has no leader: it elects a new one within 2 s.
 const UNAVAILABLE: Duration = Duration::from_secs(10);
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// Why a call failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Trouble {
+pub enum CallFailure {
     /// No connection was made, so the request was not sent.
     NotConnected,
     /// The two sides do not trust each other, or the agent's host is unfit. Another agent may
@@ -36,25 +36,25 @@ pub enum Trouble {
 }
 
 /// Classifies the status of a failed call.
-pub fn classify(status: &Status) -> Trouble {
+pub fn classify(status: &Status) -> CallFailure {
     if let Some(error) = ConnectError::within(status) {
         return if error.is_about_trust() {
-            Trouble::Distrust
+            CallFailure::Distrust
         } else {
-            Trouble::NotConnected
+            CallFailure::NotConnected
         };
     }
     match (status.code(), reason_of(status)) {
         // tonic itself reports "Timeout expired", on both sides.
-        (Code::Cancelled, _) if status.message() == "Timeout expired" => Trouble::TimedOut,
-        (Code::DeadlineExceeded, Reason::Pending) => Trouble::Pending,
-        (Code::Unavailable, Reason::NodeOffline) => Trouble::Final,
+        (Code::Cancelled, _) if status.message() == "Timeout expired" => CallFailure::TimedOut,
+        (Code::DeadlineExceeded, Reason::Pending) => CallFailure::Pending,
+        (Code::Unavailable, Reason::NodeOffline) => CallFailure::Final,
         // The host of another agent may be fit.
-        (Code::FailedPrecondition, Reason::HostUnfit) => Trouble::Distrust,
+        (Code::FailedPrecondition, Reason::HostUnfit) => CallFailure::Distrust,
         // Only a status that was created on this side has a source.
-        _ if std::error::Error::source(status).is_some() => Trouble::Broken,
-        (Code::Unavailable, _) => Trouble::Unavailable,
-        _ => Trouble::Final,
+        _ if std::error::Error::source(status).is_some() => CallFailure::Broken,
+        (Code::Unavailable, _) => CallFailure::Unavailable,
+        _ => CallFailure::Final,
     }
 }
 
@@ -69,7 +69,7 @@ pub enum Step {
 
 /// Counts the tries of one call.
 #[derive(Debug)]
-pub struct Patience {
+pub struct RetryBudget {
     agents: usize,
     timeout: Duration,
     tries: usize,
@@ -78,7 +78,7 @@ pub struct Patience {
     limit: Duration,
 }
 
-impl Patience {
+impl RetryBudget {
     /// Starts to count for a call to `agents` agents (at least 1) with the time limit `timeout`.
     pub fn new(agents: usize, timeout: Duration) -> Self {
         Self {
@@ -92,15 +92,15 @@ impl Patience {
     }
 
     /// Decides what to do after a failed try. `elapsed` is the time since the call began.
-    pub fn after(&mut self, trouble: Trouble, elapsed: Duration) -> Step {
+    pub fn after(&mut self, trouble: CallFailure, elapsed: Duration) -> Step {
         self.tries += 1;
         match trouble {
-            Trouble::Final | Trouble::TimedOut => return Step::GiveUp,
-            Trouble::NotConnected => {}
-            Trouble::Distrust => self.distrusted += 1,
-            Trouble::Unavailable => self.limit = self.limit.max(UNAVAILABLE.min(self.timeout)),
-            Trouble::Broken => self.limit = self.timeout,
-            Trouble::Pending => {
+            CallFailure::Final | CallFailure::TimedOut => return Step::GiveUp,
+            CallFailure::NotConnected => {}
+            CallFailure::Distrust => self.distrusted += 1,
+            CallFailure::Unavailable => self.limit = self.limit.max(UNAVAILABLE.min(self.timeout)),
+            CallFailure::Broken => self.limit = self.timeout,
+            CallFailure::Pending => {
                 // Agents answer when 95 % of the time is over. Another agent can wait in place of one that ended early.
                 self.pending += 1;
                 if self.pending == self.agents || elapsed >= self.timeout.mul_f64(0.9) {
@@ -133,7 +133,7 @@ impl Patience {
         let rounds = u32::try_from(self.tries / self.agents).unwrap_or(u32::MAX);
         FIRST_PAUSE
             .saturating_mul(1 << (rounds.saturating_sub(1)).min(8))
-            .min(LONGEST_PAUSE)
+            .min(MAX_PAUSE)
     }
 }
 
@@ -148,9 +148,9 @@ mod tests {
 
     #[test]
     fn the_next_agent_is_tried_at_once_and_a_round_later_after_a_growing_pause() {
-        let mut patience = Patience::new(3, MINUTE);
+        let mut timeout = RetryBudget::new(3, MINUTE);
         let pauses: Vec<_> = (0..12)
-            .map(|_| patience.after(Trouble::Broken, MS))
+            .map(|_| timeout.after(CallFailure::Broken, MS))
             .collect();
         let again = |ms: u32| Step::Again(ms * MS);
         assert_eq!(
@@ -159,7 +159,9 @@ mod tests {
             "no pause but after every agent was tried"
         );
         assert_eq!(
-            (0..300).map(|_| patience.after(Trouble::Broken, MS)).last(),
+            (0..300)
+                .map(|_| timeout.after(CallFailure::Broken, MS))
+                .last(),
             Some(again(1_000))
         );
     }
@@ -167,45 +169,46 @@ mod tests {
     #[test]
     fn how_long_depends_on_what_came_back() {
         let limit = |trouble| {
-            let mut patience = Patience::new(1, MINUTE);
+            let mut timeout = RetryBudget::new(1, MINUTE);
             let mut elapsed = Duration::ZERO;
-            while let Step::Again(pause) = patience.after(trouble, elapsed) {
+            while let Step::Again(pause) = timeout.after(trouble, elapsed) {
                 elapsed += pause;
             }
             elapsed.as_secs()
         };
-        assert_eq!(limit(Trouble::Final), 0);
-        assert_eq!(limit(Trouble::Distrust), 0);
-        assert!((1..=2).contains(&limit(Trouble::NotConnected)));
-        assert!((9..=10).contains(&limit(Trouble::Unavailable)));
-        assert!((58..=60).contains(&limit(Trouble::Broken)));
+        assert_eq!(limit(CallFailure::Final), 0);
+        assert_eq!(limit(CallFailure::Distrust), 0);
+        assert!((1..=2).contains(&limit(CallFailure::NotConnected)));
+        assert!((9..=10).contains(&limit(CallFailure::Unavailable)));
+        assert!((58..=60).contains(&limit(CallFailure::Broken)));
     }
 
     #[test]
     fn once_the_outcome_is_open_a_lost_agent_is_waited_for() {
-        let mut patience = Patience::new(1, MINUTE);
-        patience.after(Trouble::Broken, MS);
+        let mut timeout = RetryBudget::new(1, MINUTE);
+        timeout.after(CallFailure::Broken, MS);
         assert_ne!(
-            patience.after(Trouble::NotConnected, 30_000 * MS),
+            timeout.after(CallFailure::NotConnected, 30_000 * MS),
             Step::GiveUp
         );
     }
 
     #[test]
     fn distrust_of_one_does_not_keep_from_asking_the_others() {
-        let mut patience = Patience::new(2, MINUTE);
+        let mut timeout = RetryBudget::new(2, MINUTE);
         assert_eq!(
-            patience.after(Trouble::Distrust, MS),
+            timeout.after(CallFailure::Distrust, MS),
             Step::Again(Duration::ZERO)
         );
-        assert_ne!(patience.after(Trouble::NotConnected, MS), Step::GiveUp);
-        assert_eq!(patience.after(Trouble::Distrust, MS), Step::GiveUp);
+        assert_ne!(timeout.after(CallFailure::NotConnected, MS), Step::GiveUp);
+        assert_eq!(timeout.after(CallFailure::Distrust, MS), Step::GiveUp);
     }
 
     #[test]
     fn every_agent_is_tried_although_the_first_ones_are_silent() {
-        let mut patience = Patience::new(3, MINUTE);
-        let steps = [1, 2, 3].map(|tries| patience.after(Trouble::NotConnected, tries * UNREACHED));
+        let mut timeout = RetryBudget::new(3, MINUTE);
+        let steps =
+            [1, 2, 3].map(|tries| timeout.after(CallFailure::NotConnected, tries * UNREACHED));
         let next = Step::Again(Duration::ZERO);
         assert_eq!(steps, [next, next, Step::GiveUp]);
     }
@@ -213,36 +216,37 @@ mod tests {
     #[test]
     fn another_agent_waits_for_the_work_if_one_ends_early() {
         let after =
-            |agents, elapsed| Patience::new(agents, MINUTE).after(Trouble::Pending, elapsed);
+            |agents, elapsed| RetryBudget::new(agents, MINUTE).after(CallFailure::Pending, elapsed);
         assert_eq!(after(3, 2_000 * MS), Step::Again(Duration::ZERO));
         assert_eq!(after(3, 57_000 * MS), Step::GiveUp, "the time is over");
         assert_eq!(after(1, MS), Step::GiveUp, "there is no other agent");
         let details = ErrorDetails::with_error_info("PENDING", "forkypig", []);
         let pending = Status::with_error_details(Code::DeadlineExceeded, "not yet", details);
-        assert_eq!(classify(&pending), Trouble::Pending);
+        assert_eq!(classify(&pending), CallFailure::Pending);
     }
 
     #[test]
     fn a_short_timeout_is_the_limit() {
-        let mut patience = Patience::new(1, 50 * MS);
-        assert_eq!(patience.after(Trouble::Broken, MS), Step::GiveUp);
+        let mut timeout = RetryBudget::new(1, 50 * MS);
+        assert_eq!(timeout.after(CallFailure::Broken, MS), Step::GiveUp);
     }
 
     #[test]
     fn kinds_of_trouble() {
         assert_eq!(
             classify(&Status::unavailable("no leader")),
-            Trouble::Unavailable
+            CallFailure::Unavailable
         );
-        assert_eq!(classify(&Status::not_found("x")), Trouble::Final);
+        assert_eq!(classify(&Status::not_found("x")), CallFailure::Final);
         assert_eq!(
             classify(&Status::cancelled("Timeout expired")),
-            Trouble::TimedOut
+            CallFailure::TimedOut
         );
         let details = ErrorDetails::with_error_info("HOST_UNFIT", "forkypig", []);
-        let unfit = Status::with_error_details(Code::FailedPrecondition, "wrong clock", details);
-        assert_eq!(classify(&unfit), Trouble::Distrust);
+        let incompatible =
+            Status::with_error_details(Code::FailedPrecondition, "wrong clock", details);
+        assert_eq!(classify(&incompatible), CallFailure::Distrust);
         let broken = Status::from_error(Box::new(std::io::Error::other("reset")));
-        assert_eq!(classify(&broken), Trouble::Broken);
+        assert_eq!(classify(&broken), CallFailure::Broken);
     }
 }

@@ -16,9 +16,9 @@ use rustls::{
 use crate::{archive::about, digest::Hashing, scratch::Scratch};
 
 /// Time limit for opening a connection.
-pub(crate) const CONNECT_PATIENCE: Duration = Duration::from_secs(15);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a server that sends nothing.
-pub(crate) const READ_PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Seconds between the attempts of a request.
 const PAUSES: [u64; 4] = [0, 1, 2, 5];
 /// Where distributions keep their authorities.
@@ -117,8 +117,8 @@ pub async fn download(
     let client = reqwest::Client::builder()
         .user_agent("fpagent")
         .tls_certs_merge(authorities.collect::<Result<Vec<_>, _>>()?)
-        .connect_timeout(CONNECT_PATIENCE)
-        .read_timeout(READ_PATIENCE)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
         .build()?;
     let may_pass = |error: &DownloadError| match error {
         DownloadError::Request(error) => {

@@ -6,7 +6,7 @@ use domain::{
 };
 use prost_types::Timestamp;
 use proto::{peer, v1};
-use qemu::past::{Cause, End};
+use qemu::exits::{Cause, End};
 
 use self::spec::guest_agent_message;
 pub use self::time::timestamp;
@@ -24,7 +24,7 @@ pub use self::{
     map::{map, map_result, map_result_of},
     node::{authority_certificate, certificate, node, role},
     snapshot::{capture_mode, operation, pause_ms, report_message, snapshot},
-    vm::{Fresh, seen_state, vm},
+    vm::{seen_state, vm},
 };
 
 /// Converts a node's report of its free memory and disk space.

@@ -7,7 +7,7 @@ mod status;
 use domain::{BadPosition, NodeId, OperationId, Rejection};
 use raft::node::{ProposeError, ReadError};
 
-use crate::vms::{guest::Unheard, secrets::BadSecrets};
+use crate::vms::{guest::GuestUnreachable, secrets::BadSecrets};
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -34,7 +34,6 @@ pub enum ApiError {
     NodeOffline {
         /// The node's name.
         node: String,
-        /// The cause.
         problem: String,
     },
     /// The deadline passed before the work was complete. The work continues.
@@ -62,7 +61,7 @@ pub enum ApiError {
     NoMemory(String),
     /// The host lacks something that the request needs.
     #[error("{problem}")]
-    HostUnfit {
+    HostIncompatible {
         /// What the host lacks.
         problem: String,
         /// What the user can do.
@@ -79,8 +78,7 @@ pub enum ApiError {
     Guest {
         /// The VM's name.
         vm: String,
-        /// The cause.
-        problem: Unheard,
+        problem: GuestUnreachable,
     },
     /// The caller does not have the necessary permission.
     #[error("{0}")]

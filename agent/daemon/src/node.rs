@@ -77,7 +77,7 @@ pub struct Settings {
     /// User and group id for programs that read files from users.
     pub helper_user: Option<(u32, u32)>,
     /// Time within which a new node's agent must start after the join.
-    pub newcomer_patience: Duration,
+    pub first_start_timeout: Duration,
     /// Time of silence after which forks and captures continue without another node.
     pub lost_after: Duration,
     /// Start time of the agent.

@@ -10,7 +10,7 @@ use tokio::{
 };
 use tonic::{Code, Status, body::Body};
 
-use crate::limits::{RETRY_PATIENCE, RETRY_PAUSE};
+use crate::limits::{RETRY_PAUSE, RETRY_TIMEOUT};
 
 /// The agent in which a gateway runs.
 #[async_trait::async_trait]
@@ -37,7 +37,7 @@ impl dyn Agent {
 
     /// The state with all committed changes.
     pub(crate) async fn latest(&self) -> Result<Arc<State>, Status> {
-        retry(|| self.catch_up(Instant::now() + RETRY_PATIENCE)).await?;
+        retry(|| self.catch_up(Instant::now() + RETRY_TIMEOUT)).await?;
         Ok(self.state())
     }
 
@@ -58,7 +58,7 @@ impl dyn Agent {
         let mut published = self.published();
         drop(
             timeout(
-                RETRY_PATIENCE,
+                RETRY_TIMEOUT,
                 published.wait_for(|now| !now.view.has_operation(vm)),
             )
             .await,
@@ -76,7 +76,7 @@ where
     loop {
         match attempt().await {
             Err(status)
-                if status.code() == Code::Unavailable && begun.elapsed() < RETRY_PATIENCE => {}
+                if status.code() == Code::Unavailable && begun.elapsed() < RETRY_TIMEOUT => {}
             outcome => return outcome,
         }
         sleep(RETRY_PAUSE).await;

@@ -106,7 +106,7 @@ pub fn reader(request: Request) -> Result<Box<dyn AsyncRead + Send + Unpin>, Sta
 /// Reads one message, of limited size and in limited time.
 pub async fn message(from: impl AsyncRead + Unpin) -> Result<Bytes, Status> {
     let (mut limited, mut bytes) = (from.take(limits::MESSAGE as u64 + 1), Vec::new());
-    match timeout(limits::READ_PATIENCE, limited.read_to_end(&mut bytes)).await {
+    match timeout(limits::READ_TIMEOUT, limited.read_to_end(&mut bytes)).await {
         Ok(Ok(..=limits::MESSAGE)) => Ok(bytes.into()),
         Ok(Ok(_)) => Err(invalid("a message may have 4 MiB at most")),
         Ok(Err(error)) => Err(invalid(error)),

@@ -60,7 +60,7 @@ impl Drop for Draining {
             runtime.spawn(async {
                 let mut rest = Limited::new(body, limits::UNREAD);
                 let discard = async { while let Some(Ok(_)) = rest.frame().await {} };
-                let _late = timeout(limits::READ_PATIENCE, discard).await;
+                let _late = timeout(limits::READ_TIMEOUT, discard).await;
             });
         }
     }

@@ -4,12 +4,12 @@
 //! with the rights of a key, so the agent's access table and audit log apply. It reads the replicated state directly,
 //! and stores nothing: every node can answer every request. See docs/internals/gateway.md.
 
+mod admission;
 mod agent;
 mod answer;
 mod body;
 mod caller;
 mod connect;
-mod door;
 mod draining;
 mod e2b;
 mod limits;

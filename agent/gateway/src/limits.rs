@@ -9,7 +9,7 @@ pub const MESSAGE: usize = 4 << 20;
 /// Size of the rest of a body that is read only to keep its connection open, bytes.
 pub const UNREAD: usize = 1 << 20;
 /// Time for a TLS handshake, and for a body that is one message.
-pub const READ_PATIENCE: Duration = Duration::from_secs(30);
+pub const READ_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which a connection without a complete request is closed. Clients reuse connections for up to 90 s.
 pub const IDLE: Duration = Duration::from_secs(120);
 /// Time after which a connection is closed whose client accepts no data.
@@ -23,6 +23,6 @@ pub const PORT_REQUESTS: usize = 128;
 /// Requests with unknown credentials from one address in a second.
 pub const UNKNOWN_RATE: NonZeroU32 = NonZeroU32::new(50).unwrap();
 /// How long a request waits for a leader, for a node, or for a VM's operation.
-pub const RETRY_PATIENCE: Duration = Duration::from_secs(30);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two attempts of such a request.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(250);

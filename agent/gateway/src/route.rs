@@ -8,12 +8,11 @@ use prost_reflect::{DescriptorError, DescriptorPool};
 use tokio::time::sleep;
 
 use crate::{
+    admission::{Admission, Visit},
     agent::Agent,
     answer::{self, Answer},
     body::Request,
-    connect,
-    door::{Door, Visit},
-    e2b, limits, openapi,
+    connect, e2b, limits, openapi,
     options::Options,
     ports::{Address, Ports},
 };
@@ -23,7 +22,7 @@ const TIDY: Duration = Duration::from_secs(1);
 
 /// What all requests share.
 pub struct Gateway {
-    door: Door,
+    admission: Admission,
     ports: Ports,
     api: DescriptorPool,
     openapi: Bytes,
@@ -34,7 +33,7 @@ impl Gateway {
     pub fn new(options: &Options, agent: Arc<dyn Agent>) -> Result<Self, DescriptorError> {
         let api = DescriptorPool::decode(proto::FILE_DESCRIPTOR_SET)?;
         Ok(Self {
-            door: Door::new(agent, options.http_rate),
+            admission: Admission::new(agent, options.http_rate),
             ports: Ports::new(options.http_cert.is_some()),
             openapi: openapi::describe(&api).into(),
             api,
@@ -45,7 +44,7 @@ impl Gateway {
     pub async fn tidy(self: Arc<Self>) {
         loop {
             sleep(TIDY).await;
-            self.door.tidy();
+            self.admission.tidy();
             self.ports.tidy();
         }
     }
@@ -63,7 +62,7 @@ impl Gateway {
             );
         }
         let visit = Visit {
-            door: &self.door,
+            admission: &self.admission,
             from,
         };
         // The host name comes first: on a guest's address, every path belongs to the guest.

@@ -136,7 +136,7 @@ impl Client {
         let Some(tls) = tls else {
             return Box::pin(self.serve(stream)).await;
         };
-        match timeout(limits::READ_PATIENCE, tls.accept(stream))
+        match timeout(limits::READ_TIMEOUT, tls.accept(stream))
             .await
             .unwrap_or_else(|late| Err(late.into()))
         {

@@ -6,7 +6,7 @@ use rmcp::model::{ContentBlock, IntoContents};
 use serde_json::Value;
 
 /// Time limit for connecting to the gateway.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call or the session failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,7 +44,7 @@ impl Api {
         let _selected_earlier = rustls::crypto::ring::default_provider().install_default();
         Ok(Self {
             http: reqwest::Client::builder()
-                .connect_timeout(CONNECT_PATIENCE)
+                .connect_timeout(CONNECT_TIMEOUT)
                 .build()?,
             url: url.trim().trim_end_matches('/').to_owned(),
             key: key.trim().to_owned(),

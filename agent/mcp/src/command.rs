@@ -10,7 +10,7 @@ pub(crate) const MOST: usize = 64 << 10;
 
 /// A program that has ended.
 #[derive(Default)]
-pub(crate) struct Ran {
+pub(crate) struct ProgramOutcome {
     pub output: Vec<u8>,
     errors: Vec<u8>,
     dropped: usize,
@@ -23,7 +23,7 @@ pub(crate) async fn run(
     argv: &[&str],
     input: &[u8],
     seconds: u32,
-) -> Result<Ran, Error> {
+) -> Result<ProgramOutcome, Error> {
     let argv: Vec<_> = argv
         .iter()
         .map(|word| BASE64_STANDARD.encode(word))
@@ -36,13 +36,13 @@ pub(crate) async fn run(
             .chunks(MOST)
             .map(|part| json!({"input": BASE64_STANDARD.encode(part)})),
     );
-    let mut ran = Ran::default();
+    let mut ran = ProgramOutcome::default();
     api.stream("GuestService/Exec", &requests, |answer| ran.take(&answer))
         .await?;
     Ok(ran)
 }
 
-impl Ran {
+impl ProgramOutcome {
     /// Keeps the end of each output, where programs report their errors.
     fn take(&mut self, answer: &Value) {
         for (field, kept) in [("output", &mut self.output), ("errors", &mut self.errors)] {

@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Default time limit of a program, in seconds.
-const PATIENCE: u32 = 60;
+const TIMEOUT: u32 = 60;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
 const MINUTES: u32 = 60;
 
@@ -123,7 +123,7 @@ impl Tools {
     /// Runs a shell command as root in a VM. Returns how it ended, and the last 64 KiB of each output.
     #[tool]
     async fn run(&self, Parameters(asked): Parameters<Run>) -> Result<String, Error> {
-        let seconds = asked.seconds.unwrap_or(PATIENCE);
+        let seconds = asked.seconds.unwrap_or(TIMEOUT);
         Ok(run(
             &self.0,
             &asked.vm,
@@ -145,7 +145,7 @@ impl Tools {
         );
         let read = async |script: &str| {
             let argv = ["sh", "-c", script, &asked.path];
-            let ran = run(&self.0, &asked.vm, &argv, b"", PATIENCE).await?;
+            let ran = run(&self.0, &asked.vm, &argv, b"", TIMEOUT).await?;
             Ok::<_, Error>(ran.successful()?.output)
         };
         let content = read(&script).await?;
@@ -174,7 +174,7 @@ impl Tools {
             r#"mkdir -p -- "$(dirname -- "$0")" && cat >"$0""#,
             &asked.path,
         ];
-        run(&self.0, &asked.vm, &argv, asked.text.as_bytes(), PATIENCE)
+        run(&self.0, &asked.vm, &argv, asked.text.as_bytes(), TIMEOUT)
             .await?
             .successful()?;
         Ok(json!({"bytes": asked.text.len()}).to_string())

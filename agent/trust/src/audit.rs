@@ -24,14 +24,14 @@ use crate::{
 /// The file's name in the data directory.
 pub const FILE: &str = "audit.log";
 /// Size at which the file is rotated, bytes.
-const MOST_BYTES: u64 = 16 << 20;
+const MAX_BYTES: u64 = 16 << 20;
 /// Number of rotated files that are kept.
 const KEPT: u32 = 4;
 /// Maximum length of an object's description, characters.
 const LONGEST: usize = 200;
 /// Maximum number of refused connections, and of refused calls by nodes, that are logged individually in a [`PERIOD`].
 /// Anybody can cause such refusals, and they must not displace other entries. Further ones are only counted.
-const MOST_REFUSALS: u32 = 30;
+const MAX_REFUSALS: u32 = 30;
 /// The period in which refusals are counted.
 const PERIOD: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,6 @@ pub struct Entry<'a> {
     pub peer: Option<&'a Peer>,
     /// The object of the call. Empty if unknown.
     pub about: &'a str,
-    /// The outcome.
     pub outcome: &'a str,
 }
 
@@ -135,10 +134,10 @@ impl Log {
     fn is_one_of_few(&mut self) -> bool {
         let (since, count) = self.refusals;
         if since.elapsed() >= PERIOD {
-            if count > MOST_REFUSALS {
+            if count > MAX_REFUSALS {
                 let more = format!(
                     "refused: {} more connections or calls",
-                    count - MOST_REFUSALS
+                    count - MAX_REFUSALS
                 );
                 self.write(&refusal("many".to_owned(), &more));
             }
@@ -146,7 +145,7 @@ impl Log {
         } else {
             self.refusals.1 += 1;
         }
-        self.refusals.1 <= MOST_REFUSALS
+        self.refusals.1 <= MAX_REFUSALS
     }
 
     fn write(&mut self, line: &Line<'_>) {
@@ -154,7 +153,7 @@ impl Log {
             .map_err(io::Error::from)
             .and_then(|mut text| {
                 text.push(b'\n');
-                if self.bytes + text.len() as u64 > MOST_BYTES {
+                if self.bytes + text.len() as u64 > MAX_BYTES {
                     self.rotate()?;
                 }
                 // A single write: even if two processes append to the file, lines stay whole.
@@ -341,10 +340,10 @@ mod tests {
         for _ in 0..100 {
             audit.refused(address, "no certificate");
         }
-        assert_eq!(lines(&path).len(), MOST_REFUSALS as usize);
-        audit.log().bytes = MOST_BYTES;
+        assert_eq!(lines(&path).len(), MAX_REFUSALS as usize);
+        audit.log().bytes = MAX_BYTES;
         for _ in 0..=KEPT {
-            audit.log().bytes = MOST_BYTES;
+            audit.log().bytes = MAX_BYTES;
             audit.note(&Entry {
                 call: "x",
                 peer: None,

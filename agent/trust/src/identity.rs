@@ -38,7 +38,7 @@ const REMOVED: &str = "removed.json";
 const PREPARING: &str = ".preparing";
 const CERTS: &str = "certs";
 /// Time to wait for the lock of a directory that another process uses.
-const LOCK_PATIENCE: Duration = Duration::from_millis(500);
+const LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two attempts to lock the directory.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
@@ -222,7 +222,7 @@ impl DataDir {
     /// `Locked` if another process has the lock.
     pub fn lock(&self) -> Result<DataLock, TrustError> {
         let folder = File::open(&self.root).map_err(TrustError::file("open", &self.root))?;
-        let deadline = Instant::now() + LOCK_PATIENCE;
+        let deadline = Instant::now() + LOCK_TIMEOUT;
         loop {
             match flock(&folder, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => return Ok(DataLock { _folder: folder }),

@@ -27,7 +27,6 @@ pub enum TrustError {
         action: &'static str,
         /// The file or folder.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },

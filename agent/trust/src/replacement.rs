@@ -21,7 +21,6 @@ const FILE: &str = "replacement.json";
 /// The state of a replacement, as known to a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// The replacement.
     pub replacement: Arc<Replacement>,
     /// SHA-256 of the nodes' public keys. Used if the old authority's key is compromised: then its certificates are
     /// valid only for these keys.

@@ -7,7 +7,7 @@ use crate::{
     authority::{Fingerprint, NodeTrust, Replacement, ReplacementPhase},
     command::ReplaceAuthority,
     ids::NodeId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{Millis, Node, State},
     problem::Problem,
     response::{Outcome, Rejection, Response},
@@ -24,7 +24,7 @@ fn named(fingerprint: &Fingerprint) -> String {
 
 fn wrong_state(authority: &Fingerprint, problem: Problem) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Authority,
+        kind: ObjectKind::Authority,
         name: named(authority),
         problem,
     }
@@ -102,7 +102,7 @@ fn refuse_unknown_keys(state: &State) -> Result<(), Rejection> {
     let unknown = |node: &&Arc<Node>| node.has_started() && node.trust.is_none();
     match state.nodes.values().find(unknown) {
         Some(node) => Err(Rejection::WrongState {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: node.name.clone(),
             problem: Problem::KeyUnknown,
         }),
@@ -166,7 +166,7 @@ pub(super) fn sign_with_new(state: &mut State, number: u64, absent: &[NodeId]) -
 pub(super) fn finish(state: &mut State, now: Millis, force: bool) -> Outcome {
     let Some(replacement) = state.replacement.clone().filter(|one| one.is_open()) else {
         return Err(Rejection::WrongState {
-            kind: Kind::Authority,
+            kind: ObjectKind::Authority,
             name: "of the cluster".to_owned(),
             problem: Problem::NoReplacement,
         });
@@ -181,13 +181,13 @@ pub(super) fn finish(state: &mut State, now: Millis, force: bool) -> Outcome {
     let left = behind.iter().filter(|node| node.has_started()).count();
     let named_all = || {
         behind.iter().map(|node| Problem::Dependent {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: node.name.clone(),
         })
     };
     if !force && !behind.is_empty() {
         return Err(Rejection::InUse {
-            kind: Kind::Authority,
+            kind: ObjectKind::Authority,
             name: named(&old),
             dependents: named_all().collect(),
         });

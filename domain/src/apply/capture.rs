@@ -11,8 +11,8 @@ use super::{
 use crate::{
     command::CreateSnapshot,
     ids::{OperationId, SnapshotId},
-    kind::Kind,
-    model::{Life, Millis, OperationKind, Snapshot, Source, State, Vm},
+    kind::ObjectKind,
+    model::{Life, Millis, OperationKind, Snapshot, State, Vm, VmSource},
     names,
     owners::{Actor, Captured, Ownership},
     quotas::Usage,
@@ -100,8 +100,8 @@ pub(super) fn add_snapshot(
         ownership: Ownership::of(owner),
         vm: Captured::of(vm),
         parent: match vm.source {
-            Source::Image => None,
-            Source::Snapshot(parent) => Some(parent),
+            VmSource::Image => None,
+            VmSource::Snapshot(parent) => Some(parent),
         },
         nodes: BTreeSet::new(),
         spec: vm.spec.clone(),
@@ -137,7 +137,7 @@ pub(super) fn check_name(
     };
     if state.snapshots.values().any(is_other) {
         return Err(Rejection::NameTaken {
-            kind: Kind::Snapshot,
+            kind: ObjectKind::Snapshot,
             name: name.to_owned(),
         });
     }

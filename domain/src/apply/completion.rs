@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{removal, serving};
 use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
-    model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, Source, State, Vm, VmSpec},
+    model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
     version::SECOND,
 };
 
@@ -22,12 +22,12 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     let Some(snapshot) = state.snapshots.get(&operation.snapshot).map(Arc::clone) else {
         return;
     };
-    if failed && !result.gave_way {
+    if failed && !result.lost_process {
         return;
     }
     let stream_bytes = snapshot.stream_bytes();
     let before = state.vms.change(&vm, |vm| {
-        let before = std::mem::replace(&mut vm.source, Source::Snapshot(operation.snapshot));
+        let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
         if let Some(spec) = spec_after(vm, &snapshot) {
             vm.spec = spec;
@@ -40,7 +40,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
             Some(_) if snapshot.vm.owner != vm.ownership.owner => Some(vm.id),
             family => *family,
         };
-        vm.goes_on_from(stream_bytes);
+        vm.continues_from(stream_bytes);
         vm.boot += 1;
         vm.reported_boot = vm.boot;
         vm.generation += 1;
@@ -78,8 +78,8 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
         let moment = state.snapshots.get(&operation.snapshot);
         let stream_bytes = moment.map_or(0, |moment| moment.stream_bytes());
         state.vms.change(&vm, |vm| {
-            vm.goes_on_from(stream_bytes);
-            vm.source = Source::Snapshot(operation.snapshot);
+            vm.continues_from(stream_bytes);
+            vm.source = VmSource::Snapshot(operation.snapshot);
             vm.power = Power::Suspended;
             vm.phase = Phase::Suspended;
             vm.reported_boot = vm.boot;
@@ -89,7 +89,7 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
         });
         serving::follow_power(state, now, vm);
         if state.version >= SECOND {
-            replace_earlier_moment(state, now, operation.snapshot);
+            replace_earlier_suspension(state, now, operation.snapshot);
         }
     }
     // Deletes the snapshot if the suspension failed or the VM was deleted in the meantime.
@@ -98,7 +98,7 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
 
 /// Lets a suspension take the place of the VM's previous one in the tree of snapshots. Otherwise a VM that sleeps often
 /// would keep all of its suspensions. Each snapshot names all files that it needs.
-fn replace_earlier_moment(state: &mut State, now: Millis, id: SnapshotId) {
+fn replace_earlier_suspension(state: &mut State, now: Millis, id: SnapshotId) {
     let earlier = state.snapshots.get(&id).and_then(|moment| {
         let parent = state.snapshots.get(&moment.parent?)?;
         (parent.vm.vm == moment.vm.vm && parent.name.is_none()).then(|| Arc::clone(parent))
@@ -110,25 +110,25 @@ fn replace_earlier_moment(state: &mut State, now: Millis, id: SnapshotId) {
 }
 
 /// Discards the saved state of a suspended VM that is stopped. Its next start boots from its disk.
-pub(super) fn forget_moment(state: &mut State, now: Millis, vm: VmId) {
+pub(super) fn forget_suspension(state: &mut State, now: Millis, vm: VmId) {
     let Some(moment) = state.vms.get(&vm).and_then(|vm| match vm.source {
-        Source::Image => None,
-        Source::Snapshot(id) => Some(id),
+        VmSource::Image => None,
+        VmSource::Snapshot(id) => Some(id),
     }) else {
         return;
     };
     let before = match state.snapshots.get(&moment).and_then(|found| found.parent) {
-        Some(parent) => Source::Snapshot(parent),
-        None => Source::Image,
+        Some(parent) => VmSource::Snapshot(parent),
+        None => VmSource::Image,
     };
     state.vms.change(&vm, |vm| vm.source = before);
     removal::collect(state, now, Some(moment));
 }
 
-fn collect_source(state: &mut State, now: Millis, source: Source) {
+fn collect_source(state: &mut State, now: Millis, source: VmSource) {
     let from: Option<SnapshotId> = match source {
-        Source::Image => None,
-        Source::Snapshot(id) => Some(id),
+        VmSource::Image => None,
+        VmSource::Snapshot(id) => Some(id),
     };
     removal::collect(state, now, from);
 }
@@ -139,11 +139,12 @@ pub(super) fn was_moved(state: &mut State, now: Millis, id: OperationId) {
     let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
         return;
     };
-    let has_moment = state
+    let has_snapshot = state
         .snapshots
         .get(&operation.snapshot)
         .is_some_and(|snapshot| snapshot.content.is_some());
-    if let (Some(vm), Some(result), true) = (operation.vm, operation.results.get(&0), has_moment) {
+    if let (Some(vm), Some(result), true) = (operation.vm, operation.results.get(&0), has_snapshot)
+    {
         state
             .vms
             .change(&vm, |vm| note_moved(vm, &operation, result));
@@ -159,7 +160,7 @@ fn note_moved(vm: &mut Vm, operation: &Operation, result: &ChildResult) {
         (true, Power::Paused) => Phase::Paused,
         (true, _) => Phase::Running,
         (false, _) => {
-            vm.source = Source::Snapshot(operation.snapshot);
+            vm.source = VmSource::Snapshot(operation.snapshot);
             Phase::Failed
         }
     };

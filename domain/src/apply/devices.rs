@@ -7,10 +7,10 @@ use crate::{
     command::Attach,
     devices::take,
     ids::{NodeId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
-        DeviceRequest, HostDevice, MAX_DEVICES, Machine, Node, OperationState, Power, Released,
-        Source, State, Vm, VmSpec,
+        DeviceRequest, HostDevice, MAX_DEVICES, MachineModel, Node, OperationState, Power,
+        Released, State, Vm, VmSource, VmSpec,
     },
     names,
     problem::Problem,
@@ -48,7 +48,7 @@ pub(super) fn request(spec: &mut VmSpec, attach: &Attach) -> Result<(), Rejectio
         .devices
         .as_ref()
         .unwrap_or(&spec.attachments.devices.wanted);
-    if !wanted.is_empty() && spec.machine != Machine::Q35 {
+    if !wanted.is_empty() && spec.machine != MachineModel::Q35 {
         return Err(invalid("device", Problem::NoPciBus));
     }
     spec.attachments.devices = DeviceRequest {
@@ -110,7 +110,7 @@ fn change(state: &mut State, node: NodeId, change: impl FnOnce(&mut Node)) {
 
 fn wrong_state(address: &str, problem: Problem) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Device,
+        kind: ObjectKind::Device,
         name: address.to_owned(),
         problem,
     }
@@ -130,7 +130,7 @@ pub fn find_device<'a>(
     let found = all.find(|device| short(&device.address) == short(address));
     Ok((
         node.id,
-        found.ok_or_else(|| names::not_found(Kind::Device, address))?,
+        found.ok_or_else(|| names::not_found(ObjectKind::Device, address))?,
     ))
 }
 
@@ -257,7 +257,7 @@ fn give(state: &mut State, vm: &Vm, node: NodeId) -> bool {
 
 /// Assigns a waiting VM that has never been started to another node, if one has free devices and memory for it.
 fn start_elsewhere(state: &mut State, vm: &Vm) {
-    let is_new = vm.source == Source::Image && vm.boot == 1 && vm.reported_boot == 0;
+    let is_new = vm.source == VmSource::Image && vm.boot == 1 && vm.reported_boot == 0;
     if !is_new || vm.power != Power::Running {
         return;
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use crate::{
     command::DrainNode,
     ids::NodeId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{Drain, DrainHow, Millis, Node, State},
     names,
     problem::Problem,
@@ -96,7 +96,7 @@ impl State {
         }
 
         Err(Rejection::WrongState {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: node.name.clone(),
             problem: Problem::DrainLosesQuorum {
                 voters: all,

@@ -2,7 +2,7 @@
 
 use super::fields::invalid;
 use crate::{
-    kind::Kind,
+    kind::ObjectKind,
     model::{Life, Millis, State},
     names,
     owners::Actor,
@@ -21,18 +21,18 @@ pub(super) fn check(
 ) -> Result<(), Rejection> {
     match life {
         Life::Unbounded => Ok(()),
-        Life::Until(end) if end > now && end - now <= LONGEST_TTL => Ok(()),
+        Life::Until(end) if end > now && end - now <= MAX_TTL => Ok(()),
         Life::Until(end) if end > now => Err(invalid("ttl", Problem::TtlTooLong)),
         Life::Until(_) => Err(invalid("ttl", Problem::TtlOver)),
         Life::Leased(lease) => {
             let name = lease.to_string();
             match names::lease(state, by, &name)? {
                 (_, lease) if lease.owner == owner => Ok(()),
-                _ => Err(names::not_found(Kind::Lease, &name)),
+                _ => Err(names::not_found(ObjectKind::Lease, &name)),
             }
         }
     }
 }
 
 /// Maximum time to live of an object in milliseconds.
-const LONGEST_TTL: Millis = 10 * 366 * 24 * 3_600_000;
+const MAX_TTL: Millis = 10 * 366 * 24 * 3_600_000;

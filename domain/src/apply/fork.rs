@@ -15,7 +15,7 @@ use crate::{
     MAX_CHILDREN,
     command::{Fork, ForkSource, Placing},
     ids::{NodeId, OperationId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Content, Millis, OperationKind, Place, Power, State, Vm},
     names,
     owners::Actor,
@@ -127,7 +127,7 @@ fn check_guest_may_fork(state: &State, origin: &Origin, count: u32) -> Result<()
     };
     let Some(family) = vm.family else {
         return Err(Rejection::WrongState {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: vm.name.clone(),
             problem: Problem::SelfForkForbidden,
         });
@@ -201,7 +201,7 @@ fn child_names(
             };
             if let Some(name) = names.iter().find(|name| is_taken(name)) {
                 return Err(Rejection::NameTaken {
-                    kind: Kind::Vm,
+                    kind: ObjectKind::Vm,
                     name: name.clone(),
                 });
             }

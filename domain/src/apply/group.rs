@@ -20,7 +20,7 @@ use crate::{
     MAX_CHILDREN, MAX_MEMBERS,
     command::{Constraints, ForkGroup, Placing},
     ids::{NodeId, OperationId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
         ChildResult, Content, Image, InGroup, Labels, Millis, OperationKind, Phase, Power, State,
         Vm, VmSpec,
@@ -44,7 +44,7 @@ pub(super) fn join(state: &State, by: &Actor, name: &str, vm: VmId) -> Result<Jo
     let taken: BTreeSet<u32> = members.iter().map(|(group, _)| group.number).collect();
     let free = (1..=MAX_MEMBERS).find(|number| !taken.contains(number));
     let number = free.ok_or_else(|| Rejection::WrongState {
-        kind: Kind::Group,
+        kind: ObjectKind::Group,
         name: name.to_owned(),
         problem: Problem::GroupFull { max: MAX_MEMBERS },
     })?;
@@ -91,7 +91,7 @@ pub(super) fn check_alone(vm: &Vm) -> Result<(), Rejection> {
     match &vm.group {
         None => Ok(()),
         Some(group) => Err(Rejection::WrongState {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: vm.name.clone(),
             problem: group.why_it_stays(),
         }),
@@ -128,7 +128,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGro
         .map(Arc::clone)
         .collect();
     let found = members.first().and_then(|vm| vm.group.clone());
-    let group = found.ok_or_else(|| names::not_found(Kind::Group, group))?;
+    let group = found.ok_or_else(|| names::not_found(ObjectKind::Group, group))?;
     let copies = copies(state, &by.owner, &group, &members, name.as_deref(), *count)?;
     let (labels, constraints) = (Labels::new(), Constraints::default());
     // Works on a copy of the state, for two reasons: each member sees the resources taken by the members before it, and
@@ -228,11 +228,11 @@ fn copies(
         .collect();
     let taken = |copy: &CopyOf| {
         if groups.contains(copy.name.as_str()) {
-            return Some((Kind::Group, copy.name.clone()));
+            return Some((ObjectKind::Group, copy.name.clone()));
         }
         let mut names = members.iter().map(|vm| copy.member(vm));
         let vm = names.find(|name| state.vms.named(owner, name).is_some())?;
-        Some((Kind::Vm, vm))
+        Some((ObjectKind::Vm, vm))
     };
     let copies: Vec<CopyOf> = match asked {
         Some(name) => {
@@ -296,8 +296,8 @@ pub(super) fn captured(
     };
     let mut expected = others(state, *first);
     expected.push(*first);
-    let told: BTreeSet<OperationId> = captured.iter().map(|(id, _)| *id).collect();
-    if told != expected.into_iter().collect() || told.len() != captured.len() {
+    let reported: BTreeSet<OperationId> = captured.iter().map(|(id, _)| *id).collect();
+    if reported != expected.into_iter().collect() || reported.len() != captured.len() {
         return Err(invalid("captured", Problem::NotOneGroup));
     }
     let mut next = state.clone();
@@ -336,7 +336,7 @@ pub(super) fn delete(
         let ended = matches!(member.phase, Phase::Stopped | Phase::Failed);
         if !force && !ended && matches!(member.power, Power::Running | Power::Paused) {
             return Err(Rejection::WrongState {
-                kind: Kind::Group,
+                kind: ObjectKind::Group,
                 name: group.to_owned(),
                 problem: Problem::MemberRunning {
                     vm: member.name.clone(),

@@ -15,7 +15,7 @@ use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
-        Restored, Snapshot, Source, State, Vm,
+        Restored, Snapshot, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -176,7 +176,7 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     let there = Vm {
         node: point.node,
         spec: snapshot.spec.clone(),
-        source: Source::Snapshot(snapshot.id),
+        source: VmSource::Snapshot(snapshot.id),
         lineage: snapshot.lineage,
         disk: None,
         generation: vm.generation + 1,
@@ -198,8 +198,10 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     };
     state.vms.insert(vm.id, Arc::new(there));
     let stream_bytes = snapshot.stream_bytes();
-    state.vms.change(&vm.id, |vm| vm.goes_on_from(stream_bytes));
-    if let Source::Snapshot(before) = vm.source {
+    state
+        .vms
+        .change(&vm.id, |vm| vm.continues_from(stream_bytes));
+    if let VmSource::Snapshot(before) = vm.source {
         removal::collect(state, now, Some(before));
     }
 }

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     command::ImportImage,
     ids::{ImageId, NodeId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Image, Millis, ObjectId, State},
     names,
     owners::{Actor, Owned as _, Ownership},
@@ -66,7 +66,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         });
     }
     if state.images.contains_key(id) || state.tombstones.contains_key(&ObjectId::Image(*id)) {
-        return Err(removal::id_taken(Kind::Image, id));
+        return Err(removal::id_taken(ObjectKind::Image, id));
     }
     state.check_quota(&by.owner, Usage::of_image())?;
     let image = Image {
@@ -90,10 +90,10 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
     Ok(Response::Image(*id))
 }
 
-fn kind_of(image: &Image) -> Kind {
+fn kind_of(image: &Image) -> ObjectKind {
     match image.is_layer {
-        true => Kind::Layer,
-        false => Kind::Image,
+        true => ObjectKind::Layer,
+        false => ObjectKind::Image,
     }
 }
 

@@ -7,7 +7,7 @@ use super::{
 use crate::{
     command::{MountRequest, ReportLayers},
     ids::ImageId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{GuestAgent, Layers, MAX_LAYERS, Mount, Phase, State, VmSpec},
     names,
     owners::{Actor, Owned as _},
@@ -127,7 +127,7 @@ fn find(state: &State, by: &Actor, named: &[String]) -> Result<Vec<ImageId>, Rej
         }
         if layer.nodes.is_empty() {
             return Err(Rejection::WrongState {
-                kind: Kind::Layer,
+                kind: ObjectKind::Layer,
                 name: name.clone(),
                 problem: Problem::LayerLost,
             });

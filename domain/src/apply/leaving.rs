@@ -9,7 +9,7 @@ use super::{map, operation, removal, replicas, vm};
 use crate::{
     KEPT_REMOVED,
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
         Image, LostVm, Millis, Node, ObjectId, OperationState, RemovedNode, Snapshot, State, Vm,
     },
@@ -30,13 +30,13 @@ pub(super) fn delete_node(
     let stays = |other: &Arc<Node>| other.id != node.id && other.has_started();
     if node.has_started() && !state.nodes.values().any(stays) {
         return Err(Rejection::WrongState {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: node.name.clone(),
             problem: Problem::LastNode,
         });
     }
     if !force {
-        removal::refuse_dependents(Kind::Node, &node.name, only_there(state, by, node.id))?;
+        removal::refuse_dependents(ObjectKind::Node, &node.name, only_there(state, by, node.id))?;
     }
     remove(state, now, &node);
     Ok(Response::DeletedNode(node.id))

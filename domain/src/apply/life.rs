@@ -6,7 +6,7 @@ use super::{expiry::check, fields::invalid, operation, removal, schedule, vm};
 use crate::{
     command::ObjectName,
     ids::{LeaseId, SnapshotId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Lease, Life, Millis, OperationKind, Overdue, State},
     names,
     owners::{Actor, Owned as _},
@@ -17,7 +17,7 @@ use crate::{
 /// Permitted durations of a lease in milliseconds. A shorter lease could expire during the election of a leader.
 pub(super) const LEASE_TTL: std::ops::RangeInclusive<Millis> = 10_000..=24 * 3_600_000;
 /// Maximum number of leases of an owner.
-const MOST_LEASES: usize = 1_000;
+const MAX_LEASES: usize = 1_000;
 /// Failure reason for a capture whose snapshot has expired.
 const TOO_LATE: &str = "its snapshot was not to be kept for longer";
 
@@ -33,16 +33,16 @@ pub(super) fn create(
         return Err(invalid("ttl", Problem::BadLeaseTtl));
     }
     if state.leases.contains_key(&id) {
-        return Err(removal::id_taken(Kind::Lease, id));
+        return Err(removal::id_taken(ObjectKind::Lease, id));
     }
     let own = state
         .leases
         .values()
         .filter(|lease| lease.owner == by.owner);
-    if own.count() >= MOST_LEASES {
+    if own.count() >= MAX_LEASES {
         return Err(Rejection::OverQuota {
             owner: by.owner.clone(),
-            exceeded: vec![Problem::TooManyLeases { max: MOST_LEASES }],
+            exceeded: vec![Problem::TooManyLeases { max: MAX_LEASES }],
         });
     }
     let lease = Lease {

@@ -11,19 +11,19 @@ use super::{capture, life, operation, removal, replicas};
 use crate::{
     command::{Candidate, CreateSnapshot, EndMap, ForkSource, ReportMap, StartMap, TakeMap},
     ids::{MapId, NodeId, OperationId, SnapshotId},
-    kind::Kind,
+    kind::ObjectKind,
     limits::{MAP_ITEM_OUTPUT, MAP_OUTPUT, MAP_REDUCED_OUTPUT},
     model::{CaptureMode, Lease, Life, Map, MapResult, MapState, Millis, OperationState, State},
     names,
     owners::{Actor, Owned as _, Ownership},
     problem::Problem,
-    response::{MomentError, Outcome, Rejection, Response},
+    response::{Outcome, Rejection, Response, TimeError},
 };
 
 /// Maximum length of a text in a result, in bytes.
-const MOST_TEXT: usize = 256;
+const MAX_TEXT: usize = 256;
 /// Maximum length of a failure reason, in bytes.
-const MOST_REASON: usize = 2_048;
+const MAX_REASON: usize = 2_048;
 /// How long a chosen driver may take to start, in milliseconds.
 const BEGIN_WITHIN: Millis = 60_000;
 /// Number of nodes that must hold a snapshot captured for a map.
@@ -46,7 +46,7 @@ pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &StartM
     } = command;
     names::check_owner("owner", &by.owner)?;
     if state.maps.contains_key(id) {
-        return Err(removal::id_taken(Kind::Map, id));
+        return Err(removal::id_taken(ObjectKind::Map, id));
     }
     // Checks that the source exists before checking the rest, so that a missing source is reported first.
     let there = moment(state, by, source)?;
@@ -91,7 +91,7 @@ fn moment(state: &State, by: &Actor, source: &ForkSource) -> Result<Option<Snaps
             match found.content.is_some() && !found.nodes.is_empty() {
                 true => Ok(Some(found.id)),
                 false => Err(Rejection::WrongState {
-                    kind: Kind::Snapshot,
+                    kind: ObjectKind::Snapshot,
                     name: found.name_for(by),
                     problem: Problem::NotForkable,
                 }),
@@ -189,7 +189,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
         epoch,
         lease,
     } = command;
-    let not_found = || names::not_found(Kind::Map, &id.to_string());
+    let not_found = || names::not_found(ObjectKind::Map, &id.to_string());
     let map = state.maps.get(&id).ok_or_else(not_found)?;
     if map.is_running() && map.driver == Some(node) && map.lease == Some(lease) {
         // The node repeated its command.
@@ -197,7 +197,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
     }
     if !map.is_driven_by(node, epoch) || state.leases.contains_key(&lease) {
         return Err(Rejection::WrongState {
-            kind: Kind::Map,
+            kind: ObjectKind::Map,
             name: id.to_string(),
             problem: Problem::OtherDriver,
         });
@@ -238,7 +238,7 @@ pub(super) fn report(state: &mut State, command: &ReportMap) -> Outcome {
         return Ok(Response::Done);
     }
     change(state, id, |map| {
-        map.note = cut_text(note, MOST_TEXT);
+        map.note = cut_text(note, MAX_TEXT);
         for result in results {
             accept(map, result);
         }
@@ -274,7 +274,7 @@ fn bounded(result: &MapResult, each: usize, room: usize) -> MapResult {
         truncated: result.truncated || is_cut,
         stdout,
         stderr,
-        error: cut_text(&result.error, MOST_TEXT),
+        error: cut_text(&result.error, MAX_TEXT),
         vm: cut_text(&result.vm, names::MAX_NAME),
         node: cut_text(&result.node, names::MAX_NAME),
         ..*result
@@ -298,12 +298,12 @@ pub(super) fn finish(state: &mut State, now: Millis, command: &EndMap) -> Outcom
     };
     let how = match failure {
         Some(reason) => MapState::Failed {
-            reason: cut_text(reason, MOST_REASON),
+            reason: cut_text(reason, MAX_REASON),
         },
         None if map.results.len() == map.job.count as usize => MapState::Finished,
         None => {
             return Err(Rejection::WrongState {
-                kind: Kind::Map,
+                kind: ObjectKind::Map,
                 name: id.to_string(),
                 problem: Problem::ResultsMissing,
             });
@@ -324,7 +324,7 @@ pub(super) fn cancel(state: &mut State, by: &Actor, now: Millis, map: &str) -> O
     let id = found.id;
     if !found.is_running() {
         return Err(Rejection::WrongState {
-            kind: Kind::Map,
+            kind: ObjectKind::Map,
             name: found.name_for(by),
             problem: Problem::Ended,
         });
@@ -344,7 +344,7 @@ pub(super) fn delete(
     let id = found.id;
     if found.is_running() && !force {
         return Err(Rejection::WrongState {
-            kind: Kind::Map,
+            kind: ObjectKind::Map,
             name: found.name_for(by),
             problem: Problem::MapRunning,
         });
@@ -428,16 +428,16 @@ impl State {
     /// True if the map's snapshot can be forked now, false if its capture is still under way.
     ///
     /// # Errors The snapshot is lost or its capture failed.
-    pub fn moment_of(&self, map: &Map) -> Result<bool, MomentError> {
+    pub fn snapshot_for(&self, map: &Map) -> Result<bool, TimeError> {
         let captured = map.operation.and_then(|id| self.operations.get(&id));
         if let Some(OperationState::Failed { reason, .. }) = captured.map(|one| &one.state) {
-            return Err(MomentError::NotCaptured(reason.clone()));
+            return Err(TimeError::NotCaptured(reason.clone()));
         }
         match self.snapshots.get(&map.snapshot) {
-            None => Err(MomentError::Gone),
+            None => Err(TimeError::Gone),
             Some(snapshot) if snapshot.content.is_none() => Ok(false),
             Some(snapshot) if snapshot.nodes.is_empty() => {
-                Err(MomentError::Lost(snapshot.lost.clone()))
+                Err(TimeError::Lost(snapshot.lost.clone()))
             }
             Some(_) => Ok(true),
         }

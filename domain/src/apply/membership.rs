@@ -10,7 +10,7 @@ use super::{
 use crate::{
     command::{CreateToken, IssueCertificate, Join},
     ids::{ClusterId, NodeId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
     names,
     problem::Problem,
@@ -51,7 +51,7 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
     }
     let refuse = |problem: Problem| {
         Err(Rejection::WrongState {
-            kind: Kind::Token,
+            kind: ObjectKind::Token,
             name: id.to_string(),
             problem,
         })
@@ -111,7 +111,7 @@ pub(super) fn issue_certificate(
     }
     if state.certificates.contains_key(&id) {
         return Err(Rejection::WrongState {
-            kind: Kind::Certificate,
+            kind: ObjectKind::Certificate,
             name: id.to_string(),
             problem: Problem::Exists,
         });
@@ -120,7 +120,7 @@ pub(super) fn issue_certificate(
         |one: &Certificate| one.name == *name && one.revoked_at.is_none() && one.expires_at > now;
     if !replace && state.certificates.values().any(is_in_the_way) {
         return Err(Rejection::NameTaken {
-            kind: Kind::Certificate,
+            kind: ObjectKind::Certificate,
             name: name.to_owned(),
         });
     }
@@ -184,7 +184,7 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
     let is_other = |node: &Arc<Node>| node.name == *name && Some(node.id) != before;
     if state.nodes.values().any(is_other) {
         return Err(Rejection::NameTaken {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: name.to_owned(),
         });
     }
@@ -319,7 +319,7 @@ pub(super) fn enable_features(state: &mut State, features: &BTreeSet<String>) ->
 
 fn wrong_state(node: &str, problem: Problem) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Node,
+        kind: ObjectKind::Node,
         name: node.to_owned(),
         problem,
     }

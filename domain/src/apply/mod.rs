@@ -222,6 +222,6 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
 
-        Command::Purged(c) => removal::purged(state, c.node, &c.objects),
+        Command::Purged(c) => removal::wait_until_purged(state, c.node, &c.objects),
     }
 }

@@ -17,10 +17,10 @@ use super::{
 use crate::{
     command::{Arrive, Candidate, Constraints, MoveVm, Placing},
     ids::{NodeId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
         CaptureMode, ChildResult, Content, Labels, Millis, ObjectId, Operation, OperationKind,
-        OperationState, Phase, Power, Source, State, Vm,
+        OperationState, Phase, Power, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -139,7 +139,7 @@ fn nowhere() -> Rejection {
 /// The snapshot that a suspended VM continues from.
 fn moment<'a>(state: &'a State, vm: &Vm) -> Option<&'a Content> {
     match (vm.power, vm.source) {
-        (Power::Suspended, Source::Snapshot(id)) => state.snapshots.get(&id)?.content.as_ref(),
+        (Power::Suspended, VmSource::Snapshot(id)) => state.snapshots.get(&id)?.content.as_ref(),
         _ => None,
     }
 }
@@ -172,7 +172,8 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
         disk,
     } = command;
     let operation = state.operations.get(id).map(Arc::clone);
-    let operation = operation.ok_or_else(|| names::not_found(Kind::Operation, &id.to_string()))?;
+    let operation =
+        operation.ok_or_else(|| names::not_found(ObjectKind::Operation, &id.to_string()))?;
     if operation.to != Some(*node) {
         return Err(refused(&operation, Problem::OtherDestination));
     }
@@ -239,7 +240,7 @@ fn checked(
         snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&node))
     };
     match (vm.power, vm.source) {
-        (Power::Suspended, Source::Snapshot(id)) if !is_there(id) => {
+        (Power::Suspended, VmSource::Snapshot(id)) if !is_there(id) => {
             Err(refused(operation, Problem::SnapshotNotArrived))
         }
         _ => Ok(Arc::clone(vm)),
@@ -248,7 +249,7 @@ fn checked(
 
 fn refused(operation: &Operation, problem: Problem) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Operation,
+        kind: ObjectKind::Operation,
         name: operation.id.to_string(),
         problem,
     }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{fields::invalid, removal};
 use crate::{
     ids::{DERIVED_IDS, NodeId, OperationId, SnapshotId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{CaptureMode, Millis, ObjectId, Operation, OperationKind, OperationState, State},
     problem::Problem,
     response::{Outcome, Rejection, Response},
@@ -28,7 +28,7 @@ pub(super) fn check_id(state: &State, operation: OperationId, count: u32) -> Res
         || state.vms.range(children).next().is_some()
         || state.tombstones.range(buried).next().is_some()
     {
-        return Err(removal::id_taken(Kind::Operation, operation));
+        return Err(removal::id_taken(ObjectKind::Operation, operation));
     }
     Ok(())
 }

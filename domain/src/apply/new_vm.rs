@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{
     command::{Attach, CreateVm},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
-        Attachments, FirstBoot, GuestAgent, Ha, Image, Limits, Machine, Millis, ObjectId, Source,
-        State, Vm, VmSpec,
+        Attachments, FirstBoot, GuestAgent, Ha, Image, Limits, MachineModel, Millis, ObjectId,
+        State, Vm, VmSource, VmSpec,
     },
     names,
     owners::Actor,
@@ -104,7 +104,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     check_start(image, spec.machine, first_boot.as_ref())?;
     if image.nodes.is_empty() {
         return Err(Rejection::WrongState {
-            kind: Kind::Image,
+            kind: ObjectKind::Image,
             name: image.name.clone(),
             problem: Problem::ImageLost,
         });
@@ -120,12 +120,12 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     devices::request(&mut spec, attach)?;
     if state.vms.named(&by.owner, name).is_some() {
         return Err(Rejection::NameTaken {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: name.clone(),
         });
     }
     if state.vms.contains_key(id) || state.tombstones.contains_key(&ObjectId::Vm(*id)) {
-        return Err(removal::id_taken(Kind::Vm, id));
+        return Err(removal::id_taken(ObjectKind::Vm, id));
     }
     let wanted = placement::Wanted {
         by,
@@ -162,7 +162,15 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
         ports: node_ports,
         first_boot: first_boot.clone().map(Arc::new),
         serving: Arc::clone(serving),
-        ..Vm::new(*id, name.clone(), &by.owner, node, spec, Source::Image, now)
+        ..Vm::new(
+            *id,
+            name.clone(),
+            &by.owner,
+            node,
+            spec,
+            VmSource::Image,
+            now,
+        )
     };
     if *ha {
         on_loss::check_alone(&vm)?;
@@ -194,7 +202,7 @@ fn check_attach(
 fn check_start(
     image: &Image,
 
-    machine: Machine,
+    machine: MachineModel,
     first_boot: Option<&FirstBoot>,
 ) -> Result<(), Rejection> {
     let name = &image.name;
@@ -202,7 +210,7 @@ fn check_start(
         (false, None) => {
             return Err(invalid("image", Problem::NoKernel { name: name.clone() }));
         }
-        (false, Some(_)) if machine == Machine::Microvm => {
+        (false, Some(_)) if machine == MachineModel::Microvm => {
             return Err(invalid("machine", Problem::NeedsQ35 { name: name.clone() }));
         }
         _ => {}

@@ -10,10 +10,10 @@ use super::{
 use crate::{
     KEPT_OPERATIONS,
     ids::{NodeId, OperationId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
         ChildResult, Content, Millis, Operation, OperationKind, OperationState, Phase, Power,
-        Source, State, Vm,
+        State, Vm, VmSource,
     },
     names,
     owners::Actor,
@@ -41,11 +41,11 @@ pub(super) fn ready(
     let operation = state
         .operations
         .get(&id)
-        .ok_or_else(|| names::not_found(Kind::Operation, &id.to_string()))?;
+        .ok_or_else(|| names::not_found(ObjectKind::Operation, &id.to_string()))?;
     let (node, open) = (operation.node, operation.state == OperationState::Open);
     let (children, group, captured) = (operation.count, operation.group, operation.vm);
     let refuse = |problem: Problem| Rejection::WrongState {
-        kind: Kind::Operation,
+        kind: ObjectKind::Operation,
         name: id.to_string(),
         problem,
     };
@@ -83,12 +83,14 @@ pub(super) fn ready(
 /// Updates the children's memory estimates once the size of the stream is known.
 fn weigh_children(state: &mut State, id: OperationId, children: u32, stream_bytes: u64) {
     for child in (0..children).map(|index| id.child(index)) {
-        let is_of = |vm: &&Arc<Vm>| is_first(vm) && vm.source == Source::Snapshot(id.snapshot());
+        let is_of = |vm: &&Arc<Vm>| is_first(vm) && vm.source == VmSource::Snapshot(id.snapshot());
         let Some(vm) = state.vms.get(&child).filter(is_of) else {
             continue;
         };
         if vm.own_bytes != vm.spec.memory_of_fork(stream_bytes) {
-            state.vms.change(&child, |vm| vm.goes_on_from(stream_bytes));
+            state
+                .vms
+                .change(&child, |vm| vm.continues_from(stream_bytes));
         }
     }
 }

@@ -6,8 +6,8 @@ use super::{placement, preconditions};
 use crate::{
     command::{Candidate, ForkSource},
     ids::{NodeId, OperationId, SnapshotId, VmId},
-    kind::Kind,
-    model::{Accelerator, Content, Machine, Millis, Source, State, Vm, VmSpec},
+    kind::ObjectKind,
+    model::{Accelerator, Content, MachineModel, Millis, State, Vm, VmSource, VmSpec},
     names,
     owners::{Actor, Captured, Owned as _},
     problem::Problem,
@@ -83,7 +83,7 @@ impl Origin {
     /// The template for the children: the first child, with the properties that all share.
     pub(super) fn first_child(&self, operation: OperationId, owner: &str, now: Millis) -> Vm {
         let id = operation.child(0);
-        let (name, source) = (self.prefix.clone(), Source::Snapshot(self.snapshot));
+        let (name, source) = (self.prefix.clone(), VmSource::Snapshot(self.snapshot));
         // A fork by another owner starts a new family. The original family's `self_fork` limit belongs to its owner.
         let family = match self.family {
             Some(_) if self.parent.owner != owner => Some(id),
@@ -99,7 +99,7 @@ impl Origin {
     }
 
     /// The requirements for restoring the source. For a VM, they follow from how its node runs it.
-    pub(super) fn moment(&self, state: &State) -> placement::Moment<'_> {
+    pub(super) fn moment(&self, state: &State) -> placement::SourceSnapshot<'_> {
         let capacity = state
             .nodes
             .get(&self.node)
@@ -121,7 +121,7 @@ impl Origin {
             ),
             (None, None) => (Accelerator::Auto, String::new(), String::new()),
         };
-        placement::Moment {
+        placement::SourceSnapshot {
             node: self.node,
             holders: &self.holders,
             lineage: self.lineage,
@@ -132,8 +132,8 @@ impl Origin {
             qemu_version,
             machine: match (&self.content, self.spec.machine) {
                 (Some(content), _) => &content.machine,
-                (None, Machine::Microvm) => "microvm",
-                (None, Machine::Q35) => "pc-q35-",
+                (None, MachineModel::Microvm) => "microvm",
+                (None, MachineModel::Q35) => "pc-q35-",
             },
             version: state.version,
         }
@@ -160,7 +160,7 @@ pub(super) fn find(
                 None => names::snapshot(state, by, snapshot)?,
             };
             let refuse = |problem: Problem| Rejection::WrongState {
-                kind: Kind::Snapshot,
+                kind: ObjectKind::Snapshot,
                 name: snapshot.shown_name(),
                 problem,
             };

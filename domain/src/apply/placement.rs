@@ -11,11 +11,11 @@ use crate::{
     devices::enough_for,
     estimates::memory_of_boot,
     ids::{NodeId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
     names,
     owners::Actor,
-    placement::{Host, Order, Refusal, Request, Unfit, places},
+    placement::{Host, Ineligible, Order, Refusal, Request, places},
     problem::Problem,
     response::Rejection,
     version::SECOND,
@@ -86,7 +86,7 @@ pub(super) fn of_vm(
     };
     let image_bytes = bytes_of(image);
     let hosts = nodes.hosts(|node, host| {
-        host.unfit = host.unfit.or_else(|| unable(node, spec.accelerator));
+        host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
         if !image.nodes.contains(&node.id) {
             (host.moves_bytes, host.disk_bytes) = (image_bytes, image_bytes);
         }
@@ -112,7 +112,7 @@ pub(super) fn allowed(
     let all = nodes.looked_at.iter();
     let fit = all.filter(|node| {
         nodes
-            .unfit(node)
+            .ineligible(node)
             .or(unable(node, spec.accelerator))
             .is_none()
     });
@@ -133,7 +133,9 @@ fn with_devices(
         for host in hosts.iter_mut().filter(|_| spec.has_devices()) {
             let free = enough_for(state.free_on(host.node), &devices.wanted);
             let all = enough_for(state.released_on(host.node).collect(), &devices.wanted);
-            host.unfit = host.unfit.or((all == 0).then_some(Unfit::NoDevices));
+            host.ineligible = host
+                .ineligible
+                .or((all == 0).then_some(Ineligible::NoDevices));
             host.devices_for = Some(free + all * queue);
         }
         match places(request, &hosts) {
@@ -144,7 +146,7 @@ fn with_devices(
 }
 
 /// A snapshot, or a VM that will be captured, with the requirements for restoring it.
-pub(super) struct Moment<'a> {
+pub(super) struct SourceSnapshot<'a> {
     /// The VM's node, or one of the nodes that hold the snapshot.
     pub node: NodeId,
     /// All nodes that hold the files.
@@ -169,7 +171,7 @@ struct Fits {
     processor: bool,
 }
 
-impl Moment<'_> {
+impl SourceSnapshot<'_> {
     fn stream_bytes(&self) -> u64 {
         self.content.map_or(0, |content| content.stream_bytes)
     }
@@ -180,7 +182,7 @@ impl Moment<'_> {
     }
 
     /// Why `node` cannot restore the snapshot.
-    fn unfit<'a>(&'a self, node: &'a Node) -> Option<Unfit<'a>> {
+    fn ineligible<'a>(&'a self, node: &'a Node) -> Option<Ineligible<'a>> {
         if let Some(unable) = unable(node, self.accelerator) {
             return Some(unable);
         }
@@ -191,13 +193,13 @@ impl Moment<'_> {
         } = node.capacity.as_ref()?;
         let fits = self.fits(qemu_version, processor);
         if !fits.qemu {
-            return Some(Unfit::OtherQemu {
+            return Some(Ineligible::OtherQemu {
                 has: qemu_version,
                 wanted: &self.qemu_version,
             });
         }
         let is_other = self.accelerator == Accelerator::Kvm && !fits.processor;
-        is_other.then_some(Unfit::OtherProcessor {
+        is_other.then_some(Ineligible::OtherProcessor {
             has: processor,
             wanted: &self.processor,
         })
@@ -246,7 +248,7 @@ impl Moment<'_> {
 /// Chooses the nodes for the forks of one request, ordered by the forks' numbers.
 pub(super) fn of_forks(
     state: &State,
-    moment: &Moment<'_>,
+    moment: &SourceSnapshot<'_>,
     placing: &Placing,
     wanted: &Wanted<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
@@ -272,7 +274,7 @@ pub(super) fn of_forks(
     let memory_bytes = moment.spec.memory_bytes;
     let hosts = nodes.hosts(|node, host| {
         if !stays {
-            host.unfit = host.unfit.or_else(|| moment.unfit(node));
+            host.ineligible = host.ineligible.or_else(|| moment.ineligible(node));
         }
         (host.moves_bytes, host.disk_bytes) = moment.lacking(state, node.id);
         if !state.vms.has_line(node.id, moment.lineage, memory_bytes) {
@@ -370,7 +372,7 @@ impl<'a> Nodes<'a> {
                 node: node.id,
                 name: &node.name,
                 zone: node.zone(),
-                unfit: self.unfit(node),
+                ineligible: self.ineligible(node),
                 // An offline node may be accepted before it has reported its capacity; nothing is known about its
                 // limits then.
                 memory_bytes: capacity.map_or(u64::MAX, |capacity| capacity.memory_bytes),
@@ -390,20 +392,20 @@ impl<'a> Nodes<'a> {
     }
 
     /// Why a node cannot take any VM of the request, regardless of room.
-    fn unfit(&self, node: &'a Node) -> Option<Unfit<'a>> {
+    fn ineligible(&self, node: &'a Node) -> Option<Ineligible<'a>> {
         if !node.schedulable {
-            return Some(Unfit::Cordoned);
+            return Some(Ineligible::Cordoned);
         }
         if !self.waits && !self.rooms.contains_key(&node.id) {
-            return Some(Unfit::Offline);
+            return Some(Ineligible::Offline);
         }
         let mut lacking = self.node_labels.iter();
         if let Some((key, value)) =
             lacking.find(|(key, value)| node.labels.get(*key) != Some(value))
         {
-            return Some(Unfit::Unlabelled { key, value });
+            return Some(Ineligible::Unlabelled { key, value });
         }
-        self.apart.get(&node.id).map(|what| Unfit::Has(what))
+        self.apart.get(&node.id).map(|what| Ineligible::Has(what))
     }
 }
 
@@ -413,7 +415,7 @@ pub(super) fn check_schedulable(node: &Node) -> Result<(), Rejection> {
         return Ok(());
     }
     Err(Rejection::WrongState {
-        kind: Kind::Node,
+        kind: ObjectKind::Node,
         name: node.name.clone(),
         problem: Problem::Cordoned,
     })
@@ -435,16 +437,16 @@ fn bytes_of(image: &Image) -> u64 {
 }
 
 /// Why a node cannot run a VM with this accelerator.
-fn unable(node: &Node, accelerator: Accelerator) -> Option<Unfit<'_>> {
+fn unable(node: &Node, accelerator: Accelerator) -> Option<Ineligible<'_>> {
     let Some(capacity) = &node.capacity else {
-        return Some(Unfit::Unreported);
+        return Some(Ineligible::Unreported);
     };
     if capacity.qemu_version.is_empty() {
-        return Some(Unfit::NoQemu);
+        return Some(Ineligible::NoQemu);
     }
     let has = match accelerator {
         Accelerator::Auto => !capacity.accelerators.is_empty(),
         Accelerator::Kvm | Accelerator::Tcg => capacity.accelerators.contains(&accelerator),
     };
-    (!has).then_some(Unfit::Lacks(accelerator))
+    (!has).then_some(Ineligible::Lacks(accelerator))
 }

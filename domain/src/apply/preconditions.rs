@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     ids::VmId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{Operation, OperationKind, OperationState, Phase, Power, State, Vm},
     owners::Actor,
     problem::Problem,
@@ -61,7 +61,7 @@ pub(super) fn open_of(
 
 pub(super) fn wrong_state(vm: &Vm, problem: Problem) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Vm,
+        kind: ObjectKind::Vm,
         name: vm.name.clone(),
         problem,
     }
@@ -81,7 +81,7 @@ pub(super) fn check_capturable(state: &State, vm: &Vm) -> Result<(), Rejection> 
         }
     };
     Err(Rejection::WrongState {
-        kind: Kind::Vm,
+        kind: ObjectKind::Vm,
         name: vm.name.clone(),
         problem,
     })

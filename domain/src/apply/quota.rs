@@ -1,7 +1,7 @@
 //! Commands for quotas.
 
 use crate::{
-    kind::Kind,
+    kind::ObjectKind,
     model::State,
     names,
     quotas::Quota,
@@ -18,6 +18,6 @@ pub(super) fn set(state: &mut State, owner: &str, said: Quota) -> Outcome {
 pub(super) fn delete(state: &mut State, owner: &str) -> Outcome {
     match state.quotas.remove(owner) {
         Some(_) => Ok(Response::Done),
-        None => Err(names::not_found(Kind::Quota, owner)),
+        None => Err(names::not_found(ObjectKind::Quota, owner)),
     }
 }

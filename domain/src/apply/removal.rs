@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, fmt::Display, sync::Arc};
 
 use crate::{
     ids::{ImageId, NodeId, SnapshotId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{
         Life, Map, Millis, ObjectId, Operation, OperationKind, OperationState, Snapshot, State,
         Tombstone, Vm,
@@ -40,7 +40,7 @@ fn dependents(
     let snapshots = snapshots.filter(|snapshot| snapshot.parent == Some(id));
     let resets = resets_to(state, id).map(|operation| {
         operation.is_seen_by(by).then(|| Problem::Dependent {
-            kind: Kind::Operation,
+            kind: ObjectKind::Operation,
             name: operation.id.to_string(),
         })
     });
@@ -110,7 +110,7 @@ pub fn dependents_of_image(state: &State, by: &Actor, id: ImageId) -> Vec<Proble
 }
 
 pub(super) fn refuse_dependents(
-    kind: Kind,
+    kind: ObjectKind,
     name: &str,
     mut dependents: Vec<Problem>,
 ) -> Result<(), Rejection> {
@@ -129,7 +129,7 @@ pub(super) fn refuse_dependents(
     })
 }
 
-pub(super) fn id_taken(kind: Kind, id: impl Display) -> Rejection {
+pub(super) fn id_taken(kind: ObjectKind, id: impl Display) -> Rejection {
     Rejection::WrongState {
         kind,
         name: id.to_string(),
@@ -219,7 +219,7 @@ pub(super) fn delete_snapshot(
     let name = snapshot.shown_name();
     if is_being_made(state, &snapshot) {
         return Err(Rejection::WrongState {
-            kind: Kind::Snapshot,
+            kind: ObjectKind::Snapshot,
             name,
             problem: Problem::SnapshotBeingMade {
                 operation: snapshot.operation,
@@ -231,7 +231,7 @@ pub(super) fn delete_snapshot(
     let others = dependents(state, by, snapshot.id, |vm| {
         state.version < SECOND || vm.id != snapshot.vm.vm
     });
-    refuse_dependents(Kind::Snapshot, &name, others)?;
+    refuse_dependents(ObjectKind::Snapshot, &name, others)?;
     if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
         let kept = Arc::make_mut(kept);
         (kept.name, kept.is_scheduled, kept.life) = (None, false, Life::Unbounded);
@@ -263,7 +263,7 @@ pub(super) fn lost_snapshot(
 }
 
 /// Never refused: the objects may be gone.
-pub(super) fn purged(state: &mut State, node: NodeId, objects: &[ObjectId]) -> Outcome {
+pub(super) fn wait_until_purged(state: &mut State, node: NodeId, objects: &[ObjectId]) -> Outcome {
     for object in objects {
         if let Some(tombstone) = state.tombstones.get_mut(object) {
             tombstone.nodes.remove(&node);

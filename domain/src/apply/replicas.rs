@@ -12,7 +12,7 @@ use crate::{
     command::{Candidate, ReplicateSnapshot, Room},
     compatible,
     ids::{NodeId, SnapshotId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Content, Node, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
@@ -44,7 +44,7 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
     let found = Arc::clone(names::snapshot_of(state, by, snapshot, vm.as_deref())?);
     found.check_ruled_by(by)?;
     let refuse = |problem: Problem| Rejection::WrongState {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: found.shown_name(),
         problem,
     };
@@ -207,14 +207,14 @@ fn chosen(
     let possible = picked.chosen.len();
     let nodes = state.nodes.len();
     let mut reasons = vec![Problem::FewHolders { possible, nodes }];
-    reasons.extend(picked.unfit);
+    reasons.extend(picked.incompatible);
     Err(Rejection::TooFewNodes { wanted, reasons })
 }
 
 struct Picked {
     chosen: BTreeSet<NodeId>,
     /// Why the other nodes were not chosen.
-    unfit: Vec<Problem>,
+    incompatible: Vec<Problem>,
 }
 
 /// Chooses up to `wanted` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
@@ -226,11 +226,11 @@ fn pick(
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Picked {
     let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
-    let (mut fit, mut unfit) = (Vec::new(), Vec::new());
+    let (mut fit, mut incompatible) = (Vec::new(), Vec::new());
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
-        match unfit_for(node, copied.content, rooms).filter(|_| !is_there) {
-            Some(reason) => unfit.push(reason),
+        match incompatible_with(node, copied.content, rooms).filter(|_| !is_there) {
+            Some(reason) => incompatible.push(reason),
             None => fit.push(node),
         }
     }
@@ -262,11 +262,14 @@ fn pick(
         chosen.insert(best);
         fit.retain(|node| node.id != best);
     }
-    Picked { chosen, unfit }
+    Picked {
+        chosen,
+        incompatible,
+    }
 }
 
 /// Why a node cannot receive a copy.
-fn unfit_for(
+fn incompatible_with(
     node: &Node,
     content: Option<&Content>,
     rooms: &BTreeMap<NodeId, Option<Room>>,

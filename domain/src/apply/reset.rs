@@ -16,10 +16,10 @@ use super::{
 use crate::{
     command::{ResetVm, SuspendVm},
     ids::VmId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{
-        CaptureMode, DrainHow, Layers, Millis, OperationKind, Phase, Power, Snapshot, Source,
-        State, Vm, VmSpec,
+        CaptureMode, DrainHow, Layers, Millis, OperationKind, Phase, Power, Snapshot, State, Vm,
+        VmSource, VmSpec,
     },
     names,
     owners::{Actor, Owned as _},
@@ -48,9 +48,11 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
             check_fits(state.version, &vm, &found)?;
             found
         }
-        (None, Source::Snapshot(id), Power::Suspended) => {
+        (None, VmSource::Snapshot(id), Power::Suspended) => {
             let found = state.snapshots.get(&id);
-            Arc::clone(found.ok_or_else(|| names::not_found(Kind::Snapshot, &id.to_string()))?)
+            Arc::clone(
+                found.ok_or_else(|| names::not_found(ObjectKind::Snapshot, &id.to_string()))?,
+            )
         }
         (None, _, _) => return Err(wrong_state(&vm, Problem::NotSuspended)),
     };
@@ -205,7 +207,7 @@ fn check_held(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejecti
         }
     };
     Err(Rejection::WrongState {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: snapshot.shown_name(),
         problem,
     })

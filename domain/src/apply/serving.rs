@@ -9,7 +9,7 @@ use super::{
 use crate::{
     command::ServingChange,
     ids::VmId,
-    kind::Kind,
+    kind::ObjectKind,
     model::{Life, Millis, Power, Sandbox, Serving, State, Vm},
     names,
     owners::{Actor, Owned as _},
@@ -90,7 +90,7 @@ pub(super) fn change(
                 .is_some_and(|first| first.id != vm.id)
             {
                 return Err(Rejection::NameTaken {
-                    kind: Kind::Vm,
+                    kind: ObjectKind::Vm,
                     name: format!("{port}-{}", vm.name),
                 });
             }

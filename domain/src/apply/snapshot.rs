@@ -6,7 +6,7 @@ use super::{capture::check_name, fields::invalid, schedule};
 use crate::{
     MAX_CHILDREN,
     ids::{NodeId, SnapshotId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Checksums, Content, Millis, Safety, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
@@ -95,7 +95,7 @@ pub(super) fn secure(
 
 fn not_ready(name: &str) -> Rejection {
     Rejection::WrongState {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: name.to_owned(),
         problem: Problem::SnapshotNotReady,
     }

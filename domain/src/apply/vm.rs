@@ -9,8 +9,8 @@ use super::{
 use crate::{
     command::{PowerAction, VmReport},
     ids::{NodeId, VmId},
-    kind::Kind,
-    model::{Millis, ObjectId, Phase, Power, Source, State, Unready, Vm},
+    kind::ObjectKind,
+    model::{Millis, ObjectId, Phase, Power, State, Unready, Vm, VmSource},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -56,7 +56,7 @@ pub(super) fn set_power(
         });
     }
     if vm.power == Power::Suspended {
-        completion::forget_moment(state, now, id);
+        completion::forget_suspension(state, now, id);
     }
     serving::follow_power(state, now, id);
     Ok(Response::Vm(id))
@@ -77,7 +77,7 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
     let ended = matches!(vm.phase, Phase::Failed | Phase::Stopped);
     let refuse = |problem: Problem| {
         Err(Rejection::WrongState {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: vm.name.clone(),
             problem,
         })
@@ -127,7 +127,7 @@ pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, vm: &str, force
     let ended = matches!(vm.phase, Phase::Stopped | Phase::Failed);
     if !force && !ended && matches!(vm.power, Power::Running | Power::Paused) {
         return Err(Rejection::WrongState {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: vm.name.clone(),
             problem: Problem::Running,
         });
@@ -153,8 +153,8 @@ pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
         &BTreeSet::from([vm.node]),
     );
     match vm.source {
-        Source::Image => {}
-        Source::Snapshot(snapshot) => removal::collect(state, now, Some(snapshot)),
+        VmSource::Image => {}
+        VmSource::Snapshot(snapshot) => removal::collect(state, now, Some(snapshot)),
     }
 }
 

@@ -37,7 +37,6 @@ pub enum PowerAction {
 pub enum ForkSource {
     /// A VM. It is captured first.
     Vm(String),
-    /// A snapshot.
     Snapshot {
         /// The snapshot's name or id.
         snapshot: String,
@@ -79,7 +78,6 @@ impl Constraints {
 /// An online node, as the proposer knows it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate {
-    /// The node.
     pub node: NodeId,
     /// Free resources at the node's last report. `None` if it has not reported any.
     pub room: Option<Room>,
@@ -98,18 +96,14 @@ pub struct Room {
 /// An owned object, by its name or id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObjectName {
-    /// An image.
     Image(String),
-    /// A VM.
     Vm(String),
-    /// A snapshot.
     Snapshot(String),
 }
 
 /// A VM's state as seen by its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VmReport {
-    /// The VM.
     pub vm: VmId,
     /// The boot that the report is about. Reports about older boots are ignored.
     pub boot: u64,

@@ -17,9 +17,7 @@ pub struct CreateKey {
 /// Changes how a VM is served. Answered with `Response::Vm`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SetServing {
-    /// The VM.
     pub vm: String,
-    /// The change.
     pub change: ServingChange,
 }
 

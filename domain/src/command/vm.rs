@@ -69,7 +69,6 @@ pub struct SetLayers {
 /// Reports the result of a change of layers, or that a guest no longer uses a replaced layer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReportLayers {
-    /// The VM.
     pub vm: VmId,
     /// The VM's boot.
     pub boot: u64,

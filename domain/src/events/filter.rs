@@ -50,13 +50,13 @@ impl State {
             };
             (named || text.parse() == Ok(vm)) && self.shows_event(event, by)
         };
-        let told = self
+        let events = self
             .events
             .iter()
             .filter_map(|(_, event)| match event.subject {
                 Subject::Vm(vm) if is_it(event, vm) => Some(vm),
                 _ => None,
             });
-        told.last().ok_or(refused)
+        events.last().ok_or(refused)
     }
 }

@@ -163,7 +163,6 @@ kinds! {
     OperationCancelling = "operation.cancelling",
     /// An operation completed.
     OperationComplete = "operation.complete",
-    /// An operation failed.
     OperationFailed = "operation.failed",
     /// A map was started.
     MapStarted = "map.started",
@@ -173,7 +172,6 @@ kinds! {
     MapFinished = "map.finished",
     /// A map was cancelled.
     MapCancelled = "map.cancelled",
-    /// A map failed.
     MapFailed = "map.failed",
     /// A map was deleted, or its retention time ended.
     MapDeleted = "map.deleted",

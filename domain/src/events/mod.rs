@@ -52,7 +52,6 @@ pub struct Event {
 pub enum Subject {
     /// The cluster as a whole, including its certificate authority.
     Cluster,
-    /// A node.
     Node(NodeId),
     /// A join token.
     Token(TokenId),
@@ -60,15 +59,10 @@ pub enum Subject {
     Certificate(CertificateId),
     /// An owner's quota. The event's name is the owner's.
     Quota,
-    /// A lease.
     Lease(LeaseId),
-    /// An image.
     Image(ImageId),
-    /// A VM.
     Vm(VmId),
-    /// A snapshot.
     Snapshot(SnapshotId),
-    /// An operation.
     Operation(OperationId),
     /// A map that the cluster runs.
     Map(MapId),

@@ -29,7 +29,7 @@ use crate::{
 
 /// Maximum length of an event's details, in bytes. The full text is in the object; events must stay small because there
 /// are many.
-const MOST_DETAIL: usize = 300;
+const MAX_DETAIL: usize = 300;
 
 /// The parts of the state before a command that events are derived from. Creating one costs at most as much as copying
 /// the state.
@@ -87,14 +87,14 @@ impl Before {
 
     /// Appends events to `state` for all changes since `self` was recorded. `at` is their time.
     pub fn tell(self, state: &mut State, at: Millis) {
-        let mut teller = Teller {
+        let mut teller = EventWriter {
             before: &self,
             after: state,
             at,
-            told: Vec::new(),
+            events: Vec::new(),
         };
         teller.all();
-        for event in teller.told {
+        for event in teller.events {
             state.events.push(event);
         }
     }
@@ -108,14 +108,14 @@ fn drained(state: &State) -> BTreeSet<NodeId> {
         .collect()
 }
 
-struct Teller<'a> {
+struct EventWriter<'a> {
     before: &'a Before,
     after: &'a State,
     at: Millis,
-    told: Vec<Event>,
+    events: Vec<Event>,
 }
 
-impl Teller<'_> {
+impl EventWriter<'_> {
     /// Orders events so that causes precede effects. The start of an operation comes first, its end last.
     fn all(&mut self) {
         self.cluster();
@@ -149,8 +149,8 @@ impl Teller<'_> {
 
     fn tell(&mut self, mut event: Event) {
         let detail = &mut event.detail;
-        detail.truncate(detail.floor_char_boundary(MOST_DETAIL));
-        self.told.push(event);
+        detail.truncate(detail.floor_char_boundary(MAX_DETAIL));
+        self.events.push(event);
     }
 
     /// The name of a node, including nodes that this command removed.
@@ -165,16 +165,16 @@ impl Teller<'_> {
 
     fn cluster(&mut self) {
         let (before, after) = (self.before, self.after);
-        let mut told = Vec::new();
+        let mut events = Vec::new();
         if before.cluster != after.cluster {
-            told.push((EventKind::ClusterFounded, String::new()));
+            events.push((EventKind::ClusterFounded, String::new()));
         }
         if before.version != after.version {
             let detail = format!("version {}", after.version);
-            told.push((EventKind::ClusterUpgraded, detail));
+            events.push((EventKind::ClusterUpgraded, detail));
         }
         for feature in after.features.difference(&before.features) {
-            told.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
+            events.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
         }
         if let Some(now) = &after.replacement {
             let then = before.replacement.as_ref();
@@ -184,13 +184,13 @@ impl Teller<'_> {
                     ReplacementPhase::Renewing => EventKind::AuthorityRenewing,
                     ReplacementPhase::Finished => EventKind::AuthorityFinished,
                 };
-                told.push((kind, format!("replacement {}", now.number)));
+                events.push((kind, format!("replacement {}", now.number)));
             }
             if now.is_compromised && !then.is_some_and(|then| then.is_compromised) {
-                told.push((EventKind::AuthorityCompromised, String::new()));
+                events.push((EventKind::AuthorityCompromised, String::new()));
             }
         }
-        for (kind, detail) in told {
+        for (kind, detail) in events {
             let event = self.event(kind, Subject::Cluster, Audience::Everybody);
             self.tell(Event { detail, ..event });
         }
@@ -317,13 +317,13 @@ impl Teller<'_> {
     fn node(&mut self, then: &Node, now: &Node) {
         // Version 1 misses a change of the kind of drain within one millisecond. All members must tell the same events.
         let sees_kind = self.after.version >= SECOND;
-        let mut told = |kind, detail: &str| self.node_event(kind, now, detail.to_owned());
+        let mut events = |kind, detail: &str| self.node_event(kind, now, detail.to_owned());
         let has_started = then.capacity.is_none() && now.capacity.is_some();
         if then.address != now.address {
-            told(EventKind::NodeMoved, &now.address);
+            events(EventKind::NodeMoved, &now.address);
         }
         if has_started {
-            told(EventKind::NodeStarted, "");
+            events(EventKind::NodeStarted, "");
         }
         if then.labels != now.labels {
             let keys: BTreeSet<&String> = then.labels.keys().chain(now.labels.keys()).collect();
@@ -331,7 +331,7 @@ impl Teller<'_> {
                 .into_iter()
                 .filter(|key| then.labels.get(*key) != now.labels.get(*key));
             let changed: Vec<&str> = changed.map(String::as_str).collect();
-            told(EventKind::NodeLabelled, &changed.join(","));
+            events(EventKind::NodeLabelled, &changed.join(","));
         }
         let request = |node: &Node| {
             let drain = node.drain.as_ref()?;
@@ -343,20 +343,20 @@ impl Teller<'_> {
                 .as_ref()
                 .is_some_and(|drain| drain.how != DrainHow::Move);
             let how = if rests { "its VMs are suspended" } else { "" };
-            told(EventKind::NodeDraining, how);
+            events(EventKind::NodeDraining, how);
         } else if now.schedulable && (!then.schedulable || then.drain.is_some()) {
-            told(EventKind::NodeUncordoned, "");
+            events(EventKind::NodeUncordoned, "");
         } else if then.schedulable && !now.schedulable {
-            told(EventKind::NodeCordoned, "");
+            events(EventKind::NodeCordoned, "");
         } else if then.drain.is_some() && now.drain.is_none() {
             // The node accepts no new VMs but keeps its current ones.
-            told(EventKind::NodeCordoned, "not drained any more");
+            events(EventKind::NodeCordoned, "not drained any more");
         }
         if !has_started && then.capacity != now.capacity {
-            told(EventKind::NodeChanged, "what it has");
+            events(EventKind::NodeChanged, "what it has");
         }
         if then.trust != now.trust {
-            told(EventKind::NodeChanged, "its certificate");
+            events(EventKind::NodeChanged, "its certificate");
         }
         let stays = now.drain.iter().flat_map(|drain| &drain.stays);
         let knew = |vm: &VmId| then.drain.as_ref().and_then(|drain| drain.stays.get(vm));

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     ids::SnapshotId,
-    model::{OperationState, Snapshot, Source, State},
+    model::{OperationState, Snapshot, State, VmSource},
 };
 
 pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
@@ -22,8 +22,8 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
         .vms
         .values()
         .filter_map(|vm| match vm.source {
-            Source::Image => None,
-            Source::Snapshot(snapshot) => Some(snapshot),
+            VmSource::Image => None,
+            VmSource::Snapshot(snapshot) => Some(snapshot),
         })
         .chain(
             state

@@ -9,7 +9,7 @@ use super::rule::{Violation, check_names, check_ownership, require};
 use crate::{
     MAX_CHILDREN, MAX_MEMBERS,
     ids::{ImageId, VmId},
-    model::{OperationKind, OperationState, Phase, Power, Source, State, Vm, VmSpec},
+    model::{OperationKind, OperationState, Phase, Power, State, Vm, VmSource, VmSpec},
     names,
 };
 
@@ -94,12 +94,12 @@ pub(super) fn vms(state: &State) -> Result<(), Violation> {
         check_spec(&vm.spec, vm.family, id)?;
         check_place(vm)?;
         match vm.source {
-            Source::Image => require(
+            VmSource::Image => require(
                 vm.parent.is_none(),
                 id,
                 "a VM booted from an image has no parent",
             )?,
-            Source::Snapshot(snapshot) => {
+            VmSource::Snapshot(snapshot) => {
                 require(
                     state.snapshots.contains_key(&snapshot),
                     id,
@@ -113,8 +113,8 @@ pub(super) fn vms(state: &State) -> Result<(), Violation> {
             }
         }
         let snapshot = match vm.source {
-            Source::Image => None,
-            Source::Snapshot(snapshot) => state.snapshots.get(&snapshot),
+            VmSource::Image => None,
+            VmSource::Snapshot(snapshot) => state.snapshots.get(&snapshot),
         };
         require(
             vm.power != Power::Suspended || snapshot.is_some_and(|found| found.content.is_some()),

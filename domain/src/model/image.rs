@@ -57,9 +57,7 @@ pub enum GuestAgent {
 /// The firmware that starts the system on an image's disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Firmware {
-    /// A BIOS.
     Bios,
-    /// UEFI.
     Uefi,
 }
 

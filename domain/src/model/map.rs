@@ -70,10 +70,7 @@ pub enum MapState {
     /// Cancelled by a user.
     Cancelled,
     /// Could not be continued.
-    Failed {
-        /// The reason.
-        reason: String,
-    },
+    Failed { reason: String },
 }
 
 /// The certificate that a map was requested with.

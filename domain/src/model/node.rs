@@ -135,7 +135,6 @@ pub struct Capacity {
     pub accelerators: Vec<Accelerator>,
     /// The processor as KVM guests see it: name, stepping and available features.
     pub processor: String,
-    /// The agent's version.
     pub agent_version: String,
     /// The newest format version of commands and records that the agent understands.
     pub newest_version: u32,

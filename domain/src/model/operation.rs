@@ -32,7 +32,6 @@ pub enum OperationState {
     Complete,
     /// Failed. Everything that it created was removed.
     Failed {
-        /// The reason.
         reason: String,
         /// True if the operation was cancelled.
         cancelled: bool,
@@ -99,7 +98,7 @@ pub struct ChildResult {
     /// Why the child failed; empty on success.
     pub error: String,
     /// True if a failed reset or move had already ended the VM's old process. The VM must be started again.
-    pub gave_way: bool,
+    pub lost_process: bool,
     /// Setup steps that failed, each with its reason.
     pub failed_steps: Vec<String>,
 }
@@ -111,5 +110,5 @@ layouts! {
         id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
         cancel_requested, group,
     }
-    struct ChildResult { running_us, ready_us, error, gave_way, failed_steps }
+    struct ChildResult { running_us, ready_us, error, lost_process, failed_steps }
 }

@@ -139,7 +139,6 @@ pub struct SnapshotFiles {
 /// a common file that the earlier one does not need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileUse {
-    /// The file.
     pub file: FileId,
     /// Size of the part in bytes.
     pub bytes: u64,

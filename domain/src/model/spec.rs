@@ -12,7 +12,6 @@ use crate::{
 pub enum Accelerator {
     /// The best accelerator of the host.
     Auto,
-    /// KVM.
     Kvm,
     /// TCG, QEMU's software emulation.
     Tcg,
@@ -20,7 +19,7 @@ pub enum Accelerator {
 
 /// The QEMU machine types in use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Machine {
+pub enum MachineModel {
     /// `microvm`: virtio-mmio devices, direct kernel boot.
     Microvm,
     /// `q35`: PCI devices, direct kernel boot.
@@ -39,8 +38,7 @@ pub struct VmSpec {
     /// Disk size in bytes; 0 for no disk.
     pub disk_bytes: u64,
     /// The machine type.
-    pub machine: Machine,
-    /// The accelerator.
+    pub machine: MachineModel,
     pub accelerator: Accelerator,
     /// QEMU's CPU model. `None` selects the accelerator's best model.
     pub cpu_model: Option<String>,
@@ -70,7 +68,7 @@ impl Default for VmSpec {
             cpus: 1,
             memory_bytes: 256 << 20,
             disk_bytes: 0,
-            machine: Machine::Microvm,
+            machine: MachineModel::Microvm,
             accelerator: Accelerator::Auto,
             cpu_model: None,
             cmdline: String::new(),
@@ -195,7 +193,7 @@ pub struct Limits {
 
 layouts! {
     enum Accelerator { 0: Auto, 1: Kvm, 2: Tcg }
-    enum Machine { 0: Microvm, 1: Q35 }
+    enum MachineModel { 0: Microvm, 1: Q35 }
     struct VmSpec {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;

@@ -44,7 +44,6 @@ pub struct State {
     pub quotas: BTreeMap<String, Quota>,
     /// Leases held by connected clients.
     pub leases: BTreeMap<LeaseId, Lease>,
-    /// Images.
     pub images: OwnedMap<ImageId, Image>,
     /// Virtual machines.
     pub vms: Vms,
@@ -80,11 +79,8 @@ pub struct Forgotten {
 /// Id of an object that leaves a tombstone.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ObjectId {
-    /// An image.
     Image(ImageId),
-    /// A VM.
     Vm(VmId),
-    /// A snapshot.
     Snapshot(SnapshotId),
     /// Files of a VM that stayed on its former nodes after a move. The VM itself lives on another node or was deleted.
     Left(VmId),

@@ -13,7 +13,7 @@ use crate::{
 
 /// Where a VM's initial state comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Source {
+pub enum VmSource {
     /// The VM boots from its image.
     Image,
     /// The VM continues from this snapshot: it was forked from, reset to or suspended into the snapshot. Later starts
@@ -24,7 +24,6 @@ pub enum Source {
 /// The desired power state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Power {
-    /// Running.
     Running,
     /// Paused: the process exists, the virtual processors stand still.
     Paused,
@@ -44,7 +43,6 @@ pub enum Phase {
     Pending,
     /// Running. If the image has a ready line, the guest has printed it.
     Running,
-    /// Paused.
     Paused,
     /// No process, because this was requested or because the guest powered off.
     Stopped,
@@ -86,7 +84,6 @@ pub enum EndCause {
 /// The last end of a VM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ending {
-    /// The cause.
     pub cause: EndCause,
     /// The cause in words, for users.
     pub detail: String,
@@ -110,7 +107,7 @@ pub struct Vm {
     /// The specification.
     pub spec: VmSpec,
     /// Where the initial state comes from.
-    pub source: Source,
+    pub source: VmSource,
     /// The VM that this one was forked from.
     pub parent: Option<Captured>,
     /// User labels.
@@ -290,12 +287,12 @@ impl Vm {
         owner: &str,
         node: NodeId,
         spec: VmSpec,
-        source: Source,
+        source: VmSource,
         created_at: Millis,
     ) -> Self {
         let own_bytes = match source {
-            Source::Image => memory_of_boot(spec.memory_bytes),
-            Source::Snapshot(_) => spec.memory_of_fork(0),
+            VmSource::Image => memory_of_boot(spec.memory_bytes),
+            VmSource::Snapshot(_) => spec.memory_of_fork(0),
         };
         Self {
             id,
@@ -348,7 +345,7 @@ impl Vm {
 
     /// Records that the VM continues from a snapshot whose stream has `stream_bytes` bytes. The rest of its memory is
     /// shared with its lineage.
-    pub fn goes_on_from(&mut self, stream_bytes: u64) {
+    pub fn continues_from(&mut self, stream_bytes: u64) {
         self.own_bytes = self.spec.memory_of_fork(stream_bytes);
     }
 
@@ -385,7 +382,7 @@ impl Vm {
 }
 
 layouts! {
-    enum Source { 0: Image, 1: Snapshot(id) }
+    enum VmSource { 0: Image, 1: Snapshot(id) }
     enum Power { 0: Running, 1: Paused, 2: Stopped { force }, 3: Suspended }
     enum Phase { 0: Pending, 1: Running, 2: Paused, 3: Stopped, 4: Failed, 5: Suspended, 6: Restarting }
     enum EndCause {

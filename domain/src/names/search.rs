@@ -5,7 +5,7 @@ use std::{ops::RangeInclusive, sync::Arc};
 use super::rules::MAX_NAME;
 use crate::{
     ids::{CertificateId, ImageId, LeaseId, MapId, OperationId, SnapshotId, TokenId, VmId},
-    kind::Kind,
+    kind::ObjectKind,
     owners::{Actor, Owned},
     response::Rejection,
 };
@@ -113,7 +113,7 @@ fn only_one<'a, T: Owned>(
 
 /// Finds the only object whose id starts with `text`. `within` returns the objects with ids in a range.
 pub(super) fn find_by_id<'a, I: Ulid + 'a, T, F: Iterator<Item = (&'a I, T)>>(
-    kind: Kind,
+    kind: ObjectKind,
     text: &str,
     within: impl FnOnce(RangeInclusive<I>) -> F,
 ) -> Result<T, Rejection> {
@@ -169,7 +169,7 @@ pub(super) fn split_owner(text: &str) -> (Option<&str>, &str) {
 }
 
 /// A refusal because no object matches `text`.
-pub(crate) fn not_found(kind: Kind, text: &str) -> Rejection {
+pub(crate) fn not_found(kind: ObjectKind, text: &str) -> Rejection {
     Rejection::NotFound {
         kind,
         name: shorten(text),

@@ -2,14 +2,14 @@
 
 use std::{cmp::Reverse, collections::BinaryHeap};
 
-use super::{Request, hosts::Taker};
+use super::{Request, hosts::EligibleHost};
 use crate::ids::NodeId;
 
 /// Places the VMs one by one, each on the node whose load with the VM is the lowest. This minimizes the highest load:
 /// the load of a node grows with each VM, so the places chosen are the lightest of all.
-pub(super) fn balance(request: &Request, takers: &[Taker<'_>]) -> Vec<NodeId> {
+pub(super) fn balance(request: &Request, takers: &[EligibleHost<'_>]) -> Vec<NodeId> {
     let next = |number: usize, here: u32| {
-        let Taker { host, most } = takers[number];
+        let EligibleHost { host, most } = takers[number];
         let load = host.load_with(request, here + 1);
         let moves = if here == 0 { host.moves_bytes } else { 0 };
         let vms = host.vms + here as usize;

@@ -47,7 +47,7 @@ pub struct Host<'a> {
     /// The node's zone. Nodes without a zone count as one zone.
     pub zone: &'a str,
     /// Why the node cannot take any VM of the request, regardless of room.
-    pub unfit: Option<Unfit<'a>>,
+    pub ineligible: Option<Ineligible<'a>>,
     /// Total memory in bytes.
     pub memory_bytes: u64,
     /// Number of processors.
@@ -95,7 +95,7 @@ impl Host<'_> {
         self.room.map(|room| u64::from(room.disk_mib) << 20)
     }
 
-    /// The number of the request's VMs that fit on the node, and what limits it. Ignores `unfit`.
+    /// The number of the request's VMs that fit on the node, and what limits it. Ignores `ineligible`.
     pub(super) fn most(&self, request: &Request) -> (u32, Limit) {
         let of = |room: u64, each: u64| room.checked_div(each).unwrap_or(u64::MAX);
         let beyond = self
@@ -144,7 +144,7 @@ pub(super) fn least(one: (u64, Limit), other: (u64, Limit)) -> (u64, Limit) {
 
 /// A node that can take VMs of a request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Taker<'a> {
+pub(super) struct EligibleHost<'a> {
     pub(super) host: &'a Host<'a>,
     /// How many VMs fit; at least one.
     pub(super) most: u32,
@@ -152,7 +152,7 @@ pub(super) struct Taker<'a> {
 
 /// Why a node cannot take any VM of a request, regardless of room.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unfit<'a> {
+pub enum Ineligible<'a> {
     /// The node has not been heard of recently.
     Offline,
     /// The node accepts no new VMs.
@@ -190,7 +190,7 @@ pub enum Unfit<'a> {
     Has(&'a str),
 }
 
-impl Unfit<'_> {
+impl Ineligible<'_> {
     pub(super) fn problem(self, node: String) -> Problem {
         match self {
             Self::Offline => Problem::NodeOffline { node },

@@ -19,19 +19,19 @@ mod spread;
 #[cfg(test)]
 mod tests;
 
-use self::hosts::Taker;
+use self::hosts::EligibleHost;
 pub(crate) use self::hosts::{Host, Order, Request};
-pub use self::{hosts::Unfit, refusal::Refusal};
+pub use self::{hosts::Ineligible, refusal::Refusal};
 use crate::ids::NodeId;
 
 /// Chooses a node for each VM of the request. Refuses if they do not all fit.
 pub fn places(request: &Request, hosts: &[Host<'_>]) -> Result<Vec<NodeId>, Refusal> {
-    let takers = hosts.iter().filter(|host| host.unfit.is_none());
-    let takers = takers.map(|host| Taker {
+    let takers = hosts.iter().filter(|host| host.ineligible.is_none());
+    let takers = takers.map(|host| EligibleHost {
         host,
         most: host.most(request).0,
     });
-    let takers: Vec<Taker<'_>> = takers.filter(|taker| taker.most > 0).collect();
+    let takers: Vec<EligibleHost<'_>> = takers.filter(|taker| taker.most > 0).collect();
     let room: u64 = takers.iter().map(|taker| u64::from(taker.most)).sum();
     if room < u64::from(request.count) {
         return Err(refusal::refusal(request, hosts));

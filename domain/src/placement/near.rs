@@ -2,15 +2,15 @@
 
 use std::cmp::Reverse;
 
-use super::{Request, hosts::Taker};
+use super::{Request, hosts::EligibleHost};
 
 /// Precision of the search for the lowest load: one twentieth.
 const EXACTNESS: u64 = 20;
 
 /// Selects the nodes for a request. The selection has enough room and needs the least data transferred; among such
 /// selections, its highest load is the lowest, within [`EXACTNESS`].
-pub(super) fn nearest<'a>(request: &Request, takers: &[Taker<'a>]) -> Vec<Taker<'a>> {
-    let (here, far): (Vec<Taker<'a>>, Vec<Taker<'a>>) = takers
+pub(super) fn nearest<'a>(request: &Request, takers: &[EligibleHost<'a>]) -> Vec<EligibleHost<'a>> {
+    let (here, far): (Vec<EligibleHost<'a>>, Vec<EligibleHost<'a>>) = takers
         .iter()
         .copied()
         .partition(|taker| taker.host.moves_bytes == 0);
@@ -19,7 +19,7 @@ pub(super) fn nearest<'a>(request: &Request, takers: &[Taker<'a>]) -> Vec<Taker<
         return here;
     }
     let choice = |limit: u64| -> Option<(u64, Vec<usize>)> {
-        let within = |takers: &[Taker<'a>]| -> Vec<u32> {
+        let within = |takers: &[EligibleHost<'a>]| -> Vec<u32> {
             takers
                 .iter()
                 .map(|one| one.within(request, limit))
@@ -50,7 +50,7 @@ pub(super) fn nearest<'a>(request: &Request, takers: &[Taker<'a>]) -> Vec<Taker<
     all
 }
 
-impl Taker<'_> {
+impl EligibleHost<'_> {
     /// How many VMs of the request fit without exceeding the load `limit`.
     fn within(&self, request: &Request, limit: u64) -> u32 {
         // Binary search: the load grows with each VM.

@@ -21,7 +21,7 @@ pub struct Refusal {
 /// room.
 pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
     let most: Vec<(u32, Limit)> = hosts.iter().map(|host| host.most(request)).collect();
-    let fit = |number: &usize| hosts[*number].unfit.is_none();
+    let fit = |number: &usize| hosts[*number].ineligible.is_none();
     let room: u64 = (0..hosts.len())
         .filter(fit)
         .map(|number| u64::from(most[number].0))
@@ -60,8 +60,8 @@ pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
 fn reason(request: &Request, host: &Host<'_>, limit: Limit, short: u32) -> Problem {
     let (node, mib) = (host.name.to_owned(), |bytes: u64| bytes >> 20);
     let each_mib = request.memory_bytes.div_ceil(1 << 20);
-    match (host.unfit, limit) {
-        (Some(unfit), _) => unfit.problem(node),
+    match (host.ineligible, limit) {
+        (Some(ineligible), _) => ineligible.problem(node),
         (None, Limit::Promised) => Problem::NodeMemoryPromised {
             node,
             short,

@@ -5,7 +5,7 @@ use std::{
     collections::{BTreeMap, BinaryHeap},
 };
 
-use super::{Request, hosts::Taker};
+use super::{Request, hosts::EligibleHost};
 use crate::ids::NodeId;
 
 /// The next free place on a node, compared in this order: VMs of the request already placed there, data to transfer,
@@ -20,9 +20,9 @@ struct Zone {
 }
 
 /// Places the VMs one by one, each in the zone with the fewest of them, on the node with the fewest.
-pub(super) fn spread(request: &Request, takers: &[Taker<'_>]) -> Vec<NodeId> {
+pub(super) fn spread(request: &Request, takers: &[EligibleHost<'_>]) -> Vec<NodeId> {
     let place = |number: usize, here: u32| -> Option<Reverse<Place>> {
-        let Taker { host, most } = takers[number];
+        let EligibleHost { host, most } = takers[number];
         let load = host.load_with(request, here + 1);
         let vms = host.vms + here as usize;
         let place = (here, host.moves_bytes, load, vms, host.node, number);

@@ -13,7 +13,7 @@ fn host(node: NodeId) -> Host<'static> {
         node,
         name: ["", "node1", "node2", "node3", "node4"][node as usize],
         zone: "",
-        unfit: None,
+        ineligible: None,
         memory_bytes: 4096 * MIB,
         cpus: 4,
         load: Load::default(),
@@ -65,8 +65,8 @@ fn what_is_lacking_is_counted_as_if_it_were_spread() {
     let mut hosts = [1, 2, 3, 4].map(host);
     hosts[0].room = room(16 * 19 + 15);
     hosts[1].room = room(16 * 41);
-    hosts[2].unfit = Some(Unfit::Cordoned);
-    hosts[3].unfit = Some(Unfit::Has("db"));
+    hosts[2].ineligible = Some(Ineligible::Cordoned);
+    hosts[3].ineligible = Some(Ineligible::Has("db"));
     assert_eq!(
         why_not(&forks(100, Order::Spread), &hosts),
         "40: node1 memory 31 short (16 MiB each; 319 MiB are free beyond what is kept back), \
@@ -97,7 +97,7 @@ fn of_many_nodes_some_are_told_of() {
     let cordoned = |node| Host {
         node,
         name: "other",
-        unfit: Some(Unfit::Cordoned),
+        ineligible: Some(Ineligible::Cordoned),
         ..host(1)
     };
     let mut hosts: Vec<Host<'_>> = (10..1_000).map(cordoned).collect();
@@ -185,7 +185,11 @@ fn near_goes_where_little_has_to_be_brought() {
 
 /// A node with random size, load and room. The caller assigns the numbers.
 fn any_host() -> impl Strategy<Value = Host<'static>> {
-    let unfit = &[Unfit::Cordoned, Unfit::Offline, Unfit::NoQemu];
+    let ineligible = &[
+        Ineligible::Cordoned,
+        Ineligible::Offline,
+        Ineligible::NoQemu,
+    ];
     let load =
         (0..2_000_u64, 0..2_u64, 0..200_u64, 0..40_u64).prop_map(|(own, shared, unseen, cpus)| {
             Load {
@@ -204,15 +208,15 @@ fn any_host() -> impl Strategy<Value = Host<'static>> {
         select(&[0_u64, 0, 64, 256][..]),
     );
     (
-        option::weighted(0.15, select(unfit.to_vec())),
+        option::weighted(0.15, select(ineligible.to_vec())),
         (1..12_u64, 1..9_u32, 0..4_usize),
         (load, option::weighted(0.7, room)),
         (select(&["", "east", "west"][..]), lacks),
     )
         .prop_map(
-            |(unfit, (memory, cpus, vms), (load, room), (zone, (moves_bytes, shared)))| Host {
+            |(ineligible, (memory, cpus, vms), (load, room), (zone, (moves_bytes, shared)))| Host {
                 zone,
-                unfit,
+                ineligible,
                 memory_bytes: memory * 256 * MIB,
                 cpus,
                 load,
@@ -260,7 +264,7 @@ fn holds(request: &Request, host: &Host<'_>, count: u32) -> bool {
     };
     let promised = host.load.own_bytes + host.load.shared_bytes + host.shared_bytes + new;
     count == 0
-        || (host.unfit.is_none()
+        || (host.ineligible.is_none()
             && promised <= host.memory_bytes
             && host.room.is_none_or(fits)
             && !(request.one_each && count > 1))

@@ -230,7 +230,7 @@ fn a_state_that_was_put_back_knows_of_a_replacement_since() {
         world.ok(trust(node, 2, 2));
     }
     world.ok(finish(false));
-    old.put_back(world.now, Users::Keep);
+    old.restore_backup(world.now, Users::Keep);
     old.put_replacement(world.now, world.state.replacement.clone());
     check(&old).unwrap();
     assert_eq!(old.replacement, world.state.replacement);

@@ -37,7 +37,7 @@ fn world() -> World {
 fn create(world: &mut World, name: &str, word: &str, waits: bool) -> Outcome {
     let mut command = world.vm(name);
     (command.attach.devices, command.attach.waits_for_devices) = (Some(vec![word.into()]), waits);
-    command.spec.machine = Machine::Q35;
+    command.spec.machine = MachineModel::Q35;
     world.apply(command)
 }
 

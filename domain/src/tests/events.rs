@@ -15,7 +15,7 @@ impl World {
         .collect()
     }
 
-    fn told(&self, after: u64) -> Vec<String> {
+    fn described(&self, after: u64) -> Vec<String> {
         self.told_to(&Actor::cluster(), after)
     }
 
@@ -36,7 +36,7 @@ impl World {
 fn a_cluster_and_a_fork_are_told_from_the_beginning() {
     let mut world = World::new();
     assert_eq!(
-        world.told(0)[..9],
+        world.described(0)[..9],
         [
             "cluster.founded",
             "node.joined n1",
@@ -56,7 +56,7 @@ fn a_cluster_and_a_fork_are_told_from_the_beginning() {
     world.children(fork, &[(0, ""), (1, "no memory")]);
     world.delete("b-1");
     assert_eq!(
-        world.told(position),
+        world.described(position),
         [
             "vm.created a",
             "vm.running a",
@@ -87,7 +87,7 @@ fn what_somebody_wants_and_what_comes_of_it_are_two_events() {
     world.power("a", PowerAction::Start).unwrap();
     world.report(id, Phase::Running);
     assert_eq!(
-        world.told(position),
+        world.described(position),
         [
             "vm.wanted a",
             "vm.stopped a",
@@ -113,7 +113,7 @@ fn a_drained_node_is_told_when_nothing_is_left_there() {
     world.drain("n2");
     world.delete("a");
     assert_eq!(
-        world.told(position),
+        world.described(position),
         [
             "node.draining n2",
             "node.drained n2",
@@ -147,7 +147,7 @@ fn another_kind_of_drain_in_the_same_millisecond_is_told_from_version_2_on() {
         apply(&mut world.state, &drain(true)).unwrap();
         let position = world.position();
         apply(&mut world.state, &drain(false)).unwrap();
-        assert_eq!(world.told(position), expected);
+        assert_eq!(world.described(position), expected);
     }
 }
 
@@ -197,7 +197,11 @@ fn what_is_anothers_did_not_happen() {
     assert!(world.state.vm_of_events(&bob, "ann/web").is_err());
     // Only administrators see events about tokens.
     let by_all = world.told_to(&bob, 0);
-    assert!(!by_all.iter().any(|told| told.starts_with("token.")));
+    assert!(
+        !by_all
+            .iter()
+            .any(|described| described.starts_with("token."))
+    );
 }
 
 impl World {

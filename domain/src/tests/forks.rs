@@ -23,7 +23,7 @@ fn a_fork_of_a_vm() {
     assert_eq!(names_of(&world, operation), ["web-1", "web-2", "web-3"]);
     let child = world.find("web-2");
     assert_eq!(child.id, operation.child(1));
-    assert_eq!(child.source, Source::Snapshot(operation.snapshot()));
+    assert_eq!(child.source, VmSource::Snapshot(operation.snapshot()));
     let parent = world.state.vms[&parent].clone();
     assert_eq!(child.parent, Some(Captured::of(&parent)));
     assert_eq!(
@@ -88,7 +88,7 @@ fn names_of_children() {
     assert_eq!(
         world.refused(command),
         Rejection::NameTaken {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: "many-1".into()
         }
     );
@@ -164,7 +164,7 @@ fn a_snapshot_is_forked_once_it_is_ready() {
     world.running("b");
     let command = world.fork_command(source(Some("b")), 1, None);
     let missing = Rejection::NotFound {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: "b@gold".into(),
     };
     assert_eq!(world.refused(command), missing);
@@ -303,7 +303,7 @@ fn an_operation_is_cancelled_by_request() {
     assert!(matches!(
         world.refused(nothing),
         Rejection::NotFound {
-            kind: Kind::Operation,
+            kind: ObjectKind::Operation,
             ..
         }
     ));
@@ -372,7 +372,7 @@ fn tagging() {
     assert_eq!(
         world.refused(command),
         Rejection::NameTaken {
-            kind: Kind::Snapshot,
+            kind: ObjectKind::Snapshot,
             name: "gold".into()
         }
     );

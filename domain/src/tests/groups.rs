@@ -113,7 +113,7 @@ fn a_group_has_so_many_members() {
     let more = world.of_group("more", "app");
     match world.refused(more) {
         Rejection::WrongState { kind, problem, .. } => {
-            assert_eq!(kind, Kind::Group);
+            assert_eq!(kind, ObjectKind::Group);
             assert!(problem.to_string().contains("16"), "{problem}");
         }
         other => panic!("{other}"),
@@ -258,10 +258,13 @@ fn names_that_are_taken_are_refused() {
         other => panic!("{other}"),
     };
     let group = world.group_fork("app", 1, Some("try"));
-    assert_eq!(taken(world.refused(group)), (Kind::Group, "try".into()));
+    assert_eq!(
+        taken(world.refused(group)),
+        (ObjectKind::Group, "try".into())
+    );
     world.running("new-web");
     let vm = world.group_fork("app", 1, Some("new"));
-    assert_eq!(taken(world.refused(vm)), (Kind::Vm, "new-web".into()));
+    assert_eq!(taken(world.refused(vm)), (ObjectKind::Vm, "new-web".into()));
     // Two members of different copies would get the same name.
     world.member("db-1", "app");
     world.member("web-1", "app");
@@ -312,7 +315,7 @@ fn a_group_is_its_owners() {
         matches!(
             rejection,
             Rejection::NotFound {
-                kind: Kind::Group,
+                kind: ObjectKind::Group,
                 ..
             }
         )

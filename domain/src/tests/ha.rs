@@ -58,7 +58,7 @@ fn it_goes_on_where_its_newest_moment_is() {
     world.lose(1, [2, 3]);
     let found = world.find("a");
     assert_eq!((found.id, found.node, found.boot), (vm, 2, before.boot + 1));
-    assert_eq!(found.source, Source::Snapshot(first.snapshot()));
+    assert_eq!(found.source, VmSource::Snapshot(first.snapshot()));
     assert_eq!((found.phase, found.power), (Phase::Pending, Power::Running));
     assert_eq!(found.ha, Ha::Restore);
     let restored = found.restored.clone().unwrap();
@@ -83,7 +83,7 @@ fn it_goes_on_where_its_newest_moment_is() {
     let found = world.find("a");
     assert_eq!(
         (found.node, found.source),
-        (3, Source::Snapshot(second.snapshot()))
+        (3, VmSource::Snapshot(second.snapshot()))
     );
     world.report(vm, Phase::Running);
     world.lose(3, [1, 2]);
@@ -174,7 +174,10 @@ fn what_was_being_done_to_it_has_ended() {
     assert_eq!(world.find("a").node, 2);
     // The VM can be captured again on its new node.
     world.report(vm, Phase::Running);
-    assert_eq!(world.find("a").source, Source::Snapshot(moment.snapshot()));
+    assert_eq!(
+        world.find("a").source,
+        VmSource::Snapshot(moment.snapshot())
+    );
     world.capture("a", None);
 }
 

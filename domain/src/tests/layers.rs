@@ -52,7 +52,7 @@ fn a_replaced_layer_stays_until_the_guest_has_given_it_up() {
         assert!(matches!(
             world.refused(delete.clone()),
             Rejection::InUse {
-                kind: Kind::Layer,
+                kind: ObjectKind::Layer,
                 ..
             }
         ));
@@ -98,7 +98,7 @@ fn unusable_paths_and_layers_are_refused() {
     assert!(matches!(
         world.refused(mount("/other", "tiny")),
         Rejection::NotFound {
-            kind: Kind::Layer,
+            kind: ObjectKind::Layer,
             ..
         }
     ));

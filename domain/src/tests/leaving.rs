@@ -49,7 +49,7 @@ fn a_node_that_has_nothing_of_its_own_is_removed_and_its_number_never_comes_back
     assert!(matches!(
         world.refused(delete("n2", false)),
         Rejection::NotFound {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             ..
         }
     ));
@@ -67,15 +67,15 @@ fn what_only_a_node_has_is_in_its_way() {
     running_on(&mut world, "n1", "a");
     let operation = world.capture("a", Some("gold"));
     world.ready(operation);
-    let in_use = |dependents: &[(Kind, &str)]| Rejection::InUse {
-        kind: Kind::Node,
+    let in_use = |dependents: &[(ObjectKind, &str)]| Rejection::InUse {
+        kind: ObjectKind::Node,
         name: "n1".into(),
         dependents: dependents.iter().copied().map(dependent).collect(),
     };
     let all = [
-        (Kind::Vm, "a"),
-        (Kind::Snapshot, "gold"),
-        (Kind::Image, "tiny"),
+        (ObjectKind::Vm, "a"),
+        (ObjectKind::Snapshot, "gold"),
+        (ObjectKind::Image, "tiny"),
     ];
     assert_eq!(world.refused(delete("n1", false)), in_use(&all));
     let image = names::image(&world.state, &world.by, "tiny").unwrap().id;
@@ -115,7 +115,7 @@ fn what_is_given_up_with_a_node_is_told() {
     assert!(world.state.vms.is_empty() && world.state.tombstones.is_empty());
     // Lookups report the loss of the VMs. The named snapshot is still listed as lost; the fork's own snapshot is gone.
     let given_up = |name: &str| Rejection::GivenUp {
-        kind: Kind::Vm,
+        kind: ObjectKind::Vm,
         name: name.into(),
         node: "n2".into(),
     };
@@ -161,7 +161,7 @@ fn what_others_depend_on_stays_listed() {
     world.ok(delete("n2", true));
     assert_eq!(
         world.find("b").source,
-        Source::Snapshot(fork.snapshot()),
+        VmSource::Snapshot(fork.snapshot()),
         "the child keeps its source"
     );
     assert!(world.state.snapshots[&fork.snapshot()].nodes.is_empty());

@@ -106,7 +106,7 @@ fn a_lease_keeps_things_while_it_is_renewed() {
     assert!(matches!(
         gone,
         Rejection::NotFound {
-            kind: Kind::Lease,
+            kind: ObjectKind::Lease,
             ..
         }
     ));

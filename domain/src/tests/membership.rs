@@ -38,7 +38,7 @@ fn a_token_lets_one_node_in_until_it_ends() {
     assert_eq!(
         world.refused(join(7, "n1")),
         Rejection::NameTaken {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: "n1".into()
         }
     );
@@ -88,7 +88,7 @@ fn a_certificate_has_a_name_to_itself_until_it_is_revoked_or_ends() {
     let seven = Response::Certificate(CertificateId(7));
     assert_eq!(world.ok(issue(7, "ann", end)), seven);
     let taken = Rejection::NameTaken {
-        kind: Kind::Certificate,
+        kind: ObjectKind::Certificate,
         name: "ann".into(),
     };
     assert_eq!(world.refused(issue(8, "ann", end)), taken);
@@ -141,7 +141,7 @@ fn nobody_joins_before_the_founding() {
     assert!(matches!(
         outcome,
         Err(Rejection::WrongState {
-            kind: Kind::Token,
+            kind: ObjectKind::Token,
             ..
         })
     ));
@@ -268,9 +268,9 @@ fn an_image_in_use_stays() {
         image: "tiny".into(),
     };
     let used = Rejection::InUse {
-        kind: Kind::Image,
+        kind: ObjectKind::Image,
         name: "tiny".into(),
-        dependents: vec![dependent((Kind::Vm, "a"))],
+        dependents: vec![dependent((ObjectKind::Vm, "a"))],
     };
     assert_eq!(world.refused(delete()), used);
     world.delete("a");
@@ -326,7 +326,7 @@ fn bad_images_are_refused() {
     assert!(matches!(
         field!(node = 7),
         Rejection::NotFound {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             ..
         }
     ));

@@ -167,7 +167,7 @@ fn a_moved_vm_of_which_nothing_could_be_made_starts_from_its_moment() {
     world.children(operation, &[(0, "its process ended")]);
     let vm = world.find("a");
     assert_eq!((vm.node, vm.phase), (to, Phase::Failed));
-    assert_eq!(vm.source, Source::Snapshot(operation.snapshot()));
+    assert_eq!(vm.source, VmSource::Snapshot(operation.snapshot()));
     world.power("a", PowerAction::Start).unwrap();
 }
 
@@ -218,7 +218,7 @@ fn a_suspended_vm_moves_when_its_moment_is_there() {
     world.arrive(operation, to, false);
     let vm = world.find("a");
     assert_eq!((vm.node, vm.phase, vm.id), (to, Phase::Suspended, id));
-    assert_eq!(vm.source, Source::Snapshot(suspended.snapshot()));
+    assert_eq!(vm.source, VmSource::Snapshot(suspended.snapshot()));
 }
 
 #[test]

@@ -230,7 +230,10 @@ fn nodes_are_chosen_by_their_labels_and_by_what_they_have() {
     let command = constrained(&mut world, Placing::Spread, &[], &["nobody"]);
     assert!(matches!(
         world.refused(command),
-        Rejection::NotFound { kind: Kind::Vm, .. }
+        Rejection::NotFound {
+            kind: ObjectKind::Vm,
+            ..
+        }
     ));
     let command = constrained(&mut world, Placing::Spread, &[], &["a"; 17]);
     assert_eq!(world.invalid(command), "apartFrom");

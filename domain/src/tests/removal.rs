@@ -19,9 +19,12 @@ fn a_forks_snapshot_goes_with_its_last_child() {
     world.children(operation, &[(0, ""), (1, "")]);
     let snapshot = operation.snapshot();
     let in_use = Rejection::InUse {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: snapshot.to_string(),
-        dependents: vec![dependent((Kind::Vm, "c-1")), dependent((Kind::Vm, "c-2"))],
+        dependents: vec![
+            dependent((ObjectKind::Vm, "c-1")),
+            dependent((ObjectKind::Vm, "c-2")),
+        ],
     };
     assert_eq!(
         world.refused(DeleteSnapshot {

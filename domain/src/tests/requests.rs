@@ -63,7 +63,10 @@ fn a_refused_request_stays_refused() {
     let outcome = apply(&mut world.state, &proposal);
     assert!(matches!(
         outcome,
-        Err(Rejection::NotFound { kind: Kind::Vm, .. })
+        Err(Rejection::NotFound {
+            kind: ObjectKind::Vm,
+            ..
+        })
     ));
     world.running("a");
     assert_eq!(apply(&mut world.state, &proposal), outcome);

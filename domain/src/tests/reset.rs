@@ -76,7 +76,7 @@ fn a_reset_vm_is_the_same_one_at_another_moment() {
     world.children(operation, &[(0, "")]);
     let after = world.find("a");
     assert_eq!((after.id, after.node), (id, before.node));
-    assert_eq!(after.source, Source::Snapshot(snapshot));
+    assert_eq!(after.source, VmSource::Snapshot(snapshot));
     assert_eq!((after.boot, after.reported_boot), (2, 2));
     assert_eq!((after.power, after.phase), (Power::Running, Phase::Running));
     assert_eq!(
@@ -101,7 +101,7 @@ fn a_reset_that_fails_leaves_the_vm_as_it_was_unless_it_had_given_way() {
     let command = world.reset_command("a", Some("s"));
     let operation = world.begun(command);
     let result = ChildResult {
-        gave_way: true,
+        lost_process: true,
         ..result("it died")
     };
     world.ok(ReportChildren {
@@ -111,7 +111,7 @@ fn a_reset_that_fails_leaves_the_vm_as_it_was_unless_it_had_given_way() {
     let after = world.find("a");
     assert_eq!(
         (after.phase, after.source),
-        (Phase::Failed, Source::Snapshot(snapshot))
+        (Phase::Failed, VmSource::Snapshot(snapshot))
     );
     // The VM can be started again.
     world.power("a", PowerAction::Start).unwrap();
@@ -127,7 +127,7 @@ fn a_fork_that_is_reset_leaves_the_snapshot_it_came_from() {
     let command = world.reset_command("f", Some("s"));
     let operation = world.begun(command);
     world.children(operation, &[(0, "")]);
-    assert_eq!(world.find("f").source, Source::Snapshot(snapshot));
+    assert_eq!(world.find("f").source, VmSource::Snapshot(snapshot));
     assert!(!world.state.snapshots.contains_key(&forked.snapshot()));
 }
 
@@ -164,7 +164,7 @@ fn a_suspended_vm_goes_on_from_its_moment() {
     let moment = world.suspended("a");
     let vm = world.find("a");
     assert_eq!((vm.power, vm.phase), (Power::Suspended, Phase::Suspended));
-    assert_eq!(vm.source, Source::Snapshot(moment));
+    assert_eq!(vm.source, VmSource::Snapshot(moment));
     for action in [PowerAction::Start, PowerAction::Resume, PowerAction::Pause] {
         assert!(world.power("a", action).is_err());
     }
@@ -195,7 +195,7 @@ fn a_suspended_vm_that_is_stopped_gives_its_moment_up() {
     let vm = world.find("a");
     assert_eq!(
         (vm.power, vm.source),
-        (Power::Stopped { force: true }, Source::Image)
+        (Power::Stopped { force: true }, VmSource::Image)
     );
     assert!(!world.state.snapshots.contains_key(&moment));
 }

@@ -27,7 +27,7 @@ pub(super) fn result(error: &str) -> ChildResult {
         running_us: 5,
         ready_us: 0,
         error: error.into(),
-        gave_way: false,
+        lost_process: false,
         failed_steps: Vec::new(),
     }
 }
@@ -114,7 +114,7 @@ pub(super) fn map_job() -> MapJob {
 }
 
 /// Names an object that depends on another one.
-pub(super) fn dependent((kind, name): (Kind, &str)) -> Problem {
+pub(super) fn dependent((kind, name): (ObjectKind, &str)) -> Problem {
     let name = name.to_owned();
     Problem::Dependent { kind, name }
 }

@@ -62,7 +62,7 @@ fn a_vm_goes_where_it_fits() {
     assert!(matches!(
         world.refused(command),
         Rejection::NotFound {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             ..
         }
     ));
@@ -95,7 +95,7 @@ fn bad_vms_are_refused() {
     assert_eq!(
         world.refused(command),
         Rejection::NameTaken {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: "a".into()
         }
     );
@@ -103,7 +103,7 @@ fn bad_vms_are_refused() {
     assert!(matches!(
         world.refused(command),
         Rejection::NotFound {
-            kind: Kind::Image,
+            kind: ObjectKind::Image,
             ..
         }
     ));
@@ -181,11 +181,11 @@ fn an_image_without_a_kernel_boots_from_its_disk() {
         with!(
             world.vm("a"),
             image = "cloud".into(),
-            spec.machine = Machine::Q35,
+            spec.machine = MachineModel::Q35,
             first_boot = settings("$6$a$b")
         )
     };
-    let command = with!(cloud(&mut world), spec.machine = Machine::Microvm);
+    let command = with!(cloud(&mut world), spec.machine = MachineModel::Microvm);
     assert_eq!(world.invalid(command), "machine");
     let command = with!(
         cloud(&mut world),

@@ -155,14 +155,14 @@ pub fn trust() -> NodeTrust {
 pub fn outcomes() -> Vec<(String, Outcome)> {
     let id = 0x0192_3456_789a_bcde_f012_3456_789a_bcde;
     let kinds = [
-        Kind::Node,
-        Kind::Token,
-        Kind::Image,
-        Kind::Vm,
-        Kind::Snapshot,
-        Kind::Operation,
-        Kind::Certificate,
-        Kind::Authority,
+        ObjectKind::Node,
+        ObjectKind::Token,
+        ObjectKind::Image,
+        ObjectKind::Vm,
+        ObjectKind::Snapshot,
+        ObjectKind::Operation,
+        ObjectKind::Certificate,
+        ObjectKind::Authority,
     ];
     let mut outcomes: Vec<(String, Outcome)> = vec![
         ("done".into(), Ok(Response::Done)),
@@ -216,7 +216,7 @@ pub fn outcomes() -> Vec<(String, Outcome)> {
             Err(Rejection::NotFound { kind, name: name() }),
         )
     }));
-    let kind = Kind::Vm;
+    let kind = ObjectKind::Vm;
     outcomes.extend([
         (
             "ambiguous".to_owned(),
@@ -273,7 +273,7 @@ pub fn coded_outcomes() -> Vec<(String, Outcome)> {
         (
             "kind",
             Problem::Dependent {
-                kind: Kind::Layer,
+                kind: ObjectKind::Layer,
                 name: "v1".into(),
             },
         ),
@@ -298,7 +298,7 @@ pub fn coded_outcomes() -> Vec<(String, Outcome)> {
     ];
     let outcome = |(name, problem)| {
         let rejection = Rejection::WrongState {
-            kind: Kind::Node,
+            kind: ObjectKind::Node,
             name: node(),
             problem,
         };

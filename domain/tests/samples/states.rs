@@ -226,7 +226,7 @@ fn add_vms(state: &mut State) {
         node: 1,
         spec: spec(),
         source,
-        parent: (source != Source::Image).then(captured),
+        parent: (source != VmSource::Image).then(captured),
         labels: labels(),
         power,
         is_going_back: false,
@@ -235,27 +235,27 @@ fn add_vms(state: &mut State) {
         phase,
         reason: "because".into(),
         reported_boot: 1,
-        ending: (source != Source::Image).then(|| ending(EndCause::Panic)),
+        ending: (source != VmSource::Image).then(|| ending(EndCause::Panic)),
         restarts: 3,
         next_start: (phase == Phase::Restarting).then_some(60),
-        operation: (source != Source::Image).then_some(OperationId(DERIVED_IDS)),
+        operation: (source != VmSource::Image).then_some(OperationId(DERIVED_IDS)),
         created_at: 50,
         settings: match source {
-            Source::Image => Labels::new(),
-            Source::Snapshot(_) => settings(),
+            VmSource::Image => Labels::new(),
+            VmSource::Snapshot(_) => settings(),
         },
-        place: (source != Source::Image).then_some(Place {
+        place: (source != VmSource::Image).then_some(Place {
             index: 1,
             count: 300,
         }),
         family: Some(VmId(0x41)),
-        by_guest: source != Source::Image,
-        has_secrets: source != Source::Image,
+        by_guest: source != VmSource::Image,
+        has_secrets: source != VmSource::Image,
         failed_steps: vec!["hook 10-keys: it ended with 1".into()],
         lineage: VmId(0x40),
         life: match source {
-            Source::Image => Life::Until(500),
-            Source::Snapshot(_) => Life::Unbounded,
+            VmSource::Image => Life::Until(500),
+            VmSource::Snapshot(_) => Life::Unbounded,
         },
         own_bytes: 17 << 20,
         schedule: Some(super::schedule()),
@@ -270,16 +270,16 @@ fn add_vms(state: &mut State) {
             at: 90,
         }),
         disk: (power == Power::Suspended).then(|| vec![0x77, 0x78]),
-        group: (source == Source::Image).then(|| InGroup {
+        group: (source == VmSource::Image).then(|| InGroup {
             id: VmId(0x41),
             name: "app".into(),
             number: 16,
         }),
         ..Vm::new(VmId(id), String::new(), "", 1, spec(), source, 0)
     };
-    let fork = Source::Snapshot(snapshot);
+    let fork = VmSource::Snapshot(snapshot);
     for vm in [
-        vm(0x41, "a", Source::Image, Power::Running, Phase::Running),
+        vm(0x41, "a", VmSource::Image, Power::Running, Phase::Running),
         vm(0x42, "b", fork, Power::Paused, Phase::Paused),
         vm(
             0x43,
@@ -355,7 +355,7 @@ fn add_operations(state: &mut State) {
                     running_us: 21_000,
                     ready_us: 24_000,
                     error: String::new(),
-                    gave_way: false,
+                    lost_process: false,
                     failed_steps: vec!["clock: refused".into()],
                 },
             ),
@@ -365,7 +365,7 @@ fn add_operations(state: &mut State) {
                     running_us: 0,
                     ready_us: 0,
                     error: "no memory".into(),
-                    gave_way: true,
+                    lost_process: true,
                     failed_steps: Vec::new(),
                 },
             ),

@@ -7,13 +7,13 @@ use prost::Message as _;
 use super::message::{Failed, NEWEST, OLDEST, Welcome};
 
 /// The longest text from a guest that is kept, in characters.
-pub const LONGEST_TEXT: usize = 200;
+pub const MAX_TEXT: usize = 200;
 /// The largest number of failed steps that is kept.
-pub const MOST_FAILED: usize = 64;
+pub const MAX_FAILED: usize = 64;
 
 /// Reason why the host rejects a guest's `Welcome`. No session begins.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum BadWelcome {
     /// The answer cannot be decoded.
     #[error("the answer of the guest's agent cannot be decoded: {0}")]
     Unreadable(#[from] prost::DecodeError),
@@ -32,14 +32,14 @@ pub enum Unfit {
 ///
 /// # Errors
 /// Returns the reason why no session can begin.
-pub fn welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, Unfit> {
+pub fn welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, BadWelcome> {
     let said = Welcome::decode(payload)?;
     let agent_version = shown(&said.agent_version);
     if !(OLDEST..=NEWEST).contains(&said.version) {
-        return Err(Unfit::Version(agent_version));
+        return Err(BadWelcome::Version(agent_version));
     }
     if said.incarnation != incarnation {
-        return Err(Unfit::Another);
+        return Err(BadWelcome::Another);
     }
     Ok(Welcome {
         agent_version,
@@ -52,7 +52,7 @@ pub fn welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, Unfit> {
 
 /// Limits the number of failed steps, and makes their texts safe to store and display.
 pub fn failed(steps: Vec<Failed>) -> Vec<Failed> {
-    let kept = steps.into_iter().take(MOST_FAILED).map(|step| Failed {
+    let kept = steps.into_iter().take(MAX_FAILED).map(|step| Failed {
         step: shown(&step.step),
         reason: shown(&step.reason),
     });
@@ -60,17 +60,17 @@ pub fn failed(steps: Vec<Failed>) -> Vec<Failed> {
 }
 
 /// Makes a text from a guest safe to display: removes control characters, including line ends, and
-/// cuts the text to [`LONGEST_TEXT`].
+/// cuts the text to [`MAX_TEXT`].
 pub fn shown(text: &str) -> String {
     let fit = text.chars().filter(|c| !c.is_control());
-    fit.take(LONGEST_TEXT).collect()
+    fit.take(MAX_TEXT).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn said(change: impl FnOnce(&mut Welcome)) -> Result<Welcome, Unfit> {
+    fn said(change: impl FnOnce(&mut Welcome)) -> Result<Welcome, BadWelcome> {
         let mut said = Welcome {
             version: NEWEST,
             incarnation: "vm.1".to_owned(),
@@ -94,21 +94,21 @@ mod tests {
             ];
         });
         let kept = kept.unwrap();
-        assert_eq!(kept.failed.len(), MOST_FAILED);
+        assert_eq!(kept.failed.len(), MAX_FAILED);
         for text in [&kept.os, &kept.failed[0].step] {
-            assert_eq!(*text, "[2J".repeat(1000)[..LONGEST_TEXT]);
+            assert_eq!(*text, "[2J".repeat(1000)[..MAX_TEXT]);
         }
     }
 
     #[test]
     fn whoever_lies_is_found_out() {
         for version in [0, NEWEST + 1] {
-            let unfit = said(|said| said.version = version).unwrap_err();
-            assert!(matches!(unfit, Unfit::Version(_)));
+            let incompatible = said(|said| said.version = version).unwrap_err();
+            assert!(matches!(incompatible, BadWelcome::Version(_)));
         }
-        let unfit = said(|said| said.incarnation = "vm.10".to_owned());
-        assert_eq!(unfit, Err(Unfit::Another));
-        let unfit = welcome(Bytes::from_static(&[255; 9]), "vm.1");
-        assert!(matches!(unfit, Err(Unfit::Unreadable(_))));
+        let incompatible = said(|said| said.incarnation = "vm.10".to_owned());
+        assert_eq!(incompatible, Err(BadWelcome::Another));
+        let incompatible = welcome(Bytes::from_static(&[255; 9]), "vm.1");
+        assert!(matches!(incompatible, Err(BadWelcome::Unreadable(_))));
     }
 }

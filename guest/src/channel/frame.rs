@@ -28,7 +28,7 @@ const HEAD: usize = 18;
 const MAX_ENCODED: usize = most_stuffed(HEAD + MAX_PAYLOAD);
 
 /// After this many bytes without a frame or an error, the decoder reports [`Malformed::Nothing`].
-const MOST_FRUITLESS: usize = 1 << 20;
+const MAX_FRUITLESS: usize = 1 << 20;
 
 /// Returns the largest encoded size of `bytes` bytes.
 const fn most_stuffed(bytes: usize) -> usize {
@@ -46,7 +46,7 @@ pub fn stuffed(bytes: &[u8]) -> BytesMut {
 /// The kind of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum Kind {
+pub enum FrameKind {
     /// The host begins a session. Carries a [`super::message::Hello`].
     Hello = 1,
     /// The guest accepts the session. Carries a [`super::message::Welcome`].
@@ -68,7 +68,7 @@ pub enum Kind {
     Note = 9,
 }
 
-impl Kind {
+impl FrameKind {
     const ALL: [Self; 9] = [
         Self::Hello,
         Self::Welcome,
@@ -89,12 +89,10 @@ impl Kind {
 /// A frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Frame {
-    /// The session.
     pub session: u64,
     /// The stream; 0 for the session itself.
     pub stream: u32,
-    /// The kind.
-    pub kind: Kind,
+    pub kind: FrameKind,
     /// The lane of the stream.
     pub lane: u8,
     /// The payload, at most [`MAX_PAYLOAD`] bytes.
@@ -108,7 +106,7 @@ impl Frame {
         Self {
             session: 0,
             stream: 0,
-            kind: Kind::Welcome,
+            kind: FrameKind::Welcome,
             lane: 0,
             payload: Bytes::new(),
         }
@@ -116,7 +114,7 @@ impl Frame {
 
     /// Returns whether this is a frame made by [`Self::begun`].
     pub fn tells_beginning(&self) -> bool {
-        self.session == 0 && self.kind == Kind::Welcome
+        self.session == 0 && self.kind == FrameKind::Welcome
     }
 
     /// Appends the encoded frame to `out`.
@@ -154,7 +152,7 @@ impl Frame {
         Ok(Self {
             session,
             stream,
-            kind: Kind::of(kind).ok_or(Malformed::Kind(kind))?,
+            kind: FrameKind::of(kind).ok_or(Malformed::Kind(kind))?,
             lane,
             payload: body,
         })
@@ -211,7 +209,7 @@ impl Decoder {
         let next = self.find_next();
         if next.is_some() {
             self.fruitless = 0;
-        } else if self.fruitless > MOST_FRUITLESS {
+        } else if self.fruitless > MAX_FRUITLESS {
             self.fruitless = 0;
             return Some(Err(Malformed::Nothing));
         }
@@ -250,8 +248,8 @@ impl Decoder {
             self.fruitless += self.pending.len();
             self.pending.clear();
             self.searched = 0;
-            let told = std::mem::replace(&mut self.skipping, true);
-            return (!told).then_some(Err(Malformed::TooLong));
+            let reported = std::mem::replace(&mut self.skipping, true);
+            return (!reported).then_some(Err(Malformed::TooLong));
         }
         self.searched = self.pending.len();
         if self.pending.is_empty() {
@@ -272,7 +270,7 @@ mod tests {
         Frame {
             session: 0x0102_0304_0506_0708,
             stream: 7,
-            kind: Kind::Data,
+            kind: FrameKind::Data,
             lane: 1,
             payload: payload.into(),
         }
@@ -342,14 +340,14 @@ mod tests {
     #[test]
     fn what_never_ends_is_told_now_and_then_and_not_kept() {
         let mut decoder = Decoder::default();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for _ in 0..160 {
             decoder.push(&[1; 16 << 10]);
-            told.extend(all(&mut decoder).into_iter().filter_map(Result::err));
+            reported.extend(all(&mut decoder).into_iter().filter_map(Result::err));
             assert!(decoder.pending.len() <= MAX_ENCODED + (16 << 10));
         }
         let nothing = Malformed::Nothing;
-        assert_eq!(told, [Malformed::TooLong, nothing, nothing]);
+        assert_eq!(reported, [Malformed::TooLong, nothing, nothing]);
         let mut rest = BytesMut::new();
         rest.put_u8(DELIMITER);
         frame(b"after".to_vec()).encode(&mut rest).unwrap();
@@ -360,13 +358,13 @@ mod tests {
     #[test]
     fn delimiters_and_nothing_else_are_told() {
         let mut decoder = Decoder::default();
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for _ in 0..100 {
             decoder.push(&[DELIMITER; 16 << 10]);
-            told.extend(all(&mut decoder));
+            reported.extend(all(&mut decoder));
             assert!(decoder.pending.is_empty());
         }
-        assert_eq!(told, [Err(Malformed::Nothing)]);
+        assert_eq!(reported, [Err(Malformed::Nothing)]);
     }
 
     #[test]
@@ -377,7 +375,7 @@ mod tests {
             encoded
         };
         let mut body = vec![0; HEAD];
-        body[16] = Kind::Data as u8;
+        body[16] = FrameKind::Data as u8;
         let mut long = body.clone();
         long[12] = 1;
         let mut unknown = body.clone();

@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     frame::{DELIMITER, Decoder, Frame, Malformed},
-    mux::{Broken, Came, MESSAGES, Mux, Side, Violation},
+    mux::{Broken, FrameOutcome, MESSAGES, Mux, Side, Violation},
 };
 
 /// Frames are collected up to this many bytes before a write.
@@ -52,7 +52,7 @@ impl Link {
         Ok(self.stream(id))
     }
 
-    /// Returns the handle of a stream that the other side opened, see [`Came::Opened`]. Call this
+    /// Returns the handle of a stream that the other side opened, see [`FrameOutcome::Opened`]. Call this
     /// once for each stream.
     pub fn stream(&self, id: u32) -> Stream {
         Stream(Arc::new(Handle {
@@ -70,7 +70,7 @@ impl Link {
     ///
     /// # Errors
     /// Returns an error if the other side violated the protocol. The session cannot continue.
-    pub fn receive(&self, frame: Frame) -> Result<Came, Violation> {
+    pub fn receive(&self, frame: Frame) -> Result<FrameOutcome, Violation> {
         self.mux().receive(frame)
     }
 

@@ -64,7 +64,7 @@ pub mod request {
         /// message is a [`super::Answer`].
         #[prost(message, tag = "4")]
         Forward(Forward),
-        /// Asks for the guest's state. Answered by one [`super::Looks`].
+        /// Asks for the guest's state. Answered by one [`super::GuestReport`].
         #[prost(message, tag = "5")]
         Look(Look),
         /// Continues a [`What::Exec`] with a key whose stream broke. The lanes and messages are the
@@ -133,7 +133,7 @@ pub struct Look {}
 
 /// The state of a guest.
 #[derive(Clone, PartialEq, Message)]
-pub struct Looks {
+pub struct GuestReport {
     /// Total memory in bytes.
     #[prost(uint64, tag = "1")]
     pub memory_total: u64,
@@ -160,5 +160,5 @@ pub struct Looks {
     pub oom_victims: Vec<String>,
 }
 
-/// Limit for [`Looks::oom_victims`].
+/// Limit for [`GuestReport::oom_victims`].
 pub const OOM_VICTIMS: usize = 5;

@@ -19,7 +19,7 @@ use std::{
 use bytes::{Buf as _, Bytes};
 
 use self::stream::{Stream, wake};
-use super::frame::{Frame, Kind, MAX_PAYLOAD};
+use super::frame::{Frame, FrameKind, MAX_PAYLOAD};
 
 pub use self::{
     errors::{Broken, Violation},
@@ -32,14 +32,13 @@ const ANSWERS: usize = 1024;
 
 /// The result of a received frame.
 #[derive(Debug)]
-pub enum Came {
+pub enum FrameOutcome {
     /// The frame was processed, and its reader or writer was woken.
     Handled,
     /// The other side opened a stream.
     Opened {
         /// The stream's number.
         stream: u32,
-        /// The request.
         request: Bytes,
     },
 }
@@ -85,7 +84,7 @@ impl Mux {
         self.session
     }
 
-    fn frame(&self, stream: u32, kind: Kind, lane: u8, payload: Bytes) -> Frame {
+    fn frame(&self, stream: u32, kind: FrameKind, lane: u8, payload: Bytes) -> Frame {
         Frame {
             session: self.session,
             stream,
@@ -96,7 +95,7 @@ impl Mux {
     }
 
     /// Queues a frame that does not belong to a lane.
-    fn answer(&mut self, stream: u32, kind: Kind, lane: u8, payload: Bytes) {
+    fn answer(&mut self, stream: u32, kind: FrameKind, lane: u8, payload: Bytes) {
         let frame = self.frame(stream, kind, lane, payload);
         self.answers.push_back(frame);
         wake(&mut self.output);
@@ -129,7 +128,7 @@ impl Mux {
     /// Sends a note about the session. Drops the note if the other side does not read.
     pub fn note(&mut self, note: Bytes) {
         if !self.is_answer_queue_full() {
-            self.answer(0, Kind::Note, 0, note);
+            self.answer(0, FrameKind::Note, 0, note);
         }
     }
 
@@ -168,7 +167,7 @@ impl Mux {
             .checked_add(2)
             .ok_or_else(|| Broken::Lost("all stream numbers are used".to_owned()))?;
         self.streams.insert(id, Stream::new(self.side.windows()));
-        self.answer(id, Kind::Open, 0, request);
+        self.answer(id, FrameKind::Open, 0, request);
         Ok(id)
     }
 
@@ -176,12 +175,17 @@ impl Mux {
     ///
     /// # Errors
     /// Returns an error if the other side violated the protocol.
-    pub fn receive(&mut self, frame: Frame) -> Result<Came, Violation> {
+    pub fn receive(&mut self, frame: Frame) -> Result<FrameOutcome, Violation> {
         let (id, lane) = (frame.stream, usize::from(frame.lane));
-        if frame.kind == Kind::Open {
+        if frame.kind == FrameKind::Open {
             return self.opened(id, frame.payload);
         }
-        if lane >= LANES || matches!(frame.kind, Kind::Hello | Kind::Welcome | Kind::Note) {
+        if lane >= LANES
+            || matches!(
+                frame.kind,
+                FrameKind::Hello | FrameKind::Welcome | FrameKind::Note
+            )
+        {
             return Err(Violation::Sense);
         }
         let highest = match Side::of_stream(id) == self.side {
@@ -193,42 +197,44 @@ impl Mux {
         }
         let Some(stream) = self.streams.get_mut(&id) else {
             // The stream ended here while the frame was in transit.
-            return Ok(Came::Handled);
+            return Ok(FrameOutcome::Handled);
         };
         match frame.kind {
-            Kind::Data => {
+            FrameKind::Data => {
                 stream.receive_data(lane, frame.payload)?;
                 if stream.has_no_handle {
                     self.discard_received(id);
                 }
             }
-            Kind::Credit => {
+            FrameKind::Credit => {
                 let mut payload = frame.payload;
                 let more = payload.try_get_u32_le().map_err(|_| Violation::Sense)?;
                 let lane = &mut stream.outgoing[lane];
                 lane.window = lane.window.checked_add(more).ok_or(Violation::Window)?;
                 self.queue_for_sending(id);
             }
-            Kind::End => {
+            FrameKind::End => {
                 stream.incoming[lane].ended = true;
                 wake(&mut stream.incoming[lane].waker);
             }
-            Kind::Close | Kind::Reset => {
+            FrameKind::Close | FrameKind::Reset => {
                 stream.abort(match frame.kind {
-                    Kind::Close => Broken::Closed,
+                    FrameKind::Close => Broken::Closed,
                     _ => Broken::decode(&frame.payload),
                 });
                 if stream.has_no_handle {
                     self.forget(id);
                 }
             }
-            Kind::Open | Kind::Hello | Kind::Welcome | Kind::Note => return Err(Violation::Sense),
+            FrameKind::Open | FrameKind::Hello | FrameKind::Welcome | FrameKind::Note => {
+                return Err(Violation::Sense);
+            }
         }
-        Ok(Came::Handled)
+        Ok(FrameOutcome::Handled)
     }
 
     /// Processes a request of the other side to open a stream.
-    fn opened(&mut self, id: u32, request: Bytes) -> Result<Came, Violation> {
+    fn opened(&mut self, id: u32, request: Bytes) -> Result<FrameOutcome, Violation> {
         let theirs = match self.side {
             Side::Host => Side::Guest,
             Side::Guest => Side::Host,
@@ -248,11 +254,11 @@ impl Mux {
             .count();
         if open >= theirs.max_streams() {
             let refused = Broken::Failed("too many requests are under way".to_owned());
-            self.answer(id, Kind::Reset, 0, refused.encode());
-            return Ok(Came::Handled);
+            self.answer(id, FrameKind::Reset, 0, refused.encode());
+            return Ok(FrameOutcome::Handled);
         }
         self.streams.insert(id, Stream::new(theirs.windows()));
-        Ok(Came::Opened {
+        Ok(FrameOutcome::Opened {
             stream: id,
             request,
         })
@@ -271,7 +277,7 @@ impl Mux {
             let more = std::mem::take(&mut incoming.owed);
             incoming.granted += more;
             let payload = Bytes::copy_from_slice(&more.to_le_bytes());
-            return Some(self.frame(id, Kind::Credit, lane, payload));
+            return Some(self.frame(id, FrameKind::Credit, lane, payload));
         }
         while let Some(id) = self.turns.pop_front() {
             let Some(stream) = self.streams.get_mut(&id) else {
@@ -281,7 +287,7 @@ impl Mux {
             let Some((kind, lane, payload)) = stream.next_frame() else {
                 continue;
             };
-            if kind == Kind::Close {
+            if kind == FrameKind::Close {
                 stream.abort(Broken::Closed);
                 self.forget(id);
             } else {
@@ -347,14 +353,14 @@ impl Mux {
                 return;
             }
             stream.abort(why.clone());
-            let is_open = |frame: &Frame| frame.stream == id && frame.kind == Kind::Open;
+            let is_open = |frame: &Frame| frame.stream == id && frame.kind == FrameKind::Open;
             let unsent_open = (Side::of_stream(id) == self.side)
                 .then(|| self.answers.iter().rposition(is_open))
                 .flatten();
             match unsent_open {
                 // The other side has not seen the stream yet, so it needs no reset.
                 Some(index) => drop(self.answers.remove(index)),
-                None => self.answer(id, Kind::Reset, 0, why.encode()),
+                None => self.answer(id, FrameKind::Reset, 0, why.encode()),
             }
         }
         self.forget(id);

@@ -1,35 +1,36 @@
 //! Converts between the file copy protocol and the API's messages. Agents and their clients both use it.
 
-use super::{Content, Done, Have, Piece, PieceKind, Reply, Said, TreeEnd, Wanted};
 use proto::v1;
 
+use super::{Content, Done, Have, Piece, PieceKind, Reply, SenderMessage, TreeEnd, Wanted};
+
 /// Converts a sender's message for a copy into a VM.
-pub fn copy_in(said: Said) -> v1::copy_in_request::Part {
+pub fn copy_in(said: SenderMessage) -> v1::copy_in_request::Part {
     use v1::copy_in_request::Part;
     match said {
-        Said::Piece(piece) => Part::Piece(piece_message(piece)),
-        Said::Content(content) => Part::Content(content_message(content)),
-        Said::End(end) => Part::End(end_message(end)),
+        SenderMessage::Piece(piece) => Part::Piece(piece_message(piece)),
+        SenderMessage::Content(content) => Part::Content(content_message(content)),
+        SenderMessage::End(end) => Part::End(end_message(end)),
     }
 }
 
 /// Converts a sender's message for a copy out of a VM.
-pub fn copy_out(said: Said) -> v1::copy_out_response::Part {
+pub fn copy_out(said: SenderMessage) -> v1::copy_out_response::Part {
     use v1::copy_out_response::Part;
     match said {
-        Said::Piece(piece) => Part::Piece(piece_message(piece)),
-        Said::Content(content) => Part::Content(content_message(content)),
-        Said::End(end) => Part::End(end_message(end)),
+        SenderMessage::Piece(piece) => Part::Piece(piece_message(piece)),
+        SenderMessage::Content(content) => Part::Content(content_message(content)),
+        SenderMessage::End(end) => Part::End(end_message(end)),
     }
 }
 
 /// Converts a part of a copy out of a VM back to the sender's message.
-pub fn said(part: v1::copy_out_response::Part) -> Said {
+pub fn said(part: v1::copy_out_response::Part) -> SenderMessage {
     use v1::copy_out_response::Part;
     match part {
-        Part::Piece(piece) => Said::Piece(self::piece(piece)),
-        Part::Content(content) => Said::Content(self::content(content)),
-        Part::End(end) => Said::End(self::end(end)),
+        Part::Piece(piece) => SenderMessage::Piece(self::piece(piece)),
+        Part::Content(content) => SenderMessage::Content(self::content(content)),
+        Part::End(end) => SenderMessage::End(self::end(end)),
     }
 }
 
@@ -177,7 +178,7 @@ mod tests {
     #[test]
     fn what_is_said_is_the_same_on_the_other_side() {
         let said = [
-            Said::Piece(Piece {
+            SenderMessage::Piece(Piece {
                 path: vec![b"a".to_vec(), b"\xff".to_vec()],
                 kind: PieceKind::Link.into(),
                 mode: 0o777,
@@ -186,13 +187,13 @@ mod tests {
                 target: b"../b".to_vec(),
                 stored_bytes: Some(512),
             }),
-            Said::Content(Content {
+            SenderMessage::Content(Content {
                 offset: 7,
                 bytes: "x".into(),
                 last: true,
                 gone: false,
             }),
-            Said::End(TreeEnd {
+            SenderMessage::End(TreeEnd {
                 left_out: 3,
                 paths: vec![b"a/socket".to_vec()],
             }),

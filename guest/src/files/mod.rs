@@ -62,7 +62,7 @@ const NAMED: usize = 10;
 
 /// A message from the sender.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Said {
+pub enum SenderMessage {
     /// Announces an entry.
     Piece(Piece),
     /// Content of the first file that the receiver needs and that is not complete.
@@ -76,7 +76,6 @@ pub enum Said {
 pub struct Content {
     /// The offset in the file.
     pub offset: u64,
-    /// The bytes.
     pub bytes: Bytes,
     /// Whether the file ends after this chunk.
     pub last: bool,
@@ -115,12 +114,12 @@ pub struct Mover<Out, In> {
 /// Creates the two ends of a sender's conversation. The sender announces up to [`AHEAD`] files
 /// before it reads the first answer, so the queue must hold all of these answers. Otherwise both
 /// sides could wait for each other.
-pub fn sender() -> (Ends<Said, Reply>, Mover<Said, Reply>) {
+pub fn sender() -> (Ends<SenderMessage, Reply>, Mover<SenderMessage, Reply>) {
     ends(AHEAD + 1)
 }
 
 /// Creates the two ends of a receiver's conversation.
-pub fn receiver() -> (Ends<Reply, Said>, Mover<Reply, Said>) {
+pub fn receiver() -> (Ends<Reply, SenderMessage>, Mover<Reply, SenderMessage>) {
     ends(QUEUE)
 }
 
@@ -161,7 +160,6 @@ pub enum CopyError {
     At {
         /// The file's path.
         path: String,
-        /// The problem.
         problem: String,
     },
     /// The reader of the output has gone.

@@ -24,7 +24,7 @@ pub const PART_ENDING: &str = ".fpcp-part";
 /// Number of bytes kept from a name that is too long.
 const KEPT: usize = 200;
 /// How long to wait for another process that writes to a partial file.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often to try the lock during that time.
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
@@ -60,7 +60,7 @@ pub(super) fn had(folder: impl AsFd, part: &[u8], bytes: u64) -> Option<Have> {
 }
 
 /// Opens a partial file to continue writing at `offset`, and truncates it there.
-pub(super) fn go_on(folder: impl AsFd, part: &[u8], offset: u64) -> Result<File, Errno> {
+pub(super) fn resume(folder: impl AsFd, part: &[u8], offset: u64) -> Result<File, Errno> {
     let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(openat(folder.as_fd(), part, flags, Mode::empty())?);
     lock(&file)?;
@@ -75,7 +75,7 @@ pub(super) fn go_on(folder: impl AsFd, part: &[u8], offset: u64) -> Result<File,
 
 /// Creates an empty partial file, or empties the existing one.
 pub(super) fn begin(folder: impl AsFd, part: &[u8]) -> Result<File, Errno> {
-    match go_on(folder.as_fd(), part, 0) {
+    match resume(folder.as_fd(), part, 0) {
         // Another process writes to this file.
         Err(Errno::AGAIN) => return Err(Errno::AGAIN),
         Ok(file) => return Ok(file),
@@ -96,13 +96,13 @@ pub(super) fn begin(folder: impl AsFd, part: &[u8]) -> Result<File, Errno> {
     Ok(file)
 }
 
-/// Locks a partial file against other writers. Waits up to [`LOCK_PATIENCE`], because the writer of
+/// Locks a partial file against other writers. Waits up to [`LOCK_TIMEOUT`], because the writer of
 /// an interrupted copy may need a moment to notice.
 fn lock(file: &File) -> Result<(), Errno> {
     let begun = Instant::now();
     loop {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {
-            Err(Errno::AGAIN) if begun.elapsed() < LOCK_PATIENCE => sleep(LOCK_PAUSE),
+            Err(Errno::AGAIN) if begun.elapsed() < LOCK_TIMEOUT => sleep(LOCK_PAUSE),
             other => return other,
         }
     }

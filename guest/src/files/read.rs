@@ -11,11 +11,11 @@ use std::{
 use bytes::BytesMut;
 
 use super::{
-    AHEAD, CHUNK, Content, CopyError, Ends, Have, Meter, Piece, PieceKind, Reply, Said, TreeEnd,
-    Wanted,
+    AHEAD, CHUNK, Content, CopyError, Ends, Have, Meter, Piece, PieceKind, Reply, SenderMessage,
+    TreeEnd, Wanted,
     holes::Extents,
     part::{checksum, read},
-    walk::{Source, Walk},
+    walk::{FoundFile, Walk},
 };
 
 /// The source of a copy.
@@ -41,7 +41,7 @@ struct Offered {
 }
 
 enum Origin {
-    File(Source),
+    File(FoundFile),
     Reader(Box<dyn Read + Send>),
 }
 
@@ -52,7 +52,11 @@ enum Origin {
 /// # Errors
 /// Fails if the conversation is interrupted, or if a file cannot be read or became shorter. The
 /// caller must report a local failure to the receiver.
-pub fn send(from: From, ends: &mut Ends<Said, Reply>, meter: &Meter) -> Result<(), CopyError> {
+pub fn send(
+    from: From,
+    ends: &mut Ends<SenderMessage, Reply>,
+    meter: &Meter,
+) -> Result<(), CopyError> {
     let mut pieces = match from {
         From::Path(path) => Pieces::Tree(Walk::new(&path)?),
         From::Reader(reader) => Pieces::Reader(Some(reader)),
@@ -63,7 +67,7 @@ pub fn send(from: From, ends: &mut Ends<Said, Reply>, meter: &Meter) -> Result<(
         while more && ahead.len() < AHEAD {
             match pieces.next()? {
                 Some((piece, next)) => {
-                    ends.say(Said::Piece(piece))?;
+                    ends.say(SenderMessage::Piece(piece))?;
                     ahead.push_back(next);
                 }
                 None => more = false,
@@ -92,7 +96,7 @@ pub fn send(from: From, ends: &mut Ends<Said, Reply>, meter: &Meter) -> Result<(
     let left_out = pieces.left_out();
     Meter::add(&meter.left_out, left_out.left_out);
     meter.name(left_out.paths.clone());
-    ends.say(Said::End(left_out))?;
+    ends.say(SenderMessage::End(left_out))?;
     match ends.hear()? {
         Reply::Done(done) => {
             Meter::add(&meter.links_left_out, done.links_left_out);
@@ -155,7 +159,7 @@ fn now_ns() -> i64 {
 fn give(
     offered: Offered,
     wanted: Wanted,
-    ends: &mut Ends<Said, Reply>,
+    ends: &mut Ends<SenderMessage, Reply>,
     meter: &Meter,
 ) -> Result<(), CopyError> {
     let Offered {
@@ -178,7 +182,7 @@ fn give(
             let file = source.open().map_err(|error| failed(error.into()))?;
             let Some(mut file) = file else {
                 Meter::add(&meter.gone, 1);
-                return ends.say(Said::Content(Content {
+                return ends.say(SenderMessage::Content(Content {
                     last: true,
                     gone: true,
                     ..Content::empty(0)
@@ -203,7 +207,7 @@ fn give(
             let data = extents.next(offset, bytes).map_err(failed)?;
             if data > offset && !has_begun {
                 // The first offset tells the receiver how much of its partial file is kept.
-                ends.say(Said::Content(Content::empty(offset)))?;
+                ends.say(SenderMessage::Content(Content::empty(offset)))?;
             }
             Meter::add(&meter.holes, data - offset);
             offset = data;
@@ -230,7 +234,7 @@ fn give(
             last,
             gone: false,
         };
-        ends.say(Said::Content(content))?;
+        ends.say(SenderMessage::Content(content))?;
         offset += count as u64;
         meter.bytes.fetch_add(count as u64, Relaxed);
         if last {

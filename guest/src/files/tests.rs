@@ -46,7 +46,7 @@ fn copy_until(from: From, to: To, limits: Limits, most: u64, broken: Broken) -> 
     });
     let mut bytes = 0;
     while let Some(next) = said.blocking_recv() {
-        if let Said::Content(content) = &next {
+        if let SenderMessage::Content(content) = &next {
             bytes += content.bytes.len() as u64;
         }
         if bytes > most {
@@ -84,7 +84,7 @@ fn get(counter: &AtomicU64) -> u64 {
 
 /// Describes all entries of a tree: type, permissions, modification time, and content.
 fn listed(root: &Path) -> BTreeMap<PathBuf, String> {
-    fn look(root: &Path, path: &Path, all: &mut BTreeMap<PathBuf, String>) {
+    fn inspect(root: &Path, path: &Path, all: &mut BTreeMap<PathBuf, String>) {
         let metadata = fs::symlink_metadata(path).unwrap();
         let (mode, time) = (
             metadata.permissions().mode(),
@@ -94,7 +94,7 @@ fn listed(root: &Path) -> BTreeMap<PathBuf, String> {
             format!("{:?}", fs::read_link(path).unwrap())
         } else if metadata.is_dir() {
             for entry in fs::read_dir(path).unwrap() {
-                look(root, &entry.unwrap().path(), all);
+                inspect(root, &entry.unwrap().path(), all);
             }
             String::new()
         } else {
@@ -104,6 +104,6 @@ fn listed(root: &Path) -> BTreeMap<PathBuf, String> {
         all.insert(path.strip_prefix(root).unwrap().to_owned(), line);
     }
     let mut all = BTreeMap::new();
-    look(root, root, &mut all);
+    inspect(root, root, &mut all);
     all
 }

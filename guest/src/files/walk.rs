@@ -28,14 +28,14 @@ const GENERATED: [u32; 6] = [
 ];
 
 /// A file that was found.
-pub(super) enum Source {
+pub(super) enum FoundFile {
     /// An open file.
     Open(File),
     /// A file to open: its folder and its name.
     In(Rc<OwnedFd>, Vec<u8>),
 }
 
-impl Source {
+impl FoundFile {
     /// Opens the file. Returns `None` if there is no longer a regular file of this name.
     pub fn open(self) -> Result<Option<File>, Errno> {
         let (folder, name) = match self {
@@ -134,7 +134,7 @@ impl Walk {
     }
 
     /// Returns the next entry, and for a file its source.
-    pub fn next(&mut self) -> Result<Option<(Piece, Option<Source>)>, CopyError> {
+    pub fn next(&mut self) -> Result<Option<(Piece, Option<FoundFile>)>, CopyError> {
         if let Some(first) = self.first.take() {
             return self.begin(first).map(Some);
         }
@@ -171,7 +171,7 @@ impl Walk {
         Ok(None)
     }
 
-    fn begin(&mut self, first: File) -> Result<(Piece, Option<Source>), CopyError> {
+    fn begin(&mut self, first: File) -> Result<(Piece, Option<FoundFile>), CopyError> {
         let root = self.root.clone();
         let failed = |error: Errno| CopyError::io(&root, error);
         let stat = rustix::fs::fstat(&first).map_err(failed)?;
@@ -182,7 +182,7 @@ impl Walk {
         }
         let mut piece = self.piece(PieceKind::File, &stat);
         piece.bytes = size(&stat, || fstatfs(&first).map(|fs| fs.f_type as u32));
-        Ok((piece, Some(Source::Open(first))))
+        Ok((piece, Some(FoundFile::Open(first))))
     }
 
     fn piece(&self, kind: PieceKind, stat: &Stat) -> Piece {
@@ -203,7 +203,7 @@ impl Walk {
         &mut self,
         folder: &Rc<OwnedFd>,
         name: &[u8],
-    ) -> Result<Option<(Piece, Option<Source>)>, Errno> {
+    ) -> Result<Option<(Piece, Option<FoundFile>)>, Errno> {
         let stat = statat(&**folder, name, AtFlags::SYMLINK_NOFOLLOW)?;
         match FileType::from_raw_mode(stat.st_mode) {
             FileType::RegularFile => {
@@ -211,7 +211,7 @@ impl Walk {
                 piece.bytes = size(&stat, || fstatfs(&**folder).map(|fs| fs.f_type as u32));
                 Ok(Some((
                     piece,
-                    Some(Source::In(Rc::clone(folder), name.to_vec())),
+                    Some(FoundFile::In(Rc::clone(folder), name.to_vec())),
                 )))
             }
             FileType::Directory => {

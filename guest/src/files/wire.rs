@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 
-use super::{CHUNK, Content, Reply, Said};
+use super::{CHUNK, Content, Reply, SenderMessage};
 use crate::channel::{
     link::Stream,
     message::{FromReceiver, FromSender, Run, from_sender::What},
@@ -17,11 +17,11 @@ const PIECE: usize = 32 << 10;
 ///
 /// # Errors
 /// The stream has ended.
-pub async fn say(stream: &Stream, said: Said) -> Result<(), Broken> {
+pub async fn say(stream: &Stream, said: SenderMessage) -> Result<(), Broken> {
     let (what, mut content) = match said {
-        Said::Piece(piece) => (What::Piece(piece), Bytes::new()),
-        Said::End(end) => (What::End(end), Bytes::new()),
-        Said::Content(content) => {
+        SenderMessage::Piece(piece) => (What::Piece(piece), Bytes::new()),
+        SenderMessage::End(end) => (What::End(end), Bytes::new()),
+        SenderMessage::Content(content) => {
             let run = Run {
                 offset: content.offset,
                 bytes: content.bytes.len() as u64,
@@ -63,19 +63,19 @@ pub async fn hear_answer(stream: &Stream) -> Result<Reply, Broken> {
 
 /// Puts together what a sender says.
 #[derive(Debug, Default)]
-pub struct Hearing {
+pub struct MessageAssembler {
     /// What is left of a run.
     run: Option<Run>,
     /// Content that came and was not yet given on.
     rest: Bytes,
 }
 
-impl Hearing {
+impl MessageAssembler {
     /// What is said next. Nothing is lost when it is not waited for to the end.
     ///
     /// # Errors
     /// The stream has ended.
-    pub async fn next(&mut self, stream: &Stream) -> Result<Said, Broken> {
+    pub async fn next(&mut self, stream: &Stream) -> Result<SenderMessage, Broken> {
         loop {
             if let Some(run) = &mut self.run {
                 if run.bytes > 0 && self.rest.is_empty() {
@@ -96,12 +96,12 @@ impl Hearing {
                 if run.bytes == 0 {
                     self.run = None;
                 }
-                return Ok(Said::Content(content));
+                return Ok(SenderMessage::Content(content));
             }
             let heard = stream.hear::<FromSender>().await?;
             match heard.ok_or(Broken::Closed)?.what {
-                Some(What::Piece(piece)) => return Ok(Said::Piece(piece)),
-                Some(What::End(end)) => return Ok(Said::End(end)),
+                Some(What::Piece(piece)) => return Ok(SenderMessage::Piece(piece)),
+                Some(What::End(end)) => return Ok(SenderMessage::End(end)),
                 Some(What::Run(run)) => self.run = Some(run),
                 // Of a newer side.
                 None => {}

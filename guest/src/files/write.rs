@@ -24,8 +24,8 @@ use self::{
     writer::receive_to_writer,
 };
 use super::{
-    AHEAD, Content, CopyError, Done, Ends, Meter, Piece, PieceKind, Reply, Said, Wanted, check,
-    part, shown, walk::modified_ns,
+    AHEAD, Content, CopyError, Done, Ends, Meter, Piece, PieceKind, Reply, SenderMessage, Wanted,
+    check, part, shown, walk::modified_ns,
 };
 
 /// The destination of a copy.
@@ -33,7 +33,6 @@ pub enum To {
     /// A path, interpreted as `cp` does: inside an existing folder, the copy keeps the name of its
     /// source; otherwise `path` is the copy's own path.
     Path {
-        /// The path.
         path: PathBuf,
         /// The name of the source. Empty to copy only the content of a source folder.
         name: Vec<u8>,
@@ -77,7 +76,7 @@ impl Limits {
 pub fn receive(
     to: To,
     limits: Limits,
-    ends: &mut Ends<Reply, Said>,
+    ends: &mut Ends<Reply, SenderMessage>,
     meter: &Meter,
 ) -> Result<(), CopyError> {
     let (path, name) = match to {
@@ -125,16 +124,16 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    fn run(&mut self, ends: &mut Ends<Reply, Said>) -> Result<(), CopyError> {
+    fn run(&mut self, ends: &mut Ends<Reply, SenderMessage>) -> Result<(), CopyError> {
         loop {
             match ends.hear()? {
-                Said::Piece(piece) => {
+                SenderMessage::Piece(piece) => {
                     if let Some(wanted) = self.handle_entry(piece)? {
                         ends.say(Reply::Wanted(wanted))?;
                     }
                 }
-                Said::Content(content) => self.handle_content(content)?,
-                Said::End(end) => {
+                SenderMessage::Content(content) => self.handle_content(content)?,
+                SenderMessage::End(end) => {
                     if self.pieces == 0 {
                         return Err(CopyError::unsound("the tree has no entries"));
                     }

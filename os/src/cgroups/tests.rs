@@ -89,17 +89,17 @@ fn mount_points_and_paths_of_groups_are_parsed() {
 
 #[test]
 fn without_groups_all_limits_are_reported_as_not_enforced() {
-    let groups = Groups::none(NoGroups::NotMounted);
-    let reported = groups.not_enforced(std::process::id(), &limits());
+    let cgroups = Cgroups::none(NoCgroup::NotMounted);
+    let reported = cgroups.not_enforced(std::process::id(), &limits());
     assert_eq!(reported.len(), 3);
     assert_eq!(
         reported[1],
         "the memory limit is not enforced: cgroup v2 is not mounted"
     );
-    assert!(groups.not_enforced(1, &Limits::default()).is_empty());
-    assert!(groups.prepare("x", &limits()).unwrap().is_none());
+    assert!(cgroups.not_enforced(1, &Limits::default()).is_empty());
+    assert!(cgroups.prepare("x", &limits()).unwrap().is_none());
     let folder = tempfile::tempdir().unwrap();
-    let wrong = Groups::open(Some(folder.path()), "x");
+    let wrong = Cgroups::open(Some(folder.path()), "x");
     assert!(wrong.controllers().is_err());
 }
 
@@ -108,17 +108,17 @@ fn without_groups_all_limits_are_reported_as_not_enforced() {
 #[tokio::test]
 async fn a_process_is_started_in_its_group() {
     let name = format!("fpagent-test-{}", std::process::id());
-    let groups = Groups::open(None, &name);
-    let Ok(controllers) = groups.controllers() else {
+    let cgroups = Cgroups::open(None, &name);
+    let Ok(controllers) = cgroups.controllers() else {
         // The message shows in the test's output that nothing was tested.
-        eprintln!("no cgroup v2: {:?}", groups.controllers());
+        eprintln!("no cgroup v2: {:?}", cgroups.controllers());
         return;
     };
     let limits = Limits {
         pids: Some(20),
         ..limits()
     };
-    let group = groups.prepare("one", &limits).unwrap().unwrap();
+    let group = cgroups.prepare("one", &limits).unwrap().unwrap();
     let path = group.path.clone();
     let output = File::options().write(true).open("/dev/null").unwrap();
     let process = Process::start(Spawn {
@@ -128,27 +128,27 @@ async fn a_process_is_started_in_its_group() {
     })
     .unwrap();
     let pid = process.id().pid;
-    assert_eq!(groups.of(pid), Some(path.clone()));
+    assert_eq!(cgroups.of(pid), Some(path.clone()));
     let score = fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap();
     assert_eq!(score.trim(), "123");
-    let not = groups.not_enforced(pid, &limits);
+    let not = cgroups.not_enforced(pid, &limits);
     assert_eq!(not.len(), 3 - controllers.len(), "{not:?}");
     // A process without limits has a group as well.
-    let other = groups.prepare("two", &Limits::default()).unwrap().unwrap();
+    let other = cgroups.prepare("two", &Limits::default()).unwrap().unwrap();
     if controllers.contains(&"pids") {
         let most = fs::read_to_string(other.path.join("pids.max")).unwrap();
         assert_eq!(most.trim(), DEFAULT_MAX_THREADS);
     }
-    groups.remove(&other.path);
+    cgroups.remove(&other.path);
     assert!(!other.path.exists());
     // The group is still in use. It is removed later.
-    groups.remove(&path);
+    cgroups.remove(&path);
     assert!(path.exists());
     process.kill().unwrap();
     process.wait().await.unwrap();
-    let next = groups.prepare("three", &limits).unwrap().unwrap();
+    let next = cgroups.prepare("three", &limits).unwrap().unwrap();
     assert!(!path.exists() && next.path.exists());
     let root = path.parent().unwrap().to_owned();
-    drop(groups);
+    drop(cgroups);
     assert!(!root.exists());
 }

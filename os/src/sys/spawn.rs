@@ -30,7 +30,7 @@ pub struct Spawn {
     /// User id and group id of the process; `None` for those of the agent.
     pub user: Option<(u32, u32)>,
     /// Supplementary groups. Ignored if `user` is `None`.
-    pub groups: Vec<u32>,
+    pub cgroups: Vec<u32>,
     /// Nice value, 0 to 19.
     pub nice: i32,
     /// Whether the process may use transparent huge pages.
@@ -61,7 +61,7 @@ impl Spawn {
             fds: Vec::new(),
             output,
             user: None,
-            groups: Vec::new(),
+            cgroups: Vec::new(),
             nice: 0,
             huge_pages: true,
             merge_memory: false,
@@ -102,7 +102,7 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
         fds,
         output,
         user,
-        groups,
+        cgroups,
         nice,
         huge_pages,
         merge_memory,
@@ -167,7 +167,7 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
             let _not_now = write_file(OWN_AUTOGROUP, group_nice.as_bytes());
             libc::umask(0o077);
             if let Some((uid, gid)) = user {
-                check(libc::setgroups(groups.len(), groups.as_ptr()))?;
+                check(libc::setgroups(cgroups.len(), cgroups.as_ptr()))?;
                 check(libc::setresgid(gid, gid, gid))?;
                 check(libc::setresuid(uid, uid, uid))?;
             }

@@ -160,14 +160,14 @@ impl Importer {
             .map_err(io_error("cannot confine qemu-img"))?;
         let (mut rules, user) = (Some(rules), self.user);
         // VMs use the inherited files, so their permissions must stay. The process joins their groups instead.
-        let groups = groups_of(&below).map_err(io_error("cannot read the disk"))?;
+        let cgroups = groups_of(&below).map_err(io_error("cannot read the disk"))?;
         let confine = move || {
             for file in &below {
                 fcntl_setfd(file, FdFlags::empty())?;
             }
             // `Command::uid` would remove the supplementary groups.
             if let Some((uid, gid)) = user {
-                set_thread_groups(&groups)?;
+                set_thread_groups(&cgroups)?;
                 set_thread_gid(Gid::from_raw(gid))?;
                 set_thread_uid(Uid::from_raw(uid))?;
             }
@@ -220,12 +220,12 @@ fn layer(filename: &str, backing: Value) -> Value {
 
 /// Returns the groups of files, except for root's group.
 fn groups_of(files: &[File]) -> io::Result<Vec<Gid>> {
-    let mut groups = Vec::new();
+    let mut cgroups = Vec::new();
     for file in files {
-        groups.push(Gid::from_raw(file.metadata()?.gid()));
+        cgroups.push(Gid::from_raw(file.metadata()?.gid()));
     }
-    groups.retain(|group| !group.is_root());
-    Ok(groups)
+    cgroups.retain(|group| !group.is_root());
+    Ok(cgroups)
 }
 
 /// Prepares rules under which a process can read and execute the program and its libraries, open `files`, and read

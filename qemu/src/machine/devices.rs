@@ -22,7 +22,7 @@ use crate::{
 /// Prefix of the ids of the devices. The number of the port follows.
 const PREFIX: &str = "host-device";
 /// How long a guest may take to release its devices, and the process of another VM to end.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(50);
 /// Memory that QEMU may pin beyond the guest's, for firmware, bytes.
 const OTHER_MEMORY: u64 = 256 << 20;
@@ -45,7 +45,7 @@ impl Machine {
     }
 
     async fn add(&mut self, port: u32, device: &Passed) -> Result<(), MachineError> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while vfio::is_busy(device.group) {
             if Instant::now() > deadline {
                 return Err(MachineError::NotReady(
@@ -108,10 +108,10 @@ impl Machine {
             }
         }
         failpoint::reached("device.unplugging");
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !left.is_empty() {
             let event = match self.event(deadline, "unplugging a device").await {
-                Err(MachineError::TimedOut(_)) => return Err(MachineError::DeviceKept(PATIENCE)),
+                Err(MachineError::TimedOut(_)) => return Err(MachineError::DeviceKept(TIMEOUT)),
                 event => event?,
             };
             if let Event::DeviceDeleted { device: Some(id) } = &event {

@@ -56,7 +56,7 @@ impl Machine {
         }
         let out_of_memory = self.out_of_memory(exit);
         if let Some(group) = &self.group {
-            self.engine.groups.remove(group);
+            self.engine.cgroups.remove(group);
         }
         Ok(Ending {
             exit,

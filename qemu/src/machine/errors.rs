@@ -69,7 +69,6 @@ pub enum MachineError {
     System {
         /// The operation.
         what: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },

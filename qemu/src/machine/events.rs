@@ -11,7 +11,7 @@ use super::{Ending, Machine, MachineError};
 
 /// Events for the machine's owner.
 #[derive(Debug)]
-pub enum Happened {
+pub enum MachineEvent {
     /// The QEMU process has ended.
     Ended(Result<Ending, MachineError>),
     /// A merge can continue.
@@ -26,14 +26,14 @@ pub enum Happened {
 
 impl Machine {
     /// Waits until the process has ended, the guest was stopped, or a merge can continue. Cancellation safe.
-    pub async fn happened(&mut self) -> Happened {
+    pub async fn happened(&mut self) -> MachineEvent {
         loop {
             // Do not change the chain while a capture is prepared: forks may have been started with the current chain.
             if self.merging.is_copied() && self.prepared.is_none() {
-                return Happened::Merge;
+                return MachineEvent::Merge;
             }
             if std::mem::take(&mut self.stood_still) {
-                return Happened::StoodStill;
+                return MachineEvent::StoodStill;
             }
             let waiting = self.merging.is_waiting();
             let turns = self.engine.overlays.turns();
@@ -44,17 +44,17 @@ impl Machine {
                 event = self.events.recv() => match event {
                     Some(event) => self.note(&event),
                     // QEMU closes the session when it ends.
-                    None => return Happened::Ended(self.ended().await),
+                    None => return MachineEvent::Ended(self.ended().await),
                 },
                 turn = Arc::clone(&turns).acquire_owned(), if waiting => {
                     // Acquiring cannot fail, since the semaphore is never closed.
                     self.merging.take_turn(turn.ok());
-                    return Happened::Merge;
+                    return MachineEvent::Merge;
                 }
                 () = sleep_until(self.early.look_at), if self.early.is_watching() => self.look_for_early_base(),
-                () = sleep_until(self.freeing.look_at), if is_sealed => return Happened::FreeSealed,
+                () = sleep_until(self.freeing.look_at), if is_sealed => return MachineEvent::FreeSealed,
                 Some(turn) = next_turn(early_turns) => self.early.begin(turn),
-                () = std::future::ready(()), if copying => return Happened::CopyEarly,
+                () = std::future::ready(()), if copying => return MachineEvent::CopyEarly,
             }
         }
     }

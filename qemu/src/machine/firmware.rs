@@ -11,7 +11,7 @@ use super::{GuestState, Machine, MachineError};
 use crate::qmp::{HumanMonitorCommand, QmpError};
 
 /// How long to wait for the kernel. Without KVM the firmware takes 1 to 3 s on a host without other load.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time between two questions.
 const PAUSE: Duration = Duration::from_millis(20);
 /// The bit of the control register CR0 that turns paging on. Kernels do this early, SeaBIOS never does.
@@ -23,7 +23,7 @@ impl Machine {
         if self.kernel_ran {
             return Ok(());
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let command_line = "info registers".to_owned();
             let question = HumanMonitorCommand { command_line };

@@ -6,9 +6,9 @@ use os::cgroups::Limits;
 
 use crate::{
     console::{ReadyLine, Wire},
+    exits::ExitHistory,
     hardware::Hardware,
     names::{LayerName, VmName},
-    past::Past,
     port::Line,
     spec::{NetworkLine, Start},
 };
@@ -23,7 +23,7 @@ pub struct Launch {
     /// Whether the guest ran in an earlier boot.
     pub has_run: bool,
     /// History of the VM's earlier processes.
-    pub past: Past,
+    pub exits: ExitHistory,
     /// User id and group id of the process. The group is the one of the VM's lineage.
     pub user: Option<(u32, u32)>,
     /// Machine type, processors, memory and devices.

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Limit for loading a stream.
-const LOAD_PATIENCE: Duration = Duration::from_secs(30);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a guest that moved here keeps its raised priority after it has started.
 const ARRIVAL: Duration = Duration::from_millis(300);
 
@@ -45,7 +45,7 @@ impl Machine {
     /// load a stream.
     pub async fn shape(&mut self, shape: Shape) -> Result<(), MachineError> {
         let begun = Instant::now();
-        self.comes_first = Some(self.come_first());
+        self.raised_priority = Some(self.raise_priority());
         let shaped = self.take_shape(shape).await;
         self.explained(shaped, "the setup of the disk").await?;
         tracing::debug!(
@@ -121,7 +121,7 @@ impl Machine {
     /// Loads a stream. The machine must have been started for one.
     pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
         let begun = Instant::now();
-        self.comes_first = Some(self.come_first());
+        self.raised_priority = Some(self.raise_priority());
         let loaded = self.load_stream(stream).await;
         self.explained(loaded, "the load of a snapshot").await?;
         tracing::debug!(dir = %self.dir.path().display(), took = ?begun.elapsed(), "loaded a stream");
@@ -179,7 +179,7 @@ impl Machine {
         // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
         self.record.save(&self.dir)?;
         failpoint::reached_by("restore.loading", self.process.id().pid);
-        let deadline = Instant::now() + LOAD_PATIENCE;
+        let deadline = Instant::now() + LOAD_TIMEOUT;
         loop {
             match self.event(deadline, "the load of a snapshot").await? {
                 Event::Migration { status } => match status {
@@ -228,22 +228,22 @@ impl Machine {
     /// Starts the guest. From now on the process is the VM, and an agent that restarts keeps it. Returns the time at
     /// which the guest started.
     pub async fn resume(&mut self) -> Result<Instant, MachineError> {
-        let runs = self.go_on().await;
-        self.comes_first = None;
+        let runs = self.claim_and_resume().await;
+        self.raised_priority = None;
         runs
     }
 
     /// Starts a guest that ran on another node until now. Like [`Self::resume`], but the process keeps its raised priority
     /// for a moment longer, because clients wait for the guest's first response.
     pub async fn arrive(&mut self) -> Result<Instant, MachineError> {
-        let runs = self.go_on().await?;
-        if let Some(comes_first) = self.comes_first.take() {
-            comes_first.for_longer(ARRIVAL);
+        let runs = self.claim_and_resume().await?;
+        if let Some(raised_priority) = self.raised_priority.take() {
+            raised_priority.for_longer(ARRIVAL);
         }
         Ok(runs)
     }
 
-    async fn go_on(&mut self) -> Result<Instant, MachineError> {
+    async fn claim_and_resume(&mut self) -> Result<Instant, MachineError> {
         let begun = Instant::now();
         let claim = self.new_claim();
         if let Some(claim) = &claim {
@@ -251,10 +251,10 @@ impl Machine {
             failpoint::reached_by("restore.claimed", self.process.id().pid);
         }
         let claimed = Instant::now();
-        let went_on = self.cont().await;
+        let resumed = self.cont().await;
         let runs = Instant::now();
-        self.explained(went_on, "cont").await?;
-        failpoint::reached("restore.went-on");
+        self.explained(resumed, "cont").await?;
+        failpoint::reached("restore.resumed");
         tracing::debug!(
             dir = %self.dir.path().display(), claim = ?claimed - begun, cont = ?runs - claimed,
             "started the guest"
@@ -271,7 +271,7 @@ impl Machine {
 
     /// Makes the process the VM without starting its guest.
     pub fn claim(&mut self) -> Result<(), MachineError> {
-        self.comes_first = None;
+        self.raised_priority = None;
         match self.new_claim() {
             Some(claim) => self.record_claim(&claim),
             None => Ok(()),

@@ -10,6 +10,7 @@ mod events;
 mod firmware;
 mod initrd;
 mod launch;
+mod layer_disk;
 mod load;
 pub mod merge;
 mod network;
@@ -17,7 +18,6 @@ mod rescue;
 mod resize;
 mod rest;
 mod seed;
-mod shelf;
 mod start;
 
 use std::{
@@ -30,8 +30,8 @@ use std::{
 };
 
 use os::{
-    cgroups::Groups,
-    priority::{ComesFirst, Priorities},
+    cgroups::Cgroups,
+    priority::{Priorities, RaisedPriority},
     process::{Process, ProcessId},
 };
 use parking_lot::{Mutex, RwLock};
@@ -52,7 +52,7 @@ use crate::{
     layout::{Layout, VmDir},
     memory::{MainMemory, Memory, Tracking},
     names::LayerName,
-    port::{Held, Port},
+    port::{Port, PortHold},
     preload::Library,
     program::{Qemu, features::Supports},
     qmp::{
@@ -68,9 +68,9 @@ pub use self::errors::MachineError;
 pub use self::{end::Ending, launch::Launch, load::Shape, rescue::Rescue, rest::freeze_disk};
 
 /// How long to wait for the process to end after its QMP session has failed.
-const ENDING_PATIENCE: Duration = Duration::from_secs(1);
+const ENDING_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait until the traffic of the port has stopped. It takes a few milliseconds.
-const PORT_PATIENCE: Duration = Duration::from_secs(1);
+const PORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of bytes from the end of QEMU's log that are added to an error.
 const LOG_TAIL: u64 = 600;
 
@@ -120,7 +120,7 @@ pub struct Engine {
     /// Whether processes that are started from now on have a randomised address space.
     pub aslr: bool,
     /// Creates the control groups of QEMU processes.
-    pub groups: Groups,
+    pub cgroups: Cgroups,
     /// Sets the scheduling priorities of QEMU processes.
     pub priorities: Arc<Priorities>,
     /// How the bases of booted machines are created before a capture needs them. `None` to create none.
@@ -163,7 +163,7 @@ pub struct Machine {
     /// Path of the process's control group.
     group: Option<PathBuf>,
     /// Raises the priority of the process. Held while a stream is loaded, since a client waits for that.
-    comes_first: Option<ComesFirst>,
+    raised_priority: Option<RaisedPriority>,
     /// Whether the agent has killed the process.
     asked_to_end: bool,
     /// True if this agent started the process, so no earlier agent can have scanned its memory.
@@ -178,7 +178,7 @@ pub struct Machine {
     /// Whether the guest has released the disk for the first boot.
     seed_is_gone: bool,
     /// The files on the disk for layers. `None` if they are unknown.
-    shelf: Option<crate::shelf::Shelf>,
+    layer_disk: Option<crate::layer_disk::LayerDisk>,
 }
 
 impl Machine {
@@ -255,7 +255,7 @@ impl Machine {
 
     /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
     /// longer writes to the guest's memory because of it.
-    pub(crate) async fn hold_port(&self) -> Result<Option<Held>, MachineError> {
+    pub(crate) async fn hold_port(&self) -> Result<Option<PortHold>, MachineError> {
         let Some(port) = &self.port else {
             return Ok(None);
         };
@@ -264,7 +264,7 @@ impl Machine {
             port.on_the_way()
                 .map_err(system("cannot read a port's state"))
         };
-        let deadline = Instant::now() + PORT_PATIENCE;
+        let deadline = Instant::now() + PORT_TIMEOUT;
         let mut before = on_the_way()?;
         // A guest that keeps writing fills the socket, and then waits.
         while Instant::now() < deadline {
@@ -281,7 +281,7 @@ impl Machine {
     }
 
     /// Gives the process priority over those of other guests until the result is dropped.
-    pub fn come_first(&self) -> ComesFirst {
+    pub fn raise_priority(&self) -> RaisedPriority {
         let group = self.group.as_deref();
         self.engine.priorities.first(self.process.id(), group)
     }
@@ -337,7 +337,7 @@ impl Machine {
         else {
             return result;
         };
-        match timeout(ENDING_PATIENCE, self.process.wait()).await {
+        match timeout(ENDING_TIMEOUT, self.process.wait()).await {
             Ok(Ok(exit)) => Err(MachineError::Ended {
                 what,
                 exit,

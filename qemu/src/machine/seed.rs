@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// How long the guest may take to release the disk. Linux needs a tenth of a second, in emulation up to two seconds.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Writes the disk. Only `user` (user id and group id) can read it: it can contain secrets.
 pub(super) fn write(
@@ -74,7 +74,7 @@ impl Machine {
             // The guest may have released the disk while no agent was there.
             self.seed_is_gone |= !devices.iter().any(|device| device.name == SEED);
         }
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.seed_is_gone {
             let event = self
                 .event(deadline, "removing the disk for the first boot")

@@ -44,9 +44,9 @@ use crate::{
 
 /// Limit for a new process to answer on its QMP socket. An idle host needs a few dozen milliseconds; a hundred forks at
 /// once on two processors need seconds.
-const START_PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limit for an adopted process to answer.
-const ADOPT_PATIENCE: Duration = Duration::from_secs(5);
+const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lets all threads of QEMU allocate from one heap (mallopt(3), `M_ARENA_MAX`). With a heap for each thread, a fork needs
 /// 1.3 MiB more memory.
@@ -88,7 +88,7 @@ impl Machine {
             has_seed: launch.seed.is_some(),
             has_devices: false,
             merge_memory: engine.merge_memory,
-            past: launch.past.clone(),
+            exits: launch.exits.clone(),
         };
         record.save(&dir)?;
         failpoint::reached("restore.record-saved");
@@ -137,7 +137,7 @@ impl Machine {
         failpoint::reached_by("restore.connected", pid);
         match connected {
             Ok(session) => Ok(Self {
-                shelf: Some(Default::default()),
+                layer_disk: Some(Default::default()),
                 supports: program.supports,
                 known_disk_bytes: launch.new_layer.then_some(launch.disk_bytes),
                 kernel_ran: !matches!(launch.start, Start::Boot { .. }),
@@ -156,7 +156,7 @@ impl Machine {
                     .await
                     .map_err(system("cannot wait for QEMU"))?;
                 if let Some(group) = &group {
-                    engine.groups.remove(group);
+                    engine.cgroups.remove(group);
                 }
                 let log = log_tail(&dir);
                 tracing::debug!(%error, "QEMU did not answer");
@@ -180,14 +180,14 @@ impl Machine {
         let Some(id) = id else { return Ok(()) };
         let found = Process::adopt(id).map_err(system("cannot open a QEMU process"))?;
         let Some(process) = found else { return Ok(()) };
-        let group = engine.groups.of(id.pid);
+        let group = engine.cgroups.of(id.pid);
         process.kill().map_err(system("cannot kill QEMU"))?;
         process
             .wait()
             .await
             .map_err(system("cannot wait for QEMU"))?;
         if let Some(group) = &group {
-            engine.groups.remove(group);
+            engine.cgroups.remove(group);
         }
         Ok(())
     }
@@ -222,9 +222,9 @@ impl Machine {
         let socket = dir
             .socket("qmp")
             .map_err(system("cannot open the folder of the VM's sockets"))?;
-        let (qmp, events) = Qmp::connect(socket.path(), ADOPT_PATIENCE).await?;
+        let (qmp, events) = Qmp::connect(socket.path(), ADOPT_TIMEOUT).await?;
 
-        let group = engine.groups.of(id.pid);
+        let group = engine.cgroups.of(id.pid);
         let mut spare = None;
         if let Some(next) = record.next_layer.clone() {
             let node = disk::layer_node(&next).node;
@@ -281,13 +281,13 @@ impl Machine {
             port,
             cause: None,
             group,
-            comes_first: None,
+            raised_priority: None,
             asked_to_end: false,
             fresh: true,
             supports: Supports::default(),
             stood_still: false,
             seed_is_gone: false,
-            shelf: None,
+            layer_disk: None,
         }
     }
 }
@@ -311,7 +311,7 @@ async fn connect(
     .await
     .map_err(system("cannot open the console"))?;
     let port = connect_port(dir, &launch.hardware, launch.port.as_ref()).await?;
-    let (qmp, events) = Qmp::connect(qmp.path(), START_PATIENCE).await?;
+    let (qmp, events) = Qmp::connect(qmp.path(), START_TIMEOUT).await?;
     if launch.start == Start::Shapeless && supports.set_active {
         activate_disk(&qmp).await?;
     }
@@ -419,7 +419,7 @@ fn start_process(
         .map_err(system("cannot open QEMU's log"))?;
     let cannot_group = "cannot create a control group for the VM";
     let group = engine
-        .groups
+        .cgroups
         .prepare(&launch.vm.0, &launch.limits)
         .map_err(system(cannot_group))?;
     let procs = group.as_ref().map(|group| group.procs.try_clone());
@@ -434,7 +434,7 @@ fn start_process(
         fds,
         output,
         user: launch.user,
-        groups: engine
+        cgroups: engine
             .layout
             .readers()
             .into_iter()
@@ -457,7 +457,7 @@ fn start_process(
     })
     .inspect_err(|_| {
         if let Some(group) = &group {
-            engine.groups.remove(&group.path);
+            engine.cgroups.remove(&group.path);
         }
     })
     .map_err(|error| match launch.user {

@@ -15,7 +15,7 @@ use super::{OLDEST_QEMU, Program, QemuProblem, features::Supports};
 use crate::hardware::MachineType;
 
 /// Time limit for the binary to answer. It needs 0.2 s on an idle host.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// QMP commands that are sent together. QEMU answers them in this order.
 const COMMANDS: &str = r#"{"execute":"qmp_capabilities"}
@@ -85,7 +85,7 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
 }
 
 /// Runs the binary with `input` on its standard input. Returns up to `lines` lines of its output, then kills the
-/// process. Fails after [`PATIENCE`].
+/// process. Fails after [`TIMEOUT`].
 fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<String> {
     let mut child = Command::new(path)
         .args(options)
@@ -110,11 +110,11 @@ fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<S
             _ => {}
         }
     }
-    let printed = printed.recv_timeout(PATIENCE);
+    let printed = printed.recv_timeout(TIMEOUT);
     // Has no effect if the process has exited.
     child.kill()?;
     child.wait()?;
-    printed.map_err(|_| io::Error::other(format!("no answer within {} s", PATIENCE.as_secs())))?
+    printed.map_err(|_| io::Error::other(format!("no answer within {} s", TIMEOUT.as_secs())))?
 }
 
 /// Parses the version from the output of `--version`.

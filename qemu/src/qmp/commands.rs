@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 /// A command. It is serialized as the command's arguments.
-pub trait Command: Serialize {
+pub trait QmpCommand: Serialize {
     /// QMP's name of the command.
     const NAME: &'static str;
     /// What QEMU returns.
@@ -20,7 +20,7 @@ pub struct Done {}
 
 macro_rules! commands {
     ($($command:ty = $name:literal -> $answer:ty;)*) => {
-        $(impl Command for $command {
+        $(impl QmpCommand for $command {
             const NAME: &'static str = $name;
             type Answer = $answer;
         })*
@@ -128,7 +128,6 @@ pub struct BlockdevSetActive {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BlockdevDel {
-    /// The node.
     pub node_name: String,
 }
 
@@ -167,7 +166,6 @@ pub struct BlockStream {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct BlockResize {
-    /// The node.
     pub node_name: String,
     /// The new size, bytes.
     pub size: u64,
@@ -256,7 +254,6 @@ pub struct QueryBlockstats {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct NodeStatistics {
-    /// The node.
     pub node_name: Option<String>,
 }
 
@@ -290,7 +287,6 @@ pub struct QomList {
 /// A property of an object.
 #[derive(Debug, Deserialize)]
 pub struct Property {
-    /// Its name.
     pub name: String,
 }
 
@@ -299,7 +295,6 @@ pub struct Property {
 pub struct QomSet {
     /// Path of the object.
     pub path: String,
-    /// The property.
     pub property: String,
     /// Its new value.
     pub value: Value,

@@ -21,10 +21,7 @@ pub enum Event {
         at: Duration,
     },
     /// The machine was shut down or reset.
-    Shutdown {
-        /// The cause.
-        reason: ShutdownCause,
-    },
+    Shutdown { reason: ShutdownCause },
     /// The guest has released a device.
     DeviceDeleted {
         /// Name of the device, if it has one.

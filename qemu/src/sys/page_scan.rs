@@ -299,7 +299,7 @@ mod tests {
 
     use super::*;
     use crate::record::{self, HOST_BOOT};
-    use os::ksm::{Ksm, LEASE, Lease, Pace};
+    use os::ksm::{Ksm, KsmLock, LEASE, Pace};
 
     const MIB: usize = 1 << 20;
 
@@ -397,7 +397,7 @@ mod tests {
         let ksm = Ksm::of_host().unwrap();
         let host_boot = record::host_boot(Path::new(HOST_BOOT)).unwrap();
         let (mut lease, found) = loop {
-            if let Some(mut lease) = Lease::take(Path::new(LEASE), &host_boot).unwrap() {
+            if let Some(mut lease) = KsmLock::take(Path::new(LEASE), &host_boot).unwrap() {
                 let found = lease.found().unwrap();
                 break (lease, found.unwrap_or_else(|| ksm.settings().unwrap()));
             }
@@ -416,8 +416,8 @@ mod tests {
                 .find_map(|line| line.strip_prefix("ksm_zero_pages "));
             count.unwrap().parse::<usize>().unwrap()
         };
-        let patience = Instant::now() + Duration::from_secs(30);
-        while shared() < zeroed.len() && Instant::now() < patience {
+        let timeout = Instant::now() + Duration::from_secs(30);
+        while shared() < zeroed.len() && Instant::now() < timeout {
             thread::sleep(Duration::from_millis(20));
         }
         let enough = shared() >= zeroed.len();

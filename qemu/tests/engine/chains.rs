@@ -15,8 +15,8 @@ use qemu::{
     disk,
     machine::{
         Machine,
-        capture::{Afterwards, Captured, Mode},
-        merge::{Happened, INHERITED_LIMIT, OWN_LIMIT},
+        capture::{AfterCapture, Captured, Mode},
+        merge::{INHERITED_LIMIT, MachineEvent, OWN_LIMIT},
     },
     names::{LayerName, StreamName, VmName},
     record::VmRecord,
@@ -28,7 +28,7 @@ use crate::support::{DISK, Host, memory::compare, merge};
 use tokio::time::Instant;
 
 const IMAGE: &str = "disk.qcow2";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn names(names: &[&str]) -> Vec<LayerName> {
     names.iter().map(|name| LayerName((*name).into())).collect()
@@ -67,8 +67,8 @@ async fn begin(machine: &mut Machine, into: &str) -> anyhow::Result<()> {
     machine.want_merge();
     ensure!(machine.is_merging(), "the chain is too short to merge");
     // The guest may be stopped meanwhile because its disk is full.
-    while !matches!(machine.happened().await, Happened::Merge) {}
-    machine.go_on_merging(LayerName(into.into())).await?;
+    while !matches!(machine.happened().await, MachineEvent::Merge) {}
+    machine.continue_merge(LayerName(into.into())).await?;
     ensure!(machine.record().merge.is_some());
     Ok(())
 }
@@ -88,7 +88,7 @@ async fn long_chain(host: &Host, machine: &mut Machine) -> anyhow::Result<Vec<La
 async fn capture(host: &Host, machine: &mut Machine, name: &str) -> anyhow::Result<Captured> {
     let top = host.engine.layout.layer(&machine.record().layers[0]);
     let before = fs::metadata(&top)?.len();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while fs::metadata(&top)?.len() == before && machine.record().layers.len() > 1 {
         ensure!(
             Instant::now() < deadline,
@@ -97,7 +97,7 @@ async fn capture(host: &Host, machine: &mut Machine, name: &str) -> anyhow::Resu
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     Ok(host
-        .capture(machine, name, Mode::Auto, true, Afterwards::GoOn)
+        .capture(machine, name, Mode::Auto, true, AfterCapture::Resume)
         .await?)
 }
 
@@ -208,7 +208,7 @@ async fn captures_come_between_a_merge_and_a_fork_of_them_runs() -> anyhow::Resu
     assert_eq!((merged.uid(), merged.mode() & 0o777), (0, 0o440));
 
     let captured = host
-        .capture(&mut vm, "last", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut vm, "last", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     let mut child = host.load("child", &captured, "last").await?;
     assert_eq!(compare(&mut vm, &mut child).await?, Vec::<u32>::new());

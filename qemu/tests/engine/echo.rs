@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use qemu::{
     hardware::MachineType,
-    machine::capture::{Afterwards, Expected, Mode},
+    machine::capture::{AfterCapture, Expected, Mode},
     port,
 };
 
@@ -56,14 +56,14 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
         let name = format!("live{round}");
         let from = Instant::now();
         let captured = host
-            .capture(&mut parent, &name, Mode::Auto, true, Afterwards::GoOn)
+            .capture(&mut parent, &name, Mode::Auto, true, AfterCapture::Resume)
             .await?;
         at_parent.answered(Instant::now()).await?;
         captures.push((from, Instant::now(), captured.report.pause));
     }
 
     let captured = host
-        .capture(&mut parent, "held", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut parent, "held", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     let held = Instant::now();
     let made_of = Expected {

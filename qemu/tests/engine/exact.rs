@@ -15,7 +15,7 @@ use qemu::{
     hardware::MachineType,
     machine::{
         Machine,
-        capture::{Afterwards, Mode},
+        capture::{AfterCapture, Mode},
     },
     names::{LayerName, StreamName},
 };
@@ -110,7 +110,7 @@ impl Lineage {
         }
         let captured = self
             .host
-            .capture(&mut self.vm, &snapshot, mode, true, Afterwards::Hold)
+            .capture(&mut self.vm, &snapshot, mode, true, AfterCapture::Hold)
             .await?;
         self.new_bases += u32::from(captured.report.new_base);
         let mut child = self.host.load(&child_name, &captured, &snapshot).await?;
@@ -135,10 +135,10 @@ impl Lineage {
         );
         exact(&mut self.vm, &mut child).await?;
         let moment = records::in_memory(&child.main_memory().await?)?;
-        self.go_on(child, child_name, next, &moment).await
+        self.resume(child, child_name, next, &moment).await
     }
 
-    async fn go_on(
+    async fn resume(
         &mut self,
         mut child: Machine,
         child_name: String,
@@ -151,8 +151,8 @@ impl Lineage {
             self.vm.resume().await?;
             return Ok(());
         }
-        records::go_on(&mut child, moment).await?;
-        records::go_on(&mut self.vm, moment).await?;
+        records::resume(&mut child, moment).await?;
+        records::resume(&mut self.vm, moment).await?;
         child.pause().await?;
         self.vm.pause().await?;
         let of_child = records::continued(&child, moment).await?;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use qemu::{
     machine::{
-        capture::{Afterwards, Mode},
-        merge::Happened,
+        capture::{AfterCapture, Mode},
+        merge::MachineEvent,
     },
     names::{BaseName, LayerName, StreamName},
 };
@@ -21,7 +21,7 @@ async fn exact_under_churn(cpus: u32) -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let name = format!("snap{round}");
         let captured = host
-            .capture(&mut parent, &name, Mode::Auto, true, Afterwards::Hold)
+            .capture(&mut parent, &name, Mode::Auto, true, AfterCapture::Hold)
             .await?;
         eprintln!("{cpus} vCPUs, capture {round}: {:?}", captured.report);
         let mut child = host
@@ -62,7 +62,7 @@ async fn a_child_of_a_guest_that_just_started_boots() -> anyhow::Result<()> {
     parent.resume().await?;
     parent.kernel_runs().await?;
     let captured = host
-        .capture(&mut parent, "early", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut parent, "early", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     parent.kill().await?;
     let mut child = host.load("child", &captured, "early").await?;
@@ -82,7 +82,7 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let name = format!("depth{depth}");
         let captured = host
-            .capture(&mut vm, &name, Mode::Auto, true, Afterwards::Hold)
+            .capture(&mut vm, &name, Mode::Auto, true, AfterCapture::Hold)
             .await?;
         let mut child = host.load(&format!("vm{depth}"), &captured, &name).await?;
         assert_eq!(
@@ -99,7 +99,7 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let name = format!("again{again}");
         let captured = host
-            .capture(&mut vm, &name, Mode::Auto, true, Afterwards::GoOn)
+            .capture(&mut vm, &name, Mode::Auto, true, AfterCapture::Resume)
             .await?;
         eprintln!("repetition {again}: {:?}", captured.report);
         assert!(captured.new_memory_bytes < 8 << 20, "little was written");
@@ -121,7 +121,7 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     let mut vm = host.boot("vm", 1, "fp.churn=1").await?;
     let copied = async {
         while vm.record().delta_base.is_none() {
-            if matches!(vm.happened().await, Happened::CopyEarly) {
+            if matches!(vm.happened().await, MachineEvent::CopyEarly) {
                 vm.copy_early(BaseName("early".into())).await?;
             }
         }
@@ -129,7 +129,7 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     };
     tokio::time::timeout(Duration::from_secs(60), copied).await??;
     let captured = host
-        .capture(&mut vm, "s", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut vm, "s", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     assert_eq!(captured.memory[0].0.0, "early");
     assert!(captured.new_memory_bytes < captured.memory[0].1 / 2);
@@ -149,7 +149,7 @@ async fn a_damaged_stream_is_not_loaded() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
     let captured = host
-        .capture(&mut parent, "one", Mode::Auto, true, Afterwards::GoOn)
+        .capture(&mut parent, "one", Mode::Auto, true, AfterCapture::Resume)
         .await?;
     let path = host.engine.layout.stream(&StreamName("one".into()));
     let mut bytes = std::fs::read(&path)?;
@@ -187,7 +187,7 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
             .await?;
     }
     let captured = host
-        .capture(&mut parent, "one", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut parent, "one", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     assert_eq!(captured.layers, expected.layers);
     let stream = host.checked("one", &captured).await?;
@@ -208,8 +208,14 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
 async fn an_adopted_guest_is_captured_exactly() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
-    host.capture(&mut parent, "before", Mode::Auto, true, Afterwards::GoOn)
-        .await?;
+    host.capture(
+        &mut parent,
+        "before",
+        Mode::Auto,
+        true,
+        AfterCapture::Resume,
+    )
+    .await?;
     let (record, pid) = (parent.record().clone(), parent.process());
     drop(parent);
 
@@ -220,7 +226,7 @@ async fn an_adopted_guest_is_captured_exactly() -> anyhow::Result<()> {
     assert_eq!(parent.process(), pid);
     assert!(parent.is_running().await?);
     let captured = host
-        .capture(&mut parent, "after", Mode::Auto, true, Afterwards::Hold)
+        .capture(&mut parent, "after", Mode::Auto, true, AfterCapture::Hold)
         .await?;
     eprintln!("after adoption: {:?}", captured.report);
     assert_eq!(
@@ -241,7 +247,7 @@ async fn without_write_tracking_captures_are_paused_and_exact() -> anyhow::Resul
     let host = Host::with_tracking(false)?;
     let mut parent = host.boot("parent", 1, "fp.churn=16").await?;
     let refused = host
-        .capture(&mut parent, "live", Mode::Live, true, Afterwards::GoOn)
+        .capture(&mut parent, "live", Mode::Live, true, AfterCapture::Resume)
         .await;
     assert!(
         refused
@@ -251,7 +257,7 @@ async fn without_write_tracking_captures_are_paused_and_exact() -> anyhow::Resul
     );
     for name in ["first", "second"] {
         let captured = host
-            .capture(&mut parent, name, Mode::Auto, true, Afterwards::Hold)
+            .capture(&mut parent, name, Mode::Auto, true, AfterCapture::Hold)
             .await?;
         assert!(!captured.report.live);
         let mut child = host.load(&format!("child-{name}"), &captured, name).await?;

@@ -11,12 +11,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use os::ksm::{Ksm, LEASE, Lease, Pace, SETTINGS, Settings};
+use os::ksm::{Ksm, KsmLock, LEASE, Pace, SETTINGS, Settings};
 use qemu::{
     footprint,
     machine::{
         Machine,
-        capture::{Afterwards, Mode},
+        capture::{AfterCapture, Mode},
     },
     record::{HOST_BOOT, host_boot},
 };
@@ -27,7 +27,7 @@ use crate::support::{Host, memory::compare};
 struct Hardest {
     ksm: Ksm,
     found: Settings,
-    lease: Lease,
+    lease: KsmLock,
 }
 
 impl Hardest {
@@ -35,7 +35,8 @@ impl Hardest {
         let ksm = Ksm::of_host().context("this kernel cannot merge memory")?;
         let deadline = Instant::now() + Duration::from_secs(120);
         let mut lease = loop {
-            if let Some(lease) = Lease::take(Path::new(LEASE), &host_boot(Path::new(HOST_BOOT))?)? {
+            if let Some(lease) = KsmLock::take(Path::new(LEASE), &host_boot(Path::new(HOST_BOOT))?)?
+            {
                 break lease;
             }
             anyhow::ensure!(
@@ -87,7 +88,7 @@ async fn exact_and_small(zero_pages: bool, tracked: bool) -> anyhow::Result<()> 
     let mut vm = host.boot("vm", 1, "fp.churn=4 fp.equal=16").await?;
     let hardest = Hardest::begin(zero_pages).await?;
     // The guest has no base yet. The first capture creates one.
-    host.capture(&mut vm, "first", Mode::Auto, true, Afterwards::GoOn)
+    host.capture(&mut vm, "first", Mode::Auto, true, AfterCapture::Resume)
         .await?;
     let mut sizes = Vec::new();
     let mut most = 0;
@@ -97,7 +98,7 @@ async fn exact_and_small(zero_pages: bool, tracked: bool) -> anyhow::Result<()> 
         let mode = [Mode::Auto, Mode::Paused][round % 2];
         let name = format!("s{round}");
         let captured = host
-            .capture(&mut vm, &name, mode, true, Afterwards::Hold)
+            .capture(&mut vm, &name, mode, true, AfterCapture::Hold)
             .await?;
         eprintln!(
             "round {round}, {mode:?}: {} MiB merged, {} KiB in the stream, new base {}, {:?} ahead, {:?} pause",

@@ -9,16 +9,16 @@ use std::{
 };
 
 use anyhow::Context as _;
-use guest::pages::Page;
 use qemu::{
     hardware::MachineType,
     layout::share,
     machine::{
         Machine,
-        capture::{Afterwards, Captured, Mode},
+        capture::{AfterCapture, Captured, Mode},
     },
     names::StreamName,
 };
+use test_guest::pages::Page;
 
 use crate::support::{
     DISK, Host, Shape,
@@ -46,17 +46,17 @@ impl Captures {
             .boot("parent", shape, "fp.pulse=all fp.grow=off")
             .await?;
         records::started(&parent, 1).await?;
-        host.capture(&mut parent, "first", Mode::Auto, true, Afterwards::Hold)
+        host.capture(&mut parent, "first", Mode::Auto, true, AfterCapture::Hold)
             .await?;
         // Let the guest write several records, so that the base is more than one record behind.
         for _ in 0..4 {
             let moment = records::in_memory(&parent.main_memory().await?)?;
-            records::go_on(&mut parent, &moment).await?;
+            records::resume(&mut parent, &moment).await?;
             parent.pause().await?;
         }
         parent.resume().await?;
         let captured = host
-            .capture(&mut parent, "second", Mode::Auto, true, Afterwards::Hold)
+            .capture(&mut parent, "second", Mode::Auto, true, AfterCapture::Hold)
             .await?;
         assert!(
             !captured.report.new_base,
@@ -157,8 +157,8 @@ async fn a_page_of_records_left_out_is_missed_by_the_records() -> anyhow::Result
         let memory = records::in_memory(&child.main_memory().await?);
         child.kill().await?;
         let disk = records::on_disk(&captures.host, &child)?;
-        let told = memory.and_then(|memory| records::agree(&memory, &disk));
-        assert_eq!(told.is_ok(), whole, "{told:?}");
+        let reported = memory.and_then(|memory| records::agree(&memory, &disk));
+        assert_eq!(reported.is_ok(), whole, "{reported:?}");
     }
     captures.parent.kill().await?;
     Ok(())
@@ -206,7 +206,7 @@ async fn a_block_of_the_disk_lost_is_missed() -> anyhow::Result<()> {
     records::convert(&captures.host, &captures.parent, &image)?;
     let inodes = inodes_of_programs(&image)?;
     // The overwritten place: none, the first raw page, or some inodes.
-    for (place, told) in [
+    for (place, reported) in [
         (None, None),
         (Some(DISK), Some("raw disk")),
         (Some(inodes), Some("e2fsck")),
@@ -219,10 +219,10 @@ async fn a_block_of_the_disk_lost_is_missed() -> anyhow::Result<()> {
             file.write_all_at(&[0; PAGE], place)?;
         }
         let checked = records::read_disk(&image, 1).and_then(|disk| records::agree(&memory, &disk));
-        match (told, checked) {
+        match (reported, checked) {
             (None, Ok(())) => {}
             (Some(word), Err(error)) => assert!(format!("{error:#}").contains(word), "{error:#}"),
-            (told, checked) => panic!("{told:?}: {checked:?}"),
+            (reported, checked) => panic!("{reported:?}: {checked:?}"),
         }
     }
     Ok(())

@@ -16,7 +16,7 @@ use proptest::{
 use qemu::{
     hardware::MachineType,
     layout::share,
-    machine::capture::{Afterwards, Captured, Mode},
+    machine::capture::{AfterCapture, Captured, Mode},
     names::{BaseName, StreamName, VmName},
     stream::{Block, Pages, assemble},
 };
@@ -94,7 +94,13 @@ impl Bench {
         let shape = Shape { machine, cpus: 1 };
         let mut parent = host.start("parent", shape.clone(), "", true).await?;
         let captured = host
-            .capture(&mut parent, "parent", Mode::Paused, false, Afterwards::Hold)
+            .capture(
+                &mut parent,
+                "parent",
+                Mode::Paused,
+                false,
+                AfterCapture::Hold,
+            )
             .await?;
         let layout = &host.engine.layout;
         let devices = layout.vm(&VmName("parent".into())).device_state();

@@ -19,7 +19,7 @@ use crate::alone::Alone;
 use crate::types::Raft;
 
 /// Interval at which the task checks if a leader is heard, while none is.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time limit for the other voters' answers. openraft's election timers continue meanwhile.
 const ASK_LIMIT: Duration = Duration::from_millis(200);
@@ -42,7 +42,7 @@ impl Elections {
             self.raft.runtime_config().elect(allowed);
             let pause = match self.health.leader_heard_for() {
                 Some(left) if !allowed => left,
-                _ => LOOK,
+                _ => POLL_INTERVAL,
             };
             tokio::select! {
                 () = self.stop.cancelled() => return,

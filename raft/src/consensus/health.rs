@@ -15,14 +15,14 @@ use os::ticks::IDLE_TICK;
 use parking_lot::Mutex;
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
 use crate::{log::Durable, types::LogId};
 
 /// Interval at which the time since the last contact is checked.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// openraft's metrics.
 pub(super) type Metrics = watch::Receiver<RaftMetrics<u64, EmptyNode>>;
@@ -67,17 +67,17 @@ pub(super) struct Health {
     /// The status is good for this time after the last contact.
     fine: Duration,
     /// Requests are refused after this time without contact.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Health {
-    pub(super) fn new(lease: Duration, fine: Duration, patience: Duration) -> Self {
+    pub(super) fn new(lease: Duration, fine: Duration, timeout: Duration) -> Self {
         Self {
             last_good: Mutex::new(Instant::now()),
             heard: AtomicBool::new(false),
             lease,
             fine,
-            patience,
+            timeout,
         }
     }
 
@@ -113,12 +113,12 @@ impl Health {
 
     /// Returns true if there has been no contact for so long that requests must be refused.
     pub(super) fn is_lost(&self) -> bool {
-        self.silence() >= self.patience
+        self.silence() >= self.timeout
     }
 
     /// Waits until [`Health::is_lost`] returns true.
     pub(super) async fn lost(&self) {
-        while let Some(left) = self.patience.checked_sub(self.silence()) {
+        while let Some(left) = self.timeout.checked_sub(self.silence()) {
             if left.is_zero() {
                 return;
             }
@@ -167,7 +167,7 @@ impl Observer {
         let mut news = true;
         let mut unwritten = None;
         loop {
-            if let Some(reason) = unwritten.take().or_else(|| self.look(&mut seen, news)) {
+            if let Some(reason) = unwritten.take().or_else(|| self.inspect(&mut seen, news)) {
                 if !self.stop.is_cancelled() {
                     tracing::error!(reason = &*reason, "the consensus has failed");
                     self.fatal.send_replace(Some(reason));
@@ -176,7 +176,7 @@ impl Observer {
             }
             let limit = match *self.alone.borrow() {
                 true => IDLE_TICK * 2,
-                false => LOOK,
+                false => POLL_INTERVAL,
             };
             let changed = tokio::select! {
                 () = self.stop.cancelled() => return,
@@ -184,7 +184,7 @@ impl Observer {
                     unwritten = Some(reason);
                     continue;
                 }
-                changed = timeout(limit, self.metrics.changed()) => changed,
+                changed = tokio::time::timeout(limit, self.metrics.changed()) => changed,
             };
             if matches!(changed, Ok(Err(_))) && !self.stop.is_cancelled() {
                 self.fatal
@@ -197,7 +197,7 @@ impl Observer {
 
     /// Evaluates the metrics. `news` is true if they have just changed, so that the ages in them count from now.
     /// Returns the reason if openraft has failed.
-    fn look(&mut self, seen: &mut Option<Seen>, news: bool) -> Option<Arc<str>> {
+    fn inspect(&mut self, seen: &mut Option<Seen>, news: bool) -> Option<Arc<str>> {
         let metrics = self.metrics.borrow_and_update();
         if let Err(fatal) = &metrics.running_state {
             return Some(fatal.to_string().into());

@@ -41,7 +41,7 @@ pub struct Outlets<A: App> {
 }
 
 /// The state machine, as used by openraft.
-pub struct Machine<A: App> {
+pub struct StateMachine<A: App> {
     app: A,
     last: Option<LogId>,
     membership: StoredMembership,
@@ -52,7 +52,7 @@ pub struct Machine<A: App> {
     members: watch::Sender<Members>,
 }
 
-impl<A: App> Machine<A> {
+impl<A: App> StateMachine<A> {
     /// Creates the state machine from a snapshot, or from the application's default. It applies only entries that
     /// `durable` reports as on disk.
     pub fn new(
@@ -133,7 +133,7 @@ impl<A: App> Machine<A> {
     }
 }
 
-impl<A: App> RaftStateMachine<TypeConfig> for Machine<A> {
+impl<A: App> RaftStateMachine<TypeConfig> for StateMachine<A> {
     type SnapshotBuilder = Builder<A>;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
@@ -241,7 +241,7 @@ async fn save(
     state: Bytes,
 ) -> Result<(), StorageError> {
     let signature = meta.signature();
-    let mut told = false;
+    let mut reported = false;
     loop {
         let (snapshots, meta, state) = (Arc::clone(snapshots), meta.clone(), state.clone());
         let saved = spawn_blocking(move || snapshots.save(&meta, &state))
@@ -251,11 +251,11 @@ async fn save(
             Ok(Ok(())) => return Ok(()),
             // Retry, because an error would stop openraft. Waiting loses nothing: the log still has all entries.
             Ok(Err(error)) if error.is_full() => {
-                if !told {
+                if !reported {
                     tracing::error!(
                         "the disk is full: writing a snapshot of the state waits for space"
                     );
-                    told = true;
+                    reported = true;
                 }
                 sleep(FULL_PAUSE).await;
                 continue;

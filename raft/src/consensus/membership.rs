@@ -21,7 +21,7 @@ use super::{
 use crate::{alone::Alone, types::Raft};
 
 /// Interval at which the membership is checked, in addition to checks after changes of the state.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Time limit for a change. After that, the membership is evaluated again.
 const CHANGE_LIMIT: Duration = Duration::from_secs(5);
@@ -84,14 +84,14 @@ fn is_caught_up(metrics: &RaftMetrics<u64, EmptyNode>, id: u64) -> bool {
 
 /// What a leader remembers during its term.
 #[derive(Default)]
-pub(super) struct Past {
+pub(super) struct TermMemory {
     /// The current term and the start of the leadership in it. Silence before that start says nothing about a node.
     term: Option<(u64, Instant)>,
     /// Learners that were removed from the cluster, with the time at which the leader noticed it.
     parting: BTreeMap<u64, Instant>,
 }
 
-impl Past {
+impl TermMemory {
     /// Returns the start of this node's leadership in `term`.
     fn leading_since(&mut self, term: u64) -> Instant {
         match self.term {
@@ -137,7 +137,7 @@ pub(super) struct Membership {
     pub(super) alone: Alone,
     /// See [`super::Config::away`].
     pub(super) away: Duration,
-    pub(super) past: Past,
+    pub(super) memory: TermMemory,
 }
 
 impl Membership {
@@ -146,7 +146,7 @@ impl Membership {
         loop {
             let pause = async {
                 tokio::select! {
-                    () = self.alone.pause(next_tick(LOOK)) => {}
+                    () = self.alone.pause(next_tick(POLL_INTERVAL)) => {}
                     Ok(()) = self.members.changed() => {}
                 }
             };
@@ -197,7 +197,7 @@ impl Membership {
         let configs = membership.get_joint_config();
         let members = self.members.borrow().clone();
         let learners: Ids = membership.learner_ids().collect();
-        let leading_since = self.past.leading_since(metrics.current_term);
+        let leading_since = self.memory.leading_since(metrics.current_term);
         let heard = |id: &u64| self.peers.answered_at(*id);
         let is_live = |id: &u64| {
             *id == metrics.id || heard(id).is_some_and(|answered| answered.elapsed() < LIVE)
@@ -217,7 +217,7 @@ impl Membership {
             away: all().filter(is_away).collect(),
             // Nodes that do not answer cannot learn about their removal, so they need not be kept.
             parting: self
-                .past
+                .memory
                 .parting(&learners, &members)
                 .into_iter()
                 .filter(is_live)

@@ -21,8 +21,8 @@ use super::{
     errors::StartError,
     handle::Handle,
     health::{Health, Observer, status},
-    machine::{Machine, Outlets},
-    membership::{Membership, Past},
+    machine::{Outlets, StateMachine},
+    membership::{Membership, TermMemory},
     network::Factory,
     peers::{Dialer, Peers},
     proposals::{self, Batcher},
@@ -46,7 +46,6 @@ pub(super) const SNAPSHOTS: &str = "snapshots";
 pub struct Config {
     /// Id of this node. Must never be reused, not even for the same node after it has lost its disk.
     pub node_id: u64,
-    /// Id of the cluster.
     pub cluster_id: String,
     /// Folder for the log and the snapshots. Nothing else may use it.
     pub dir: PathBuf,
@@ -62,7 +61,7 @@ pub struct Config {
     /// Number of entries that are kept after a snapshot includes them, for members that lag behind.
     pub keep_entries: u64,
     /// Requests are refused after this time without a majority.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// A voter that has not answered for this time may be replaced.
     pub away: Duration,
 }
@@ -83,7 +82,7 @@ impl Config {
             election: (Duration::from_millis(250), Duration::from_millis(450)),
             snapshot_every: 5_000,
             keep_entries: 1_000,
-            patience: Duration::from_secs(2),
+            timeout: Duration::from_secs(2),
             away: AWAY,
         }
     }
@@ -111,7 +110,7 @@ impl Config {
 struct Opened<A: App> {
     log: LogStore,
     guard: LogGuard,
-    machine: Machine<A>,
+    machine: StateMachine<A>,
     outlets: Outlets<A>,
 }
 
@@ -128,9 +127,9 @@ fn open<A: App, B: LogBackend>(
     let (log, guard) = LogStore::open(backend, &identity)?;
     let (snapshots, newest) = open_snapshots(&config.dir.join(SNAPSHOTS), config.create)?;
     let included = newest.as_ref().and_then(|(meta, _)| meta.last_log_id);
-    check_gap(log.purged(), included)?;
-    let (machine, outlets) =
-        Machine::new(Arc::new(snapshots), newest, log.durable()).map_err(StartError::Restore)?;
+    check_gap(log.wait_until_purged(), included)?;
+    let (machine, outlets) = StateMachine::new(Arc::new(snapshots), newest, log.durable())
+        .map_err(StartError::Restore)?;
     Ok(Opened {
         log,
         guard,
@@ -140,13 +139,18 @@ fn open<A: App, B: LogBackend>(
 }
 
 /// Returns an error if the log begins after the snapshot ends.
-pub(super) fn check_gap(purged: Option<LogId>, included: Option<LogId>) -> Result<(), StartError> {
+pub(super) fn check_gap(
+    wait_until_purged: Option<LogId>,
+    included: Option<LogId>,
+) -> Result<(), StartError> {
     let index = |id: Option<LogId>| id.map(|id| id.index);
-    match (index(purged), index(included)) {
-        (Some(purged), included) if included < Some(purged) => Err(StartError::Gap {
-            purged,
-            snapshot: included.unwrap_or(0),
-        }),
+    match (index(wait_until_purged), index(included)) {
+        (Some(wait_until_purged), included) if included < Some(wait_until_purged) => {
+            Err(StartError::Gap {
+                wait_until_purged,
+                snapshot: included.unwrap_or(0),
+            })
+        }
         _ => Ok(()),
     }
 }
@@ -225,7 +229,7 @@ fn assemble<A: App>(
     let health = Arc::new(Health::new(
         config.election.0,
         config.election.1 * 2,
-        config.patience,
+        config.timeout,
     ));
     let (status_tx, status_rx) = watch::channel(status(&raft.metrics().borrow(), false));
     let (fatal_tx, fatal_rx) = watch::channel(None);
@@ -264,7 +268,7 @@ fn assemble<A: App>(
         stop: stop.clone(),
         alone: alone.clone(),
         away: config.away,
-        past: Past::default(),
+        memory: TermMemory::default(),
     };
     let elections = Elections {
         id: config.node_id,

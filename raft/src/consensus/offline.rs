@@ -41,7 +41,7 @@ impl From<LogId> for Position {
 
 /// Content of a member's folder.
 #[derive(Debug)]
-pub struct Held<A> {
+pub struct StoredMember<A> {
     /// The state with all entries of the log applied, including entries that may not be committed.
     pub app: A,
     /// Position of the last entry.
@@ -61,7 +61,7 @@ pub struct Held<A> {
 /// # Errors
 ///
 /// Fails for the same reasons as a start: the log is missing, damaged or in use.
-pub fn look<A: App>(dir: &Path, identity: &Identity) -> Result<Held<A>, StartError> {
+pub fn inspect<A: App>(dir: &Path, identity: &Identity) -> Result<StoredMember<A>, StartError> {
     let log = SledBackend::open(&dir.join(LOG), false)?;
     let contents = Contents::read(&log, identity)?;
     let (_, newest) = Snapshots::open(&dir.join(SNAPSHOTS))?;
@@ -73,12 +73,12 @@ pub fn look<A: App>(dir: &Path, identity: &Identity) -> Result<Held<A>, StartErr
             meta.last_membership.membership().clone(),
         ),
     };
-    check_gap(contents.purged, included)?;
+    check_gap(contents.wait_until_purged, included)?;
     let last = read_after(&log, included, |entry| {
         apply(&mut app, &mut members, entry).map_err(StartError::Restore)
     })?;
     let last = last.max(included).max(contents.last);
-    Ok(Held {
+    Ok(StoredMember {
         app,
         last: last.map(Position::from).unwrap_or_default(),
         committed: contents

@@ -16,7 +16,7 @@ pub(super) const QUEUE: usize = 1024;
 const MOST: usize = 256;
 
 /// Maximum size of an entry in bytes. A single larger proposal still gets an entry.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
 /// Maximum number of entries in progress. Proposals that arrive meanwhile form the next entry.
 const ENTRIES: usize = 2;
@@ -82,7 +82,7 @@ fn take(waiting: &mut Vec<Pending>) -> Vec<Pending> {
         .iter()
         .take_while(|pending| {
             bytes += pending.proposal.len();
-            bytes <= MOST_BYTES
+            bytes <= MAX_BYTES
         })
         .count();
     let count = fitting.max(1).min(waiting.len());

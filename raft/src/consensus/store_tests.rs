@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use super::{
     app::{App, AppError, Members},
-    machine::Machine,
+    machine::StateMachine,
     snapshots::Snapshots,
 };
 use crate::{
@@ -60,16 +60,16 @@ fn open_log(dir: &Path, create: bool) -> (LogStore, LogGuard) {
 
 struct Builder;
 
-impl StoreBuilder<TypeConfig, LogStore, Machine<Counter>, (LogGuard, TempDir)> for Builder {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine<Counter>, (LogGuard, TempDir)> for Builder {
     async fn build(
         &self,
-    ) -> Result<((LogGuard, TempDir), LogStore, Machine<Counter>), StorageError> {
+    ) -> Result<((LogGuard, TempDir), LogStore, StateMachine<Counter>), StorageError> {
         let dir = tempfile::tempdir().unwrap();
         let (log, guard) = open_log(dir.path(), true);
         log.allow_gaps();
         let (snapshots, newest) = Snapshots::open(&dir.path().join("snapshots")).unwrap();
         let (machine, _) =
-            Machine::new(Arc::new(snapshots), newest, Durable::of_everything()).unwrap();
+            StateMachine::new(Arc::new(snapshots), newest, Durable::of_everything()).unwrap();
         Ok(((guard, dir), log, machine))
     }
 }

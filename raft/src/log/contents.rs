@@ -17,9 +17,7 @@ const CHECK_STEP: usize = 16 << 20;
 /// Names the cluster and the node to which a log belongs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// Id of the cluster.
     pub cluster_id: String,
-    /// Id of the node.
     pub node_id: u64,
 }
 
@@ -37,7 +35,7 @@ pub struct Contents {
     /// The last entry known to be committed.
     pub committed: Option<LogId>,
     /// The last purged entry. The state up to this entry must come from a snapshot.
-    pub purged: Option<LogId>,
+    pub wait_until_purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
     /// True if nothing was ever written to the log.
@@ -59,12 +57,12 @@ impl Contents {
     fn read_checked(backend: &impl LogBackend, identity: &Identity) -> Result<Self, LogError> {
         let vote: Option<records::Vote> = get(backend, Key::Vote)?;
         let committed: Option<records::LogId> = get(backend, Key::Committed)?;
-        let purged: Option<records::LogId> = get(backend, Key::Purged)?;
+        let wait_until_purged: Option<records::LogId> = get(backend, Key::Purged)?;
         let mut found = Self {
             vote: vote.map(|vote| without_leadership(vote.into(), identity.node_id)),
             committed: committed.map(Into::into),
-            purged: purged.map(Into::into),
-            last: purged.map(Into::into),
+            wait_until_purged: wait_until_purged.map(Into::into),
+            last: wait_until_purged.map(Into::into),
             is_new: false,
         };
         let mark = Mark::read(backend)?;
@@ -75,7 +73,7 @@ impl Contents {
             }
             Ok(())
         };
-        found.last = read_after(backend, found.purged, each)?.or(found.last);
+        found.last = read_after(backend, found.wait_until_purged, each)?.or(found.last);
         match get::<Identity>(backend, Key::Identity)? {
             Some(owner) if owner != *identity => {
                 return Err(LogError::Foreign {
@@ -105,7 +103,7 @@ impl Contents {
                     .map_or_else(|| "the start".into(), |id| id.index.to_string()),
             )));
         }
-        mark.check(&found.mark(), found.purged, at_mark)?;
+        mark.check(&found.mark(), found.wait_until_purged, at_mark)?;
         Ok(found)
     }
 

@@ -97,7 +97,7 @@ impl Writer {
             marker,
             reached: mark,
             poison: None,
-            purged: first.checked_sub(1),
+            wait_until_purged: first.checked_sub(1),
             dirty: false,
         };
         let thread = thread::Builder::new()
@@ -177,7 +177,7 @@ struct Thread {
     reached: Mark,
     poison: Option<String>,
     /// Records up to this index still have to be removed.
-    purged: Option<u64>,
+    wait_until_purged: Option<u64>,
     /// True if there are writes that were not flushed.
     dirty: bool,
 }
@@ -185,12 +185,12 @@ struct Thread {
 /// Changes that are written together.
 #[derive(Default)]
 struct Batch {
-    changes: Vec<Asked>,
+    changes: Vec<PendingChange>,
     stop: bool,
 }
 
 /// A change, the point that the log reaches with it, and the caller that waits for it.
-struct Asked {
+struct PendingChange {
     change: Change,
     mark: Mark,
     done: Option<Waiting>,
@@ -207,12 +207,12 @@ enum Change {
 impl Batch {
     fn add(&mut self, job: Job) {
         match job {
-            Job::Append(records, mark) => self.changes.push(Asked {
+            Job::Append(records, mark) => self.changes.push(PendingChange {
                 change: Change::Append(records),
                 mark,
                 done: None,
             }),
-            Job::Write(write, mark, done) => self.changes.push(Asked {
+            Job::Write(write, mark, done) => self.changes.push(PendingChange {
                 change: Change::Other(write),
                 mark,
                 done: Some(done),
@@ -252,7 +252,7 @@ impl Thread {
 
     /// Returns the next job, or `None` if the queue is empty and background work is pending.
     fn next(&self, queue: &Receiver<Job>) -> Option<Job> {
-        if self.purged.is_some() && self.poison.is_none() {
+        if self.wait_until_purged.is_some() && self.poison.is_none() {
             return match queue.try_recv() {
                 Ok(job) => Some(job),
                 Err(TryRecvError::Empty) => None,
@@ -270,12 +270,12 @@ impl Thread {
     }
 
     fn idle(&mut self) {
-        match self.purged {
+        match self.wait_until_purged {
             Some(upto) => {
                 let left = self.guarded(|_, backend| backend.remove_upto(upto, REMOVE_STEP));
                 match left {
                     Ok(true) => {}
-                    Ok(false) => self.purged = None,
+                    Ok(false) => self.wait_until_purged = None,
                     Err(error) => log_failure(&error),
                 }
                 self.dirty = true;
@@ -305,7 +305,7 @@ impl Thread {
     }
 
     /// Writes all changes in order, then syncs once.
-    fn write_all(&mut self, changes: Vec<Asked>) {
+    fn write_all(&mut self, changes: Vec<PendingChange>) {
         let mut end = self.progress.end();
         let room = self.until_room(&changes);
         let begun = Instant::now();
@@ -340,7 +340,7 @@ impl Thread {
             }
         }
         for done in changes.into_iter().filter_map(|asked| asked.done) {
-            let told = match &self.poison {
+            let outcome = match &self.poison {
                 None => Ok(()),
                 // The first caller receives the actual error, the others that an earlier write failed.
                 Some(reason) => {
@@ -349,19 +349,19 @@ impl Thread {
                 }
             };
             // openraft drops the receiver when it shuts down.
-            let _ = done.send(told);
+            let _ = done.send(outcome);
         }
     }
 
     /// Waits for disk space for new records, because sled cannot continue after a failed write and other processes may
     /// free space. While waiting, the disk counts as stalled, so that another node becomes leader.
-    fn until_room(&self, changes: &[Asked]) -> Result<(), LogError> {
+    fn until_room(&self, changes: &[PendingChange]) -> Result<(), LogError> {
         let appended = changes.iter().filter_map(|asked| match &asked.change {
             Change::Append(records) => Some(records),
             Change::Other(_) => None,
         });
         let bytes: usize = appended.flatten().map(|(_, record)| record.len()).sum();
-        let mut told = false;
+        let mut outcome = false;
         while bytes > 0 && self.poison.is_none() {
             let guard = self.backend.read();
             if guard.as_deref().ok_or(LogError::Closed)?.has_room(bytes)? {
@@ -374,16 +374,16 @@ impl Thread {
                     io::Error::from(ErrorKind::StorageFull),
                 ));
             }
-            if !told {
+            if !outcome {
                 tracing::error!(
                     "the disk is full and the log's reserved space is used up: this node cannot \
                      accept changes until there is space"
                 );
-                told = true;
+                outcome = true;
             }
             thread::sleep(FULL_PAUSE);
         }
-        if told {
+        if outcome {
             tracing::info!("the disk has space for the log again");
         }
         Ok(())
@@ -393,7 +393,7 @@ impl Thread {
     fn write(
         &mut self,
         backend: &dyn LogBackend,
-        asked: &Asked,
+        asked: &PendingChange,
         end: u64,
     ) -> Result<u64, LogError> {
         match &asked.change {
@@ -412,7 +412,7 @@ impl Thread {
             }
             Change::Other(Write::Purge(upto, record)) => {
                 backend.put(Key::Purged, record)?;
-                self.purged = Some(*upto);
+                self.wait_until_purged = Some(*upto);
                 Ok(end.max(upto + 1))
             }
         }
@@ -435,13 +435,17 @@ impl Thread {
     }
 
     /// Updates the mark after a sync.
-    fn synced(&mut self, backend: &dyn LogBackend, changes: &[Asked]) -> Result<(), LogError> {
+    fn synced(
+        &mut self,
+        backend: &dyn LogBackend,
+        changes: &[PendingChange],
+    ) -> Result<(), LogError> {
         let Some(last) = changes.last() else {
             return Ok(());
         };
         self.reached = last.mark;
         let is_vote =
-            |asked: &Asked| matches!(asked.change, Change::Other(Write::Put(Key::Vote, _)));
+            |asked: &PendingChange| matches!(asked.change, Change::Other(Write::Put(Key::Vote, _)));
         match changes.iter().any(is_vote) {
             true => self.marker.mark(backend, self.reached),
             false => {

@@ -68,7 +68,7 @@ impl Mark {
         backend.mark(&codec::encode(&records::Mark::from(self)))
     }
 
-    /// Compares the mark with the log after a start. `found` is what the log reaches now, `purged` its last purged
+    /// Compares the mark with the log after a start. `found` is what the log reaches now, `wait_until_purged` its last purged
     /// entry, and `named` the entry that the log has at the index in the mark.
     ///
     /// # Errors
@@ -77,12 +77,12 @@ impl Mark {
     pub(super) fn check(
         &self,
         found: &Self,
-        purged: Option<LogId>,
+        wait_until_purged: Option<LogId>,
         named: Option<LogId>,
     ) -> Result<(), LogError> {
         let damaged = |what: String| Err(LogError::Damaged(what));
         if let Some(id) = self.last
-            && purged.map(|id| id.index) < Some(id.index)
+            && wait_until_purged.map(|id| id.index) < Some(id.index)
         {
             let name = |id: Option<LogId>| match id {
                 Some(id) => format!("entry {} of term {}", id.index, id.leader_id.term),

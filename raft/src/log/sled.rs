@@ -37,7 +37,7 @@ const PART: usize = 6 << 10;
 const CACHE: u64 = 64 << 20;
 
 /// How long to wait for a database that this process, or one that just ended, is still closing.
-const LOCK_PATIENCE: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Name of the mark's file, in the database's folder.
 const MARK: &str = "mark";
@@ -72,7 +72,7 @@ impl SledBackend {
                 .and_then(|()| File::open(dir)?.sync_all())
                 .map_err(|e| failed(e.into()))?;
         }
-        let db = open_patiently(dir)?;
+        let db = open_with_retries(dir)?;
         let mark = Mutex::new(Slots::open(&dir.join(MARK))?);
         let file = open_file(dir).map_err(|e| failed(e.into()))?;
         if create {
@@ -263,8 +263,8 @@ fn with_timer_slack<T>(io: impl FnOnce() -> T) -> T {
     result
 }
 
-fn open_patiently(dir: &Path) -> Result<sled::Db, LogError> {
-    let deadline = Instant::now() + LOCK_PATIENCE;
+fn open_with_retries(dir: &Path) -> Result<sled::Db, LogError> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut has_reserve = true;
     loop {
         let config = sled::Config::new()
@@ -274,8 +274,8 @@ fn open_patiently(dir: &Path) -> Result<sled::Db, LogError> {
         // sled panics at some kinds of damage.
         let open = || catch_unwind(AssertUnwindSafe(|| config.open()));
         let opened = with_timer_slack(open).map_err(|panic| {
-            let told = described(&*panic);
-            LogError::Damaged(format!("{} cannot be read ({told})", dir.display()))
+            let message = described(&*panic);
+            LogError::Damaged(format!("{} cannot be read ({message})", dir.display()))
         })?;
         match opened {
             Ok(db) => return Ok(db),

@@ -29,7 +29,7 @@ pub struct LogStore {
     reader: LogReader,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    purged: Option<LogId>,
+    wait_until_purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     last: Option<LogId>,
 }
@@ -48,7 +48,7 @@ impl LogStore {
         backend.sync()?;
         let mark = found.mark();
         mark.write(&backend)?;
-        let first = found.purged.map_or(0, |id| id.index + 1);
+        let first = found.wait_until_purged.map_or(0, |id| id.index + 1);
         let backend: SharedBackend = Arc::new(RwLock::new(Some(Box::new(backend))));
         let (writer, thread) = Writer::start(Arc::clone(&backend), mark, first)
             .map_err(|e| LogError::io("opened", e))?;
@@ -56,7 +56,7 @@ impl LogStore {
             reader: LogReader::new(Arc::clone(&backend), writer.clone()),
             vote: found.vote,
             committed: found.committed,
-            purged: found.purged,
+            wait_until_purged: found.wait_until_purged,
             last: found.last,
         };
         let guard = LogGuard {
@@ -91,8 +91,8 @@ impl LogStore {
     }
 
     /// Returns the last purged entry. The state up to this entry must come from a snapshot.
-    pub fn purged(&self) -> Option<LogId> {
-        self.purged
+    pub fn wait_until_purged(&self) -> Option<LogId> {
+        self.wait_until_purged
     }
 }
 
@@ -143,7 +143,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         Ok(LogState {
-            last_purged_log_id: self.purged,
+            last_purged_log_id: self.wait_until_purged,
             last_log_id: self.last,
         })
     }
@@ -240,7 +240,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             None => None,
         };
         let mark = Mark {
-            last: before.or(self.purged),
+            last: before.or(self.wait_until_purged),
             ..self.mark()
         };
         self.writer()
@@ -262,7 +262,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .write(Write::Purge(log_id.index, record), mark)
             .await
             .map_err(|e| write_failed(&e))?;
-        self.purged = Some(log_id);
+        self.wait_until_purged = Some(log_id);
         self.last = mark.last;
         Ok(())
     }

@@ -7,7 +7,7 @@ use raft::consensus::{Config, Handle, ProposeError, Proposed};
 
 use crate::support::{
     app::TextApp,
-    cluster::{Cluster, PATIENCE, usual_config, within},
+    cluster::{Cluster, TIMEOUT, usual_config, within},
     disk::Mood,
 };
 use tokio::{
@@ -28,7 +28,7 @@ fn without_elections(config: &mut Config) {
 /// Proposes a text through a member without waiting for the outcome.
 fn propose(cluster: &Cluster, id: u64, text: &str) -> JoinHandle<Result<Proposed, ProposeError>> {
     let (handle, ask): (Handle<TextApp>, _) = (cluster.handle(id), cluster.ask(text));
-    tokio::spawn(async move { handle.propose(ask, Instant::now() + PATIENCE).await })
+    tokio::spawn(async move { handle.propose(ask, Instant::now() + TIMEOUT).await })
 }
 
 /// Waits until a member's log has grown.
@@ -150,7 +150,7 @@ async fn a_leader_whose_disk_is_full_is_replaced_and_goes_on_when_there_is_space
         // A member that is stopped does not wait for disk space.
         cluster.set_disk(full, Mood::Full);
         cluster.write(other, "unseen").await;
-        timeout(PATIENCE, cluster.stop(full)).await.unwrap();
+        timeout(TIMEOUT, cluster.stop(full)).await.unwrap();
         cluster.end().await;
     })
     .await;
@@ -165,7 +165,7 @@ async fn a_member_whose_disk_fails_ends_and_the_others_go_on() {
         cluster.set_disk(broken, Mood::Fails);
         let refused = propose(&cluster, broken, "lost");
         let mut fatal = cluster.handle(broken).fatal();
-        let why = timeout(PATIENCE, fatal.wait_for(Option::is_some)).await;
+        let why = timeout(TIMEOUT, fatal.wait_for(Option::is_some)).await;
         let why = why.unwrap().unwrap().clone().unwrap();
         assert!(why.contains("no disk"), "{why}");
         let refused = refused.await.unwrap();

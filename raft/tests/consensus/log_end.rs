@@ -23,7 +23,7 @@ use raft::{
     types::{Batch, Entry, LogId, Vote},
 };
 
-use crate::support::device::{Device, Luck, TOLD, random};
+use crate::support::device::{Device, Luck, REPORTS, random};
 use tempfile::TempDir;
 
 /// Number of recorded changes, and of changes between two restarts of the log.
@@ -43,7 +43,7 @@ fn open(dir: &Path, create: bool) -> Result<(LogStore, LogGuard), LogError> {
 struct Held {
     vote: (u64, u64),
     last: (u64, u64),
-    purged: u64,
+    wait_until_purged: u64,
 }
 
 impl Held {
@@ -53,7 +53,7 @@ impl Held {
         Self {
             vote: (vote.leader_id.term, vote.leader_id.node_id),
             last: state.last_log_id.map_or((0, 0), position),
-            purged: state.last_purged_log_id.map_or(0, |id| id.index),
+            wait_until_purged: state.last_purged_log_id.map_or(0, |id| id.index),
         }
     }
 
@@ -63,21 +63,25 @@ impl Held {
     }
 
     fn line(&self, what: &str) -> String {
-        let Self { vote, last, purged } = self;
+        let Self {
+            vote,
+            last,
+            wait_until_purged,
+        } = self;
         format!(
-            "{what} {} {} {} {} {purged}\n",
+            "{what} {} {} {} {} {wait_until_purged}\n",
             vote.0, vote.1, last.0, last.1
         )
     }
 
     /// Parses a reported line: the kind of the next change, and the content of the disk before it.
-    fn told(line: &str) -> (&str, Self) {
+    fn parse_line(line: &str) -> (&str, Self) {
         let (what, numbers) = line.split_once(' ').unwrap();
         let numbers: Vec<u64> = numbers.split(' ').map(|n| n.parse().unwrap()).collect();
         let held = Self {
             vote: (numbers[0], numbers[1]),
             last: (numbers[2], numbers[3]),
-            purged: numbers[4],
+            wait_until_purged: numbers[4],
         };
         (what, held)
     }
@@ -92,7 +96,7 @@ fn position(id: LogId) -> (u64, u64) {
 #[ignore = "other tests run this test and record its writes"]
 async fn is_recorded() {
     let dir = tempfile::tempdir().unwrap().keep().join("log");
-    let mut told = File::create(env::var(TOLD).unwrap()).unwrap();
+    let mut reported = File::create(env::var(REPORTS).unwrap()).unwrap();
     let mut random = random(3);
     let mut opened = open(&dir, true).unwrap();
     opened.0.save_vote(&Vote::new(1, 1)).await.unwrap();
@@ -103,11 +107,11 @@ async fn is_recorded() {
         let what = match random(12) {
             _ if change % CLOSED == 0 => "close",
             0 => "vote",
-            1 if held.last.1 > held.purged + 4 => "truncate",
-            2 if held.last.1 > held.purged + 30 => "purge",
+            1 if held.last.1 > held.wait_until_purged + 4 => "truncate",
+            2 if held.last.1 > held.wait_until_purged + 30 => "purge",
             _ => "append",
         };
-        told.write_all(held.line(what).as_bytes()).unwrap();
+        reported.write_all(held.line(what).as_bytes()).unwrap();
         match what {
             "vote" => {
                 let vote = Vote::new(held.vote.0 + random(2), 2 + random(7));
@@ -123,9 +127,9 @@ async fn is_recorded() {
                 log.truncate(id(from)).await.unwrap();
             }
             "purge" => {
-                let entries = log.limited_get_log_entries(held.purged + 20, u64::MAX);
-                let purged = entries.await.unwrap()[0].log_id;
-                log.purge(purged).await.unwrap();
+                let entries = log.limited_get_log_entries(held.wait_until_purged + 20, u64::MAX);
+                let wait_until_purged = entries.await.unwrap()[0].log_id;
+                log.purge(wait_until_purged).await.unwrap();
             }
             "append" => {
                 let first = match held.last {
@@ -148,13 +152,13 @@ async fn is_recorded() {
                 drop(opened);
                 opened = open(&dir, false).unwrap();
                 let held = Held::by(&mut opened.0).await;
-                told.write_all(held.line("closed").as_bytes()).unwrap();
+                reported.write_all(held.line("closed").as_bytes()).unwrap();
             }
         }
     }
     let held = Held::by(&mut opened.0).await;
     drop(opened);
-    told.write_all(held.line("end").as_bytes()).unwrap();
+    reported.write_all(held.line("end").as_bytes()).unwrap();
 }
 
 struct Recorded {
@@ -177,7 +181,7 @@ impl Recorded {
 
     /// Returns a random moment after the first report.
     fn moment(&mut self) -> usize {
-        let first = self.device.told[0].0 + 1;
+        let first = self.device.reported[0].0 + 1;
         first + (self.random)((self.device.end - first) as u64) as usize
     }
 
@@ -190,10 +194,10 @@ impl Recorded {
     }
 
     /// Returns the last report before a moment.
-    fn told(&self, cut: usize) -> (&str, Held) {
-        let told = self.device.told.iter().rev();
-        let line = told.clone().find(|(at, _)| *at < cut).unwrap();
-        Held::told(&line.1)
+    fn parse_line(&self, cut: usize) -> (&str, Held) {
+        let reported = self.device.reported.iter().rev();
+        let line = reported.clone().find(|(at, _)| *at < cut).unwrap();
+        Held::parse_line(&line.1)
     }
 }
 
@@ -204,16 +208,16 @@ fn times() -> u64 {
 /// Checks a log after a cut. Returns a description of the first error.
 async fn wrong_after(recorded: &mut Recorded, cut: usize, luck: Luck) -> Option<String> {
     let work = recorded.after(cut, luck);
-    let (what, told) = recorded.told(cut);
+    let (what, reported) = recorded.parse_line(cut);
     let found = match Held::found(work.path()).await {
         Ok(found) => found,
-        Err(error) => return Some(format!("after {told:?}, in {what}: {}", error.chain())),
+        Err(error) => return Some(format!("after {reported:?}, in {what}: {}", error.chain())),
     };
     // The change in progress may have been completed.
-    let has = found.vote >= told.vote
-        && found.purged >= told.purged
-        && (found.last.1 >= told.last.1 || what == "truncate");
-    (!has).then(|| format!("reported {told:?}, then {what}; found {found:?}"))
+    let has = found.vote >= reported.vote
+        && found.wait_until_purged >= reported.wait_until_purged
+        && (found.last.1 >= reported.last.1 || what == "truncate");
+    (!has).then(|| format!("reported {reported:?}, then {what}; found {found:?}"))
 }
 
 #[tokio::test]
@@ -272,10 +276,10 @@ async fn what_the_disk_lost_is_missed() {
         let work = recorded.after(cut, Luck::Nothing);
         let mark = Mark::read(&SledBackend::open(work.path(), false).unwrap()).unwrap();
         let marked = mark.last.map_or((0, 0), position);
-        let (_, told) = recorded.told(cut);
+        let (_, reported) = recorded.parse_line(cut);
         if round % 2 == 0 {
             assert_eq!(
-                marked, told.last,
+                marked, reported.last,
                 "the mark of a closed log names its last entry"
             );
         }
@@ -283,8 +287,8 @@ async fn what_the_disk_lost_is_missed() {
         let how = damage(&mut recorded, cut, work.path());
         match Held::found(work.path()).await {
             Ok(found) => {
-                let has = found.vote >= told.vote && found.last >= marked;
-                assert!(has, "cut at line {cut}, {how}: {told:?}, {found:?}");
+                let has = found.vote >= reported.vote && found.last >= marked;
+                assert!(has, "cut at line {cut}, {how}: {reported:?}, {found:?}");
             }
             Err(error) => {
                 refused += 1;
@@ -301,8 +305,9 @@ async fn what_the_disk_lost_is_missed() {
 impl Recorded {
     /// Returns the moments just after the log was closed.
     fn closed(&self) -> Vec<usize> {
-        let told = self.device.told.iter();
-        let closed = told.filter(|(_, line)| ["closed", "end"].contains(&Held::told(line).0));
+        let reported = self.device.reported.iter();
+        let closed =
+            reported.filter(|(_, line)| ["closed", "end"].contains(&Held::parse_line(line).0));
         closed.map(|(at, _)| at + 1).collect()
     }
 }

@@ -10,7 +10,7 @@ use raft::{
 
 use crate::support::{
     app::{Ask, TextApp},
-    cluster::{Cluster, PATIENCE, usual_config, within},
+    cluster::{Cluster, TIMEOUT, usual_config, within},
 };
 use tokio::time::Instant;
 use tonic::Code;
@@ -35,7 +35,7 @@ async fn one_of_two_votes_and_all_of_three() {
         cluster.write(2, "through a learner").await;
         cluster
             .handle(2)
-            .read_barrier(Instant::now() + PATIENCE)
+            .read_barrier(Instant::now() + TIMEOUT)
             .await
             .unwrap();
 
@@ -168,7 +168,7 @@ async fn what_cannot_be_applied_ends_the_member() {
         let cluster = Cluster::of_one(usual_config).await;
         let handle = cluster.handle(1);
         let mut fatal = handle.fatal();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         let write = handle.propose(Ask::Poison.bytes(), deadline).await;
         let stopped = matches!(write, Err(ProposeError::Stopped { .. }));
         assert!(stopped, "{write:?}");
@@ -187,7 +187,7 @@ async fn what_cannot_be_read_does_not_get_into_the_log() {
     within(LIMIT, async {
         let cluster = Cluster::of(3, usual_config).await;
         for id in cluster.ids() {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             let garbage = b"not a proposal".to_vec();
             let write = cluster.handle(id).propose(garbage, deadline).await;
             assert_eq!(write, Err(ProposeError::Unreadable), "through {id}");

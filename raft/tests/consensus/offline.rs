@@ -13,16 +13,16 @@ use proto::peer::{ReadIndexRequest, raft_service_client::RaftServiceClient};
 use raft::{
     consensus::{
         App as _, BeginError, Config, StartError,
-        offline::{Held, begin, begin_on, look},
+        offline::{StoredMember, begin, begin_on, inspect},
     },
     log::{Identity, Key, LogBackend, LogError, sled::SledBackend},
 };
+use tonic::Code;
 
 use crate::support::{
     app::TextApp,
     cluster::{Cluster, usual_config, within},
 };
-use tonic::Code;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
@@ -39,8 +39,8 @@ fn identity(cluster: &str, node_id: u64) -> Identity {
     }
 }
 
-fn held(dir: &Path, cluster: &str, node: u64) -> Held<TextApp> {
-    look(dir, &identity(cluster, node)).unwrap()
+fn held(dir: &Path, cluster: &str, node: u64) -> StoredMember<TextApp> {
+    inspect(dir, &identity(cluster, node)).unwrap()
 }
 
 /// Creates a cluster of three members with some texts and stops it. Also returns the texts and the folder for the
@@ -64,11 +64,11 @@ async fn stopped(tune: fn(&mut Config)) -> (Cluster, Vec<String>, PathBuf) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_goes_on_alone_and_those_of_before_cannot_reach_it() {
     for tune in [usual_config, often_snapshots] {
-        within(LIMIT, goes_on_alone(tune)).await;
+        within(LIMIT, continues_alone(tune)).await;
     }
 }
 
-async fn goes_on_alone(tune: fn(&mut Config)) {
+async fn continues_alone(tune: fn(&mut Config)) {
     let (mut cluster, texts, anew) = stopped(tune).await;
     let found = held(&cluster.dir(1), "test", 1);
     assert_eq!(found.app.view().list, texts);
@@ -244,7 +244,7 @@ async fn nothing_is_made_of_a_log_that_is_lost_damaged_or_anothers() {
     within(LIMIT, async {
         let (cluster, _, anew) = stopped(usual_config).await;
         let failed = |dir: &Path, cluster: &str| {
-            let looked = look::<TextApp>(dir, &identity(cluster, 1));
+            let looked = inspect::<TextApp>(dir, &identity(cluster, 1));
             match looked.map(|held| held.last) {
                 Err(StartError::Log(error)) => error,
                 other => panic!("{other:?}"),

@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 use crate::support::{
     app::Ask,
-    cluster::{Cluster, PATIENCE, within},
-    device::{Device, Luck, TOLD, random},
+    cluster::{Cluster, TIMEOUT, within},
+    device::{Device, Luck, REPORTS, random},
 };
 
 const LIMIT: Duration = Duration::from_secs(240);
@@ -34,7 +34,9 @@ const TEXTS: u64 = 150;
 #[test]
 #[ignore = "other tests run this test and record its writes"]
 fn is_recorded() {
-    let told = Arc::new(Mutex::new(File::create(env::var(TOLD).unwrap()).unwrap()));
+    let reported = Arc::new(Mutex::new(
+        File::create(env::var(REPORTS).unwrap()).unwrap(),
+    ));
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -50,7 +52,7 @@ fn is_recorded() {
         let mut cluster = Cluster::of(MEMBERS, patient).await;
         for half in 0..2 {
             let writes = (0..4).map(|writer| {
-                let (cluster, told) = (&cluster, Arc::clone(&told));
+                let (cluster, reported) = (&cluster, Arc::clone(&reported));
                 async move {
                     for number in
                         (half * TEXTS / 2..(half + 1) * TEXTS / 2).filter(|n| n % 4 == writer)
@@ -59,7 +61,7 @@ fn is_recorded() {
                             format!("{number} {}", "x".repeat((number * 131 % 9_000) as usize));
                         cluster.write(writer % MEMBERS + 1, &text).await;
                         let line = format!("{number}\n");
-                        told.lock().unwrap().write_all(line.as_bytes()).unwrap();
+                        reported.lock().unwrap().write_all(line.as_bytes()).unwrap();
                     }
                 }
             });
@@ -86,8 +88,8 @@ struct Recorded {
 fn record() -> Recorded {
     let device = Device::record("power_cut::is_recorded");
     let folder = device.folder_of("log/db").expect("no log was written");
-    let first = device.told.first().expect("no text was acknowledged").0;
-    assert_eq!(device.told.len() as u64, TEXTS);
+    let first = device.reported.first().expect("no text was acknowledged").0;
+    assert_eq!(device.reported.len() as u64, TEXTS);
     Recorded {
         device,
         folder,
@@ -136,7 +138,7 @@ async fn wrong_after(
             Err(error) => return Some(format!("the log of {id} cannot be opened: {error:?}")),
         }
     }
-    let answered = device.told.iter().filter(|(at, _)| *at < cut);
+    let answered = device.reported.iter().filter(|(at, _)| *at < cut);
     for (_, text) in answered {
         let holders = held.iter().filter(|texts| texts.contains(text)).count();
         if holders <= held.len() / 2 {
@@ -149,7 +151,7 @@ async fn wrong_after(
 }
 
 /// Checks `cuts` random moments. Returns the first error.
-async fn look(recorded: &Recorded, cuts: u64) -> Option<String> {
+async fn inspect(recorded: &Recorded, cuts: u64) -> Option<String> {
     let mut random = random(7);
     for _ in 0..cuts {
         let span = (recorded.device.end - recorded.first) as u64;
@@ -170,7 +172,7 @@ fn cuts() -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_answered_is_on_a_majority_of_the_disks() {
     let recorded = record();
-    let wrong = look(&recorded, cuts()).await;
+    let wrong = inspect(&recorded, cuts()).await;
     assert_eq!(wrong, None);
 }
 
@@ -193,14 +195,14 @@ async fn the_members_go_on_from_what_their_disks_hold() {
             cluster.write(2, "goes on").await;
             for id in cluster.ids() {
                 let handle = cluster.handle(id);
-                let barrier = handle.read_barrier(Instant::now() + PATIENCE);
+                let barrier = handle.read_barrier(Instant::now() + TIMEOUT);
                 barrier.await.unwrap();
                 let texts = cluster.texts(id);
                 let has = |number: &str| {
                     let is_it = |text: &String| text.split(' ').next() == Some(number);
                     texts.list.iter().any(is_it)
                 };
-                for (at, text) in &device.told {
+                for (at, text) in &device.reported {
                     assert!(*at >= cut || has(text), "node {id} lacks {text}");
                 }
             }
@@ -265,7 +267,7 @@ async fn a_log_that_the_disk_damaged_is_recognised() {
 async fn a_log_that_does_not_sync_is_found() {
     let mut recorded = record();
     recorded.device.forget_syncs();
-    let wrong = look(&recorded, cuts()).await;
+    let wrong = inspect(&recorded, cuts()).await;
     println!("{wrong:?}");
     assert!(wrong.is_some());
 }

@@ -5,13 +5,13 @@ use std::{collections::BTreeSet, time::Duration};
 use futures::future::join_all;
 use raft::consensus::{Config, ProposeError, ReadError};
 
-use crate::support::cluster::{Cluster, PATIENCE, usual_config, within};
+use crate::support::cluster::{Cluster, TIMEOUT, usual_config, within};
 use tokio::time::Instant;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 fn soon() -> Instant {
-    Instant::now() + PATIENCE
+    Instant::now() + TIMEOUT
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -192,7 +192,7 @@ async fn reads_anywhere_see_what_was_answered() {
 async fn without_a_majority_requests_are_refused() {
     within(LIMIT, async {
         for leader_stays in [true, false] {
-            let impatient = |config: &mut Config| config.patience = Duration::from_secs(2);
+            let impatient = |config: &mut Config| config.timeout = Duration::from_secs(2);
             let mut cluster = Cluster::of(3, impatient).await;
             let leader = cluster.leader(1, &[]).await;
             let stays = if leader_stays { leader } else { leader % 3 + 1 };

@@ -16,7 +16,7 @@ const STEP: u64 = 500;
 const SIDE_BY_SIDE: u64 = 2;
 /// Allowed ratio of the largest size in the second half to that in the first. The sizes vary because the log is purged
 /// at other times than it is measured.
-const MOST_GROWTH: f64 = 1.25;
+const MAX_GROWTH: f64 = 1.25;
 
 /// A dialer for a cluster with a single member.
 struct Alone;
@@ -98,5 +98,5 @@ async fn the_store_does_not_grow_with_what_was_written() {
     let (early, late) = sizes.split_at(sizes.len() / 2);
     let most = |sizes: &[u64]| *sizes.iter().max().unwrap() as f64;
     assert!(applied > ENTRIES / SIDE_BY_SIDE, "{applied} entries");
-    assert!(most(late) <= MOST_GROWTH * most(early), "{sizes:?}");
+    assert!(most(late) <= MAX_GROWTH * most(early), "{sizes:?}");
 }

@@ -96,7 +96,7 @@ def kibibytes(path: Path, names: str) -> int:
 
 @contextmanager
 def running(program: Path, folder: Path) -> Iterator[Node]:
-    """Runs an agent that logs to `folder`. Prepared forks are off, so that every fork maps its memory."""
+    """Runs an agent that logs to `folder`. Ready forks are off, so that every fork maps its memory."""
     # /tmp may be in memory. Guests run as other users, and must be able to reach their files.
     with tempfile.TemporaryDirectory(prefix="fpb.", dir="/var/tmp") as home:
         os.chmod(home, 0o711)

@@ -8,8 +8,8 @@ use std::task::Waker;
 
 use bytes::Bytes;
 use guest::channel::{
-    frame::{Frame, Kind},
-    mux::{Broken, Came, LANES, MESSAGES, Mux, Side},
+    frame::{Frame, FrameKind},
+    mux::{Broken, FrameOutcome, LANES, MESSAGES, Mux, Side},
 };
 
 use self::model::{MAX_ANSWERS, Model};
@@ -92,7 +92,7 @@ impl End {
             11 => {
                 // Opens a stream in the way that a correct peer does.
                 let id = self.model.next_of_peer();
-                return self.receive(self.frame(id, Kind::Open, 0, Bytes::new()));
+                return self.receive(self.frame(id, FrameKind::Open, 0, Bytes::new()));
             }
             12 | 13 => {
                 let (id, lane) = (self.own_choice(input), input.u8() % LANES as u8);
@@ -129,7 +129,7 @@ impl End {
         self.model.choose(input.below(256))
     }
 
-    fn frame(&self, stream: u32, kind: Kind, lane: u8, payload: Bytes) -> Frame {
+    fn frame(&self, stream: u32, kind: FrameKind, lane: u8, payload: Bytes) -> Frame {
         Frame {
             session: SESSION,
             stream,
@@ -141,16 +141,16 @@ impl End {
 
     /// Creates any frame that can be encoded.
     fn any_frame(&self, input: &mut Input<'_>) -> Frame {
-        const KINDS: [Kind; 9] = [
-            Kind::Close,
-            Kind::Reset,
-            Kind::Credit,
-            Kind::End,
-            Kind::Open,
-            Kind::Data,
-            Kind::Hello,
-            Kind::Welcome,
-            Kind::Note,
+        const KINDS: [FrameKind; 9] = [
+            FrameKind::Close,
+            FrameKind::Reset,
+            FrameKind::Credit,
+            FrameKind::End,
+            FrameKind::Open,
+            FrameKind::Data,
+            FrameKind::Hello,
+            FrameKind::Welcome,
+            FrameKind::Note,
         ];
         let kind = KINDS[input.below(256) * input.below(256) % KINDS.len()];
         let stream = match input.u8() % 8 {
@@ -172,7 +172,7 @@ impl End {
 
     fn receive(&mut self, frame: Frame) -> Result<(), Violated> {
         // Data frames have content that can be checked when it is read.
-        if frame.kind == Kind::Data {
+        if frame.kind == FrameKind::Data {
             return self.receive_data(frame.stream, frame.lane, frame.payload.len());
         }
         let expected = self.of_model(|model| model.expect(&frame));
@@ -182,7 +182,7 @@ impl End {
     fn receive_data(&mut self, id: u32, lane: u8, length: usize) -> Result<(), Violated> {
         let place = self.model.receive_position(id, lane);
         let bytes = pattern::at(pattern::key(1, id, lane), place, length);
-        let frame = self.frame(id, Kind::Data, lane, Bytes::copy_from_slice(bytes));
+        let frame = self.frame(id, FrameKind::Data, lane, Bytes::copy_from_slice(bytes));
         let expected = self.of_model(|model| model.expect(&frame));
         self.give(frame, expected)
     }
@@ -190,18 +190,18 @@ impl End {
     fn give(
         &mut self,
         frame: Frame,
-        expected: Result<model::Came, guest::channel::mux::Violation>,
+        expected: Result<model::FrameOutcome, guest::channel::mux::Violation>,
     ) -> Result<(), Violated> {
         let shown = (frame.kind, frame.stream, frame.lane, frame.payload.len());
         let request = frame.payload.clone();
         match (self.mux.receive(frame), expected) {
-            (Ok(Came::Handled), Ok(model::Came::Handled)) => Ok(()),
+            (Ok(FrameOutcome::Handled), Ok(model::FrameOutcome::Handled)) => Ok(()),
             (
-                Ok(Came::Opened {
+                Ok(FrameOutcome::Opened {
                     stream,
                     request: came,
                 }),
-                Ok(model::Came::Opened(id)),
+                Ok(model::FrameOutcome::Opened(id)),
             ) => {
                 assert_eq!((stream, came), (id, request));
                 Ok(())
@@ -222,7 +222,7 @@ impl End {
         };
         for _ in 0..count {
             let id = self.model.next_of_peer();
-            self.receive(self.frame(id, Kind::Open, 0, Bytes::new()))?;
+            self.receive(self.frame(id, FrameKind::Open, 0, Bytes::new()))?;
             self.abandon(id);
             assert!(self.model.answers() <= MAX_ANSWERS);
         }

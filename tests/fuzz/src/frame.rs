@@ -2,7 +2,7 @@
 //! simple implementation. The memory that it uses must not exceed a frame and a piece, with some reserve.
 
 use bytes::BytesMut;
-use guest::channel::frame::{DELIMITER, Decoder, Frame, Kind, MAX_PAYLOAD, Malformed};
+use guest::channel::frame::{DELIMITER, Decoder, Frame, FrameKind, MAX_PAYLOAD, Malformed};
 
 use crate::{input::Input, memory, pattern};
 
@@ -11,11 +11,11 @@ const HEAD: usize = 18;
 /// Maximum length of an encoded frame, in bytes. The encoding adds one byte per 254 bytes, and at least one.
 const LONGEST: usize = (HEAD + MAX_PAYLOAD) + (HEAD + MAX_PAYLOAD).div_ceil(254);
 /// Approximate maximum number of pieces.
-const MOST_PIECES: usize = 2048;
+const MAX_PIECES: usize = 2048;
 /// Maximum length of a piece, in bytes.
 const PIECE: usize = 64 << 10;
 /// Limit for repeated bytes in the input, in bytes.
-const LONGEST_STREAM: usize = 2 << 20;
+const MAX_STREAM: usize = 2 << 20;
 /// The decoder reports `Malformed::Nothing` at most once per this number of bytes.
 const NOTHING: usize = 1 << 20;
 /// Maximum memory of the decoder, in bytes: an encoded and a decoded frame and a piece. Buffers may have twice the size
@@ -32,7 +32,7 @@ pub fn run(bytes: &[u8]) {
     let (mut found, mut nothing, mut rest) = (0, 0, &stream[..]);
     for cut in cuts.into_iter().cycle() {
         // Long inputs are divided into longer pieces, to save time.
-        let cut = cut.max(stream.len() / MOST_PIECES).min(rest.len());
+        let cut = cut.max(stream.len() / MAX_PIECES).min(rest.len());
         let (piece, others) = rest.split_at(cut);
         rest = others;
         decoder.push(piece);
@@ -78,7 +78,7 @@ fn stream(input: &mut Input<'_>) -> Vec<u8> {
             // A long sequence of the same byte, with no zeros or only zeros.
             5 => {
                 let byte = input.u8();
-                let length = (16 * input.length()).min(LONGEST_STREAM.saturating_sub(stream.len()));
+                let length = (16 * input.length()).min(MAX_STREAM.saturating_sub(stream.len()));
                 stream.extend(std::iter::repeat_n(byte, length));
             }
             6 => stream.extend(whole(input)),
@@ -146,15 +146,15 @@ fn parse(body: &[u8]) -> Option<Frame> {
             .fold(0, |sum, byte| sum << 8 | u32::from(*byte))
     };
     let kinds = [
-        Kind::Hello,
-        Kind::Welcome,
-        Kind::Open,
-        Kind::Data,
-        Kind::Credit,
-        Kind::End,
-        Kind::Close,
-        Kind::Reset,
-        Kind::Note,
+        FrameKind::Hello,
+        FrameKind::Welcome,
+        FrameKind::Open,
+        FrameKind::Data,
+        FrameKind::Credit,
+        FrameKind::End,
+        FrameKind::Close,
+        FrameKind::Reset,
+        FrameKind::Note,
     ];
     let kind = *kinds.get(usize::from(head[16]).checked_sub(1)?)?;
     (number(12) as usize == payload.len()).then(|| Frame {

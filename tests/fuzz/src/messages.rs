@@ -4,10 +4,10 @@
 
 use bytes::Bytes;
 use guest::channel::{
-    check::{self, LONGEST_TEXT, MOST_FAILED, Unfit},
+    check::{self, BadWelcome, MAX_FAILED, MAX_TEXT},
     message::{
-        Answer, Ended, Exec, Forked, FromProgram, Hello, Identity, Looks, NEWEST, Note, OLDEST,
-        Piece, Receive, Request, Send, ToProgram, Welcome,
+        Answer, Ended, Exec, Forked, FromProgram, GuestReport, Hello, Identity, NEWEST, Note,
+        OLDEST, Piece, Receive, Request, Send, ToProgram, Welcome,
     },
     mux::Broken,
 };
@@ -35,7 +35,7 @@ pub fn run(bytes: &[u8]) {
         8 => one::<Receive>(payload),
         9 => one::<Piece>(payload),
         10 => one::<Answer>(payload),
-        11 => one::<Looks>(payload),
+        11 => one::<GuestReport>(payload),
         12 => one::<Forked>(payload),
         13 => one::<Ended>(payload),
         14 => reason(&payload),
@@ -60,16 +60,16 @@ fn one<M: Message + Default + PartialEq + std::fmt::Debug>(payload: Bytes) {
 fn welcome(payload: Bytes) {
     let said = Welcome::decode(payload.clone());
     match (check::welcome(payload, "vm.1"), said) {
-        (Err(Unfit::Unreadable(_)), Err(_)) => {}
-        (Err(Unfit::Version(shown)), Ok(said)) => {
+        (Err(BadWelcome::Unreadable(_)), Err(_)) => {}
+        (Err(BadWelcome::Version(shown)), Ok(said)) => {
             assert!(said.version < OLDEST || said.version > NEWEST);
             fit(&shown);
         }
-        (Err(Unfit::Another), Ok(said)) => assert_ne!(said.incarnation, "vm.1"),
+        (Err(BadWelcome::Another), Ok(said)) => assert_ne!(said.incarnation, "vm.1"),
         (Ok(taken), Ok(said)) => {
             assert!((OLDEST..=NEWEST).contains(&said.version));
             assert_eq!(said.incarnation, "vm.1");
-            assert!(taken.failed.len() <= MOST_FAILED);
+            assert!(taken.failed.len() <= MAX_FAILED);
             for text in [&taken.agent_version, &taken.os, &taken.kernel] {
                 fit(text);
             }
@@ -85,7 +85,7 @@ fn welcome(payload: Bytes) {
 }
 
 fn fit(text: &str) {
-    assert!(text.chars().count() <= LONGEST_TEXT);
+    assert!(text.chars().count() <= MAX_TEXT);
     assert!(!text.chars().any(char::is_control));
 }
 
@@ -98,7 +98,7 @@ fn reason(payload: &[u8]) {
     let reset = guest::channel::frame::Frame {
         session: 1,
         stream: id,
-        kind: guest::channel::frame::Kind::Reset,
+        kind: guest::channel::frame::FrameKind::Reset,
         lane: 0,
         payload: Bytes::copy_from_slice(payload),
     };

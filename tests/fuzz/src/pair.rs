@@ -10,18 +10,18 @@ use std::{collections::VecDeque, task::Waker};
 use bytes::Bytes;
 use guest::channel::{
     frame::Frame,
-    mux::{Broken, Came, LANES, MESSAGES, Mux, Side},
+    mux::{Broken, FrameOutcome, LANES, MESSAGES, Mux, Side},
 };
 
 use self::wakers::Bell;
 use crate::{input::Input, pattern};
 
 /// Maximum number of streams. Keeps the number of queued answers below its limit.
-const MOST_STREAMS: usize = 400;
+const MAX_STREAMS: usize = 400;
 /// Maximum length of a message, in bytes.
-const LONGEST_MESSAGE: usize = 32 << 10;
+const MAX_MESSAGE: usize = 32 << 10;
 /// Maximum number of rounds until both sides are idle. Each round makes some progress, such as moving a window.
-const MOST_ROUNDS: usize = 100_000;
+const MAX_ROUNDS: usize = 100_000;
 
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
@@ -134,7 +134,7 @@ impl Pair {
     }
 
     fn open(&mut self, side: usize) {
-        if self.streams.len() >= MOST_STREAMS {
+        if self.streams.len() >= MAX_STREAMS {
             return;
         }
         // Opening a stream fails if there are too many.
@@ -164,20 +164,16 @@ impl Pair {
         if (id % 2 == 0 || length == 0) && !is_message {
             return;
         }
-        let most = if is_message {
-            LONGEST_MESSAGE
-        } else {
-            64 << 10
-        };
+        let most = if is_message { MAX_MESSAGE } else { 64 << 10 };
         let half = &mut self.streams[at].halves[side].lanes[lane];
         if half.piece.is_none() && !half.ended {
             half.piece = Some(length.min(most));
-            self.go_on(side, at, lane);
+            self.resume(side, at, lane);
         }
     }
 
     /// Tries to queue the waiting data. Returns true if there was progress.
-    fn go_on(&mut self, side: usize, at: usize, lane: usize) -> bool {
+    fn resume(&mut self, side: usize, at: usize, lane: usize) -> bool {
         let Some(id) = self.held(side, at) else {
             return false;
         };
@@ -288,8 +284,8 @@ impl Pair {
             return false;
         };
         match self.ends[side].mux.receive(frame) {
-            Ok(Came::Handled) => {}
-            Ok(Came::Opened { stream, request }) => {
+            Ok(FrameOutcome::Handled) => {}
+            Ok(FrameOutcome::Opened { stream, request }) => {
                 assert_eq!(request, pattern::at(1, 0, 9));
                 let joint = self.streams.iter_mut().find(|joint| joint.id == stream);
                 let Some(joint) = joint else {
@@ -306,7 +302,7 @@ impl Pair {
 
     /// Lets both sides continue until neither makes progress.
     fn settle(&mut self) {
-        for _ in 0..MOST_ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let mut moved = false;
             for side in [0, 1] {
                 while self.speak(side) {
@@ -317,7 +313,7 @@ impl Pair {
                 }
                 for at in 0..self.streams.len() {
                     for lane in 0..LANES {
-                        moved |= self.go_on(side, at, lane);
+                        moved |= self.resume(side, at, lane);
                         moved |= self.take(side, at, lane);
                     }
                 }

@@ -24,7 +24,7 @@ const NAMES: [&str; 12] = [
 ];
 const VALUES: [&str; 8] = ["1", "on", "1G", "/a b", "json", "", "=", "-1"];
 /// Maximum number of settings for which the agent's whole command line is parsed as well, which is slow.
-const MOST_LINES: usize = 8;
+const MAX_LINES: usize = 8;
 
 pub fn run(bytes: &[u8]) {
     let mut input = Input::new(bytes);
@@ -56,7 +56,7 @@ pub fn run(bytes: &[u8]) {
         back.is_ok_and(|back| back == pairs),
         "{again:?} is parsed differently the second time"
     );
-    if pairs.len() <= MOST_LINES {
+    if pairs.len() <= MAX_LINES {
         let line = ["fpagent", "run", "--data-dir", "/d"].map(OsString::from);
         if let Err(error) = config::complete(&line, &text) {
             one_line(&error.to_string());

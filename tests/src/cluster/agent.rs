@@ -18,7 +18,7 @@ use crate::{
     fpagent::{self, Answer},
     network::Namespace,
     processes::signal,
-    timeouts::{self, PATIENCE},
+    timeouts::{self, TIMEOUT},
     wait_for,
 };
 
@@ -263,7 +263,7 @@ impl Agent {
             return Ok(());
         };
         signal(child.id(), Signal::TERM)?;
-        let status = wait_for("an agent to end after SIGTERM", PATIENCE, || {
+        let status = wait_for("an agent to end after SIGTERM", TIMEOUT, || {
             Ok(child.try_wait()?)
         })?;
         anyhow::ensure!(
@@ -278,7 +278,7 @@ impl Agent {
     /// Waits until the process ends by itself, and returns its log.
     pub fn wait_end(&mut self) -> anyhow::Result<String> {
         let what = format!("the end of {}", self.name);
-        wait_for(&what, PATIENCE, || Ok(self.has_ended()?.then_some(())))?;
+        wait_for(&what, TIMEOUT, || Ok(self.has_ended()?.then_some(())))?;
         Ok(self.log_text())
     }
 
@@ -316,7 +316,7 @@ impl Agent {
     /// Waits until the agent answers requests. Fails if its process ends.
     pub fn wait_answers(&mut self) -> anyhow::Result<()> {
         let what = format!("an answer of {}", self.name);
-        wait_for(&what, PATIENCE, || {
+        wait_for(&what, TIMEOUT, || {
             if let Some(child) = &mut self.child
                 && let Some(status) = child.try_wait()?
             {

@@ -5,7 +5,7 @@ use std::path::Path;
 use agent::host::devices::inventory;
 use serde_json::{Value, json};
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, TIMEOUT};
 use crate::wait_for;
 
 impl Cluster {
@@ -17,7 +17,7 @@ impl Cluster {
             _ => 5,
         };
         for agent in &self.agents {
-            wait_for(&format!("{wanted} voters"), PATIENCE, || {
+            wait_for(&format!("{wanted} voters"), TIMEOUT, || {
                 let nodes = agent.json(&["node", "ls"])?;
                 let voters = count(&nodes["items"], |node| node["role"] == "voter");
                 Ok((voters == wanted).then_some(()))
@@ -32,7 +32,7 @@ impl Cluster {
         let nodes = self.agents.len();
         let devices = nodes * inventory::list(Path::new(inventory::BUSES))?.len();
         for agent in &self.agents {
-            wait_for("the first reports of all nodes", PATIENCE, || {
+            wait_for("the first reports of all nodes", TIMEOUT, || {
                 let trust = agent.json(&["authority", "show"])?;
                 let is_known = |one: &Value| one["certificate"] == trust["signing"]["fingerprint"];
                 let is_settled = count(&trust["nodes"], is_known) == nodes

@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use serde_json::Value;
 
-use super::{Cluster, PATIENCE};
+use super::{Cluster, TIMEOUT};
 use crate::{image::Image, minimal, wait_for};
 
 impl Cluster {
@@ -41,7 +41,7 @@ impl Cluster {
     /// Waits until a VM is in `state`, and returns the VM.
     pub fn wait_vm(&self, through: usize, name: &str, state: &str) -> anyhow::Result<Value> {
         let mut last = Value::Null;
-        let found = wait_for(&format!("VM {name} to be {state}"), PATIENCE, || {
+        let found = wait_for(&format!("VM {name} to be {state}"), TIMEOUT, || {
             let answer = self.node(through).fp(&["vm", "show", name, "-o", "json"])?;
             last = answer
                 .json()
@@ -56,11 +56,11 @@ impl Cluster {
         let count = || -> anyhow::Result<usize> {
             let log = self.node(1).fp(&["logs", name])?;
             log.success()?;
-            Ok(guest::history::parse_console(&log.out).len())
+            Ok(test_guest::history::parse_console(&log.out).len())
         };
         let before = count()?;
         let what = format!("{more} more records of {name}");
-        wait_for(&what, PATIENCE, || {
+        wait_for(&what, TIMEOUT, || {
             Ok((count()? >= before + more).then_some(()))
         })
     }

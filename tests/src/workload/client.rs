@@ -5,7 +5,7 @@ use std::{cell::Cell as Shown, cell::RefCell, collections::BTreeMap, sync::Arc, 
 use client::{
     failure::{FailureKind, reason_of},
     reach::{Address, Attempt, Reach},
-    retry::{Trouble, classify},
+    retry::{CallFailure, classify},
 };
 use proto::v1::{
     CreateVmRequest, DeleteVmRequest, ForkRequest, GetNodeRequest, GetSnapshotRequest,
@@ -452,7 +452,10 @@ async fn call<T>(
         let before = sent.replace(true);
         let answer = call(attempt).await;
         if let Err(status) = &answer {
-            let unsent = matches!(classify(status), Trouble::NotConnected | Trouble::Distrust);
+            let unsent = matches!(
+                classify(status),
+                CallFailure::NotConnected | CallFailure::Distrust
+            );
             sent.set(before || !unsent);
             last.replace(Some(status.clone()));
         }

@@ -43,7 +43,6 @@ pub enum Outcome {
 pub struct Operation {
     /// The kind of operation.
     pub action: Action,
-    /// The outcome.
     pub outcome: Outcome,
 }
 

@@ -13,7 +13,7 @@ use agent::cluster::peers::INCARNATION;
 use anyhow::{Context as _, ensure};
 use harness::{
     channels,
-    cluster::{Cluster, PATIENCE, is_alive},
+    cluster::{Cluster, TIMEOUT, is_alive},
     fpagent::{self, Answer},
     secrecy, wait_for,
 };
@@ -39,7 +39,7 @@ fn wait_renewed(
     names: &[&str],
 ) -> anyhow::Result<String> {
     let mut last = Value::Null;
-    let found = wait_for(&format!("new certificates for {names:?}"), PATIENCE, || {
+    let found = wait_for(&format!("new certificates for {names:?}"), TIMEOUT, || {
         let answer = cluster
             .node(through)
             .fp(&["authority", "show", "-o", "json"])?;
@@ -128,12 +128,12 @@ fn replace(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<()> {
     ensure!(problems.contains("every node is renewed"), "{problems}");
 
     // Without `--yes`, `finish` only lists the certificates that will stop working.
-    let told = cluster.node(1).fp(&["authority", "finish"])?;
-    told.refused(&["nothing was changed", "--yes"])?;
+    let reported = cluster.node(1).fp(&["authority", "finish"])?;
+    reported.refused(&["nothing was changed", "--yes"])?;
     ensure!(
-        told.out.contains("of ann (viewer) will end") && told.out.contains("of admin"),
+        reported.out.contains("of ann (viewer) will end") && reported.out.contains("of admin"),
         "{}",
-        told.out
+        reported.out
     );
     create(cluster, 2, &new_ann, &["--replace"])?;
     run_as(cluster, 2, &ann, &["vm", "ls"])?.refused(&["was revoked"])?;
@@ -152,8 +152,11 @@ fn replace(cluster: &mut Cluster, folder: &Path) -> anyhow::Result<()> {
         run_as(cluster, to, &admin, &["vm", "ls"])?
             .refused(&["authority that was replaced", "cert create admin"])?;
         run_as(cluster, to, &new_ann, &["vm", "ls"])?.success()?;
-        let told = cluster.node(to).metrics(&admin)?;
-        ensure!(told.contains("authority that was replaced"), "{told}");
+        let reported = cluster.node(to).metrics(&admin)?;
+        ensure!(
+            reported.contains("authority that was replaced"),
+            "{reported}"
+        );
         let shown = cluster.node(to).metrics(&new_ann)?;
         ensure!(shown.contains("# TYPE"), "{shown}");
     }
@@ -177,11 +180,11 @@ fn the_authority_is_replaced_while_the_cluster_is_in_use() -> anyhow::Result<()>
     let pid = cluster.vm(1, "web")?["pid"].clone();
     let addresses: Vec<String> = cluster.agents.iter().map(|agent| agent.address()).collect();
     let addresses = addresses.join(",");
-    let goes_on = AtomicBool::new(true);
+    let continues = AtomicBool::new(true);
     let rounds = thread::scope(|scope| -> anyhow::Result<u32> {
-        let worker = scope.spawn(|| fpagent::work(&addresses, &goes_on));
+        let worker = scope.spawn(|| fpagent::work(&addresses, &continues));
         let replaced = replace(&mut cluster, folder.path());
-        goes_on.store(false, Ordering::Relaxed);
+        continues.store(false, Ordering::Relaxed);
         let rounds = worker
             .join()
             .map_err(|_| anyhow::anyhow!("the worker panicked"))?;
@@ -272,10 +275,10 @@ fn a_node_left_out_of_the_replacement_is_refused_with_advice() -> anyhow::Result
         .node(1)
         .fp(&["authority", "finish", "--yes"])?
         .refused(&["node node3", "--force"])?;
-    let told = cluster.node(1).fp(&["authority", "finish"])?.out;
+    let reported = cluster.node(1).fp(&["authority", "finish"])?.out;
     ensure!(
-        told.contains("node node3 is not renewed") && told.contains("join token"),
-        "{told}"
+        reported.contains("node node3 is not renewed") && reported.contains("join token"),
+        "{reported}"
     );
     let finish = ["authority", "finish", "--force", "--yes"];
     cluster.node(1).fp(&finish)?.success()?;
@@ -294,9 +297,9 @@ fn a_node_left_out_of_the_replacement_is_refused_with_advice() -> anyhow::Result
     // Node 3 still trusts only the old authority, so the other nodes refuse it.
     let given_up = cluster.node_mut(3);
     given_up.start()?;
-    let told = wait_for(
+    let reported = wait_for(
         "node3 to learn that the authority was replaced",
-        PATIENCE,
+        TIMEOUT,
         || {
             let answer = given_up.fp(&["status", "-o", "json"])?;
             let Ok(status) = answer.json() else {
@@ -307,7 +310,10 @@ fn a_node_left_out_of_the_replacement_is_refused_with_advice() -> anyhow::Result
             Ok(said.then_some(problems))
         },
     )?;
-    ensure!(told.contains("fpagent node rm node3 --force"), "{told}");
+    ensure!(
+        reported.contains("fpagent node rm node3 --force"),
+        "{reported}"
+    );
     let log = given_up.log_text();
     ensure!(log.contains("authority that was replaced"), "{log}");
     let doctor = given_up.json(&["doctor"])?.to_string();

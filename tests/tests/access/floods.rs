@@ -31,9 +31,9 @@ use tower::{Service as _, ServiceExt as _};
 /// Number of idle connections.
 const SILENT: usize = 10_000;
 /// Limit for the agent's open descriptors: its limit on handshakes (1024) and those for normal work.
-const MOST_FILES: usize = 1024 + 200;
+const MAX_FILES: usize = 1024 + 200;
 /// Limit for the agent's additional memory, in bytes.
-const MOST_MEMORY: u64 = 96 << 20;
+const MAX_MEMORY: u64 = 96 << 20;
 /// The agent must close idle connections within this time. Its own limit is 10 s.
 const LONGEST: Duration = Duration::from_secs(20);
 
@@ -99,23 +99,23 @@ fn ten_thousand_idle_connections_do_not_block_clients() -> anyhow::Result<()> {
         more >> 10
     );
     ensure!(
-        most_files < MOST_FILES,
+        most_files < MAX_FILES,
         "the agent had {most_files} open descriptors"
     );
-    ensure!(more < MOST_MEMORY, "the agent used {more} bytes more");
+    ensure!(more < MAX_MEMORY, "the agent used {more} bytes more");
     wait_for("the agent to close its descriptors", LONGEST, || {
         let files = fs::read_dir(format!("/proc/{pid}/fd"))?.count();
         Ok((files < 200).then_some(()))
     })?;
     // The audit log has a summary of the closed connections, not a line for each.
     let log = fs::read_to_string(node.data.join("audit.log"))?;
-    let told = log
+    let reported = log
         .lines()
         .filter(|line| line.contains("said nothing") || line.contains("took too long"));
-    let told = told.count();
+    let reported = reported.count();
     ensure!(
-        (1..=100).contains(&told),
-        "{told} lines about idle connections in the audit log"
+        (1..=100).contains(&reported),
+        "{reported} lines about idle connections in the audit log"
     );
     Ok(())
 }
@@ -123,7 +123,7 @@ fn ten_thousand_idle_connections_do_not_block_clients() -> anyhow::Result<()> {
 /// Size that the message's header announces, in bytes.
 const ANNOUNCED: u32 = 1 << 30;
 /// At most this much may be sent before the call is refused. Some data is always in flight.
-const MOST_SENT: u64 = 64 << 20;
+const MAX_SENT: u64 = 64 << 20;
 
 /// A message of [`ANNOUNCED`] bytes, sent as fast as the agent accepts it.
 struct Endless {
@@ -230,14 +230,14 @@ async fn a_message_of_one_gibibyte_is_refused_early() -> anyhow::Result<()> {
             .with_context(|| call.clone())?;
         ensure!(status.code() == Code::OutOfRange, "{call}: {status:?}");
         ensure!(
-            sent < MOST_SENT,
+            sent < MAX_SENT,
             "{call}: {sent} bytes were sent before the refusal"
         );
     }
     let (peak, _) = processes::memory(pid)?;
     let more = peak.saturating_sub(memory);
     eprintln!("{} calls: {} KiB more", calls.len(), more >> 10);
-    ensure!(more < MOST_MEMORY, "the agent used {more} bytes more");
+    ensure!(more < MAX_MEMORY, "the agent used {more} bytes more");
     let after = node.json(&["status"])?["stateDigest"].clone();
     ensure!(
         before.is_string() && before == after,

@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{PATIENCE, is_alive},
+    cluster::{TIMEOUT, is_alive},
     probe::{Attempt, Outcome, Report, status_field},
     wait_for,
 };
@@ -151,7 +151,7 @@ fn an_escaped_guest_reaches_only_files_of_its_lineage() -> anyhow::Result<()> {
         "two VMs have the same user"
     );
     // Until then, a base is a link to memory that only the agent can open.
-    wait_for("all snapshots to be on disk", PATIENCE, || {
+    wait_for("all snapshots to be on disk", TIMEOUT, || {
         let listed = node.cluster.node(1).json(&["snapshot", "ls"])?;
         let items = listed["items"].as_array().context("no items")?;
         Ok(items

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, thread};
 use anyhow::{Context as _, ensure};
 use harness::{
     channels,
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent::Answer,
     raw::call,
     users::Users,
@@ -293,7 +293,7 @@ async fn objects_of_other_owners_look_nonexistent_in_every_call() -> anyhow::Res
         ensure!(!hidden.to_string().contains("moment"), "{hidden}");
     }
     // Reads do not change the state's digest. Retry, because a node may report the status of a VM in between.
-    wait_for("reads that leave the digest unchanged", PATIENCE, || {
+    wait_for("reads that leave the digest unchanged", TIMEOUT, || {
         let looked = world.digest()?;
         for args in [["vm", "show", "ann/web"], ["image", "show", "ann/none"]] {
             world.run_as("vic", &args)?.refused(&["there is no"])?;

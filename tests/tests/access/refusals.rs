@@ -328,7 +328,7 @@ fn a_missing_or_old_qemu_is_reported() -> anyhow::Result<()> {
         );
         harness::wait_for(
             "the node to report its QEMU",
-            harness::cluster::PATIENCE,
+            harness::cluster::TIMEOUT,
             || {
                 let problems = node.json(&["status"])?["problems"].to_string();
                 Ok(problems.contains(words).then_some(()))

@@ -12,7 +12,7 @@ use agent::cluster::peers::INCARNATION;
 use anyhow::{Context as _, ensure};
 use harness::{
     channels,
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, TIMEOUT},
     fpagent::{self, Answer},
     wait_for,
 };
@@ -89,7 +89,7 @@ impl Setup {
         let (before, lines) = (digest(node)?, audit_lines(node)?.len());
         let succeeded = attempt(self).with_context(|| what.to_owned())?;
         ensure!(!succeeded, "{what}: it was not refused");
-        wait_for(&format!("an audit line about {what}"), PATIENCE, || {
+        wait_for(&format!("an audit line about {what}"), TIMEOUT, || {
             let new = audit_lines(node)?.split_off(lines);
             let is_logged = new
                 .iter()
@@ -161,10 +161,10 @@ fn refused_callers_change_nothing_and_are_audited() -> anyhow::Result<()> {
     node.fp(&["token", "revoke", id])?.success()?;
     let expired = setup.cluster.token(1, "1s")?;
     let good: JoinToken = setup.cluster.token(1, "5m")?.parse()?;
-    wait_for("a certificate to expire", PATIENCE, || {
+    wait_for("a certificate to expire", TIMEOUT, || {
         Ok((setup.run_as(&brief, &["vm", "ls"])?.code != 0).then_some(()))
     })?;
-    wait_for("a token to expire", PATIENCE, || {
+    wait_for("a token to expire", TIMEOUT, || {
         let tokens = node.json(&["token", "ls"])?;
         Ok((tokens["items"].as_array().map(Vec::len) == Some(1)).then_some(()))
     })?;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent::{self, Answer},
     wait_for,
 };
@@ -196,7 +196,7 @@ fn roles_revocation_and_expiry_are_enforced_and_audited() -> anyhow::Result<()> 
         .success()?;
     world.is_refused(1, &vic, &["vm", "ls"], "was revoked")?;
     for through in 2..=3 {
-        wait_for("a revoked certificate to be refused", PATIENCE, || {
+        wait_for("a revoked certificate to be refused", TIMEOUT, || {
             let answer = world.run_as(through, &vic, &["vm", "ls"])?;
             Ok((answer.code == 1 && answer.err.contains("was revoked")).then_some(()))
         })?;
@@ -214,13 +214,13 @@ fn roles_revocation_and_expiry_are_enforced_and_audited() -> anyhow::Result<()> 
     // Use an expired certificate.
     world.create(1, "brief", "viewer", "2s")?;
     let brief = world.certs("brief");
-    wait_for("a certificate to expire", PATIENCE, || {
+    wait_for("a certificate to expire", TIMEOUT, || {
         Ok((world.run_as(1, &brief, &["vm", "ls"])?.code != 0).then_some(()))
     })?;
 
     // Connect without TLS, then check that the audit log has all of the above.
     TcpStream::connect(&world.cluster.node(1).listen)?.write_all(b"GET / HTTP/1.1\r\n\r\n")?;
-    wait_for("a refused connection in the audit log", PATIENCE, || {
+    wait_for("a refused connection in the audit log", TIMEOUT, || {
         let refused = world.audited(1, &[("from", "127.0.0.1"), ("outcome", "refused: ")])?;
         Ok(refused
             .iter()

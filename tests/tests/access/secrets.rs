@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     secrecy::files_with,
     wait_for,
 };
@@ -74,7 +74,7 @@ fn a_secret_is_handed_over_and_never_stored() -> anyhow::Result<()> {
     );
 
     cluster.node_mut(2).kill()?;
-    wait_for("node2 to be reported offline", PATIENCE, || {
+    wait_for("node2 to be reported offline", TIMEOUT, || {
         let node = cluster.node(1).json(&["node", "show", "node2"])?;
         Ok((node["state"] == "offline").then_some(()))
     })?;

@@ -2,7 +2,7 @@
 //! forks stay. Revoking a certificate ends its consoles and programs.
 
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     guests::{boot, exec, ready, shell},
     session::Session,
     users::Users,
@@ -86,7 +86,7 @@ fn a_shared_vm_can_be_used_and_forked_until_sharing_stops() -> anyhow::Result<()
         assert_eq!(code, Some(1), "{problem}");
         assert!(problem.contains(hidden[0]), "{problem}");
     }
-    wait_for("Bob's processes in the guest to end", PATIENCE, || {
+    wait_for("Bob's processes in the guest to end", TIMEOUT, || {
         Ok((running(&cluster, "web", "bobs")? == 0).then_some(()))
     })?;
     for args in uses {
@@ -165,7 +165,7 @@ fn a_shared_vm_can_be_used_and_forked_until_sharing_stops() -> anyhow::Result<()
         assert_eq!(code, Some(1), "{problem}");
         assert!(problem.contains("was revoked"), "{problem}");
     }
-    wait_for("Ann's program in the guest to end", PATIENCE, || {
+    wait_for("Ann's program in the guest to end", TIMEOUT, || {
         Ok((running(&cluster, "web", "anns")? == 0).then_some(()))
     })
 }

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 
@@ -121,7 +121,7 @@ fn a_join_token_works_once() -> anyhow::Result<()> {
     }
     // An expired token.
     let short = cluster.token(1, "1s")?;
-    wait_for("the token to expire", PATIENCE, || {
+    wait_for("the token to expire", TIMEOUT, || {
         let tokens = cluster.node(1).json(&["token", "ls"])?;
         Ok((tokens["items"].as_array().map(Vec::len) == Some(1)).then_some(()))
     })?;

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 
 use anyhow::ensure;
 use harness::{
-    cluster::{Cluster, PATIENCE, free_port},
+    cluster::{Cluster, TIMEOUT, free_port},
     guests::boot,
     wait_for,
 };
@@ -30,7 +30,7 @@ fn relocate(
 fn wait_known(cluster: &Cluster, through: usize, addresses: &[String]) -> anyhow::Result<()> {
     wait_for(
         "all nodes to be online at their new addresses",
-        PATIENCE,
+        TIMEOUT,
         || {
             let node = cluster.node(through);
             let Ok(nodes) = node.json(&["node", "ls", "--timeout", "5s"]) else {
@@ -118,8 +118,8 @@ fn an_unusable_address_is_refused() -> anyhow::Result<()> {
         cluster.node_mut(1).set_options(&options);
         cluster.node_mut(1).start()?;
         let said = cluster.node_mut(1).wait_end()?;
-        let is_told = words.iter().all(|words| said.contains(words));
-        ensure!(is_told, "{words:?}: {said}");
+        let is_reported = words.iter().all(|words| said.contains(words));
+        ensure!(is_reported, "{words:?}: {said}");
     }
     cluster.node_mut(1).set_options(&[]);
     cluster.node_mut(1).start()?;

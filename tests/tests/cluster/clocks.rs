@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 use serde_json::Value;
@@ -91,7 +91,7 @@ fn check(agent: &Agent) -> anyhow::Result<(String, String)> {
 }
 
 fn wait_check(agent: &Agent, words: &str) -> anyhow::Result<()> {
-    wait_for(words, PATIENCE, || {
+    wait_for(words, TIMEOUT, || {
         Ok(check(agent)?.1.contains(words).then_some(()))
     })
 }

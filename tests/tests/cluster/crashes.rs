@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive, signal},
     fpagent, wait_for,
 };
 use rustix::process::Signal;
@@ -169,7 +169,7 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
         .success()?;
     let before = pids(&cluster, 1)?;
     assert_eq!(before.len(), 5);
-    let snapshots = wait_for("all snapshots to be on disk", PATIENCE, || {
+    let snapshots = wait_for("all snapshots to be on disk", TIMEOUT, || {
         let listed = cluster.node(1).json(&["snapshot", "ls"])?;
         let items = listed["items"].as_array().context("no items")?;
         let safe = items.iter().all(|snapshot| snapshot["safety"] == "disk");
@@ -185,7 +185,7 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
     // Kill a guest while no agent runs.
     let victim = before["c"] as u32;
     signal(victim, Signal::KILL)?;
-    wait_for("the killed guest to end", PATIENCE, || {
+    wait_for("the killed guest to end", TIMEOUT, || {
         Ok((!is_alive(victim)).then_some(()))
     })?;
     for agent in &mut cluster.agents {
@@ -207,7 +207,7 @@ fn vms_and_snapshots_survive_a_kill_of_all_agents() -> anyhow::Result<()> {
             .collect();
         wait_for(
             &format!("node {through} to report every process"),
-            PATIENCE,
+            TIMEOUT,
             || Ok((pids(&cluster, through)? == expected).then_some(())),
         )
         .with_context(|| format!("{:?}, not {expected:?}", pids(&cluster, through)))?;
@@ -256,7 +256,7 @@ fn a_snapshot_without_its_memory_file_is_failed() -> anyhow::Result<()> {
     }
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    wait_for("the snapshot to be reported as lost", PATIENCE, || {
+    wait_for("the snapshot to be reported as lost", TIMEOUT, || {
         let list = cluster.node(1).json(&["snapshot", "ls"])?;
         Ok((list["items"][0]["state"] == "failed").then_some(()))
     })?;
@@ -307,7 +307,7 @@ fn an_agent_killed_during_a_capture_recovers() -> anyhow::Result<()> {
         cluster.node_mut(1).start()?;
         let back = Instant::now();
         cluster.node_mut(1).wait_answers()?;
-        wait_for("the parent to run", PATIENCE, || {
+        wait_for("the parent to run", TIMEOUT, || {
             let vm = cluster.vm(1, "parent")?;
             Ok((vm["state"] == "running" && running(&cluster, &vm)?).then_some(()))
         })

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 use serde_json::Value;
@@ -46,7 +46,7 @@ impl Follower {
 
     /// Waits until an event for which `is_it` is true was printed.
     fn wait_for(&self, what: &str, is_it: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
-        wait_for(what, PATIENCE, || {
+        wait_for(what, TIMEOUT, || {
             let events = parse(&self.printed())?;
             Ok(events.iter().any(&is_it).then_some(()))
         })
@@ -124,7 +124,7 @@ fn a_follower_gets_each_event_once_when_agents_are_killed() -> anyhow::Result<()
     follower.wait_for("an event about the deletion", is("vm.deleted", "two-1"))?;
 
     // All nodes, also restarted ones, must list the same events as the follower printed: each once and in order.
-    wait_for("all nodes to list the same events", PATIENCE, || {
+    wait_for("all nodes to list the same events", TIMEOUT, || {
         let all = listed(&cluster, 1, &[])?;
         let same = listed(&cluster, 2, &[])? == all && listed(&cluster, 3, &[])? == all;
         Ok((same && follower.printed() == all).then_some(()))
@@ -141,18 +141,21 @@ fn a_follower_gets_each_event_once_when_agents_are_killed() -> anyhow::Result<()
         "snapshot.ready",
         "operation.complete",
     ];
-    let told = kinds(&cluster, 3, &["--vm", "web"])?;
+    let reported = kinds(&cluster, 3, &["--vm", "web"])?;
     for kind in of_vm {
-        anyhow::ensure!(told.iter().any(|told| told == kind), "{kind}: {told:?}");
+        anyhow::ensure!(
+            reported.iter().any(|reported| reported == kind),
+            "{kind}: {reported:?}"
+        );
     }
     // Events of a deleted VM can be found by name. A position from one node is valid on another.
     let of_gone = ["--vm", "two-1", "--kind", "vm"];
-    let mut told = kinds(&cluster, 2, &of_gone)?;
+    let mut reported = kinds(&cluster, 2, &of_gone)?;
     // A slow fork changes once more, when the size of its snapshot becomes known.
-    told.retain(|kind| kind != "vm.changed");
+    reported.retain(|kind| kind != "vm.changed");
     anyhow::ensure!(
-        told == ["vm.created", "vm.running", "vm.deleted"],
-        "{told:?}"
+        reported == ["vm.created", "vm.running", "vm.deleted"],
+        "{reported:?}"
     );
     let first = parse(&listed(&cluster, 2, &of_gone)?)?[0].clone();
     let position = first["position"].as_str().context("no position")?;

@@ -10,7 +10,7 @@ use std::{
 use agent::helpers::fence::LEASE;
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     processes,
     random::{Random, seed, setting},
     wait_for,
@@ -96,7 +96,7 @@ fn round(cluster: &mut Cluster, random: &mut Random, number: u64) -> anyhow::Res
     cluster.network()?.unplug(from)?;
     let cut = Instant::now();
 
-    let restored = wait_for("the VM to run on another host", PATIENCE, || {
+    let restored = wait_for("the VM to run on another host", TIMEOUT, || {
         // There may be no leader.
         let shown = cluster
             .node(others[0])
@@ -153,7 +153,7 @@ fn round(cluster: &mut Cluster, random: &mut Random, number: u64) -> anyhow::Res
     }
     cluster.wait_online(3)?;
     // The old host deletes its instance and does not continue it.
-    wait_for("the old host to delete its instance", PATIENCE, || {
+    wait_for("the old host to delete its instance", TIMEOUT, || {
         let is_gone = !folders[from - 1].join("vms").join(id).exists();
         Ok(is_gone.then_some(()))
     })?;
@@ -161,7 +161,7 @@ fn round(cluster: &mut Cluster, random: &mut Random, number: u64) -> anyhow::Res
     cluster.wait_vm(from, "web", "running")?;
     wait_for(
         "the snapshot to be deleted or in use by the VM",
-        PATIENCE,
+        TIMEOUT,
         || {
             let deleted = cluster.node(1).fp(&["snapshot", "rm", &moment])?;
             // The restored VM may still use the snapshot.
@@ -228,7 +228,7 @@ fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     assert_eq!(watchdog(&cluster, 3)?, None);
     node.fp(&["vm", "protect", "web", "--ha", "restore"])?
         .success()?;
-    let vm = wait_for("the node to protect the VM", PATIENCE, || {
+    let vm = wait_for("the node to protect the VM", TIMEOUT, || {
         let vm = show(&cluster, 2)?;
         Ok((vm["ha"] == "restore").then_some(vm))
     })?;
@@ -237,7 +237,7 @@ fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     // The agent replaces a watchdog that was killed.
     let first = watchdog(&cluster, 3)?.context("no watchdog")?;
     signal(first, Signal::KILL)?;
-    wait_for("a new watchdog", PATIENCE, || {
+    wait_for("a new watchdog", TIMEOUT, || {
         let now = watchdog(&cluster, 3)?;
         Ok(now.filter(|now| *now != first))
     })?;
@@ -269,7 +269,7 @@ fn an_isolated_vm_without_a_copy_pauses_and_continues() -> anyhow::Result<()> {
     // An isolated VM without `--ha` runs on.
     node.fp(&["vm", "protect", "web", "--ha", "off"])?
         .success()?;
-    wait_for("the watchdog to end", PATIENCE, || {
+    wait_for("the watchdog to end", TIMEOUT, || {
         Ok(watchdog(&cluster, 3)?.is_none().then_some(()))
     })?;
     let still = cut_off(&cluster, 3, &vm)?;

@@ -33,19 +33,19 @@ const FIXED: [&str; 30] = [
     "merge.job-finalized",
     "move.disk-frozen",
     "move.handed",
-    "move.moment-held",
+    "move.snapshot-held",
     "move.ready",
     "operation.captured",
     "pool.given-up",
     "pool.made",
     "pool.taken",
     "remove.process-ended",
-    "reset.gave-way",
+    "reset.old-killed",
     "restore.claimed",
     "secure.base-copied",
     "secure.stream-kept",
     "shape.overlay-made",
-    "suspend.put-away",
+    "suspend.killed",
     "transfer.file-whole",
     "transfer.part-read",
     "transfer.part-written",
@@ -68,11 +68,8 @@ enum Trigger {
     CopyEarly,
     /// `snapshot create`.
     Capture,
-    /// `fork VM`.
     ForkVm,
-    /// `group fork`.
     ForkGroup,
-    /// `fork @SNAPSHOT`.
     ForkSnapshot,
     /// `fork @SNAPSHOT` with ready forks.
     ForkReady,
@@ -118,7 +115,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
         }
         "capture.base-copied" => Trigger::FirstCopy,
         "capture.base-made" | "capture.layer-written" => Trigger::Layer,
-        "operation.snapshot-told" => Trigger::Capture,
+        "operation.snapshot-reported" => Trigger::Capture,
         "restore.folder-renamed" | "pool.taken" => Trigger::ForkReady,
         // Tested with a ready fork: it is not a VM yet, so only the agent's cleanup deletes its folder.
         "pool.made" | "restore.folder-made" => Trigger::Warm,
@@ -126,7 +123,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
         "authority.asked" => Trigger::AuthorityOfOthers,
         "transfer.part-read" => Trigger::Give,
         "move.disk-frozen" => Trigger::MoveDisk,
-        "move.moment-held" => Trigger::MoveSuspended,
+        "move.snapshot-held" => Trigger::MoveSuspended,
         "move.captured-ahead" | "move.sent-ahead" | "move.stopped" | "move.handed" => {
             Trigger::MoveFrom
         }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, path::Path};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive},
+    cluster::{Cluster, TIMEOUT, is_alive},
     processes::group,
     wait_for,
 };
@@ -21,7 +21,7 @@ fn nodes(cluster: &Cluster, through: usize) -> anyhow::Result<BTreeMap<String, V
 /// Waits until exactly these nodes vote, as one node sees it.
 fn wait_voters(cluster: &Cluster, through: usize, voters: &[&str]) -> anyhow::Result<()> {
     let mut last = Vec::new();
-    let found = wait_for(&format!("the voters to be {voters:?}"), PATIENCE, || {
+    let found = wait_for(&format!("the voters to be {voters:?}"), TIMEOUT, || {
         let answer = cluster.node(through).fp(&["node", "ls", "-o", "json"])?;
         let Ok(list) = answer.json() else {
             return Ok(None);
@@ -38,7 +38,7 @@ fn wait_voters(cluster: &Cluster, through: usize, voters: &[&str]) -> anyhow::Re
 
 /// Waits until `count` nodes vote and one leads.
 fn wait_count(cluster: &Cluster, through: usize, count: usize) -> anyhow::Result<()> {
-    wait_for(&format!("{count} voters"), PATIENCE, || {
+    wait_for(&format!("{count} voters"), TIMEOUT, || {
         let Ok(nodes) = nodes(cluster, through) else {
             return Ok(None);
         };
@@ -102,9 +102,9 @@ fn nodes_come_and_go() -> anyhow::Result<()> {
     // The node learns of its removal from its own log or from a node that refuses it. Only a refusal is in an audit
     // log.
     let refused = (1..=4).any(|number| audited(&cluster, number, "was removed from the cluster"));
-    let is_told = log.contains(", as node ");
+    let is_reported = log.contains(", as node ");
     assert!(
-        refused || !is_told,
+        refused || !is_reported,
         "no audit log has a line about the refused node"
     );
     cluster.node(dead).refuses_to_run(&["was removed"])?;
@@ -125,7 +125,7 @@ fn nodes_come_and_go() -> anyhow::Result<()> {
     let learner = other(&cluster, &[voter])?;
     let names = [voter, learner].map(|number| cluster.node(number).name.clone());
     cluster.node_mut(learner).kill()?;
-    wait_for("the learner to be reported offline", PATIENCE, || {
+    wait_for("the learner to be reported offline", TIMEOUT, || {
         let nodes = nodes(&cluster, voter)?;
         Ok((nodes[&names[1]]["state"] == "offline").then_some(()))
     })?;
@@ -195,7 +195,7 @@ fn a_node_is_found_at_its_new_address() -> anyhow::Result<()> {
         let agent = cluster.node_mut(number);
         agent.restart_with(&["--listen", &place])?;
         let name = agent.name.clone();
-        wait_for("the node to be online at its new address", PATIENCE, || {
+        wait_for("the node to be online at its new address", TIMEOUT, || {
             let Ok(nodes) = nodes(&cluster, 3 - number) else {
                 return Ok(None);
             };
@@ -216,7 +216,7 @@ fn a_newcomer_that_never_starts_is_removed() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
     cluster
         .node_mut(1)
-        .restart_with(&["--newcomer-patience", "1s"])?;
+        .restart_with(&["--first-start-timeout", "1s"])?;
     cluster.wait_online(1)?;
 
     // Simulate a join whose answer was lost. A second join with the same token and name gets a new node id and replaces
@@ -250,7 +250,7 @@ fn a_newcomer_that_never_starts_is_removed() -> anyhow::Result<()> {
     let never = cluster.newcomer("never")?;
     Cluster::join(&never, &token)?.success()?;
     assert!(nodes(&cluster, 1)?.contains_key("never"));
-    wait_for("the newcomer to be removed", PATIENCE, || {
+    wait_for("the newcomer to be removed", TIMEOUT, || {
         Ok((!nodes(&cluster, 1)?.contains_key("never")).then_some(()))
     })?;
     wait_voters(&cluster, 1, &["node1"])
@@ -324,7 +324,7 @@ fn removing_a_node_by_force_ends_and_reports_its_vms() -> anyhow::Result<()> {
     assert_eq!(removed["snapshots"], serde_json::json!(["gold"]));
     cluster.node_mut(2).wait_end()?;
     let gone = || processes.iter().all(|pid| !is_alive(*pid));
-    wait_for("the VMs' processes to end", PATIENCE, || {
+    wait_for("the VMs' processes to end", TIMEOUT, || {
         Ok(gone().then_some(()))
     })?;
     let left = groups.iter().find(|group| group.exists());

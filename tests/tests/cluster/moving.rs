@@ -12,12 +12,12 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     copies::agree,
     guests::shell,
     lineage::{files, histories},
     requests::Request,
-    soundness::goes_on,
+    soundness::continues,
     wait_for,
 };
 use serde_json::Value;
@@ -54,7 +54,7 @@ fn wait_cleaned(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
     let data = &cluster.node(number).data;
     let what = format!("node{number} to delete all files of VMs");
     let mut left = Vec::new();
-    let cleaned = wait_for(&what, PATIENCE, || {
+    let cleaned = wait_for(&what, TIMEOUT, || {
         left.clear();
         for folder in ["bases", "streams", "layers", "vms"] {
             for entry in fs::read_dir(data.join(folder))? {
@@ -69,7 +69,7 @@ fn wait_cleaned(cluster: &Cluster, number: usize) -> anyhow::Result<()> {
 /// Waits until the cluster has exactly one QEMU process, and the cluster reports it as the process of `vm`.
 fn wait_single_process(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
     let mut last = (Value::Null, Vec::new());
-    let once = wait_for("one process for the VM", PATIENCE, || {
+    let once = wait_for("one process for the VM", TIMEOUT, || {
         last = (cluster.vm(3, vm)?, cluster.processes()?);
         let pid = last.0["pid"].as_u64();
         Ok((last.1.len() == 1 && pid == last.1.first().map(|pid| u64::from(*pid))).then_some(()))
@@ -165,7 +165,7 @@ fn a_running_vm_is_moved_with_its_state() -> anyhow::Result<()> {
         .fp(&["vm", "rm", "--force", "web"])?
         .success()?;
     cluster.node(2).fp(&["image", "rm", "tiny"])?.success()?;
-    wait_for("all files and processes to be removed", PATIENCE, || {
+    wait_for("all files and processes to be removed", TIMEOUT, || {
         Ok((cluster.processes()?.is_empty() && files(&cluster)?.is_empty()).then_some(()))
     })
     .with_context(|| format!("left: {:?}", files(&cluster)))
@@ -198,7 +198,7 @@ fn a_fork_is_moved_and_forked_on_its_new_host() -> anyhow::Result<()> {
         .fp(&["fork", "@kept", "--node", "node3", "--name", "third"])?
         .success()?;
     for name in ["web", "child", "grandchild", "third"] {
-        goes_on(&cluster, name)?;
+        continues(&cluster, name)?;
     }
     agree(&cluster)
 }
@@ -249,7 +249,7 @@ fn paused_suspended_and_stopped_vms_are_moved() -> anyhow::Result<()> {
     for other in [2, 3] {
         // The snapshots that the VM was resumed from stay, so check only its folder.
         let vms = cluster.node(other).data.join("vms");
-        wait_for("the VM's folder to be deleted", PATIENCE, || {
+        wait_for("the VM's folder to be deleted", TIMEOUT, || {
             Ok(fs::read_dir(&vms)?.next().is_none().then_some(()))
         })?;
     }
@@ -288,7 +288,7 @@ fn a_vm_that_cannot_be_moved_runs_on() -> anyhow::Result<()> {
         .node(3)
         .fp(&["vm", "move", "web", "--node", "node2"])?;
     answer.refused(&["disk"])?;
-    goes_on(&cluster, "web")?;
+    continues(&cluster, "web")?;
     wait_cleaned(&cluster, 2)?;
     let vm = cluster.vm(1, "web")?;
     assert_eq!((&vm["node"], &vm["pid"]), (&"node1".into(), &pid));
@@ -305,7 +305,7 @@ fn a_cancelled_move_leaves_nothing() -> anyhow::Result<()> {
     cluster.wait_online(3)?;
     let (request, operation) =
         Request::begun(&cluster, 3, &["vm", "move", "web", "--node", "node2"])?;
-    wait_for("one MiB to be transferred", PATIENCE, || {
+    wait_for("one MiB to be transferred", TIMEOUT, || {
         let shown = cluster.node(3).json(&["op", "show", &operation])?;
         let moved = &shown["transfers"][0]["movedBytes"];
         Ok((moved.as_u64().unwrap_or_default() >= 1 << 20).then_some(()))

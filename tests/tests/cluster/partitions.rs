@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     nemesis::{Nemesis, none_ended},
     random::{seed, setting},
     workload::{Load, Workload, agree, is_linearizable},
@@ -143,7 +143,7 @@ async fn a_reconnected_node_does_not_depose_the_leader() -> anyhow::Result<()> {
     between(&cluster, Some(node), false)?;
     let back = Instant::now();
     while let Err(status) = write_once(&cluster, node).await {
-        assert!(back.elapsed() < PATIENCE, "{status}");
+        assert!(back.elapsed() < TIMEOUT, "{status}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     eprintln!("the node could write again after {:?}", back.elapsed());

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _};
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     lineage::fork,
     wait_for,
 };
@@ -114,7 +114,7 @@ fn a_lack_of_memory_is_reported_with_numbers() -> anyhow::Result<()> {
         "--reserve-memory",
     ];
     for node in 1..=3 {
-        wait_for("node2's free memory to be known", PATIENCE, || {
+        wait_for("node2's free memory to be known", TIMEOUT, || {
             let shown = cluster.node(node).json(&["node", "show", "node2"])?;
             let free = &shown["room"]["freeMemoryBytes"];
             Ok((*free == 0).then_some(()))
@@ -165,7 +165,7 @@ fn a_host_with_another_qemu_is_not_used() -> anyhow::Result<()> {
         .node_mut(2)
         .restart_with(&["--qemu", &other.display().to_string()])?;
     cluster.wait_online(3)?;
-    wait_for("node2's QEMU version to be known", PATIENCE, || {
+    wait_for("node2's QEMU version to be known", TIMEOUT, || {
         let said = cluster.node(3).fp(&["fork", "web", "--node", "node2"])?;
         Ok(said.err.contains("99.1.0").then_some(()))
     })?;

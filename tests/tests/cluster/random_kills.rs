@@ -13,10 +13,10 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent,
     random::{Random, seed, setting},
-    soundness::{Acknowledged, Ground, goes_on, listed_well, settled, usable},
+    soundness::{Acknowledged, Ground, continues, listed_well, settled, usable},
     wait_for,
 };
 
@@ -67,7 +67,7 @@ impl Client {
         let mut ask = |args: &[&str]| -> anyhow::Result<()> {
             self.did.push(args.join(" "));
             // A client that has sent nothing yet waits only two seconds for the agent, whose restart may take longer.
-            let answer = wait_for("the agent to be back", PATIENCE, || {
+            let answer = wait_for("the agent to be back", TIMEOUT, || {
                 let answer = fpagent::run(Some(address), args)?;
                 Ok((!answer.err.contains("cannot connect to")).then_some(answer))
             })?;
@@ -185,7 +185,7 @@ fn cut(cluster: &mut Cluster, client: &mut Client, delay: Duration) -> anyhow::R
             .kill()
             .and_then(|()| cluster.node_mut(1).start())
             .and_then(|()| cluster.node_mut(1).wait_answers())
-            .and_then(|()| goes_on(cluster, "parent"));
+            .and_then(|()| continues(cluster, "parent"));
         let worked = work
             .join()
             .map_err(|_| anyhow::anyhow!("the client panicked"))?;
@@ -214,7 +214,7 @@ fn check(cluster: &Cluster, client: &Client, mut acknowledged: Acknowledged) -> 
         cluster.vm(1, name)?;
     }
     for name in &client.deleted_vms {
-        wait_for(&format!("{name} to be deleted"), PATIENCE, || {
+        wait_for(&format!("{name} to be deleted"), TIMEOUT, || {
             Ok((cluster.node(1).fp(&["vm", "show", name])?.code == 1).then_some(()))
         })?;
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fs, os::unix::fs::PermissionsExt as _, path::Pa
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Agent, Cluster, PATIENCE, is_alive},
+    cluster::{Agent, Cluster, TIMEOUT, is_alive},
     fpagent::{self, Answer},
     wait_for,
 };
@@ -43,7 +43,7 @@ fn nodes(agent: &Agent) -> anyhow::Result<Vec<Value>> {
 fn wait_states(agent: &Agent, states: &[&str]) -> anyhow::Result<()> {
     wait_for(
         &format!("the nodes' states to be {states:?}"),
-        PATIENCE,
+        TIMEOUT,
         || {
             let nodes = nodes(agent)?;
             let are = nodes.iter().map(|node| &node["state"]);
@@ -56,7 +56,7 @@ fn wait_states(agent: &Agent, states: &[&str]) -> anyhow::Result<()> {
 fn wait_quorum(agent: &Agent) -> anyhow::Result<()> {
     wait_for(
         &format!("{} to report a quorum", agent.name),
-        PATIENCE,
+        TIMEOUT,
         || Ok((agent.json(&["status"])?["quorum"] == true).then_some(())),
     )
 }
@@ -90,20 +90,24 @@ fn one_node_of_three_is_recovered_without_losing_writes() -> anyhow::Result<()> 
         agent.kill()?;
         fs::remove_dir_all(&agent.data)?;
     }
-    wait_for("node1 to lose its quorum", PATIENCE, || {
+    wait_for("node1 to lose its quorum", TIMEOUT, || {
         Ok((label(cluster.node(1), "lost=x")?.code == 3).then_some(()))
     })?;
     cluster.node_mut(1).terminate()?;
 
-    let told = recover(cluster.node(1), &[])?;
-    told.refused(&["nothing was changed"])?;
+    let reported = recover(cluster.node(1), &[])?;
+    reported.refused(&["nothing was changed"])?;
     for word in ["known to be committed", "node2 (voter", "join anew"] {
-        assert!(told.out.contains(word), "{word:?} is not in: {}", told.out);
+        assert!(
+            reported.out.contains(word),
+            "{word:?} is not in: {}",
+            reported.out
+        );
     }
-    let told = recover(cluster.node(1), &["-o", "json"])?;
-    let told: Value = serde_json::from_str(&told.out)?;
+    let reported = recover(cluster.node(1), &["-o", "json"])?;
+    let reported: Value = serde_json::from_str(&reported.out)?;
     assert_eq!(
-        (&told["done"], &told["had"]["nodes"][2]["role"]),
+        (&reported["done"], &reported["had"]["nodes"][2]["role"]),
         (&false.into(), &"voter".into())
     );
     recover(cluster.node(1), &["--yes"])?.success()?;
@@ -170,16 +174,12 @@ fn old_nodes_do_no_harm_before_they_follow_the_recovered_one() -> anyhow::Result
     }
     label(cluster.node(2), "stale=x")?.success()?;
     label(cluster.node(1), "anew=x")?.success()?;
-    wait_for(
-        "node2 to log that it met a recovered node",
-        PATIENCE,
-        || {
-            let log = cluster.node(2).log_text();
-            Ok(log
-                .contains("the same one before or after a recovery")
-                .then_some(()))
-        },
-    )?;
+    wait_for("node2 to log that it met a recovered node", TIMEOUT, || {
+        let log = cluster.node(2).log_text();
+        Ok(log
+            .contains("the same one before or after a recovery")
+            .then_some(()))
+    })?;
     let own = |key: &str| labels(cluster.node(1)).map(|labels| labels.contains_key(key));
     assert!(own("before")? && own("anew")? && !own("stale")?);
     let status = cluster.node(1).json(&["status"])?;
@@ -200,7 +200,7 @@ fn old_nodes_do_no_harm_before_they_follow_the_recovered_one() -> anyhow::Result
         recover(cluster.node(number), &follow)?.refused(&["already"])?;
         start(cluster.node_mut(number))?;
     }
-    wait_for("three voters", PATIENCE, || {
+    wait_for("three voters", TIMEOUT, || {
         let nodes = nodes(cluster.node(1))?;
         let votes = |node: &&Value| node["role"] == "voter" && node["state"] == "online";
         Ok((nodes.iter().filter(votes).count() == 3).then_some(()))
@@ -296,7 +296,7 @@ fn a_restored_state_adopts_its_vms_and_keeps_newer_ones_running() -> anyhow::Res
             .fp(&["vm", "rm", "--force", name])?
             .success()?;
     }
-    wait_for("the process of the deleted VM to end", PATIENCE, || {
+    wait_for("the process of the deleted VM to end", TIMEOUT, || {
         Ok((!is_alive(old)).then_some(()))
     })?;
     wait_states(cluster.node(1), &["online"])?;
@@ -394,7 +394,7 @@ fn an_old_backup_is_restored_under_the_new_authority() -> anyhow::Result<()> {
     let file = backup(&cluster, "before.fpbackup", &["--with-authority"])?;
     let node = cluster.node(1);
     node.fp(&["authority", "replace"])?.success()?;
-    let new = wait_for("a new certificate for node1", PATIENCE, || {
+    let new = wait_for("a new certificate for node1", TIMEOUT, || {
         let shown = node.json(&["authority", "show"])?;
         let signing = &shown["signing"]["fingerprint"];
         let is_renewed = shown["nodes"][0]["certificate"] == *signing;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, TIMEOUT},
     fpagent, wait_for,
 };
 use serde_json::Value;
@@ -63,36 +63,39 @@ fn nodes_are_upgraded_while_the_cluster_is_in_use() -> anyhow::Result<()> {
     let addresses: Vec<String> = cluster.agents.iter().map(|agent| agent.address()).collect();
     let addresses = addresses.join(",");
     cluster.wait_settled()?;
-    let goes_on = AtomicBool::new(true);
+    let continues = AtomicBool::new(true);
     let rounds = thread::scope(|scope| -> anyhow::Result<u32> {
-        let worker = scope.spawn(|| fpagent::work(&addresses, &goes_on));
+        let worker = scope.spawn(|| fpagent::work(&addresses, &continues));
         let upgraded = (|| {
             for number in [2, 1] {
                 upgrade(&mut cluster, number)?;
                 // The oldest agent holds the upgrade back, and every node reports which agent that is.
                 wait_for(
                     "all nodes to report the agent that holds the upgrade back",
-                    PATIENCE,
+                    TIMEOUT,
                     || {
                         let all = statuses(&cluster)?;
                         for (is_enabled, problems) in &all {
                             assert!(!is_enabled, "after node{number}: {problems}");
                         }
-                        let told = |problems: &str| {
+                        let reported = |problems: &str| {
                             problems.contains("node node3: its agent")
                                 && problems.contains("features: next")
                         };
-                        Ok(all.iter().all(|(_, problems)| told(problems)).then_some(()))
+                        Ok(all
+                            .iter()
+                            .all(|(_, problems)| reported(problems))
+                            .then_some(()))
                     },
                 )?;
             }
             upgrade(&mut cluster, 3)?;
-            wait_for("all nodes to use the new feature", PATIENCE, || {
+            wait_for("all nodes to use the new feature", TIMEOUT, || {
                 let all = statuses(&cluster)?;
                 Ok(all.iter().all(|(is_enabled, _)| *is_enabled).then_some(()))
             })
         })();
-        goes_on.store(false, Ordering::Relaxed);
+        continues.store(false, Ordering::Relaxed);
         let rounds = worker
             .join()
             .map_err(|_| anyhow::anyhow!("the worker panicked"))?;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     copies::agree,
     guests::{amount, shell},
     lineage::{
@@ -53,10 +53,14 @@ fn forks_on_other_hosts_are_exact_and_deleted_completely() -> anyhow::Result<()>
     fs::write(&secret, "s3cret")?;
     let secret = format!("key=@{}", secret.display());
     // Fork through node 3, which is neither the source nor the target.
-    let told = [
+    let reported = [
         "parent", "--node", "node2", "--name", "far", "--set", "role=far",
     ];
-    let far = fork(&cluster, 3, &[&told[..], &["--secret", &secret]].concat())?;
+    let far = fork(
+        &cluster,
+        3,
+        &[&reported[..], &["--secret", &secret]].concat(),
+    )?;
     assert_eq!(places(&far), BTreeMap::from([("node2", 1)]));
     assert_eq!(cluster.vm(1, "far")?["node"], "node2");
     let says = shell(
@@ -88,7 +92,7 @@ fn forks_on_other_hosts_are_exact_and_deleted_completely() -> anyhow::Result<()>
     }
     wait_for(
         "all three nodes to hold the fetched snapshot",
-        PATIENCE,
+        TIMEOUT,
         || {
             let shown = cluster
                 .node(1)
@@ -107,7 +111,7 @@ fn forks_on_other_hosts_are_exact_and_deleted_completely() -> anyhow::Result<()>
     let remove = [&["vm", "rm", "--force"], &all[..]].concat();
     cluster.node(3).fp(&remove)?.success()?;
     cluster.node(3).fp(&["image", "rm", "tiny"])?.success()?;
-    wait_for("all files and processes to be removed", PATIENCE, || {
+    wait_for("all files and processes to be removed", TIMEOUT, || {
         Ok((cluster.processes()?.is_empty() && files(&cluster)?.is_empty()).then_some(()))
     })
     .with_context(|| format!("left: {:?}", files(&cluster)))
@@ -156,7 +160,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
     // Otherwise the amount of changes would depend on how long the transfer takes.
     cluster.node(1).fp(&["vm", "pause", "parent"])?.success()?;
     // Files that the fork does not need to start are fetched, too.
-    wait_for("node2 to hold the whole image", PATIENCE, || {
+    wait_for("node2 to hold the whole image", TIMEOUT, || {
         let shown = cluster.node(1).json(&["image", "show", "tiny"])?;
         let nodes = shown["nodes"].as_array().map(Vec::len);
         Ok((nodes == Some(2)).then_some(()))
@@ -203,7 +207,7 @@ fn only_missing_data_is_transferred() -> anyhow::Result<()> {
 /// Waits until two nodes hold the snapshot behind `fork`.
 fn all_there(cluster: &Cluster, fork: &Value) -> anyhow::Result<()> {
     let snapshot = text(&fork["snapshot"])?;
-    wait_for("two nodes to hold the fork's snapshot", PATIENCE, || {
+    wait_for("two nodes to hold the fork's snapshot", TIMEOUT, || {
         let shown = cluster.node(1).json(&["snapshot", "show", snapshot])?;
         let nodes = shown["nodes"].as_array().map(Vec::len);
         Ok((nodes == Some(2)).then_some(()))
@@ -265,7 +269,7 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
         1,
         &["@kept", "--node", "node2", "--name", "second"],
     )?;
-    wait_for("node2 to hold the snapshot", PATIENCE, || {
+    wait_for("node2 to hold the snapshot", TIMEOUT, || {
         let shown = cluster.node(1).json(&["snapshot", "show", "@kept"])?;
         Ok((shown["nodes"].as_array().map(Vec::len) == Some(2)).then_some(()))
     })?;
@@ -305,7 +309,7 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
 
 /// Waits until node 2 reports the node `name` as offline.
 fn missed(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
-    wait_for(&format!("{name} to be reported offline"), PATIENCE, || {
+    wait_for(&format!("{name} to be reported offline"), TIMEOUT, || {
         let list = cluster.node(2).json(&["node", "ls"])?;
         let mut nodes = list["items"].as_array().into_iter().flatten();
         let is_away = nodes.any(|node| node["name"] == name && node["state"] == "offline");
@@ -330,7 +334,7 @@ fn a_restarted_node_creates_its_children_of_an_open_fork() -> anyhow::Result<()>
     let spread = ["fork", "parent", "-n", "3", "--spread", "-o", "json"];
     let request = Request::begin(&cluster, 3, &spread);
     cluster.node_mut(2).wait_end()?;
-    wait_for("the children on node1 and node3 to run", PATIENCE, || {
+    wait_for("the children on node1 and node3 to run", TIMEOUT, || {
         let list = cluster.node(3).json(&["vm", "ls"])?;
         let vms = list["items"].as_array().into_iter().flatten();
         Ok((vms.filter(|vm| vm["state"] == "running").count() == 3).then_some(()))
@@ -373,7 +377,7 @@ fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     let fork = ["fork", "parent", "--node", "node2", "--name", "far"];
     let request = Request::begin(&cluster, 2, &fork);
     // The fork may be complete by then: its child runs before all memory has arrived.
-    wait_for("some data to be transferred", PATIENCE, || {
+    wait_for("some data to be transferred", TIMEOUT, || {
         Ok((moved(&cluster, 2)? >= of_image + RATE).then_some(()))
     })?;
     cluster.network()?.unplug(1)?;
@@ -381,7 +385,7 @@ fn an_interrupted_transfer_resumes() -> anyhow::Result<()> {
     cluster.network()?.plug(1)?;
     request.answer()?.success()?;
     // The transfer resumed: only data in flight was sent twice. It also kept to the rate limit.
-    let bytes: u64 = wait_for("the fetched size to appear in the log", PATIENCE, || {
+    let bytes: u64 = wait_for("the fetched size to appear in the log", TIMEOUT, || {
         let log = cluster.node(2).log_text();
         let line = log
             .lines()
@@ -412,7 +416,7 @@ fn a_cancelled_transfer_leaves_nothing() -> anyhow::Result<()> {
         "fork", "parent", "-n", "3", "--spread", "--name", "far", "--paused",
     ];
     let (request, operation) = Request::begun(&cluster, 1, &fork)?;
-    wait_for("the transfer to node2 to start", PATIENCE, || {
+    wait_for("the transfer to node2 to start", TIMEOUT, || {
         Ok((cluster.node(2).was_reached() && moved(&cluster, 2)? > 0).then_some(()))
     })?;
     cluster
@@ -435,7 +439,7 @@ fn a_cancelled_transfer_leaves_nothing() -> anyhow::Result<()> {
                 .success()?;
         }
     }
-    wait_for("node2 to remove all fetched files", PATIENCE, || {
+    wait_for("node2 to remove all fetched files", TIMEOUT, || {
         let is_empty = |folder| -> anyhow::Result<bool> {
             let folder = cluster.node(2).data.join(folder);
             Ok(fs::read_dir(folder)?.next().is_none())

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     pulse, wait_for,
 };
 use qemu::{machine::merge::INHERITED_LIMIT, record::VmRecord};
@@ -53,7 +53,7 @@ fn a_fork_of_depth_32_has_a_short_chain() -> anyhow::Result<()> {
     assert!(*longest <= INHERITED_LIMIT + 6, "{lengths:?}");
 
     let vms: Vec<String> = (0..=32).map(|depth| format!("d{depth}")).collect();
-    wait_for("all chains to be within the limit", PATIENCE, || {
+    wait_for("all chains to be within the limit", TIMEOUT, || {
         for name in &vms {
             let record = record(&cluster, &cluster.vm(1, name)?)?;
             if record.layers.len() > INHERITED_LIMIT + 1 || record.merge.is_some() {
@@ -82,7 +82,7 @@ fn a_fork_of_depth_32_has_a_short_chain() -> anyhow::Result<()> {
     }
     node.fp(&["snapshot", "rm", "middle"])?.success()?;
     let layers = cluster.agents[0].data.join("layers");
-    wait_for("all layers to be deleted", PATIENCE, || {
+    wait_for("all layers to be deleted", TIMEOUT, || {
         let left: BTreeSet<_> = std::fs::read_dir(&layers)?
             .filter_map(|entry| Some(entry.ok()?.file_name()))
             .collect();

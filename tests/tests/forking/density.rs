@@ -6,7 +6,7 @@ use std::{fs, path::PathBuf};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     lineage::fork,
     wait_for,
 };
@@ -51,7 +51,7 @@ fn memory_merging_saves_memory_and_restores_the_hosts_settings() -> anyhow::Resu
     let made = fork(&cluster, 1, &["parent", "-n", "10", "--name", "c"])?;
     assert_eq!(made["children"].as_array().map(Vec::len), Some(10));
 
-    let memory = wait_for("merging to save 50 MiB", 2 * PATIENCE, || {
+    let memory = wait_for("merging to save 50 MiB", 2 * TIMEOUT, || {
         let status = cluster.node(1).json(&["status"])?;
         let memory = status["memory"].clone();
         let saved = memory["guests"]["mergeProfitBytes"].as_i64();
@@ -65,7 +65,7 @@ fn memory_merging_saves_memory_and_restores_the_hosts_settings() -> anyhow::Resu
     assert!(memory["merging"]["scannerSeconds"].as_f64() > Some(0.0));
     assert_eq!(memory["processes"], 11);
     // The kernel's scanner handles one process after the other.
-    let child = wait_for("memory of c-1 to be merged", 2 * PATIENCE, || {
+    let child = wait_for("memory of c-1 to be merged", 2 * TIMEOUT, || {
         let child = cluster.vm(1, "c-1")?;
         let figures = [
             "privateBytes",
@@ -100,19 +100,15 @@ fn memory_merging_saves_memory_and_restores_the_hosts_settings() -> anyhow::Resu
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
     let runs = || Ok(ksm.is_running()?.then_some(()));
-    wait_for("memory merging to run", PATIENCE, runs)?;
+    wait_for("memory merging to run", TIMEOUT, runs)?;
     cluster.node_mut(1).kill()?;
     assert_ne!(ksm.settings()?, found);
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    wait_for(
-        "the new agent to report that merging runs",
-        PATIENCE,
-        || {
-            let status = cluster.node(1).json(&["status"])?;
-            Ok((status["memory"]["merging"]["running"] == true).then_some(()))
-        },
-    )?;
+    wait_for("the new agent to report that merging runs", TIMEOUT, || {
+        let status = cluster.node(1).json(&["status"])?;
+        Ok((status["memory"]["merging"]["running"] == true).then_some(()))
+    })?;
     cluster.node_mut(1).terminate()?;
     assert_eq!(
         ksm.settings()?,
@@ -197,7 +193,7 @@ fn the_oom_killer_takes_the_cheapest_process_first() -> anyhow::Result<()> {
 
     node.fp(&["snapshot", "create", "parent", "s"])?.success()?;
     node.fp(&["snapshot", "warm", "s", "-n", "1"])?.success()?;
-    let waiting = wait_for("one fork to be ready", PATIENCE, || {
+    let waiting = wait_for("one fork to be ready", TIMEOUT, || {
         let shown = node.json(&["snapshot", "show", "s"])?;
         let vms = [&parent["pid"], &child["pid"]].map(Value::as_u64);
         let mut others = cluster.processes()?;
@@ -219,7 +215,7 @@ fn memory_pressure_stops_only_new_work() -> anyhow::Result<()> {
     node.fp(&["snapshot", "create", "parent", "s"])?.success()?;
     node.fp(&["snapshot", "warm", "s", "-n", "1"])?.success()?;
     let ready = |cluster: &Cluster, count: u64| {
-        wait_for(&format!("{count} forks to be ready"), PATIENCE, || {
+        wait_for(&format!("{count} forks to be ready"), TIMEOUT, || {
             let shown = cluster.node(1).json(&["snapshot", "show", "s"])?;
             Ok((shown["ready"] == count).then_some(()))
         })
@@ -230,7 +226,7 @@ fn memory_pressure_stops_only_new_work() -> anyhow::Result<()> {
     // No host has 100 % of its memory available, so the pressure is always high.
     restart(&mut cluster, &["--pressure-high", "100"])?;
     let node = cluster.node(1);
-    let status = wait_for("high memory pressure to be reported", PATIENCE, || {
+    let status = wait_for("high memory pressure to be reported", TIMEOUT, || {
         let status = node.json(&["status"])?;
         Ok((status["memory"]["pressure"] == "high").then_some(status))
     })?;
@@ -243,7 +239,7 @@ fn memory_pressure_stops_only_new_work() -> anyhow::Result<()> {
     let create = ["vm", "create", "x", "--image", "tiny", "--wait"];
     node.fp(&create)?.refused(&["memory is short"])?;
     cluster.wait_pulses("parent", 2)?;
-    wait_for("all processes but the parent's to end", PATIENCE, || {
+    wait_for("all processes but the parent's to end", TIMEOUT, || {
         Ok((cluster.processes()?.len() == 1).then_some(()))
     })?;
 
@@ -279,7 +275,7 @@ impl Tight {
 impl Drop for Tight {
     fn drop(&mut self) {
         // The group cannot be removed until the kernel has released the killed process.
-        let gone = wait_for("the cgroup to be removed", PATIENCE, || {
+        let gone = wait_for("the cgroup to be removed", TIMEOUT, || {
             Ok(fs::remove_dir(&self.0).is_ok().then_some(()))
         });
         if let Err(error) = gone {

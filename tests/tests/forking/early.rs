@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     copies::agree,
     guests::shell,
     lineage::{histories, share_then_differ, with_parent},
@@ -42,17 +42,13 @@ fn slow_down(cluster: &mut Cluster, number: usize, rate: &str) -> anyhow::Result
 
 /// Waits until the node `by` holds the snapshot.
 fn held(cluster: &Cluster, through: usize, by: &str) -> anyhow::Result<()> {
-    wait_for(
-        &format!("{by} to hold the whole snapshot"),
-        PATIENCE,
-        || {
-            let shown = cluster
-                .node(through)
-                .json(&["snapshot", "show", "parent@warm"])?;
-            let nodes = shown["nodes"].as_array().into_iter().flatten();
-            Ok(nodes.into_iter().any(|node| node == by).then_some(()))
-        },
-    )
+    wait_for(&format!("{by} to hold the whole snapshot"), TIMEOUT, || {
+        let shown = cluster
+            .node(through)
+            .json(&["snapshot", "show", "parent@warm"])?;
+        let nodes = shown["nodes"].as_array().into_iter().flatten();
+        Ok(nodes.into_iter().any(|node| node == by).then_some(()))
+    })
 }
 
 /// Lists the links to files that a node uses while they are still being fetched.
@@ -185,7 +181,7 @@ fn a_fork_waits_for_its_only_source_and_can_be_deleted() -> anyhow::Result<()> {
         .success()?;
     wait_for(
         "the process of a deleted, waiting VM to end",
-        PATIENCE,
+        TIMEOUT,
         || Ok((!process.exists()).then_some(())),
     )?;
     cluster.node_mut(1).set_options(&[]);
@@ -212,7 +208,7 @@ fn a_fork_waits_for_its_only_source_and_can_be_deleted() -> anyhow::Result<()> {
         .node(3)
         .fp(&["snapshot", "rm", "parent@lone"])?
         .success()?;
-    wait_for("the incomplete files to be deleted", PATIENCE, || {
+    wait_for("the incomplete files to be deleted", TIMEOUT, || {
         let is_left = coming(&cluster, 2)?.iter().any(|link| is_base(link));
         Ok((!is_left).then_some(()))
     })
@@ -230,7 +226,7 @@ fn a_deleted_base_can_be_fetched_again() -> anyhow::Result<()> {
         cluster.wait_pulses("far", 1)?;
         let remove = ["vm", "rm", "--force", "far"];
         cluster.node(3).fp(&remove)?.success()?;
-        wait_for("the base to be deleted", PATIENCE, || {
+        wait_for("the base to be deleted", TIMEOUT, || {
             let bases = cluster.node(2).data.join("bases");
             Ok(fs::read_dir(bases)?.next().is_none().then_some(()))
         })?;

@@ -5,10 +5,10 @@ use std::thread;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     fpagent::{self, Answer},
     session::Session,
-    soundness::{Acknowledged, Ground, goes_on, items, listed_well, settled, usable},
+    soundness::{Acknowledged, Ground, continues, items, listed_well, settled, usable},
     wait_for,
 };
 use os::failpoint::{END, FULL, STOP};
@@ -60,7 +60,7 @@ fn fork(
         let args = ["fork", &source, "-n", &count, "--name", &name, "-o", "json"];
         fpagent::run(Some(&address), &args)
     });
-    wait_for(fault.0, PATIENCE, || Ok(node.was_reached().then_some(())))?;
+    wait_for(fault.0, TIMEOUT, || Ok(node.was_reached().then_some(())))?;
     Ok(request)
 }
 
@@ -75,9 +75,9 @@ fn well_but_one(cluster: &Cluster, answer: &Answer, fault: &Fault) -> anyhow::Re
         "{at}, {what}: {forked}"
     );
     for child in well {
-        goes_on(cluster, child["name"].as_str().context("no name")?)?;
+        continues(cluster, child["name"].as_str().context("no name")?)?;
     }
-    goes_on(cluster, "parent")?;
+    continues(cluster, "parent")?;
     let (Some(words), Some(failed)) = (words, failed.first()) else {
         return answer.success();
     };
@@ -88,7 +88,7 @@ fn well_but_one(cluster: &Cluster, answer: &Answer, fault: &Fault) -> anyhow::Re
     let name = failed["name"].as_str().context("no name")?;
     let vm = cluster.vm(1, name)?;
     anyhow::ensure!(vm["state"] == "failed", "{vm}");
-    wait_for(&format!("the process of {name} to end"), PATIENCE, || {
+    wait_for(&format!("the process of {name} to end"), TIMEOUT, || {
         Ok((cluster.vm(1, name)?["pid"] == 0).then_some(()))
     })
 }
@@ -172,7 +172,7 @@ fn a_full_disk_fails_only_the_capture() -> anyhow::Result<()> {
         anyhow::ensure!(node.was_reached(), "{at} was not reached");
         eprintln!("{at}: {}", answer.err.trim());
         listed_well(&cluster)?;
-        goes_on(&cluster, "parent")
+        continues(&cluster, "parent")
     };
     // The second fails after the memory is sealed.
     for at in ["capture.base-kept", "capture.stream-written"] {
@@ -211,11 +211,11 @@ fn a_parent_that_hangs_fails_the_capture_and_recovers() -> anyhow::Result<()> {
     answer.refused(&["QEMU did not answer"])?;
     wait_for(
         "the parent to be reported as running again",
-        PATIENCE,
+        TIMEOUT,
         || Ok((cluster.vm(1, "parent")?["state"] == "running").then_some(())),
     )?;
-    wait_for("the parent's guest to run", PATIENCE, || {
-        Ok(goes_on(&cluster, "parent").ok())
+    wait_for("the parent's guest to run", TIMEOUT, || {
+        Ok(continues(&cluster, "parent").ok())
     })?;
     acknowledged.is_there(&cluster)?;
     node.fp(&["fork", "parent"])?.success()?;
@@ -241,7 +241,7 @@ fn an_interrupted_fork_continues_and_can_be_awaited() -> anyhow::Result<()> {
         id,
     ];
     let request = Session::of(&[&fork[..], &["--addr", &address]].concat())?;
-    wait_for("a child to reach the failpoint", PATIENCE, || {
+    wait_for("a child to reach the failpoint", TIMEOUT, || {
         Ok(node.was_reached().then_some(()))
     })?;
     signal(request.pid(), Signal::INT)?;

@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context as _;
-use guest::history::common_prefix;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     lineage::{files, fork, histories, names, share_then_differ},
     wait_for,
 };
+use test_guest::history::common_prefix;
 
 #[test]
 fn a_vm_is_forked_through_any_node() -> anyhow::Result<()> {
@@ -74,7 +74,7 @@ fn anonymous_memory_of_a_quiet_vm_is_copied_before_its_first_fork() -> anyhow::R
         let files = files(&cluster)?;
         Ok(files.iter().filter(|path| path.contains("/bases/")).count())
     };
-    wait_for("a base", PATIENCE, || Ok((bases()? == 1).then_some(())))?;
+    wait_for("a base", TIMEOUT, || Ok((bases()? == 1).then_some(())))?;
     let made = fork(&cluster, 1, &["parent"])?;
     assert_eq!(made["capture"]["newBase"], false, "{made}");
     assert_eq!(bases()?, 1);
@@ -161,7 +161,7 @@ fn children_outlive_their_parent_and_all_files_are_deleted() -> anyhow::Result<(
     assert_eq!(left, ["kept"]);
     node.fp(&["snapshot", "rm", "kept"])?.success()?;
     node.fp(&["image", "rm", "minimal"])?.success()?;
-    wait_for("all files and processes to be removed", PATIENCE, || {
+    wait_for("all files and processes to be removed", TIMEOUT, || {
         Ok((cluster.processes()?.is_empty() && files(&cluster)?.is_empty()).then_some(()))
     })
     .with_context(|| format!("left: {:?}", files(&cluster)))
@@ -219,7 +219,7 @@ fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
     harness::cluster::signal(parent, rustix::process::Signal::STOP)?;
     let answer = std::thread::scope(|scope| -> anyhow::Result<_> {
         let fork = scope.spawn(|| node.fp(&["fork", "v", "-n", "6", "--paused"]));
-        let open = wait_for("the operation to be open", PATIENCE, || {
+        let open = wait_for("the operation to be open", TIMEOUT, || {
             let list = node.json(&["op", "ls"])?;
             let items = list["items"].as_array().context("no items")?;
             let open = items.iter().find(|op| op["state"] == "open");
@@ -231,7 +231,7 @@ fn a_cancelled_fork_leaves_nothing() -> anyhow::Result<()> {
             .map_err(|_| anyhow::anyhow!("the client panicked"))?
     })?;
     answer.refused(&["cancelled"])?;
-    wait_for("everything but the parent to be removed", PATIENCE, || {
+    wait_for("everything but the parent to be removed", TIMEOUT, || {
         let vms = node.json(&["vm", "ls"])?["items"].as_array().map(Vec::len);
         let snapshots = node.json(&["snapshot", "ls"])?["items"]
             .as_array()

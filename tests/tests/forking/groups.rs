@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive, signal},
     guests::{boot, put_script, ready, shell},
     lineage::fork,
     processes, wait_for,
@@ -42,12 +42,12 @@ fn group(cluster: &Cluster, name: &str, db: &str, web: &str) -> anyhow::Result<(
     let ask = "for i in $(seq 50); do busybox nc -w 1 10.87.0.1 7000 </dev/null >/dev/null && break; sleep 0.1; done
         setsid busybox nc 10.87.0.1 7000 -e /run/web >/run/nc 2>&1 </dev/null &";
     shell(cluster, 1, web, ask)?;
-    goes_on(cluster, web)
+    continues(cluster, web)
 }
 
 /// Sends one ping, which must be answered. By default, Linux would drop it after 3 s without an answer to ARP.
 fn reaches(cluster: &Cluster, vm: &str, address: &str) -> anyhow::Result<()> {
-    let seconds = PATIENCE.as_secs() / 2;
+    let seconds = TIMEOUT.as_secs() / 2;
     let ping = format!(
         "for limit in /proc/sys/net/ipv4/neigh/*/mcast_solicit; do echo {seconds} >$limit; done
         busybox ping -c 1 -W {seconds} {address}"
@@ -67,11 +67,11 @@ fn back(cluster: &Cluster, web: &str) -> anyhow::Result<usize> {
 }
 
 /// Waits until more numbers have come back to `web`.
-fn goes_on(cluster: &Cluster, web: &str) -> anyhow::Result<()> {
+fn continues(cluster: &Cluster, web: &str) -> anyhow::Result<()> {
     let before = back(cluster, web)?;
     wait_for(
         &format!("the connection of {web} to make progress"),
-        PATIENCE,
+        TIMEOUT,
         || Ok((back(cluster, web)? > before + 3).then_some(())),
     )
 }
@@ -194,7 +194,7 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
         assert_eq!(copy["error"], "", "{copy}");
     }
     for web in ["web", "web-1", "web-2"] {
-        goes_on(&cluster, web)?;
+        continues(&cluster, web)?;
     }
     // Fork a copy, too, while all connections are in use.
     fork_group(&cluster, &["app-1", "--name", "again"])?;
@@ -202,7 +202,7 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
         shell(&cluster, 1, web, ": >/run/slow")?;
     }
     for web in ["web", "web-1", "web-2", "again-web-1"] {
-        goes_on(&cluster, web)?;
+        continues(&cluster, web)?;
     }
     let all: [(_, &[&str]); 4] = [
         (("db", "web"), &["web"]),
@@ -233,7 +233,7 @@ fn a_group_is_forked_at_one_instant_and_copies_are_isolated() -> anyhow::Result<
     node.fp(&["group", "rm", "app-2", "--force"])?.success()?;
     node.fp(&["vm", "rm", "db-1", "--force"])?.success()?;
     for web in ["web", "again-web-1"] {
-        goes_on(&cluster, web)?;
+        continues(&cluster, web)?;
     }
     node.fp(&["group", "show", "app-2"])?
         .refused(&["no group"])?;
@@ -276,14 +276,14 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
     );
     let left = cluster.vm(1, "left")?;
     assert_eq!(left["group"], "", "{left}");
-    goes_on(&cluster, "web")?;
+    continues(&cluster, "web")?;
 
     // The agent restarts a switch that was killed.
     let data = cluster.node(1).data.clone();
     let one = switches(&data)?;
     assert_eq!(one.len(), 1, "{one:?}");
     signal(one[0], Signal::KILL)?;
-    goes_on(&cluster, "web")?;
+    continues(&cluster, "web")?;
     let other = switches(&data)?;
     assert!(other.len() == 1 && other != one, "{one:?}, {other:?}");
     let user = fs::read_to_string(format!("/proc/{}/status", other[0]))?;
@@ -301,7 +301,7 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
     assert!(is_alive(other[0]));
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    goes_on(&cluster, "web")?;
+    continues(&cluster, "web")?;
     assert_eq!(switches(&data)?, other);
 
     for vm in ["left", "alone"] {
@@ -316,10 +316,10 @@ fn members_reach_only_each_other_and_the_switch_is_restarted() -> anyhow::Result
             .fp(&["group", "rm", group, "--force"])?
             .success()?;
     }
-    wait_for("the switch to end after the last member", PATIENCE, || {
+    wait_for("the switch to end after the last member", TIMEOUT, || {
         Ok((switches(&data)?.is_empty() && !data.join("run/switch.sock").exists()).then_some(()))
     })?;
-    wait_for("all processes to end", PATIENCE, || {
+    wait_for("all processes to end", TIMEOUT, || {
         Ok(cluster.processes()?.is_empty().then_some(()))
     })
 }
@@ -378,14 +378,14 @@ fn members_stay_on_one_node() -> anyhow::Result<()> {
     ])?
     .success()?;
     node.fp(&["node", "drain", "node2", "--force", "--timeout", "20s"])?;
-    let drained = wait_for("the drain to report the VMs that stay", PATIENCE, || {
+    let drained = wait_for("the drain to report the VMs that stay", TIMEOUT, || {
         let shown = node.json(&["node", "show", "node2"])?;
         let stays = shown["drain"]["stays"].as_array().map_or(0, Vec::len);
         Ok((stays == 6).then_some(shown))
     })?;
     let stays = drained["drain"]["stays"].to_string();
     assert!(stays.contains("stay on one node"), "{stays}");
-    wait_for("the VM outside the group to be moved", PATIENCE, || {
+    wait_for("the VM outside the group to be moved", TIMEOUT, || {
         Ok((cluster.vm(1, "free")?["node"] == "node1").then_some(()))
     })?;
     node.fp(&["node", "uncordon", "node2"])?.success()

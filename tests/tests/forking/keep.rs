@@ -1,7 +1,7 @@
 //! Objects with a time to live or a lease are deleted when it ends.
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 
@@ -60,7 +60,7 @@ fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
     let leader = cluster.leader()?;
     cluster.node_mut(leader).kill()?;
     let other = if leader == 1 { 2 } else { 1 };
-    wait_for("expired VMs to be deleted", PATIENCE, || {
+    wait_for("expired VMs to be deleted", TIMEOUT, || {
         let left = names(&cluster, other)?;
         Ok((left == ["saved", "stays"]).then_some(()))
     })?;
@@ -72,13 +72,13 @@ fn objects_are_deleted_when_their_ttl_or_lease_ends() -> anyhow::Result<()> {
     assert!(!shown["expiresAt"].is_null(), "{shown}");
     node.fp(&["keep", "snapshot", "brief", "--ttl", "3s"])?
         .success()?;
-    wait_for("the snapshot's name to be removed", PATIENCE, || {
+    wait_for("the snapshot's name to be removed", TIMEOUT, || {
         let shown = node.fp(&["snapshot", "show", "@brief"])?;
         Ok((shown.code == 1).then_some(()))
     })?;
     cluster.wait_pulses("saved", 2)?;
     node.fp(&["vm", "rm", "--force", "saved"])?.success()?;
-    wait_for("the snapshot to be deleted", PATIENCE, || {
+    wait_for("the snapshot to be deleted", TIMEOUT, || {
         let listed = node.json(&["snapshot", "ls"])?;
         let is_empty = listed["items"].as_array().is_some_and(Vec::is_empty);
         Ok((is_empty && cluster.processes()?.len() == 1).then_some(()))

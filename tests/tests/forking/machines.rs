@@ -1,8 +1,8 @@
 //! Machine types: a `q35` VM is created, forked, forked again and restarted like a `microvm`.
 
 use anyhow::Context as _;
-use guest::{history::common_prefix, record::Record};
 use harness::{cluster::Cluster, pulse};
+use test_guest::{history::common_prefix, record::Record};
 
 /// Stops a VM and returns its history from memory. The history on disk must be equal, or one record shorter.
 fn history(cluster: &Cluster, name: &str) -> anyhow::Result<Vec<Record>> {

@@ -16,7 +16,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive, signal},
     fpagent::{self, Answer},
     guests::amount,
     requests::Request,
@@ -60,7 +60,7 @@ fn parse_results(out: &str) -> anyhow::Result<Vec<Value>> {
 fn wait_cleaned_up(cluster: &Cluster, through: usize) -> anyhow::Result<()> {
     wait_for(
         "everything but the source VM to be deleted",
-        PATIENCE,
+        TIMEOUT,
         || {
             let count = |args: &[&str]| -> anyhow::Result<usize> {
                 let listed = cluster.node(through).json(args)?;
@@ -102,7 +102,7 @@ fn path_text(path: &Path) -> anyhow::Result<&str> {
 /// `demo` keeps running.
 fn kill_host(cluster: &mut Cluster, number: usize, through: usize) -> anyhow::Result<()> {
     let name = format!("node{number}");
-    let pids = wait_for("two forks to run on the host", PATIENCE, || {
+    let pids = wait_for("two forks to run on the host", TIMEOUT, || {
         let listed = cluster.node(through).json(&["vm", "ls"])?;
         let vms = listed["items"].as_array().into_iter().flatten();
         let forks = vms.filter(|vm| vm["name"] != "demo");
@@ -122,7 +122,7 @@ fn kill_host(cluster: &mut Cluster, number: usize, through: usize) -> anyhow::Re
 
 /// Waits until there are two forks besides the source VM.
 fn wait_forks(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_for("the map's forks", PATIENCE, || {
+    wait_for("the map's forks", TIMEOUT, || {
         let listed = cluster.node(1).json(&["vm", "ls"])?;
         Ok((listed["items"].as_array().map(Vec::len) >= Some(3)).then_some(()))
     })

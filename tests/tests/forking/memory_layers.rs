@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::{amount, boot, shell},
     memory::{MIB, check, digest, snapshot, stored, wait_stored, write},
     soundness::record,
@@ -76,7 +76,7 @@ fn a_snapshot_outlives_its_vm_and_the_agent_before_it_is_on_disk() -> anyhow::Re
         .fp(&["snapshot", "create", "parent", "kept"])?
         .success()?;
     agent.fp(&["vm", "rm", "--force", "parent"])?.success()?;
-    wait_for("the copy to fail", PATIENCE, || {
+    wait_for("the copy to fail", TIMEOUT, || {
         Ok(agent.was_reached().then_some(()))
     })?;
     ensure!(agent.json(&["snapshot", "show", "kept"])?["safety"] == "memory");
@@ -84,7 +84,7 @@ fn a_snapshot_outlives_its_vm_and_the_agent_before_it_is_on_disk() -> anyhow::Re
     agent.disarm()?;
     agent.start()?;
     agent.wait_answers()?;
-    wait_for("the snapshot to be on disk", PATIENCE, || {
+    wait_for("the snapshot to be on disk", TIMEOUT, || {
         Ok((agent.json(&["snapshot", "show", "kept"])?["safety"] == "disk").then_some(()))
     })?;
     cluster.wait_online(1)?;
@@ -131,7 +131,7 @@ fn another_host_fetches_and_trims_layers() -> anyhow::Result<()> {
 /// Waits until a VM's own memory is at most `bytes`. Sealed memory is examined every 20 s.
 fn wait_private(cluster: &Cluster, vm: &str, bytes: u64) -> anyhow::Result<()> {
     let what = format!("{vm} to have at most {} MiB", bytes / MIB);
-    wait_for(&what, PATIENCE + Duration::from_secs(20), || {
+    wait_for(&what, TIMEOUT + Duration::from_secs(20), || {
         Ok((private(cluster, vm)? <= bytes).then_some(()))
     })
 }
@@ -195,7 +195,7 @@ fn freed_memory_and_disk_return_to_the_host_and_are_not_stored() -> anyhow::Resu
     )?;
     ensure!(on_disk()? > 30 * MIB);
     shell(&cluster, 1, "parent", "rm /root/large; sync")?;
-    wait_for("the deleted file to leave the disk", PATIENCE, || {
+    wait_for("the deleted file to leave the disk", TIMEOUT, || {
         Ok((on_disk()? < 8 * MIB).then_some(()))
     })
 }

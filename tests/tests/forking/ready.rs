@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive, signal},
     lineage::{files, fork, histories, names, share_then_differ},
     wait_for,
 };
@@ -27,7 +27,7 @@ fn cluster(nodes: usize) -> anyhow::Result<Cluster> {
 }
 
 fn wait_ready(cluster: &Cluster, count: u64) -> anyhow::Result<()> {
-    wait_for(&format!("{count} forks to be ready"), PATIENCE, || {
+    wait_for(&format!("{count} forks to be ready"), TIMEOUT, || {
         let shown = cluster.node(1).json(&["snapshot", "show", "s"])?;
         Ok((shown["ready"] == count).then_some(()))
     })
@@ -60,7 +60,7 @@ fn of_vms(cluster: &Cluster) -> anyhow::Result<BTreeSet<u32>> {
 fn wait_nothing_else(cluster: &Cluster, ready: usize) -> anyhow::Result<()> {
     wait_for(
         "all other processes and files to be removed",
-        PATIENCE,
+        TIMEOUT,
         || {
             let vms = cluster.node(1).json(&["vm", "ls"])?;
             let vms = vms["items"].as_array().context("no items")?.len();
@@ -82,7 +82,7 @@ fn nothing_is_left(cluster: &Cluster, vms: &[&str]) -> anyhow::Result<()> {
         .success()?;
     node.fp(&["snapshot", "rm", "s"])?.success()?;
     node.fp(&["image", "rm", "minimal"])?.success()?;
-    wait_for("all files and processes to be removed", PATIENCE, || {
+    wait_for("all files and processes to be removed", TIMEOUT, || {
         Ok((cluster.processes()?.is_empty() && files(cluster)?.is_empty()).then_some(()))
     })
     .with_context(|| format!("left: {:?}", files(cluster)))
@@ -223,8 +223,8 @@ fn ready_forks_survive_an_agent_kill_while_taken() -> anyhow::Result<()> {
 }
 
 /// Waits until exactly `count` processes belong to no VM. Returns them.
-fn wait_blank(cluster: &Cluster, count: usize) -> anyhow::Result<BTreeSet<u32>> {
-    wait_for(&format!("{count} waiting processes"), PATIENCE, || {
+fn wait_for_waiting_process(cluster: &Cluster, count: usize) -> anyhow::Result<BTreeSet<u32>> {
+    wait_for(&format!("{count} waiting processes"), TIMEOUT, || {
         let vms = of_vms(cluster)?;
         let waiting: BTreeSet<u32> = processes(cluster)?.difference(&vms).copied().collect();
         Ok((waiting.len() == count).then_some(waiting))
@@ -241,7 +241,7 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
     // Fork a snapshot that was never forked, a VM, and a fork.
     let mut all = vec!["parent".to_owned()];
     for source in ["@s", "parent", "c"] {
-        let waiting = wait_blank(&cluster, 2)?;
+        let waiting = wait_for_waiting_process(&cluster, 2)?;
         let name = ["c", "d", "e"][all.len() - 1];
         fork(&cluster, 1, &[source, "--name", name])?;
         let pid = cluster.vm(1, name)?["pid"].as_u64().context("no pid")?;
@@ -257,12 +257,12 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
     share_then_differ(&histories(&cluster, &all)?);
 
     // A fork of more children than there are waiting processes starts the rest.
-    wait_blank(&cluster, 2)?;
+    wait_for_waiting_process(&cluster, 2)?;
     fork(&cluster, 1, &["@s", "-n", "4", "--name", "f"])?;
     cluster.wait_pulses("f-4", 1)?;
 
     // Waiting processes that were just killed cannot be used, so others are started.
-    for pid in wait_blank(&cluster, 2)? {
+    for pid in wait_for_waiting_process(&cluster, 2)? {
         signal(pid, Signal::KILL)?;
     }
     fork(&cluster, 1, &["@s", "-n", "2", "--name", "g"])?;
@@ -270,7 +270,7 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
 
     // A restarted agent ends all old waiting processes, also one that does not answer. Such a process may wait for data
     // from another node.
-    let waiting = wait_blank(&cluster, 2)?;
+    let waiting = wait_for_waiting_process(&cluster, 2)?;
     for pid in waiting.iter().take(1) {
         signal(*pid, Signal::STOP)?;
     }
@@ -281,7 +281,7 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
     );
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    let again = wait_blank(&cluster, 2)?;
+    let again = wait_for_waiting_process(&cluster, 2)?;
     assert!(
         waiting.is_disjoint(&again),
         "the restarted agent did not end the old waiting processes"
@@ -298,7 +298,7 @@ fn a_waiting_process_can_become_any_fork() -> anyhow::Result<()> {
     // Waiting processes have the image's disk open. The image can be deleted nevertheless.
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    wait_blank(&cluster, 2)?;
+    wait_for_waiting_process(&cluster, 2)?;
     let numbered = |of: &str, count| {
         (1..=count)
             .map(|number| format!("{of}-{number}"))

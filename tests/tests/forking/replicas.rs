@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     copies, wait_for,
 };
 use serde_json::Value;
@@ -70,7 +70,7 @@ fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
 
     // Copies on a lost host are made again on another host.
     cluster.node_mut(3).kill()?;
-    let replaced = wait_for("a new copy in place of the lost one", PATIENCE, || {
+    let replaced = wait_for("a new copy in place of the lost one", TIMEOUT, || {
         let shown = cluster.node(2).json(&["snapshot", "show", "@gold"])?;
         let copies = names(&shown["copies"]) == BTreeSet::from(["node1", "node2"]);
         Ok((copies && shown["safety"] == "replicated").then_some(shown))
@@ -86,7 +86,7 @@ fn copies_of_snapshots_are_made_replaced_and_forked() -> anyhow::Result<()> {
 
     // The host that captured the snapshot is lost, too.
     cluster.node_mut(1).kill()?;
-    wait_for("a leader to report the lost host", PATIENCE, || {
+    wait_for("a leader to report the lost host", TIMEOUT, || {
         let listed = cluster.node(3).fp(&["node", "ls", "-o", "json"])?.json();
         let states = listed
             .ok()

@@ -3,14 +3,14 @@
 use std::{fs, thread, time::Duration};
 
 use anyhow::Context as _;
-use guest::history::common_prefix;
 use harness::{
-    cluster::{Cluster, PATIENCE, is_alive, signal},
+    cluster::{Cluster, TIMEOUT, is_alive, signal},
     lineage::{fork, histories},
     wait_for,
 };
 use rustix::process::Signal;
 use serde_json::Value;
+use test_guest::history::common_prefix;
 
 fn create(cluster: &Cluster, name: &str, args: &[&str]) -> anyhow::Result<()> {
     cluster
@@ -47,11 +47,9 @@ fn cluster(nodes: usize, more: &[&str]) -> anyhow::Result<Cluster> {
 fn wait_layers(cluster: &Cluster, node: usize, count: usize) -> anyhow::Result<()> {
     let folder = cluster.node(node).data.join("layers");
     let layers = || Ok::<_, anyhow::Error>(fs::read_dir(&folder)?.count());
-    wait_for(
-        &format!("exactly {count} disk layers"),
-        2 * PATIENCE,
-        || Ok((layers()? == count).then_some(())),
-    )
+    wait_for(&format!("exactly {count} disk layers"), 2 * TIMEOUT, || {
+        Ok((layers()? == count).then_some(()))
+    })
     .with_context(|| format!("there are {:?}", layers()))
 }
 
@@ -77,7 +75,7 @@ fn a_vm_is_reset_to_a_snapshot() -> anyhow::Result<()> {
         (&before["id"], &before["node"])
     );
     assert_ne!(after["pid"], before["pid"]);
-    wait_for("the old process to end", PATIENCE, || {
+    wait_for("the old process to end", TIMEOUT, || {
         Ok((!is_alive(pid(&before)?)).then_some(()))
     })?;
     // After a reset the VM can be forked and captured. The snapshot stays.
@@ -105,7 +103,7 @@ fn a_vm_is_reset_to_a_snapshot() -> anyhow::Result<()> {
     cluster.wait_pulses("a", 2)?;
     // Reset to a snapshot that has a ready fork.
     node.fp(&["snapshot", "warm", "s", "-n", "1"])?.success()?;
-    wait_for("one fork to be ready", PATIENCE, || {
+    wait_for("one fork to be ready", TIMEOUT, || {
         let shown = node.json(&["snapshot", "show", "s"])?;
         Ok((shown["ready"] == 1).then_some(()))
     })?;
@@ -153,7 +151,7 @@ fn a_reset_survives_an_agent_kill() -> anyhow::Result<()> {
             vm["state"] == state || (answer.code != 0 && to_paused && vm["state"] == "paused"),
             "after {delay} ms: {vm}, {answer:?}"
         );
-        wait_for("the former process to end", PATIENCE, || {
+        wait_for("the former process to end", TIMEOUT, || {
             Ok((cluster.processes()? == [pid(&vm)?]).then_some(()))
         })
         .with_context(|| format!("after {delay} ms: {:?}, {vm}", cluster.processes()))?;
@@ -280,7 +278,7 @@ fn a_suspend_survives_an_agent_kill() -> anyhow::Result<()> {
     for delay in [5, 20, 50, 100, 200, 400] {
         let args = ["vm", "suspend", "a", "--timeout", "30s"];
         let answer = cluster.kill_during(1, Duration::from_millis(delay), &args)?;
-        let vm = wait_for("the VM to be running or suspended", PATIENCE, || {
+        let vm = wait_for("the VM to be running or suspended", TIMEOUT, || {
             let vm = cluster.vm(1, "a")?;
             let settled = vm["state"] == "running" || vm["state"] == "suspended";
             Ok(settled.then_some(vm))

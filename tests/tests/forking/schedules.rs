@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 use serde_json::Value;
@@ -42,7 +42,7 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
     );
     node.fp(&["vm", "protect", "web", "--snapshot-every", "5s"])?
         .refused(&["snapshots.every", "10 s"])?;
-    let first = wait_for("the first snapshot to be replicated", PATIENCE, || {
+    let first = wait_for("the first snapshot to be replicated", TIMEOUT, || {
         let [safe, _] = scheduled(&cluster, 2)?;
         Ok(safe.first().cloned())
     })?;
@@ -56,7 +56,7 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
     cluster.node_mut(1).kill()?;
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    wait_for("the first snapshot to be replaced", PATIENCE, || {
+    wait_for("the first snapshot to be replaced", TIMEOUT, || {
         let [safe, all] = scheduled(&cluster, 2)?;
         assert!(!safe.is_empty(), "no scheduled snapshot is replicated");
         // Besides the replicated ones, the newest two may still be copied, and the next one may be made.
@@ -69,14 +69,14 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
 
     // After a move the new node continues the schedule.
     let [_, before] = scheduled(&cluster, 2)?;
-    wait_for("the VM to move to node2", PATIENCE, || {
+    wait_for("the VM to move to node2", TIMEOUT, || {
         // A move is refused while the VM is being captured.
         let moved = cluster
             .node(2)
             .fp(&["vm", "move", "web", "--node", "node2"])?;
         Ok((moved.code == 0).then_some(()))
     })?;
-    let later = wait_for("a replicated snapshot from node2", PATIENCE, || {
+    let later = wait_for("a replicated snapshot from node2", TIMEOUT, || {
         let [safe, _] = scheduled(&cluster, 2)?;
         let shown = |id: &String| cluster.node(2).json(&["snapshot", "show", id]);
         for id in safe.difference(&before) {
@@ -93,7 +93,7 @@ fn scheduled_snapshots_are_taken_and_rotated() -> anyhow::Result<()> {
     assert!(off["snapshots"].is_null(), "{off}");
     wait_for(
         "all scheduled snapshots but the tagged one to be deleted",
-        PATIENCE,
+        TIMEOUT,
         || {
             // A delete is refused while the VM is being captured.
             let deleted = cluster.node(2).fp(&["vm", "rm", "--force", "web"])?;

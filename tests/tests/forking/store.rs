@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     requests::Request,
     wait_for,
 };
@@ -43,7 +43,7 @@ fn go_down(cluster: &mut Cluster, boot: &Path, next: &str) -> anyhow::Result<()>
     for pid in cluster.processes()? {
         signal(pid, Signal::KILL)?;
     }
-    wait_for("all guests to end", PATIENCE, || {
+    wait_for("all guests to end", TIMEOUT, || {
         Ok(cluster.processes()?.is_empty().then_some(()))
     })?;
     Ok(fs::write(boot, next)?)
@@ -61,14 +61,10 @@ fn show(cluster: &Cluster, snapshot: &str) -> anyhow::Result<Value> {
 }
 
 fn wait_field(cluster: &Cluster, snapshot: &str, field: &str, is: &str) -> anyhow::Result<Value> {
-    wait_for(
-        &format!("{snapshot}'s {field} to be {is}"),
-        PATIENCE,
-        || {
-            let found = show(cluster, snapshot)?;
-            Ok((found[field] == is).then_some(found))
-        },
-    )
+    wait_for(&format!("{snapshot}'s {field} to be {is}"), TIMEOUT, || {
+        let found = show(cluster, snapshot)?;
+        Ok((found[field] == is).then_some(found))
+    })
     .with_context(|| format!("its state is {:?}", show(cluster, snapshot)))
 }
 
@@ -113,7 +109,7 @@ fn snapshots_on_disk_survive_a_host_restart() -> anyhow::Result<()> {
     // The host crashes before this snapshot is on disk.
     node.arm("secure.base-kept", KILL)?;
     let late = Request::begin(&cluster, 1, &["snapshot", "create", "b", "late"]);
-    wait_for("the agent to be killed", PATIENCE, || {
+    wait_for("the agent to be killed", TIMEOUT, || {
         Ok(cluster.node_mut(1).has_ended()?.then_some(()))
     })?;
     go_down(&mut cluster, &boot, "second\n")?;

@@ -1,7 +1,7 @@
 //! Reading and writing a VM's console through any node.
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     lineage::fork,
     session::Session,
     wait_for,
@@ -19,7 +19,7 @@ fn a_console_has_one_writer_and_many_readers() -> anyhow::Result<()> {
     let mut onlooker = Session::open(&cluster, 1, "a")?;
     let mut writer = Session::open(&cluster, 3, "a")?;
     // The onlooker sees only what is written after it has connected.
-    wait_for("the onlooker to connect", PATIENCE, || {
+    wait_for("the onlooker to connect", TIMEOUT, || {
         writer.send("echo fir''st\n")?;
         Ok(onlooker.has_seen("first").then_some(()))
     })?;

@@ -4,7 +4,7 @@ use std::{fs, io::Write as _, net::TcpListener};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     containers::{image, save},
     guests::{exec, ready, shell},
     repository, wait_for,
@@ -24,7 +24,7 @@ fn with_vm(words: &[&str]) -> anyhow::Result<Cluster> {
 
 /// Waits until a script in a VM prints these words.
 fn prints(cluster: &Cluster, vm: &str, script: &str, words: &str) -> anyhow::Result<()> {
-    wait_for(&format!("{script:?} to print {words:?}"), PATIENCE, || {
+    wait_for(&format!("{script:?} to print {words:?}"), TIMEOUT, || {
         let said = shell(cluster, 1, vm, &format!("{script}; true"))?;
         Ok(said.split_whitespace().eq(words.split(' ')).then_some(()))
     })
@@ -117,7 +117,7 @@ fn the_agent_survives_a_lack_of_memory_and_of_process_ids() -> anyhow::Result<()
     let fill = "for i in $(seq 100); do dd if=/dev/zero bs=1500K count=1 & done | until grep -q 'oom_kill [1-9]' \
                 /proc/vmstat; do sleep 1; done";
     node.fp(&["exec", "v", "--", "sh", "-c", fill])?;
-    wait_for("the warning", PATIENCE, || {
+    wait_for("the warning", TIMEOUT, || {
         let warnings = node.json(&["vm", "show", "v"])?["warnings"].to_string();
         Ok((warnings.contains("ran out of memory") && warnings.contains("dd (")).then_some(()))
     })?;

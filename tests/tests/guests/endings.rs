@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     lineage::fork,
     session::Session,
     wait_for,
@@ -39,7 +39,7 @@ fn crash(cluster: &Cluster, name: &str) -> anyhow::Result<()> {
 fn wait_end(cluster: &Cluster, name: &str, cause: &str, state: &str) -> anyhow::Result<Value> {
     let what = format!("{name} to be {state} after its {cause}");
     let mut last = Value::Null;
-    let found = wait_for(&what, PATIENCE, || {
+    let found = wait_for(&what, TIMEOUT, || {
         last = cluster.vm(1, name)?;
         let there = last["ending"]["cause"] == cause && last["state"] == state;
         Ok(there.then(|| last.clone()))
@@ -50,7 +50,7 @@ fn wait_end(cluster: &Cluster, name: &str, cause: &str, state: &str) -> anyhow::
 /// Waits for the restart number `nth` in the VM's life to be announced, and checks its delay and its count. Events stay,
 /// so a short delay cannot pass unseen.
 fn announced(cluster: &Cluster, nth: usize, seconds: u64, count: u64) -> anyhow::Result<()> {
-    let line = wait_for(&format!("restart {nth} to be announced"), PATIENCE, || {
+    let line = wait_for(&format!("restart {nth} to be announced"), TIMEOUT, || {
         let events = cluster
             .node(1)
             .fp(&["events", "--since", "oldest", "-o", "json"])?;
@@ -69,7 +69,7 @@ fn announced(cluster: &Cluster, nth: usize, seconds: u64, count: u64) -> anyhow:
 /// Waits until a VM that ended is about to be started again. Returns the delay in milliseconds.
 fn wait_back_off(cluster: &Cluster, name: &str, cause: &str, restarts: u64) -> anyhow::Result<u64> {
     let what = format!("{name} to wait for its restart after its {cause}");
-    let vm = wait_for(&what, PATIENCE, || {
+    let vm = wait_for(&what, TIMEOUT, || {
         let vm = cluster.vm(1, name)?;
         anyhow::ensure!(vm["restarts"].as_u64() <= Some(restarts), "{vm}");
         let there = vm["ending"]["cause"] == cause

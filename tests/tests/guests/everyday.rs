@@ -4,7 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt as _};
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{Cluster, PATIENCE, free_port},
+    cluster::{Cluster, TIMEOUT, free_port},
     guests::{boot, put_script, ready, shell},
     small_disk::SmallDisk,
     users::Users,
@@ -13,7 +13,7 @@ use harness::{
 
 /// Returns the node's port that leads to the port `guest` of a VM.
 fn node_port(cluster: &Cluster, vm: &str, guest: u64) -> anyhow::Result<u64> {
-    wait_for("the published port", PATIENCE, || {
+    wait_for("the published port", TIMEOUT, || {
         let shown = cluster.vm(1, vm)?;
         let ports = shown["ports"].as_array().context("no ports")?;
         let port = ports.iter().find(|port| port["guestPort"] == guest);
@@ -29,7 +29,7 @@ fn background_programs_continue_and_output_is_exact() -> anyhow::Result<()> {
     // The background process writes to the pipes of an `exec` that has ended.
     let background = "(sleep 1; echo late; echo late >&2; echo lives >/root/after) &";
     shell(&cluster, 1, "v", background)?;
-    wait_for("the background process to write its file", PATIENCE, || {
+    wait_for("the background process to write its file", TIMEOUT, || {
         let after = node.fp(&["exec", "v", "--", "cat", "/root/after"])?;
         Ok((after.out == "lives\n").then_some(()))
     })?;
@@ -39,7 +39,7 @@ fn background_programs_continue_and_output_is_exact() -> anyhow::Result<()> {
     let started = node.json(&[&detach[..], &["sh", "-c", script]].concat())?;
     ensure!(started["pid"].as_u64() > Some(1), "{started}");
     let log = started["log"].as_str().context("no log")?.to_owned();
-    wait_for("the detached program's output", PATIENCE, || {
+    wait_for("the detached program's output", TIMEOUT, || {
         let said = node.fp(&["exec", "v", "--", "cat", &log])?;
         Ok((said.out == "begun\ndone\n/etc\n").then_some(()))
     })?;
@@ -68,13 +68,13 @@ fn background_programs_continue_and_output_is_exact() -> anyhow::Result<()> {
     let sleep = ["exec", "v", "--", "sleep", "600"];
     std::thread::scope(|scope| {
         let running = scope.spawn(|| users.run(node, "ann", &sleep));
-        wait_for("the program to run", PATIENCE, || runs(&cluster, "sleep"))?;
+        wait_for("the program to run", TIMEOUT, || runs(&cluster, "sleep"))?;
         node.fp(&["cert", "revoke", "ann"])?.success()?;
         let ended = running
             .join()
             .map_err(|_| anyhow::anyhow!("the client panicked"))??;
         ended.refused(&["was revoked"])?;
-        wait_for("the program to end", PATIENCE, || {
+        wait_for("the program to end", TIMEOUT, || {
             Ok(runs(&cluster, "sleep")?.is_none().then_some(()))
         })
     })
@@ -108,7 +108,7 @@ fn calls_to_paused_guests_fail_at_once_and_time_limits_hold() -> anyhow::Result<
         let sleep = ["exec", "--timeout", "8s", "v", "--", "sleep", "60"];
         harness::fpagent::run(Some(&address), &sleep)
     });
-    wait_for("the program to run", PATIENCE, || runs(&cluster, "sleep"))?;
+    wait_for("the program to run", TIMEOUT, || runs(&cluster, "sleep"))?;
     node.fp(&["vm", "pause", "v"])?.success()?;
     let ended = running
         .join()

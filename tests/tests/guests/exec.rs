@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     fpagent,
     guests::{Program, amount, boot, exec, exec_with, put_script, shell, wait_still},
     processes, wait_for,
@@ -136,7 +136,7 @@ fn run_nobody(cluster: &Cluster) -> anyhow::Result<()> {
 fn is_gone(cluster: &Cluster, command: &str) -> anyhow::Result<()> {
     let (head, tail) = command.split_at(1);
     let look = format!("busybox ps -o args | grep -c '^[{head}]{tail}$' || true");
-    wait_for(&format!("{command:?} to end"), PATIENCE, || {
+    wait_for(&format!("{command:?} to end"), TIMEOUT, || {
         let count = shell(cluster, 1, "v", &look)?;
         Ok((count.trim() == "0").then_some(()))
     })
@@ -214,7 +214,7 @@ impl Terminal {
     }
 
     fn wait_for(&mut self, text: &str) -> anyhow::Result<()> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !self.seen.contains(text) {
             let left = deadline.saturating_duration_since(Instant::now());
             let chunk = self.output.recv_timeout(left);
@@ -248,7 +248,7 @@ fn a_program_has_a_terminal_of_the_right_size() -> anyhow::Result<()> {
     // Ctrl-C goes to the program in the guest, not to the client.
     terminal.send("echo wai''ting; sleep 3333\n")?;
     terminal.wait_for("waiting")?;
-    wait_for("the program to run", PATIENCE, || {
+    wait_for("the program to run", TIMEOUT, || {
         let look = shell(
             &cluster,
             1,
@@ -261,7 +261,7 @@ fn a_program_has_a_terminal_of_the_right_size() -> anyhow::Result<()> {
     is_gone(&cluster, "sleep 3333")?;
     terminal.send("echo st''ill; exit 5\n")?;
     terminal.wait_for("still")?;
-    let status = wait_for("the client to end", PATIENCE, || {
+    let status = wait_for("the client to end", TIMEOUT, || {
         Ok(terminal.client.try_wait()?)
     })?;
     assert_eq!(status.code(), Some(5));

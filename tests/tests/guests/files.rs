@@ -13,7 +13,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     fpagent::{Answer, binary},
     guests::boot,
     lineage::fork,
@@ -37,7 +37,7 @@ fn exec(cluster: &Cluster, vm: &str, line: &str) -> anyhow::Result<Answer> {
 }
 
 /// Runs a line of shell that must succeed. Returns its trimmed output.
-fn told(cluster: &Cluster, vm: &str, line: &str) -> anyhow::Result<String> {
+fn output_of(cluster: &Cluster, vm: &str, line: &str) -> anyhow::Result<String> {
     let answer = exec(cluster, vm, line)?;
     answer.success().with_context(|| line.to_owned())?;
     Ok(answer.out.trim().to_owned())
@@ -56,13 +56,17 @@ fn spawn(cluster: &Cluster, through: usize, args: &[&str]) -> anyhow::Result<Chi
 
 /// Returns kind, permissions, modification time and content of everything below `root`.
 fn listed(root: &Path) -> anyhow::Result<BTreeMap<PathBuf, String>> {
-    fn look(root: &Path, path: &Path, all: &mut BTreeMap<PathBuf, String>) -> anyhow::Result<()> {
+    fn inspect(
+        root: &Path,
+        path: &Path,
+        all: &mut BTreeMap<PathBuf, String>,
+    ) -> anyhow::Result<()> {
         let metadata = fs::symlink_metadata(path)?;
         let content = if metadata.is_symlink() {
             format!("{:?}", fs::read_link(path)?)
         } else if metadata.is_dir() {
             for entry in fs::read_dir(path)? {
-                look(root, &entry?.path(), all)?;
+                inspect(root, &entry?.path(), all)?;
             }
             String::new()
         } else {
@@ -75,7 +79,7 @@ fn listed(root: &Path) -> anyhow::Result<BTreeMap<PathBuf, String>> {
         Ok(())
     }
     let mut all = BTreeMap::new();
-    look(root, root, &mut all)?;
+    inspect(root, root, &mut all)?;
     Ok(all)
 }
 
@@ -121,7 +125,7 @@ fn a_tree_is_copied_in_and_out_through_different_nodes() -> anyhow::Result<()> {
     // A second copy goes below the existing folder. A third one transfers nothing, and counts all files but the empty
     // one as unchanged.
     one.fp(&["cp", &from, "v:/tree"])?.success()?;
-    told(&cluster, "v", "test -f /tree/from/a/program")?;
+    output_of(&cluster, "v", "test -f /tree/from/a/program")?;
     let again = three.json(&["cp", &from, "v:/tree"])?;
     assert_eq!(
         (&again["bytes"], &again["sameFiles"]),
@@ -137,14 +141,14 @@ fn a_tree_is_copied_in_and_out_through_different_nodes() -> anyhow::Result<()> {
         .write_all(b"words of wisdom")?;
     let output = input.wait_with_output()?;
     assert!(output.status.success(), "{output:?}");
-    let home = told(&cluster, "v", "pwd")?;
+    let home = output_of(&cluster, "v", "pwd")?;
     let path = format!("v:{home}/words");
     assert_eq!(three.fp(&["cp", &path, "-"])?.out, "words of wisdom");
 
     // Links that lead out of the tree and special files are skipped and reported.
     let line = "mkdir /odd && cd /odd && ln -s /etc/passwd out && ln -s ../.. up && ln -s in down && mkfifo pipe && \
                 echo x > in && chmod 4755 in";
-    told(&cluster, "v", line)?;
+    output_of(&cluster, "v", line)?;
     let answer = one.fp(&["cp", "v:/odd", &at("odd")])?;
     answer.success()?;
     assert!(
@@ -182,7 +186,7 @@ fn refusals(cluster: &Cluster, here: &str) -> anyhow::Result<()> {
     assert!(!Path::new(here).exists());
 
     // On a full disk no part of the file is left.
-    told(
+    output_of(
         cluster,
         "v",
         "mount -t tmpfs -o size=1m none /mnt && echo before > /mnt/kept",
@@ -190,15 +194,15 @@ fn refusals(cluster: &Cluster, here: &str) -> anyhow::Result<()> {
     fs::write(here, vec![7; 8 << 20])?;
     one.fp(&["cp", here, "v:/mnt/large"])?
         .refused(&["/mnt/large", "no space is left"])?;
-    assert_eq!(told(cluster, "v", "ls -A /mnt")?, "kept");
+    assert_eq!(output_of(cluster, "v", "ls -A /mnt")?, "kept");
     Ok(())
 }
 
 /// Waits until at least `bytes` of a file that is being copied into the VM have arrived.
 fn wait_part(cluster: &Cluster, path: &str, bytes: u64) -> anyhow::Result<()> {
     let line = format!("stat -c %s {path} 2>/dev/null || echo 0");
-    wait_for(&format!("{bytes} bytes of {path}"), PATIENCE, || {
-        let there: u64 = told(cluster, "v", &line)?.parse()?;
+    wait_for(&format!("{bytes} bytes of {path}"), TIMEOUT, || {
+        let there: u64 = output_of(cluster, "v", &line)?.parse()?;
         Ok((there >= bytes).then_some(()))
     })
 }
@@ -230,7 +234,7 @@ fn a_large_copy_resumes_and_survives_a_fork() -> anyhow::Result<()> {
     // Copy out of the VM, with an interruption.
     let part = here.path().join(".back.fpcp-part");
     let client = spawn(&cluster, 3, &["cp", "v:/one", &at("back")])?;
-    wait_for("a part of the file", PATIENCE, || {
+    wait_for("a part of the file", TIMEOUT, || {
         let length = fs::metadata(&part).map_or(0, |part| part.len());
         Ok((length >= LARGE / 8).then_some(()))
     })?;
@@ -268,7 +272,7 @@ fn a_large_copy_resumes_and_survives_a_fork() -> anyhow::Result<()> {
     drop(input);
     let output = client.wait_with_output()?;
     assert!(output.status.success(), "{output:?}");
-    assert!(!told(&cluster, "v", "ls -A /")?.contains("fpcp-part"));
+    assert!(!output_of(&cluster, "v", "ls -A /")?.contains("fpcp-part"));
     cluster
         .node(3)
         .fp(&["cp", "v:/two", &at("two")])?
@@ -277,8 +281,8 @@ fn a_large_copy_resumes_and_survives_a_fork() -> anyhow::Result<()> {
         fs::read(at("two"))? == smaller,
         "the file came back changed"
     );
-    wait_for("the child to delete the incomplete file", PATIENCE, || {
-        let names = told(&cluster, "child", "ls -A /")?;
+    wait_for("the child to delete the incomplete file", TIMEOUT, || {
+        let names = output_of(&cluster, "child", "ls -A /")?;
         anyhow::ensure!(
             !names.lines().any(|name| name == "two"),
             "the child has the complete file"

@@ -1,7 +1,7 @@
 //! The duties of the first process in the tiny image, `fpguest init`.
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     session::Session,
     wait_for,
 };
@@ -33,7 +33,7 @@ fn init_mounts_reaps_respawns_and_shuts_down() -> anyhow::Result<()> {
 
     // A shell that ends is replaced. The new shell works, although the old one left the terminal in raw mode.
     session.send("old=yes; stty raw -echo; exit\n")?;
-    wait_for("a new shell", PATIENCE, || {
+    wait_for("a new shell", TIMEOUT, || {
         let greetings = node.fp(&["logs", "v"])?.out.matches("BusyBox v").count();
         Ok((greetings == 2).then_some(()))
     })?;
@@ -50,7 +50,7 @@ fn init_mounts_reaps_respawns_and_shuts_down() -> anyhow::Result<()> {
     // journal is not replayed.
     session.send(STUBBORN)?;
     session.send("echo mine >/root/whose; reboot\n")?;
-    wait_for("v to run again after its reboot", PATIENCE, || {
+    wait_for("v to run again after its reboot", TIMEOUT, || {
         let vm = cluster.vm(1, "v")?;
         Ok((vm["ending"]["cause"] == "reboot" && vm["state"] == "running").then_some(()))
     })?;

@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::{Forward, Program, boot, connect, exec, put_script, shell, wait_still},
     lineage::fork,
     wait_for,
@@ -46,12 +46,12 @@ fn echo(connection: &mut BufReader<TcpStream>, number: u64) -> anyhow::Result<()
     Ok(())
 }
 
-/// Sends numbers over a connection until `goes_on` is false. Returns how many were sent. Fails if one is lost, repeated
+/// Sends numbers over a connection until `continues` is false. Returns how many were sent. Fails if one is lost, repeated
 /// or changed.
-fn speak(connection: TcpStream, goes_on: &AtomicBool) -> anyhow::Result<u64> {
+fn speak(connection: TcpStream, continues: &AtomicBool) -> anyhow::Result<u64> {
     let mut connection = BufReader::new(connection);
     let mut number = 0;
-    while goes_on.load(Ordering::Relaxed) {
+    while continues.load(Ordering::Relaxed) {
         echo(&mut connection, number)?;
         number += 1;
     }
@@ -88,15 +88,15 @@ fn programs_and_connections_continue_only_in_the_parent() -> anyhow::Result<()> 
     let forwards = [1, 2, 3].map(|through| Forward::start(&cluster, through, "v", ECHO));
     let forwards = forwards.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
 
-    let goes_on = AtomicBool::new(true);
+    let continues = AtomicBool::new(true);
     thread::scope(|scope| -> anyhow::Result<()> {
         let speakers: Vec<_> = (0..CONNECTIONS)
             .map(|number| -> anyhow::Result<_> {
                 let mut connection = BufReader::new(forwards[number % 3].connect()?);
                 echo(&mut connection, 0)?;
                 let connection = connection.into_inner();
-                let goes_on = &goes_on;
-                Ok(scope.spawn(move || speak(connection, goes_on)))
+                let continues = &continues;
+                Ok(scope.spawn(move || speak(connection, continues)))
             })
             .collect();
         let forked = (|| {
@@ -109,7 +109,7 @@ fn programs_and_connections_continue_only_in_the_parent() -> anyhow::Result<()> 
             }
             Ok(())
         })();
-        goes_on.store(false, Ordering::Relaxed);
+        continues.store(false, Ordering::Relaxed);
         for speaker in speakers {
             let said = speaker?.join();
             let said = said.map_err(|_| anyhow::anyhow!("a speaker panicked"))??;
@@ -122,7 +122,7 @@ fn programs_and_connections_continue_only_in_the_parent() -> anyhow::Result<()> 
     assert_eq!(waits.line()?, "after");
     let (code, problem) = waits.end()?;
     assert_eq!(code, Some(0), "{problem}");
-    wait_for("the parent's connections to be closed", PATIENCE, || {
+    wait_for("the parent's connections to be closed", TIMEOUT, || {
         Ok((connections(&cluster, 1, "v")? == 0).then_some(()))
     })
 }
@@ -146,7 +146,7 @@ fn in_a_child(cluster: &Cluster, child: &str) -> anyhow::Result<()> {
     // The new connection counts twice, once for each end. No older connection may be left.
     wait_for(
         "the parent's connections to be gone in the child",
-        PATIENCE,
+        TIMEOUT,
         || Ok((connections(cluster, 3, child)? == 2).then_some(())),
     )
     .with_context(|| format!("{:?}", connections(cluster, 3, child)))?;
@@ -213,7 +213,7 @@ fn each_direction_of_a_connection_is_closed_separately() -> anyhow::Result<()> {
         shell(&cluster, 1, "v", &heard)?;
         // When the client drops the connection, the guest's side is closed, too.
         drop(connection);
-        wait_for("the guest's sending program to end", PATIENCE, || {
+        wait_for("the guest's sending program to end", TIMEOUT, || {
             let look = shell(
                 &cluster,
                 1,

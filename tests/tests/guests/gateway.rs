@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use harness::{cluster::PATIENCE, gateway::Gateways, guests::amount, image::Image, wait_for};
+use harness::{cluster::TIMEOUT, gateway::Gateways, guests::amount, image::Image, wait_for};
 
 fn with_debian() -> anyhow::Result<Gateways> {
     let gateways = Gateways::start(2, &[])?;
@@ -102,7 +102,7 @@ fn tls_is_required_outside_loopback_and_its_certificate_is_reloaded() -> anyhow:
     assert_eq!([get("--http1.1")?, get("--http2")?], ["1.1 200", "2 200"]);
 
     fs::write(&key, "half written")?;
-    wait_for("a warning", PATIENCE, || {
+    wait_for("a warning", TIMEOUT, || {
         Ok(cluster
             .node(1)
             .log_text()
@@ -110,7 +110,7 @@ fn tls_is_required_outside_loopback_and_its_certificate_is_reloaded() -> anyhow:
     })?;
     assert_eq!(get("--http2")?, "2 200");
     write_certificate(folder.path())?;
-    wait_for("the new certificate", PATIENCE, || {
+    wait_for("the new certificate", TIMEOUT, || {
         Ok((get("--http2")? == "2 200").then_some(()))
     })?;
 

@@ -4,7 +4,7 @@ use std::{fs, io::Write as _, path::Path, process::Command, thread};
 
 use anyhow::ensure;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::shell,
     random::Random,
     small_disk::SmallDisk,
@@ -37,7 +37,7 @@ fn a_guest_on_a_full_disk_pauses_and_continues_with_free_space() -> anyhow::Resu
     let script = format!("{}; md5sum < /root/file", pieces(" >>/root/file; sync"));
     let (state, summed) = thread::scope(|scope| {
         let writes = scope.spawn(|| shell(&cluster, 1, "v", &script));
-        let shown = wait_for("the VM to be shown as paused", PATIENCE, || {
+        let shown = wait_for("the VM to be shown as paused", TIMEOUT, || {
             let vm = cluster.vm(1, "v")?;
             Ok((vm["state"] == "paused").then_some(vm))
         });
@@ -141,7 +141,7 @@ fn a_cluster_works_while_its_disks_are_full() -> anyhow::Result<()> {
     for number in places {
         let vm = format!("v{number}");
         cluster.wait_vm(number, &vm, "running")?;
-        wait_for("the guest to finish writing", PATIENCE, || {
+        wait_for("the guest to finish writing", TIMEOUT, || {
             let done = cluster
                 .node(number)
                 .fp(&["exec", &vm, "--", "cat", "/root/done"])?;

@@ -10,7 +10,7 @@ use anyhow::Context as _;
 use harness::cluster::Cluster;
 
 /// Limit for the memory that a guest may cost the host's agent, in KiB.
-const MOST_MEMORY: u64 = 64 << 10;
+const MAX_MEMORY: u64 = 64 << 10;
 
 /// Expected error for guests that accept a program but never report its end.
 const LATE: &str = "did not end the program in time";
@@ -64,7 +64,7 @@ fn a_misbehaving_guest_harms_only_itself() -> anyhow::Result<()> {
         .with_context(|| format!("{kinds:?}"))?;
         let more = memory.most()?;
         eprintln!("{kinds:?}: {more} KiB");
-        assert!(more < MOST_MEMORY, "{kinds:?}: {more} KiB more");
+        assert!(more < MAX_MEMORY, "{kinds:?}: {more} KiB more");
         // After the measurement: a capture needs memory for the guest's pages, however the guest behaves.
         for (vm, _) in kinds {
             node.fp(&["vm", "pause", vm])?.success()?;

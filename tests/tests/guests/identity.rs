@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, fs};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::{amount, boot, clock_offset, published, put_script, read_all, ready, shell},
     lineage::{fork, names},
     secrecy::{files_with, processes_with},
@@ -138,8 +138,8 @@ fn forks_share_no_identity() -> anyhow::Result<()> {
         if place > 0 {
             let id = shown["id"].as_str().context("no id")?;
             let index = place - 1;
-            let told = format!("{id} {vm} {index} {count} parent");
-            assert_eq!(said(lines, "hook")?, told);
+            let reported = format!("{id} {vm} {index} {count} parent");
+            assert_eq!(said(lines, "hook")?, reported);
             assert_eq!(
                 (said(lines, "role")?, said(lines, "key")?),
                 ("worker", SECRET)
@@ -178,12 +178,12 @@ fn a_failed_hook_is_reported_and_pauses_the_fork_if_requested() -> anyhow::Resul
             .fp(&["fork", parent, "--name", &format!("{parent}-child")])?
             .success()?;
         let child = format!("{parent}-child");
-        let shown = wait_for("the failed step to be reported", PATIENCE, || {
+        let shown = wait_for("the failed step to be reported", TIMEOUT, || {
             let shown = cluster.vm(1, &child)?;
-            let told = shown["failedSteps"]
+            let reported = shown["failedSteps"]
                 .as_array()
                 .is_some_and(|all| !all.is_empty());
-            Ok((told && shown["state"] == state).then_some(shown))
+            Ok((reported && shown["state"] == state).then_some(shown))
         })
         .with_context(|| format!("{:?}", cluster.vm(1, &child)))?;
         let step = shown["failedSteps"][0].as_str().context("no step")?;

@@ -1,7 +1,7 @@
 //! Application layers in real guests.
 
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     containers::script,
     fpagent::Answer,
     guests::{amount, boot, put_script, ready, shell},
@@ -117,7 +117,7 @@ fn layers_are_stacked_replaced_and_captured_in_a_running_vm() -> anyhow::Result<
     fp(&cluster, "layer rm v1")?.refused(&["VM web"])?;
     let end = "ls; old=$(cat /run/old); cat /proc/$old/cwd/v1.txt; kill $old";
     assert_eq!(in_app(&cluster, "web", end)?, "v2.txt version v1");
-    wait_for("v1 to be unused", PATIENCE, || {
+    wait_for("v1 to be unused", TIMEOUT, || {
         Ok(fp(&cluster, "layer rm v1")?.success().ok())
     })?;
     // This layer gets the slot of v1.
@@ -150,7 +150,7 @@ fn layers_are_stacked_replaced_and_captured_in_a_running_vm() -> anyhow::Result<
         "web",
         "sync; (sleep 1; busybox reboot -f) >&- 2>&- &",
     )?;
-    wait_for("the reboot", PATIENCE, || {
+    wait_for("the reboot", TIMEOUT, || {
         Ok(in_app(&cluster, "web", "! test -e /run/old").ok())
     })?;
     cluster.wait_vm(1, "web", "running")?;

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent,
     guests::{Forward, boot, connect, published, put_script, read_all, ready, shell},
     lineage::fork,
@@ -43,14 +43,13 @@ impl Outside {
     }
 
     fn hear(&self) -> anyhow::Result<String> {
-        let (mut connection, _) =
-            wait_for("a guest to call", PATIENCE, || match self.0.accept() {
-                Ok(accepted) => Ok(Some(accepted)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-                Err(error) => Err(error.into()),
-            })?;
+        let (mut connection, _) = wait_for("a guest to call", TIMEOUT, || match self.0.accept() {
+            Ok(accepted) => Ok(Some(accepted)),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
+            Err(error) => Err(error.into()),
+        })?;
         connection.set_nonblocking(false)?;
-        connection.set_read_timeout(Some(PATIENCE))?;
+        connection.set_read_timeout(Some(TIMEOUT))?;
         let mut word = String::new();
         connection.read_to_string(&mut word)?;
         Ok(word.trim().to_owned())

@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     guests::{clock_within, exec, exec_with, ready, shell},
     image::Image,
     wait_for,
@@ -49,7 +49,7 @@ fn clock_is_right(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
         let program = ["python3", "-c", CLOCK_SERVICE, &port];
         let program = [&["sh", "-c", WITH_NETWORK, "sh"], &program[..]].concat();
         let service = scope.spawn(move || exec(cluster, 1, vm, &program));
-        let accepted = wait_for("the guest to connect", PATIENCE, || {
+        let accepted = wait_for("the guest to connect", TIMEOUT, || {
             match listener.accept() {
                 Ok((guest, _)) => Ok(Some(guest)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
@@ -68,7 +68,7 @@ fn clock_is_right(cluster: &Cluster, vm: &str) -> anyhow::Result<()> {
             }
         };
         guest.set_nonblocking(false)?;
-        guest.set_read_timeout(Some(PATIENCE))?;
+        guest.set_read_timeout(Some(TIMEOUT))?;
         let mut answers = BufReader::new(&guest);
         let measured = clock_within(vm, CLOCK, || {
             (&guest).write_all(b"\n")?;

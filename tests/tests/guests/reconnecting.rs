@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     fpagent,
     guests::{Program, boot, shell},
     wait_for,
@@ -71,7 +71,7 @@ fn a_program_continues_when_agents_restart() -> anyhow::Result<()> {
         Ok(())
     };
     send(1)?;
-    begun.recv_timeout(PATIENCE)?;
+    begun.recv_timeout(TIMEOUT)?;
     // The agent of the VM's host, and then the agent that the client uses.
     for (seed, node) in [(2, 2), (3, 1)] {
         cluster.node_mut(node).kill()?;
@@ -106,7 +106,7 @@ fn a_program_ends_with_its_client() -> anyhow::Result<()> {
     let started = |seconds: &str| -> anyhow::Result<Program> {
         let program = Program::start(&cluster, 1, "v", &[], &["sleep", seconds])?;
         let line = format!("sleep {seconds}");
-        wait_for(&line, PATIENCE, || {
+        wait_for(&line, TIMEOUT, || {
             Ok((running(&cluster, &line)? == 1).then_some(()))
         })?;
         Ok(program)
@@ -122,7 +122,7 @@ fn a_program_ends_with_its_client() -> anyhow::Result<()> {
     killed.end()?;
     // The program of the killed client waits 30 s for another connection.
     for line in ["sleep 7001", "sleep 7002", "sleep 7003"] {
-        wait_for(&format!("{line} to end"), PATIENCE, || {
+        wait_for(&format!("{line} to end"), TIMEOUT, || {
             Ok((running(&cluster, line)? == 0).then_some(()))
         })?;
     }

@@ -14,7 +14,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, free_port},
+    cluster::{Cluster, TIMEOUT, free_port},
     fpagent,
     guests::{amount, boot, exec_with, put_script, shell},
     soundness::items,
@@ -152,14 +152,14 @@ impl Ear {
 
     /// Waits until a guest sends the word `wanted`. Ignores other words: children repeat the words of their parent.
     fn hear(&self, wanted: &str) -> anyhow::Result<()> {
-        wait_for(&format!("a guest to send {wanted:?}"), PATIENCE, || {
+        wait_for(&format!("a guest to send {wanted:?}"), TIMEOUT, || {
             let mut connection = match self.0.accept() {
                 Ok((connection, _)) => connection,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => return Err(error.into()),
             };
             connection.set_nonblocking(false)?;
-            connection.set_read_timeout(Some(PATIENCE))?;
+            connection.set_read_timeout(Some(TIMEOUT))?;
             let mut word = String::new();
             BufReader::new(&mut connection).read_line(&mut word)?;
             Ok((word.trim() == wanted).then_some(()))
@@ -180,15 +180,15 @@ fn answer(cluster: &Cluster, vm: &str) -> anyhow::Result<Vec<String>> {
 /// Checks that the program got one answer in the parent, which lists all children that the guest made, and one in each
 /// child. Then deletes the children.
 fn one_set(cluster: &Cluster, count: usize) -> anyhow::Result<()> {
-    let mut told = answer(cluster, "p")?;
-    assert_eq!(told.pop().as_deref(), Some("code 0"), "{told:?}");
-    let told: BTreeSet<String> = told.into_iter().collect();
+    let mut reported = answer(cluster, "p")?;
+    assert_eq!(reported.pop().as_deref(), Some("code 0"), "{reported:?}");
+    let reported: BTreeSet<String> = reported.into_iter().collect();
     let made: BTreeMap<String, Value> = vms(cluster)?
         .into_iter()
         .filter(|(_, vm)| vm["byGuest"] == true)
         .collect();
     let names: BTreeSet<String> = made.keys().cloned().collect();
-    assert_eq!((&told, told.len()), (&names, count));
+    assert_eq!((&reported, reported.len()), (&names, count));
     for (name, vm) in &made {
         assert_eq!(
             answer(cluster, name)?,
@@ -240,7 +240,7 @@ fn a_program_waiting_for_its_fork_gets_one_answer() -> anyhow::Result<()> {
     cluster.node_mut(2).kill()?;
     let listener = TcpListener::bind(("127.0.0.1", begin))?;
     listener.set_nonblocking(true)?;
-    wait_for("the guest to connect", PATIENCE, || {
+    wait_for("the guest to connect", TIMEOUT, || {
         match listener.accept() {
             Ok(_) => Ok(Some(())),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
@@ -251,7 +251,7 @@ fn a_program_waiting_for_its_fork_gets_one_answer() -> anyhow::Result<()> {
     let address = cluster.node(1).address();
     let other =
         thread::spawn(move || fpagent::run(Some(&address), &["fork", "p", "--name", "other"]));
-    wait_for("the user's fork to be requested", PATIENCE, || {
+    wait_for("the user's fork to be requested", TIMEOUT, || {
         let open = items(&cluster, "op")?
             .iter()
             .any(|one| one["state"] == "open");
@@ -263,9 +263,13 @@ fn a_program_waiting_for_its_fork_gets_one_answer() -> anyhow::Result<()> {
         .map_err(|_| anyhow::anyhow!("the client panicked"))?;
     other?.success()?;
     one_set(&cluster, 2)?;
-    let told = answer(&cluster, "other")?;
-    assert_eq!(told.last().map(String::as_str), Some("code 1"), "{told:?}");
-    anyhow::ensure!(told[0].contains("forked"), "{told:?}");
+    let reported = answer(&cluster, "other")?;
+    assert_eq!(
+        reported.last().map(String::as_str),
+        Some("code 1"),
+        "{reported:?}"
+    );
+    anyhow::ensure!(reported[0].contains("forked"), "{reported:?}");
     assert_eq!(vms(&cluster)?.len(), 2);
     Ok(())
 }

@@ -18,7 +18,6 @@ Examples:
   fpagent fork @db -n 10
   fpagent vm create cold --image db --memory 1G";
 
-/// The options `--guest` and `--registry-mirror`.
 #[derive(Debug, Args)]
 pub struct TinyArg {
     /// Directory with the kernel and initrd for container images, as built by `deploy/build-image.sh tiny`.
@@ -89,7 +88,6 @@ pub struct BuildArgs {
     /// TCP port that the VM and each of its forks publish on a free port of their node; repeatable.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub publish: Vec<u32>,
-    /// The option `--guest`.
     #[command(flatten)]
     pub tiny: TinyArg,
 }

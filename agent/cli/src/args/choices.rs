@@ -50,7 +50,7 @@ impl From<HaArg> for v1::OnHostLoss {
 
 /// Machine types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum Machine {
+pub enum MachineArg {
     /// No PCI bus; boots fastest.
     #[default]
     Microvm,
@@ -58,11 +58,11 @@ pub enum Machine {
     Q35,
 }
 
-impl From<Machine> for v1::Machine {
-    fn from(machine: Machine) -> Self {
+impl From<MachineArg> for v1::Machine {
+    fn from(machine: MachineArg) -> Self {
         match machine {
-            Machine::Microvm => Self::Microvm,
-            Machine::Q35 => Self::Q35,
+            MachineArg::Microvm => Self::Microvm,
+            MachineArg::Q35 => Self::Q35,
         }
     }
 }

@@ -113,7 +113,6 @@ pub enum TokenCommand {
         /// Lifetime of the token.
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration)]
         ttl: Duration,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -125,7 +124,6 @@ pub enum TokenCommand {
     Revoke {
         /// Id of the token, as `token ls` prints it.
         id: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -167,7 +165,6 @@ Examples:
         /// Replace the valid certificate of this name, and revoke it at once.
         #[arg(long)]
         replace: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -179,7 +176,6 @@ Examples:
     Revoke {
         /// Name or id of the certificate, as `cert ls` prints them.
         certificate: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -206,7 +202,6 @@ invalid at once, including the caller's certificate. Use the Unix socket of a no
         /// known nodes.
         #[arg(long)]
         compromised: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -226,7 +221,6 @@ nodes. They are then rejected, and have to be removed and join again.")]
         /// Finish the replacement. Without this option, nothing changes.
         #[arg(long)]
         yes: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -275,7 +269,6 @@ pub enum NodeCommand {
         /// KEY=VALUE sets a label, KEY- removes it.
         #[arg(required = true, value_name = "LABEL", value_parser = label_change)]
         labels: Vec<LabelChange>,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -284,7 +277,6 @@ pub enum NodeCommand {
     Cordon {
         /// Name or id of the node.
         node: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -319,7 +311,6 @@ before stay so.")]
         /// Return at once, without waiting for the VMs to be moved or suspended.
         #[arg(long)]
         no_wait: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -328,7 +319,6 @@ before stay so.")]
     Uncordon {
         /// Name or id of the node.
         node: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -348,7 +338,6 @@ directory cannot be used again. To bring back a host that lost its disk, remove 
         /// Also give up VMs, snapshots and images that exist only on this node.
         #[arg(long)]
         force: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },

@@ -47,12 +47,10 @@ pub struct DeviceArg {
     pub node: String,
     /// Address of the device, as in `device ls`.
     pub address: String,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
 
-/// The options `--device` and `--device-wait`.
 #[derive(Debug, Args)]
 pub struct DeviceArgs {
     /// Give the VM a device of its host: a kind such as gpu, VENDOR:DEVICE, a name or an address; repeatable.

@@ -87,13 +87,10 @@ pub struct ForkArgs {
     /// then over nodes.
     #[arg(long, conflicts_with = "node")]
     pub spread: bool,
-    /// The options `--where` and `--apart-from`.
     #[command(flatten)]
     pub constraints: ConstraintArgs,
-    /// The option `--layer`.
     #[command(flatten)]
     pub layers: LayerArgs,
-    /// The options `--device` and `--device-wait`.
     #[command(flatten)]
     pub devices: DeviceArgs,
     /// Whether the parent is copied while it runs or while it is paused.
@@ -112,16 +109,12 @@ pub struct ForkArgs {
     /// repeatable.
     #[arg(long = "secret", value_name = "KEY=@FILE", value_parser = secret)]
     pub secrets: Vec<SecretArg>,
-    /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
-    /// The option `--sleep-after`.
     #[command(flatten)]
     pub sleep: SleepAfter,
-    /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }

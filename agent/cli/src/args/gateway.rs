@@ -57,7 +57,6 @@ pub enum KeyCommand {
     Revoke {
         /// Name or id of the key.
         key: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -82,7 +81,6 @@ pub struct ExposeArgs {
     /// Require a key again.
     #[arg(long)]
     pub stop: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
@@ -98,12 +96,10 @@ pub struct SleepArgs {
     /// Neither suspend nor wake the VM automatically.
     #[arg(long, conflicts_with = "after")]
     pub never: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
 
-/// The option `--sleep-after`.
 #[derive(Debug, Args)]
 pub struct SleepAfter {
     /// Suspend the VM after this time without connections, commands and processor use, such as 10m.

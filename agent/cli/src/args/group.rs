@@ -51,7 +51,6 @@ fails if any of its members fails.")]
         /// Also delete running members.
         #[arg(long)]
         force: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -71,13 +70,10 @@ pub struct GroupForkArgs {
     /// Whether members are copied while they run or while they are paused.
     #[arg(long, value_enum, default_value_t)]
     pub mode: Mode,
-    /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
-    /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }

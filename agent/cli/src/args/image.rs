@@ -57,10 +57,8 @@ run `sync` in the guest before the snapshot, so that all files are on the disk."
         name: String,
         /// Snapshot with the disk: SNAPSHOT, @SNAPSHOT or VM@SNAPSHOT.
         snapshot: String,
-        /// The option `--owner`.
         #[command(flatten)]
         owner: OwnerArg,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -81,7 +79,6 @@ run `sync` in the guest before the snapshot, so that all files are on the disk."
         /// Time that a guest may take to print the ready line, such as 60s.
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         boot_timeout: Duration,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -105,7 +102,6 @@ Examples:
     Rm {
         /// Name or id of the image.
         image: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -156,13 +152,10 @@ pub struct ImportArgs {
     /// Agent program in the guests.
     #[arg(long, value_enum, default_value_t)]
     pub guest_agent: GuestAgent,
-    /// The option `--guest`.
     #[command(flatten)]
     pub tiny: TinyArg,
-    /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }

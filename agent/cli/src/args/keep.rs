@@ -56,7 +56,7 @@ impl KeepArgs {
 
 /// Kinds of objects for `keep`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Kept {
+pub enum KeepKind {
     /// A snapshot.
     Snapshot,
     /// A VM.
@@ -68,16 +68,14 @@ pub enum Kept {
 pub struct KeepCommand {
     /// Kind of the object.
     #[arg(value_enum)]
-    pub kind: Kept,
+    pub kind: KeepKind,
     /// Name or id of the object.
     pub name: String,
-    /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
     /// Keep the object until it is deleted.
     #[arg(long, conflicts_with_all = ["ttl", "lease"], required_unless_present_any = ["ttl", "lease"])]
     pub forever: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
@@ -91,10 +89,8 @@ pub enum LeaseCommand {
         /// Time after which the lease ends unless it is renewed, 10s to 24h.
         #[arg(long, value_name = "TIME", value_parser = longer_than_nothing)]
         ttl: Duration,
-        /// The option `--owner`.
         #[command(flatten)]
         owner: OwnerArg,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -112,7 +108,6 @@ pub enum LeaseCommand {
     End {
         /// Id of the lease.
         lease: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },

@@ -58,7 +58,6 @@ pub enum LayerCommand {
         /// A path in the guest and its layers, lowest first. With :ro, the guest cannot write there.
         #[arg(required = true, value_name = MOUNT, value_parser = mount)]
         layers: Vec<LayerMount>,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -69,7 +68,6 @@ pub enum LayerCommand {
         vm: String,
         /// The path in the guest.
         path: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -108,12 +106,10 @@ pub struct BuildArgs {
     /// Owner of all files in the guest, as numbers.
     #[arg(long, value_name = "UID[:GID]", default_value = "0", value_parser = ids)]
     pub chown: (u32, u32),
-    /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
 }
 
-/// The option `--layer`.
 #[derive(Debug, Args)]
 pub struct LayerArgs {
     /// Mount application layers at a path of the guest, lowest first; repeatable.

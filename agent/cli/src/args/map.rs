@@ -74,7 +74,6 @@ pub struct MapArgs {
     /// Spread the forks evenly over all suitable nodes.
     #[arg(long, conflicts_with = "node")]
     pub spread: bool,
-    /// The options `--where` and `--apart-from`.
     #[command(flatten)]
     pub constraints: ConstraintArgs,
     /// Environment variable for the programs; repeatable.
@@ -174,7 +173,6 @@ or was cancelled. With --reduce, it is the exit code of that command.")]
     Cancel {
         /// Name, OWNER/NAME or id of the map.
         map: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -189,7 +187,6 @@ or was cancelled. With --reduce, it is the exit code of that command.")]
         /// Also delete running maps, after cancelling them.
         #[arg(long)]
         force: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },

@@ -75,7 +75,7 @@ pub struct Cli {
     pub global: Global,
     /// The command to run.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: CliCommand,
 }
 
 /// Global options, accepted by every command.
@@ -153,7 +153,7 @@ pub struct DoctorArgs {
 
 /// All commands.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum CliCommand {
     /// Run the agent of this host (the daemon).
     #[command(after_help = "\
 Examples:

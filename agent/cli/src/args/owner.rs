@@ -30,7 +30,6 @@ CPUs and memory count only for running and paused VMs. Disks count for all VMs, 
 size that guests see. A new quota deletes nothing, even if the owner already exceeds it.
 Without a quota there is no limit.";
 
-/// The option `--owner`.
 #[derive(Debug, Clone, Args)]
 pub struct OwnerArg {
     /// Owner of the new object; only for administrators [default: the caller's owner].
@@ -71,7 +70,6 @@ pub struct ShareArgs {
     /// from it are kept.
     #[arg(long)]
     pub stop: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
@@ -101,7 +99,6 @@ Examples:
     Rm {
         /// Name of the owner.
         owner: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -115,7 +112,6 @@ pub struct SetArgs {
     /// The limits to set.
     #[command(flatten)]
     pub amounts: AmountArgs,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }

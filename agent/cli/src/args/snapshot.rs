@@ -43,13 +43,10 @@ Examples:
         /// Wait until the snapshot is on the disks of as many hosts as --replicas asks for.
         #[arg(long)]
         wait: bool,
-        /// The options `--ttl` and `--lease`.
         #[command(flatten)]
         keep: KeepArgs,
-        /// The option `--owner`.
         #[command(flatten)]
         owner: OwnerArg,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -76,23 +73,22 @@ only this snapshot would free now. Both are for one copy.")]
         snapshot: String,
         /// New name of the snapshot.
         name: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
     /// Keep forks of a snapshot ready in advance, so that `fork` takes only a few milliseconds.
     #[command(after_help = "\
 Examples:
-  fpagent snapshot warm web@golden -n 10
-  fpagent snapshot warm golden -n 0      # stop
+  fpagent snapshot ready web@golden -n 10
+  fpagent snapshot ready golden -n 0      # stop
   fpagent snapshot show golden           # how many are ready")]
-    Warm {
+    #[command(visible_alias = "warm")]
+    Ready {
         /// Name, id or VM@NAME of the snapshot.
         snapshot: String,
         /// Number of forks to keep ready on each node that holds the snapshot, 0 to 1000.
         #[arg(short = 'n', long, value_name = "N")]
         count: u32,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -112,7 +108,6 @@ Examples:
         /// Wait until the snapshot is on the disks of all these hosts.
         #[arg(long)]
         wait: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -124,7 +119,6 @@ Examples:
         /// Names or ids of the snapshots.
         #[arg(required = true, value_name = "SNAPSHOT")]
         snapshots: Vec<String>,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },

@@ -8,7 +8,7 @@ use units::{millis, parse_processors};
 
 use super::{
     Change,
-    choices::{Accel, HaArg, Machine, Restart, nonzero_size},
+    choices::{Accel, HaArg, MachineArg, Restart, nonzero_size},
     common::{label, timeout},
     device::DeviceArgs,
     error::ValueError,
@@ -94,7 +94,6 @@ otherwise at the next boot. If the command fails or is interrupted, repeat it.")
         /// New total size of the disk, such as 20G.
         #[arg(long, value_name = "SIZE", value_parser = nonzero_size)]
         disk: u64,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -130,7 +129,6 @@ VM's node. Its disk may be smaller. If the reset fails, the VM continues unchang
         /// Leave the VM paused.
         #[arg(long)]
         paused: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -146,7 +144,6 @@ disk.")]
     Suspend {
         /// Name or id of the VM.
         vm: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -171,7 +168,6 @@ be moved, too.")]
             hide_default_value = true
         )]
         node: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -201,13 +197,11 @@ are deleted with the VM, also after `off`.")]
         /// stops the schedule.
         #[arg(long, value_name = "TIME|off", value_parser = every)]
         snapshot_every: Option<Every>,
-        /// The options `--keep` and `--replicas`.
         #[command(flatten)]
         kept: ScheduledArgs,
         /// What to do with the VM when its host is lost.
         #[arg(long, value_enum)]
         ha: Option<HaArg>,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -222,7 +216,6 @@ are deleted with the VM, also after `off`.")]
         /// Also delete running VMs.
         #[arg(long)]
         force: bool,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },
@@ -290,13 +283,10 @@ pub struct CreateArgs {
     /// Name or id of the node [default: the least loaded suitable node].
     #[arg(long, default_value = "", hide_default_value = true)]
     pub node: String,
-    /// The options `--where` and `--apart-from`.
     #[command(flatten)]
     pub constraints: ConstraintArgs,
-    /// The option `--layer`.
     #[command(flatten)]
     pub layers: LayerArgs,
-    /// The options `--device` and `--device-wait`.
     #[command(flatten)]
     pub devices: DeviceArgs,
     /// Group to put the VM into; created with its first VM.
@@ -311,7 +301,7 @@ pub struct CreateArgs {
     pub group: String,
     /// Machine type [default: microvm; q35 for an image that boots from its disk].
     #[arg(long, value_enum)]
-    pub machine: Option<Machine>,
+    pub machine: Option<MachineArg>,
     /// Accelerator that runs the guest's code.
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
@@ -350,7 +340,6 @@ pub struct CreateArgs {
     /// Take a snapshot at this interval while the VM runs, such as 5m (at least 10s).
     #[arg(long, value_name = "TIME|off", value_parser = every)]
     pub snapshot_every: Option<Every>,
-    /// The options `--keep` and `--replicas`.
     #[command(flatten)]
     pub kept: ScheduledArgs,
     /// What to do with the VM when its host is lost. `restore` needs snapshots on another host: see
@@ -366,19 +355,15 @@ pub struct CreateArgs {
     /// Label of the VM; repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub labels: Vec<(String, String)>,
-    /// The options `--ttl` and `--lease`.
     #[command(flatten)]
     pub keep: KeepArgs,
-    /// The option `--sleep-after`.
     #[command(flatten)]
     pub sleep: SleepAfter,
-    /// The option `--owner`.
     #[command(flatten)]
     pub owner: OwnerArg,
     /// Wait until the VM runs, and cloud-init has finished. Without this, the command returns as soon as the VM is registered.
     #[arg(long)]
     pub wait: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }
@@ -476,7 +461,6 @@ pub struct PowerArgs {
     /// Wait for the VM to reach the state (the default).
     #[arg(long, conflicts_with = "no_wait")]
     pub wait: bool,
-    /// The option `--request-id`.
     #[command(flatten)]
     pub change: Change,
 }

@@ -48,7 +48,6 @@ pub enum OperationCommand {
     Cancel {
         /// Id of the operation, or a unique prefix of the id.
         operation: String,
-        /// The option `--request-id`.
         #[command(flatten)]
         change: Change,
     },

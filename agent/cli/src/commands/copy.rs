@@ -47,7 +47,7 @@ const SHOWN: Duration = Duration::from_millis(100);
 /// Time limit for the other side to receive the last message.
 const LAST_WORD: Duration = Duration::from_secs(2);
 /// Hint after an interrupted copy.
-const GO_ON: &str = "run the command again, and it goes on where it was";
+const RESUME: &str = "run the command again, and it goes on where it was";
 
 pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> {
     let (source, destination) = (CopySide::of(&args.source), CopySide::of(&args.destination));
@@ -232,7 +232,7 @@ async fn within(
     };
     timeout(limit, copying).await.unwrap_or_else(|_| {
         let message = format!("the copy took longer than {limit:?}");
-        Err(Failure::new(FailureKind::TimedOut, message, GO_ON))
+        Err(Failure::new(FailureKind::TimedOut, message, RESUME))
     })
 }
 
@@ -313,7 +313,7 @@ async fn converse<Q, A, Out, In>(
                 let (reason, failure) = ending(ended);
                 // The thread may have received the success already. Otherwise the reason tells it
                 // whether to keep the part of the file.
-                let told = async {
+                let reported = async {
                     let telling = last_heard.send(Err(reason));
                     if all_said {
                         drop(telling.await);
@@ -322,14 +322,14 @@ async fn converse<Q, A, Out, In>(
                     }
                     (&mut work.outcome).await
                 };
-                if waits && let Ok(Ok(Ok(()))) = timeout(LAST_WORD, told).await {
+                if waits && let Ok(Ok(Ok(()))) = timeout(LAST_WORD, reported).await {
                     return Ok(CopyView::from(&*work.meter));
                 }
                 return Err(failure);
             }
             interrupted = ctrl_c() => {
                 interrupted?;
-                return Err(Failure::refused("the copy was interrupted", GO_ON));
+                return Err(Failure::refused("the copy was interrupted", RESUME));
             }
             _ = ticks.tick() => show(progress, &work.meter),
         }
@@ -378,17 +378,17 @@ fn ending(status: Option<Status>) -> (Broken, Failure) {
     let Some(status) = status else {
         let failure = Failure::refused(
             "the agent ended the call before everything was copied",
-            GO_ON,
+            RESUME,
         );
         return (lost(), failure);
     };
     if std::error::Error::source(&status).is_some() {
-        return (lost(), broken(&status, GO_ON));
+        return (lost(), broken(&status, RESUME));
     }
     match status.code() {
-        Code::Aborted | Code::Cancelled => (lost(), Failure::refused(status.message(), GO_ON)),
+        Code::Aborted | Code::Cancelled => (lost(), Failure::refused(status.message(), RESUME)),
         Code::Unavailable => {
-            let failure = Failure::new(FailureKind::Unreachable, status.message(), GO_ON);
+            let failure = Failure::new(FailureKind::Unreachable, status.message(), RESUME);
             (lost(), failure)
         }
         _ => (

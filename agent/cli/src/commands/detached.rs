@@ -37,7 +37,7 @@ echo $!
 "#;
 
 /// Limit for the script's output, bytes: much more than it prints.
-const MOST_OUTPUT: usize = 64 << 10;
+const MAX_OUTPUT: usize = 64 << 10;
 
 /// The started program, for JSON and YAML.
 #[derive(Debug, Serialize)]
@@ -78,7 +78,7 @@ pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failu
         user: args.user,
         limit: context.global.timeout,
         input: None,
-        most_output: MOST_OUTPUT,
+        most_output: MAX_OUTPUT,
     };
     let ran = shell.run(&context.reach()?, &args.vm).await;
     let ran = ran.map_err(|broken| match broken {
@@ -92,8 +92,8 @@ pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failu
             ("", "") => "the guest's shell did not print the process id",
             ("", why) | (why, _) => why,
         };
-        let told = Failure::refused(format!("the program was not started: {why}"), "");
-        eprintln!("{}", told.line());
+        let refusal = Failure::refused(format!("the program was not started: {why}"), "");
+        eprintln!("{}", refusal.line());
         return Err(Failure::new(FailureKind::Guest(ran.code.max(1)), "", ""));
     };
     let started = Detached {

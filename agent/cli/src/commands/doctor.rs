@@ -11,19 +11,19 @@ use std::{
     time::{Duration, Instant},
 };
 
+use client::{
+    failure::Failure,
+    reach::{Address, Reach},
+};
 use proto::v1::CheckHostRequest;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
-    time::{sleep, timeout},
+    time::sleep,
 };
 
 use crate::{
     args::DoctorArgs, context::Context, progress::Progress, tiny::Tiny, views::cluster::CheckView,
-};
-use client::{
-    failure::Failure,
-    reach::{Address, Reach},
 };
 
 /// Time limit for a running agent to answer. After that, the test starts its own agent.
@@ -31,7 +31,7 @@ const IS_THERE: Duration = Duration::from_secs(5);
 /// Socket of the test's own agent, in its directory.
 const SOCKET: &str = "agent.sock";
 /// Time limit for the test's own agent to start, and to stop.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
     let checks = match args.boot {
@@ -82,7 +82,7 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
     let node = OwnNode::start().await?;
     let checked = async {
         let own = [Address::Unix(node.folder.join(SOCKET))];
-        let mut checks = host(&Reach::for_user(&own, None, PATIENCE)?).await?;
+        let mut checks = host(&Reach::for_user(&own, None, TIMEOUT)?).await?;
         checks.extend(guest.try_out(&node.fpagent).await);
         Ok(checks)
     };
@@ -160,7 +160,7 @@ struct Fpagent {
     address: String,
     certs: Option<PathBuf>,
     /// Time limit for each command.
-    patience: Duration,
+    timeout: Duration,
 }
 
 impl Fpagent {
@@ -170,7 +170,7 @@ impl Fpagent {
         Ok(Self {
             address: address.ok_or_else(|| Failure::usage("--addr names no agent", ""))?,
             certs: global.certs.clone(),
-            patience: global.timeout.unwrap_or(Duration::from_secs(300)),
+            timeout: global.timeout.unwrap_or(Duration::from_secs(300)),
         })
     }
 
@@ -196,8 +196,8 @@ impl Fpagent {
             }
             command.output().await
         };
-        match timeout(self.patience, run).await {
-            Err(_) => Err(CallError::Timeout(self.patience)),
+        match tokio::time::timeout(self.timeout, run).await {
+            Err(_) => Err(CallError::Timeout(self.timeout)),
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(output)) if output.status.success() => Ok(()),
             Ok(Ok(output)) => {
@@ -249,7 +249,7 @@ impl OwnNode {
         let fpagent = Fpagent {
             address: format!("unix://{}", socket.display()),
             certs: None,
-            patience: Duration::from_secs(300),
+            timeout: Duration::from_secs(300),
         };
         let (data, socket) = (data.display().to_string(), socket.display().to_string());
         let failed = |problem: String| {
@@ -288,7 +288,7 @@ impl OwnNode {
             agent,
             fpagent,
         };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while node.fpagent.call(&["status"]).await.is_err() {
             if node.agent.try_wait()?.is_some() || Instant::now() > deadline {
                 let log = fs::read_to_string(folder.join("agent.log")).unwrap_or_default();
@@ -311,7 +311,10 @@ impl OwnNode {
         if let Some(pid) = pid {
             // The agent may have ended already.
             let _gone = kill_process(pid, Signal::TERM);
-            if timeout(PATIENCE, self.agent.wait()).await.is_err() {
+            if tokio::time::timeout(TIMEOUT, self.agent.wait())
+                .await
+                .is_err()
+            {
                 drop(self.agent.kill().await);
             }
         }

@@ -17,7 +17,7 @@ use crate::{
 };
 use client::{
     failure::Failure,
-    retry::{Trouble, classify},
+    retry::{CallFailure, classify},
 };
 
 /// Pause before another agent is asked after a stream broke.
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
             };
             attempt.events().read_events(request).await
         });
-        let mut parts = begun.await.map_err(|failure| go_on(failure, &request))?;
+        let mut parts = begun.await.map_err(|failure| resume(failure, &request))?;
         loop {
             match parts.message().await {
                 Ok(Some(part)) => {
@@ -54,9 +54,14 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
                 }
                 Ok(None) => return Ok(()),
                 Err(status) => match classify(&status) {
-                    Trouble::Broken | Trouble::Unavailable | Trouble::NotConnected => break,
-                    Trouble::Distrust | Trouble::Pending | Trouble::TimedOut | Trouble::Final => {
-                        return Err(go_on(status.into(), &request));
+                    CallFailure::Broken | CallFailure::Unavailable | CallFailure::NotConnected => {
+                        break;
+                    }
+                    CallFailure::Distrust
+                    | CallFailure::Pending
+                    | CallFailure::TimedOut
+                    | CallFailure::Final => {
+                        return Err(resume(status.into(), &request));
                     }
                 },
             }
@@ -66,7 +71,7 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
 }
 
 /// Adds the position from which the user can continue later.
-fn go_on(failure: Failure, request: &ReadEventsRequest) -> Failure {
+fn resume(failure: Failure, request: &ReadEventsRequest) -> Failure {
     match request.since.contains('.') && failure.reason != proto::v1::Reason::BadPosition {
         true => failure.and(&format!("to continue later: --since {}", request.since)),
         false => failure,

@@ -63,13 +63,13 @@ async fn listen(reach: Rc<Reach>, vm: String, pair: PortPair, listener: TcpListe
         let (reach, vm, port) = (Rc::clone(&reach), vm.clone(), pair.guest);
         tokio::task::spawn_local(async move {
             if let Err(failure) = carry(&reach, &vm, port, connection).await {
-                told(peer, &failure);
+                print_failure(peer, &failure);
             }
         });
     }
 }
 
-fn told(peer: SocketAddr, failure: &Failure) {
+fn print_failure(peer: SocketAddr, failure: &Failure) {
     let line = failure.line();
     eprintln!("{line} (connection from {peer})");
 }

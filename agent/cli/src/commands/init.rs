@@ -19,7 +19,6 @@ use client::failure::Failure;
 pub struct PreparedView {
     /// `new` for a created node, `already` if the directory had this node before.
     pub outcome: &'static str,
-    /// Id of the cluster.
     pub cluster_id: String,
     /// Number of the node.
     pub node_id: u64,

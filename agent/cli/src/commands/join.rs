@@ -45,18 +45,18 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
     let progress = Progress::spinner("joining");
     let joined = tokio::select! {
         joined = let_in(&reach, &token, args.node, advertise) => joined,
-        _ = tokio::signal::ctrl_c() => Err(Unjoined::Maybe(Failure::refused("interrupted", ""))),
+        _ = tokio::signal::ctrl_c() => Err(JoinFailure::Maybe(Failure::refused("interrupted", ""))),
     };
     let prepared = joined.and_then(|node| {
         let prepared = reserved.prepare(&node, None);
-        let prepared = prepared.map_err(|error| Unjoined::Maybe(error.into()))?;
+        let prepared = prepared.map_err(|error| JoinFailure::Maybe(error.into()))?;
         Ok((node, prepared))
     });
     drop(progress);
     let (node, prepared) = match prepared {
         Ok(prepared) => prepared,
-        Err(Unjoined::Refused(failure)) => return Err(failure),
-        Err(Unjoined::Maybe(failure)) => return Err(withdraw(&token, failure).await),
+        Err(JoinFailure::Refused(failure)) => return Err(failure),
+        Err(JoinFailure::Maybe(failure)) => return Err(withdraw(&token, failure).await),
     };
     if let Prepared::Already(identity) = prepared {
         return said_already(context, &identity, &dir);
@@ -80,7 +80,7 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
 }
 
 /// Why a join failed.
-enum Unjoined {
+enum JoinFailure {
     /// The cluster refused, and has no record of this host.
     Refused(Failure),
     /// The cluster may have added this host.
@@ -93,8 +93,8 @@ async fn let_in(
     token: &JoinToken,
     args: InitArgs,
     advertise: String,
-) -> Result<LocalNode, Unjoined> {
-    let refused = |error: TrustError| Unjoined::Refused(error.into());
+) -> Result<LocalNode, JoinFailure> {
+    let refused = |error: TrustError| JoinFailure::Refused(error.into());
     let (key, csr) = certificate_request().map_err(refused)?;
     let request = JoinRequest {
         name: args.name.clone(),
@@ -110,12 +110,12 @@ async fn let_in(
         .call(async |attempt| attempt.join().join(attempt.request(request.clone())).await)
         .await
         .map_err(|failure| match failure.kind {
-            FailureKind::Refused => Unjoined::Refused(failure),
-            _ => Unjoined::Maybe(failure),
+            FailureKind::Refused => JoinFailure::Refused(failure),
+            _ => JoinFailure::Maybe(failure),
         })?;
     let ulid = |text: &str| {
         let problem = "the cluster answered with an invalid id";
-        Ulid::from_string(text).map_err(|_| Unjoined::Maybe(Failure::refused(problem, "")))
+        Ulid::from_string(text).map_err(|_| JoinFailure::Maybe(Failure::refused(problem, "")))
     };
     let identity = Identity {
         cluster: ulid(&answer.cluster_id)?,
@@ -126,20 +126,20 @@ async fn let_in(
         advertise,
         members: answer.nodes.iter().map(member).collect(),
     };
-    accept(answer, identity, key, token).map_err(Unjoined::Maybe)
+    accept(answer, identity, key, token).map_err(JoinFailure::Maybe)
 }
 
 /// Tells the cluster that this host does not join. If the message is lost, the cluster forgets the
 /// host after a while.
 async fn withdraw(token: &JoinToken, failure: Failure) -> Failure {
-    let told = async {
+    let reported = async {
         let reach = Reach::for_joiner(token, WITHDRAWAL)?;
         let request = WithdrawJoinRequest {};
         reach
             .call(async |attempt| attempt.join().withdraw_join(attempt.request(request)).await)
             .await
     };
-    match told.await {
+    match reported.await {
         Ok(_) => failure,
         Err(_) => failure.and(
             "if the cluster has added this host, it forgets the host after a while; until then the same \

@@ -1,5 +1,6 @@
 //! `fpagent keep` and `fpagent lease`: set how long objects are kept.
 
+use client::failure::Failure;
 use proto::v1::{
     CreateLeaseRequest, EndLeaseRequest, ListLeasesRequest, RenewLeaseRequest, SetKeepRequest,
     set_keep_request::Object,
@@ -7,21 +8,20 @@ use proto::v1::{
 use units::millis;
 
 use crate::{
-    args::keep::{KeepCommand, Kept, LeaseCommand},
+    args::keep::{KeepCommand, KeepKind, LeaseCommand},
     context::Context,
     views::{
         KeptView,
         lease::{EndedLeaseView, LeaseView},
     },
 };
-use client::failure::Failure;
 
 pub(crate) async fn keep(context: &Context, args: KeepCommand) -> Result<(), Failure> {
     let name = args.name.clone();
     let request = SetKeepRequest {
         object: Some(match args.kind {
-            Kept::Snapshot => Object::Snapshot(args.name),
-            Kept::Vm => Object::Vm(args.name),
+            KeepKind::Snapshot => Object::Snapshot(args.name),
+            KeepKind::Vm => Object::Vm(args.name),
         }),
         keep: args.keep.keep(),
         request_id: args.change.id(),

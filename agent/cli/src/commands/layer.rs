@@ -15,7 +15,7 @@ use ulid::Ulid;
 use super::{
     container::{Work, about, interruptible, refused},
     image::{self, COPIED_WITHIN},
-    machine::{Machine, check, tool},
+    machine::{RunningVm, check, tool},
     upload::{self, LocalFile},
 };
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Largest index that is compared, bytes. Enough for five million files.
-const MOST_INDEX: usize = 1 << 30;
+const MAX_INDEX: usize = 1 << 30;
 
 pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), Failure> {
     let (reach, patient) = (context.reach()?, context.reach_for(COPIED_WITHIN)?);
@@ -81,7 +81,7 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
     let (work, owner) = (Work::new()?, args.chown);
     let folder = match args.from {
         Some((vm, path)) => {
-            let copied = download(&work, &Machine::new(reach, vm.clone()), &path).await;
+            let copied = download(&work, &RunningVm::new(reach, vm.clone()), &path).await;
             copied.map_err(|failure| {
                 about(format_args!("cannot read {vm}:{path} with tar"), &failure)
             })?
@@ -102,7 +102,7 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
 }
 
 /// Copies a folder out of a guest. Unlike `cp`, keeps links that point out of it, such as those of a Python environment.
-async fn download(work: &Work, machine: &Machine<'_>, path: &str) -> Result<PathBuf, Failure> {
+async fn download(work: &Work, machine: &RunningVm<'_>, path: &str) -> Result<PathBuf, Failure> {
     let (archive, _) = work.scratch().create()?;
     let mut keep = |bytes: &[u8]| work.scratch().append(&archive, bytes);
     let words = [BUSYBOX, "tar", "-cf", "-", "-C", path, "."];
@@ -131,7 +131,7 @@ async fn index(reach: &Reach, layer: String) -> Result<Vec<u8>, Failure> {
     let (mut parts, mut index) = (opened.await?, Vec::new());
     while let Some(part) = parts.message().await? {
         index.extend_from_slice(&part.chunk);
-        if index.len() > MOST_INDEX {
+        if index.len() > MAX_INDEX {
             return Err(Failure::refused(
                 format!("layer {} has too many files to compare", request.layer),
                 "",

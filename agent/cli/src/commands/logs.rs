@@ -15,7 +15,7 @@ use client::{failure::Failure, reach::broken};
 /// are searched in it, to find where to continue.
 const SEAM: usize = 256;
 /// Time limit for that search. The stored output arrives at once.
-const SEAM_PATIENCE: Duration = Duration::from_secs(1);
+const SEAM_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(context: &Context, args: LogsArgs) -> Result<(), Failure> {
     let mut vm = Followed::of(context, &args.vm).await?;
@@ -92,7 +92,7 @@ impl Printed {
                 match windows.rposition(|window| window == self.last) {
                     Some(at) => again.split_off(at + self.last.len()),
                     // The last output is too old, and the log no longer has it.
-                    None if since.elapsed() > SEAM_PATIENCE => again,
+                    None if since.elapsed() > SEAM_TIMEOUT => again,
                     None => {
                         self.again = Some((again, since));
                         return Vec::new();

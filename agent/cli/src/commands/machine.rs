@@ -19,7 +19,7 @@ use tokio::{io::AsyncReadExt as _, sync::mpsc};
 /// Bytes of input in one message, the limit of agents.
 const PIECE: usize = 64 << 10;
 /// Limit for output that is kept in memory, in bytes.
-const MOST_TEXT: usize = 16 << 20;
+const MAX_TEXT: usize = 16 << 20;
 /// Bytes of the console that are shown after a failure.
 const CONSOLE_BYTES: usize = 2000;
 
@@ -70,13 +70,12 @@ pub(super) fn check(how: How) -> Result<(), Failure> {
     Err(Failure::refused(format!("the command {problem}"), hint))
 }
 
-/// A running VM.
-pub(super) struct Machine<'a> {
+pub(super) struct RunningVm<'a> {
     pub id: String,
     reach: &'a Reach,
 }
 
-impl<'a> Machine<'a> {
+impl<'a> RunningVm<'a> {
     pub fn new(reach: &'a Reach, id: String) -> Self {
         Self { id, reach }
     }
@@ -89,7 +88,7 @@ impl<'a> Machine<'a> {
     /// Runs a program that must succeed, and returns its output.
     pub async fn ask(&self, start: ExecStart) -> Result<String, Failure> {
         let mut text = Vec::new();
-        let mut keep = |bytes: &[u8]| match text.len() < MOST_TEXT {
+        let mut keep = |bytes: &[u8]| match text.len() < MAX_TEXT {
             true => text.write_all(bytes),
             false => Err(io::Error::other("the guest's answer is too long")),
         };

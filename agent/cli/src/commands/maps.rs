@@ -15,7 +15,7 @@ use crate::{
 use client::{
     failure::Failure,
     reach::Reach,
-    retry::{Trouble, classify},
+    retry::{CallFailure, classify},
 };
 
 /// Pause before another agent is asked after a stream broke.
@@ -164,8 +164,13 @@ async fn follow(
                 }
                 Ok(None) => break,
                 Err(status) => match classify(&status) {
-                    Trouble::Broken | Trouble::Unavailable | Trouble::NotConnected => break,
-                    Trouble::Distrust | Trouble::Pending | Trouble::TimedOut | Trouble::Final => {
+                    CallFailure::Broken | CallFailure::Unavailable | CallFailure::NotConnected => {
+                        break;
+                    }
+                    CallFailure::Distrust
+                    | CallFailure::Pending
+                    | CallFailure::TimedOut
+                    | CallFailure::Final => {
                         return Err(status.into());
                     }
                 },

@@ -46,7 +46,7 @@ use clap::CommandFactory as _;
 use client::failure::Failure;
 
 use crate::{
-    args::{Cli, Command, Global},
+    args::{Cli, CliCommand, Global},
     context::Context,
     map,
 };
@@ -55,52 +55,54 @@ use crate::{
 ///
 /// # Errors
 /// The failure to print; its kind gives the exit code.
-pub async fn execute(global: Global, command: Command) -> Result<(), Failure> {
+pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure> {
     let context = Context { global };
     match command {
-        Command::Run(_)
-        | Command::PageServer { .. }
-        | Command::Watchdog
-        | Command::Switch { .. } => Err(Failure::usage("this command belongs to the daemon", "")),
-        Command::Init(args) => init::run(&context, args),
-        Command::Join(args) => join::run(&context, args).await,
-        Command::Recover(args) => recover::run(&context, args),
-        Command::Backup(args) => backup::run(&context, args).await,
-        Command::Restore(args) => restore::run(&context, args),
-        Command::Authority(command) => authority::run(&context, command).await,
-        Command::Cert(command) => cert::run(&context, command).await,
-        Command::Key(command) => gateway::key(&context, command).await,
-        Command::Mcp(args) => gateway::mcp(args).await,
-        Command::Token(command) => token::run(&context, command).await,
-        Command::Status => status::status(&context).await,
-        Command::Doctor(args) => doctor::run(&context, args).await,
-        Command::Node(command) => node::run(&context, command).await,
-        Command::Image(command) => image::run(&context, command).await,
-        Command::Layer(command) => layer::run(&context, command).await,
-        Command::Device(command) => device::run(&context, command).await,
-        Command::Vm(command) => vm::run(&context, command).await,
-        Command::Exec(args) => exec::run(&context, args).await,
-        Command::Map(args) => map::run(&context, *args).await,
-        Command::Maps(command) => maps::run(&context, command).await,
-        Command::Cp(args) => copy::run(&context, args).await,
-        Command::Forward(args) => forward::run(&context, args).await,
-        Command::Fork(args) => fork::run(&context, *args).await,
-        Command::Group(command) => group::run(&context, command).await,
-        Command::Snapshot(command) => snapshot::run(&context, command).await,
-        Command::Tree(args) => tree::run(&context, args).await,
-        Command::Keep(args) => keep::keep(&context, args).await,
-        Command::Lease(command) => keep::lease(&context, command).await,
-        Command::Share(args) => owner::share(&context, args).await,
-        Command::Quota(command) => owner::quota(&context, command).await,
-        Command::Op(command) => operation::run(&context, command).await,
-        Command::Events(args) => events::run(&context, args).await,
-        Command::Logs(args) => logs::run(&context, args).await,
-        Command::Console(args) => console::run(&context, args).await,
-        Command::Man { folder } => {
+        CliCommand::Run(_)
+        | CliCommand::PageServer { .. }
+        | CliCommand::Watchdog
+        | CliCommand::Switch { .. } => {
+            Err(Failure::usage("this command belongs to the daemon", ""))
+        }
+        CliCommand::Init(args) => init::run(&context, args),
+        CliCommand::Join(args) => join::run(&context, args).await,
+        CliCommand::Recover(args) => recover::run(&context, args),
+        CliCommand::Backup(args) => backup::run(&context, args).await,
+        CliCommand::Restore(args) => restore::run(&context, args),
+        CliCommand::Authority(command) => authority::run(&context, command).await,
+        CliCommand::Cert(command) => cert::run(&context, command).await,
+        CliCommand::Key(command) => gateway::key(&context, command).await,
+        CliCommand::Mcp(args) => gateway::mcp(args).await,
+        CliCommand::Token(command) => token::run(&context, command).await,
+        CliCommand::Status => status::status(&context).await,
+        CliCommand::Doctor(args) => doctor::run(&context, args).await,
+        CliCommand::Node(command) => node::run(&context, command).await,
+        CliCommand::Image(command) => image::run(&context, command).await,
+        CliCommand::Layer(command) => layer::run(&context, command).await,
+        CliCommand::Device(command) => device::run(&context, command).await,
+        CliCommand::Vm(command) => vm::run(&context, command).await,
+        CliCommand::Exec(args) => exec::run(&context, args).await,
+        CliCommand::Map(args) => map::run(&context, *args).await,
+        CliCommand::Maps(command) => maps::run(&context, command).await,
+        CliCommand::Cp(args) => copy::run(&context, args).await,
+        CliCommand::Forward(args) => forward::run(&context, args).await,
+        CliCommand::Fork(args) => fork::run(&context, *args).await,
+        CliCommand::Group(command) => group::run(&context, command).await,
+        CliCommand::Snapshot(command) => snapshot::run(&context, command).await,
+        CliCommand::Tree(args) => tree::run(&context, args).await,
+        CliCommand::Keep(args) => keep::keep(&context, args).await,
+        CliCommand::Lease(command) => keep::lease(&context, command).await,
+        CliCommand::Share(args) => owner::share(&context, args).await,
+        CliCommand::Quota(command) => owner::quota(&context, command).await,
+        CliCommand::Op(command) => operation::run(&context, command).await,
+        CliCommand::Events(args) => events::run(&context, args).await,
+        CliCommand::Logs(args) => logs::run(&context, args).await,
+        CliCommand::Console(args) => console::run(&context, args).await,
+        CliCommand::Man { folder } => {
             std::fs::create_dir_all(&folder)?;
             Ok(clap_mangen::generate_to(Cli::command(), folder)?)
         }
-        Command::Completion { shell } => {
+        CliCommand::Completion { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "fpagent", &mut script);
             Ok(io::stdout().lock().write_all(&script)?)

@@ -121,7 +121,7 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), F
 }
 
 /// Pause between two queries of a draining node.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> Result<(), Failure> {
     let reach = context.reach()?;
@@ -150,7 +150,7 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
                 "draining continues in the cluster; `fpagent node show` shows its progress",
             ));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let request = GetNodeRequest {
             node: node.id.to_string(),
         };

@@ -30,7 +30,7 @@ pub(crate) fn run(context: &Context, args: RecoverArgs) -> Result<(), Failure> {
     let mut node = StoppedNode::open(DataDir::new(&args.data_dir))?;
     match args.follow {
         Some(incarnation) => follow(context, &args, &mut node, incarnation),
-        None => go_on_alone(context, &args, &mut node),
+        None => continue_alone(context, &args, &mut node),
     }
 }
 
@@ -52,16 +52,16 @@ pub(super) fn say_what_is_next(
     )
 }
 
-fn go_on_alone(
+fn continue_alone(
     context: &Context,
     args: &RecoverArgs,
     node: &mut StoppedNode,
 ) -> Result<(), Failure> {
-    let held = node.look()?;
+    let held = node.inspect()?;
     let view = HeldView::new(&node.identity, &held);
-    let may = node.may_go_on_alone(&held);
+    let may = node.may_continue_alone(&held);
     if let (Ok(()), true) = (&may, args.yes) {
-        let incarnation = node.go_on_alone(&held)?;
+        let incarnation = node.continue_alone(&held)?;
         if !context.for_people() {
             return tell(context, Some(&view), true, incarnation);
         }
@@ -104,7 +104,7 @@ fn follow(
     incarnation: Ulid,
 ) -> Result<(), Failure> {
     // Only for the output: a node whose log cannot be read may follow, too.
-    let looked = node.look();
+    let looked = node.inspect();
     let view = looked
         .as_ref()
         .ok()

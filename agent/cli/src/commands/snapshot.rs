@@ -76,7 +76,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             });
             context.one(SnapshotView::from(tagged.await?))
         }
-        SnapshotCommand::Warm {
+        SnapshotCommand::Ready {
             snapshot,
             count,
             change,

@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::{
     args::snapshot::TreeArgs,
     context::Context,
-    tree::{Forest, RootError, Strokes, draw},
+    tree::{Forest, LinePieces, RootError, draw},
     views::{snapshot::SnapshotView, vm::VmView},
 };
 use client::{failure::Failure, reach::Reach};
@@ -32,7 +32,7 @@ pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure
         None => (forest.whole(), false),
     };
     if context.for_people() {
-        let drawn = draw(&trees, Strokes::for_locale());
+        let drawn = draw(&trees, LinePieces::for_locale());
         return Ok(std::io::stdout().lock().write_all(drawn.as_bytes())?);
     }
     match trees.first() {

@@ -10,16 +10,16 @@ use std::{
     time::Duration,
 };
 
+use client::{failure::Failure, reach::Reach};
 use futures::{Stream, stream};
 use proto::v1::{ImportImageHeader, ImportImageRequest, import_image_request::Part};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use client::{failure::Failure, reach::Reach};
+use self::source::{Piece, UploadSource};
+use crate::{progress::Progress, views::image::ImageView};
 
 pub use self::source::LocalFile;
-use self::source::{Piece, Source};
-use crate::{progress::Progress, views::image::ImageView};
 
 /// Imports an image, and shows the progress.
 pub(super) async fn send(
@@ -73,7 +73,7 @@ pub struct Upload {
 struct Parts {
     header: Option<ImportImageHeader>,
     files: std::vec::IntoIter<LocalFile>,
-    current: Option<Source>,
+    current: Option<UploadSource>,
     sent: Arc<AtomicU64>,
     failed: mpsc::Sender<Failure>,
 }
@@ -144,7 +144,7 @@ impl Parts {
         let Some(file) = self.files.next() else {
             return Ok(None);
         };
-        self.current = Some(Source::open(&file).await?);
+        self.current = Some(UploadSource::open(&file).await?);
         Ok(Some(Part::BeginFile(file.kind().into())))
     }
 }

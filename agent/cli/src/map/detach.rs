@@ -1,6 +1,6 @@
 //! `map --detach`: hands a map over to the cluster.
 
-use client::{failure::Failure, map::CALL_PATIENCE};
+use client::{failure::Failure, map::CALL_TIMEOUT};
 use proto::v1::StartMapRequest;
 use ulid::Ulid;
 use units::millis;
@@ -37,7 +37,7 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
         request_id: args.request_id.unwrap_or_else(|| Ulid::new().to_string()),
     };
     let progress = Progress::spinner("starting the map in the cluster");
-    let reach = context.reach_for(CALL_PATIENCE)?;
+    let reach = context.reach_for(CALL_TIMEOUT)?;
     let started = reach.change(&request.request_id, async |attempt| {
         let request = attempt.request(request.clone());
         attempt.maps().start_map(request).await

@@ -21,11 +21,11 @@ pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
     };
     let mut text = Vec::new();
     let read = match path.as_os_str() == "-" {
-        true => io::stdin().take(MOST_INPUT + 1).read_to_end(&mut text),
-        false => File::open(path).and_then(|file| file.take(MOST_INPUT + 1).read_to_end(&mut text)),
+        true => io::stdin().take(MAX_INPUT + 1).read_to_end(&mut text),
+        false => File::open(path).and_then(|file| file.take(MAX_INPUT + 1).read_to_end(&mut text)),
     };
     read.map_err(unreadable)?;
-    if text.len() as u64 > MOST_INPUT {
+    if text.len() as u64 > MAX_INPUT {
         return Err(Failure::refused(
             "the items' input is more than 256 MiB",
             "pass it in files, with `fpagent cp` or in the image",
@@ -42,4 +42,4 @@ pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
 }
 
 /// Largest input of all items together, bytes. It stays in memory until the items are done.
-const MOST_INPUT: u64 = 256 << 20;
+const MAX_INPUT: u64 = 256 << 20;

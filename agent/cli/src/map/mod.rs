@@ -21,7 +21,7 @@ use client::{
         forks::Fork,
         items::{Item, Items},
         lease::Lease,
-        program::{AttemptError, Broken, MOST_OUTPUT, Ran},
+        program::{AttemptError, Broken, MAX_OUTPUT, ProgramOutcome},
         result::{as_lines, result_of_ran},
     },
     reach::Reach,
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure>
         return detach::start(context, args).await;
     }
     let inputs = inputs(&args)?;
-    let reach = context.reach_for(client::map::CALL_PATIENCE)?;
+    let reach = context.reach_for(client::map::CALL_TIMEOUT)?;
     let lease = Lease::take(&reach, args.lease).await?;
     let worked = async {
         let source = source(&reach, &args.source, &lease).await?;
@@ -96,7 +96,7 @@ fn job(context: &Context, args: &MapArgs, source: String, lease: &Lease<'_>) -> 
         limit: context.global.timeout,
         retries: args.retries,
         parallel: args.parallel.map(|at_once| at_once as usize),
-        most_output: MOST_OUTPUT,
+        most_output: MAX_OUTPUT,
     }
 }
 
@@ -145,7 +145,12 @@ impl Front for Here<'_> {
     }
 
     /// Copies the path of `--collect` to the item's own directory.
-    async fn ended(&self, item: &Item, fork: &Fork, ran: &mut Ran) -> Result<(), Broken> {
+    async fn ended(
+        &self,
+        item: &Item,
+        fork: &Fork,
+        ran: &mut ProgramOutcome,
+    ) -> Result<(), Broken> {
         let (Some(path), Some(into)) = (&self.args.collect, &self.args.into) else {
             return Ok(());
         };

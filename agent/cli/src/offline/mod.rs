@@ -15,7 +15,7 @@ use std::{
 use agent::{backup::Backup, cluster::clock};
 use client::failure::{Failure, chain};
 use domain::{Certificate, ClusterId, Millis, NodeId, Rejection, State, Users};
-use raft::node::{BeginError, Held, Position, StartError};
+use raft::node::{BeginError, Position, StartError, StoredMember};
 use trust::{
     TrustError,
     audit::{Audit, Entry},
@@ -59,7 +59,6 @@ pub enum RecoveryError {
     AlreadyThere {
         /// The node's name.
         name: String,
-        /// The incarnation.
         incarnation: Ulid,
     },
     /// The backup belongs to another cluster.
@@ -120,14 +119,14 @@ impl StoppedNode {
     ///
     /// # Errors
     /// The agent never ran, or its log or state is missing, damaged or from another node.
-    pub fn look(&self) -> Result<Held, RecoveryError> {
+    pub fn inspect(&self) -> Result<StoredMember, RecoveryError> {
         let identity = &self.identity;
         let log = self.data.raft(identity);
         if !log.exists() && !self.data.started(identity).exists() {
             return Err(RecoveryError::NeverRan(self.data.root().to_owned()));
         }
         let incarnation = ClusterId(identity.incarnation.0);
-        raft::node::look(&log, identity.node, incarnation).map_err(|source| RecoveryError::Log {
+        raft::node::inspect(&log, identity.node, incarnation).map_err(|source| RecoveryError::Log {
             name: identity.name.clone(),
             source,
         })
@@ -137,7 +136,7 @@ impl StoppedNode {
     ///
     /// # Errors
     /// The node has no state, was removed from the cluster, or is already the only voter.
-    pub fn may_go_on_alone(&self, held: &Held) -> Result<(), RecoveryError> {
+    pub fn may_continue_alone(&self, held: &StoredMember) -> Result<(), RecoveryError> {
         let (me, name) = (self.identity.node, self.identity.name.clone());
         if held.app.cluster.is_none() {
             return Err(RecoveryError::Unfounded(name));
@@ -153,10 +152,10 @@ impl StoppedNode {
 
     /// Makes the node the only voter of a new incarnation, with its whole log. Entries that may not have been committed
     /// are included. Returns the new incarnation.
-    pub fn go_on_alone(&mut self, held: &Held) -> Result<Ulid, RecoveryError> {
-        self.may_go_on_alone(held)?;
+    pub fn continue_alone(&mut self, held: &StoredMember) -> Result<Ulid, RecoveryError> {
+        self.may_continue_alone(held)?;
         let mut state = State::clone(&held.app);
-        state.put_back(clock::of_host(), Users::Keep);
+        state.restore_backup(clock::of_host(), Users::Keep);
         let after = Position {
             term: held.term.max(held.last.term),
             index: held.last.index,
@@ -194,7 +193,7 @@ impl StoppedNode {
         check_authority(&local.authority, backup, known.as_ref())?;
         let mut state = backup.state.clone();
         let now = clock::of_host();
-        state.put_back(now, users);
+        state.restore_backup(now, users);
         state.put_replacement(now, known.map(|known| known.replacement));
         let (me, name) = (self.identity.node, &self.identity.name);
         if !state.nodes.contains_key(&me) {
@@ -310,7 +309,7 @@ pub fn restore_new(
     check_authority(&authority, backup, known.as_ref())?;
     let now = clock::of_host();
     let mut state = backup.state.clone();
-    state.put_back(now, users);
+    state.restore_backup(now, users);
     let replacement = known.as_ref().map(|known| Arc::clone(&known.replacement));
     state.put_replacement(now, replacement);
     let node = state

@@ -97,7 +97,7 @@ fn a_backup_makes_a_new_node_that_is_the_only_voter_and_lets_an_administrator_in
     assert!(identity.node > 1_000, "the node must have a new number");
     loaded.credentials.check().unwrap();
     let node = StoppedNode::open(data.clone()).unwrap();
-    let held = node.look().unwrap();
+    let held = node.inspect().unwrap();
     assert_eq!(held.voters, BTreeSet::from([identity.node]));
     assert!(held.last > backup.about.position());
     let state = &held.app;
@@ -120,7 +120,7 @@ fn a_backup_makes_a_new_node_that_is_the_only_voter_and_lets_an_administrator_in
         (&"fpagent restore".into(), &"ok".into())
     );
 
-    let alone = node.may_go_on_alone(&held).unwrap_err();
+    let alone = node.may_continue_alone(&held).unwrap_err();
     assert!(matches!(alone, RecoveryError::AlreadyAlone(_)), "{alone}");
     let locked = StoppedNode::open(data).unwrap_err();
     assert!(matches!(
@@ -139,7 +139,7 @@ fn a_state_is_put_back_in_a_nodes_directory_and_the_log_of_before_stays() {
     assert_eq!((after.node, after.incarnation), (before.node, incarnation));
     assert_ne!(before.incarnation, incarnation);
     assert!(data.raft(&before).exists() && data.raft(&after).exists());
-    let held = node.look().unwrap();
+    let held = node.inspect().unwrap();
     // The backup does not contain this node, but the node keeps its number.
     assert_eq!(held.app.nodes[&before.node].name, "host-x");
     assert!(held.app.next_node > before.node);
@@ -151,10 +151,10 @@ fn a_state_is_put_back_in_a_nodes_directory_and_the_log_of_before_stays() {
 fn a_node_follows_with_an_empty_log_and_finds_its_own_again_when_it_goes_back() {
     let (_folder, data, _) = restored(Users::Keep);
     let mut node = StoppedNode::open(data.clone()).unwrap();
-    let (first, position) = (node.identity.incarnation, node.look().unwrap().last);
+    let (first, position) = (node.identity.incarnation, node.inspect().unwrap().last);
     let other = Ulid::new();
     node.follow(other).unwrap();
-    assert!(matches!(node.look(), Err(RecoveryError::NeverRan(_))));
+    assert!(matches!(node.inspect(), Err(RecoveryError::NeverRan(_))));
     let again = node.follow(other).unwrap_err();
     assert!(
         matches!(again, RecoveryError::AlreadyThere { .. }),
@@ -162,9 +162,9 @@ fn a_node_follows_with_an_empty_log_and_finds_its_own_again_when_it_goes_back() 
     );
     // The agent has run in this incarnation: a missing log is now an error.
     fs::write(data.started(&node.identity), b"").unwrap();
-    assert!(matches!(node.look(), Err(RecoveryError::Log { .. })));
+    assert!(matches!(node.inspect(), Err(RecoveryError::Log { .. })));
     node.follow(first).unwrap();
-    assert_eq!(node.look().unwrap().last, position);
+    assert_eq!(node.inspect().unwrap().last, position);
 }
 
 #[test]
@@ -248,7 +248,7 @@ fn a_backup_from_before_the_authority_was_replaced_goes_on_under_the_new_one() {
     data.keep_replacement(&known).unwrap();
     let mut node = StoppedNode::open(data).unwrap();
     node.restore(&backup, Users::Keep).unwrap();
-    let held = node.look().unwrap();
+    let held = node.inspect().unwrap();
     domain::check(&held.app).unwrap();
     assert_eq!(held.app.replacement.as_ref(), Some(&known.replacement));
     let ann = held.app.certificates.values().next().unwrap();

@@ -61,7 +61,7 @@ demo  running  host-a
 └─ @late  ready
 other  running  host-a
 ";
-    assert_eq!(draw(&family().whole(), Strokes::UNICODE), expected);
+    assert_eq!(draw(&family().whole(), LinePieces::UNICODE), expected);
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn a_snapshot_is_drawn_with_its_sizes() {
     };
     let forest = Forest::new(&[vm("V1", "demo", ("", ""), "")], &[sized]);
     assert_eq!(
-        draw(&forest.whole(), Strokes::ASCII),
+        draw(&forest.whole(), LinePieces::ASCII),
         "demo  running  host-a\n`- @step  ready  added 48M  frees 2M\n"
     );
 }
@@ -100,7 +100,7 @@ demo  (deleted)
 long-gone  (deleted)
 `- lone  running  host-a
 ";
-    assert_eq!(draw(&forest.whole(), Strokes::ASCII), expected);
+    assert_eq!(draw(&forest.whole(), LinePieces::ASCII), expected);
 }
 
 #[test]
@@ -157,7 +157,7 @@ one  running  host-a
    `- other  running  host-a
       `- @of-other  ready
 ";
-    assert_eq!(draw(&forest().whole(), Strokes::ASCII), expected);
+    assert_eq!(draw(&forest().whole(), LinePieces::ASCII), expected);
     assert_eq!(forest().below("demo@first", "").unwrap().id, "V2");
 }
 
@@ -221,7 +221,7 @@ fn what_is_hidden_is_drawn_without_a_name() {
 (hidden)
 └─ mine  running  host-a
 ";
-    assert_eq!(draw(&forest().whole(), Strokes::UNICODE), expected);
+    assert_eq!(draw(&forest().whole(), LinePieces::UNICODE), expected);
     // A hidden parent cannot be found by the id of its descendant.
     assert_eq!(forest().below("V1", "").unwrap().name, "mine");
     assert_eq!(forest().below("S2", "").unwrap().name, "golden");

@@ -5,36 +5,33 @@ use rustls::pki_types::CertificateDer;
 use serde::Serialize;
 use trust::authority::certificate_pem;
 
-use super::{Moment, time, time_text};
+use super::{TimeView, time, time_text};
 
 /// The authority and its replacement.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct AuthorityView {
     pub signing: Option<AuthorityCertificateView>,
     pub phase: &'static str,
     pub other: Option<AuthorityCertificateView>,
     pub compromised: bool,
-    pub began_at: Option<Moment>,
-    pub finished_at: Option<Moment>,
+    pub began_at: Option<TimeView>,
+    pub finished_at: Option<TimeView>,
     pub nodes: Vec<NodeAuthorityView>,
 }
 
 /// The certificate of an authority.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct AuthorityCertificateView {
     pub fingerprint: String,
-    pub expires_at: Option<Moment>,
+    pub expires_at: Option<TimeView>,
     pub pem: String,
 }
 
 /// The authority that signed a node's certificate, and the newest authority whose key the node has.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct NodeAuthorityView {
     pub node: String,
     pub certificate: String,

@@ -3,13 +3,12 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, memory::HostMemoryView, node::NodeView, time, time_text};
+use super::{TimeView, age, memory::HostMemoryView, node::NodeView, time, time_text};
 use crate::output::Row;
 
 /// The state of the cluster and of the answering node, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct StatusView {
     pub cluster_id: String,
     pub incarnation: String,
@@ -23,7 +22,7 @@ pub struct StatusView {
     pub snapshots: u32,
     pub images: u32,
     pub problems: Vec<String>,
-    pub started_at: Option<Moment>,
+    pub started_at: Option<TimeView>,
     pub state_digest: String,
     pub memory: Option<HostMemoryView>,
     pub version: u32,
@@ -119,7 +118,6 @@ impl StatusView {
 /// The result of one check of a host.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CheckView {
     pub name: String,
     pub result: &'static str,
@@ -162,11 +160,10 @@ impl Row for CheckView {
 /// A join token, without its secret text.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct TokenView {
     pub id: String,
-    pub created_at: Option<Moment>,
-    pub expires_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub expires_at: Option<TimeView>,
     pub authority: String,
 }
 
@@ -198,15 +195,14 @@ impl Row for TokenView {
 /// A user's certificate.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CertificateView {
     pub id: String,
     pub name: String,
     pub owner: String,
     pub role: &'static str,
-    pub created_at: Option<Moment>,
-    pub expires_at: Option<Moment>,
-    pub revoked_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub expires_at: Option<TimeView>,
+    pub revoked_at: Option<TimeView>,
     pub authority: String,
 }
 
@@ -263,11 +259,10 @@ impl Row for CertificateView {
 /// A new join token, with its secret text.
 #[derive(Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct NewTokenView {
     pub token: String,
     pub id: String,
-    pub expires_at: Option<Moment>,
+    pub expires_at: Option<TimeView>,
 }
 
 impl From<v1::CreateTokenResponse> for NewTokenView {

@@ -8,7 +8,6 @@ use crate::output::Row;
 /// A device.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct DeviceView {
     pub node: String,
     pub address: String,

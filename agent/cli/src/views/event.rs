@@ -3,15 +3,14 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, time, time_text};
+use super::{TimeView, time, time_text};
 
 /// An event.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct EventView {
     pub position: String,
-    pub at: Option<Moment>,
+    pub at: Option<TimeView>,
     pub kind: String,
     pub id: String,
     pub name: String,

@@ -9,7 +9,6 @@ use crate::output::Row;
 /// The result of a fork, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct ForkView {
     pub operation: String,
     pub snapshot: String,
@@ -22,7 +21,6 @@ pub struct ForkView {
 /// One of the forks.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct ChildView {
     pub id: String,
     pub name: String,

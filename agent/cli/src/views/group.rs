@@ -9,7 +9,6 @@ use crate::output::Row;
 /// A group, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct GroupView {
     pub id: String,
     pub name: String,
@@ -21,7 +20,6 @@ pub struct GroupView {
 /// A member of a group.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct MemberView {
     pub number: u32,
     pub address: String,
@@ -122,7 +120,6 @@ impl Row for MemberView {
 /// The result of a group's fork.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct GroupForkView {
     pub operation: String,
     pub pause_ms: f64,
@@ -133,7 +130,6 @@ pub struct GroupForkView {
 /// A captured member of the group.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CapturedView {
     pub name: String,
     pub operation: String,
@@ -146,7 +142,6 @@ pub struct CapturedView {
 /// A copy of the group.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CopyView {
     pub id: String,
     pub name: String,

@@ -8,7 +8,6 @@ use super::image::guest_agent_word;
 /// What a guest reports about itself.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct GuestView {
     pub agent: &'static str,
     pub agent_version: String,
@@ -42,7 +41,6 @@ impl From<v1::GuestInfo> for GuestView {
 /// The network of a VM.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct NetworkView {
     pub kind: &'static str,
     pub no_egress: bool,
@@ -63,7 +61,6 @@ impl From<v1::Network> for NetworkView {
 /// The address of a published port.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct PortView {
     pub guest_port: u32,
     pub address: String,

@@ -3,13 +3,12 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, owner::SharingView, time};
+use super::{TimeView, age, owner::SharingView, time};
 use crate::output::Row;
 
 /// An image, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct ImageView {
     pub id: String,
     pub name: String,
@@ -22,7 +21,7 @@ pub struct ImageView {
     pub ready_line: String,
     pub boot_timeout_ms: u64,
     pub nodes: Vec<String>,
-    pub created_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
     pub guest_agent: &'static str,
     /// Present only if the image boots from its disk.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -32,7 +31,6 @@ pub struct ImageView {
 /// A file of an image.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct ImageFileView {
     pub kind: &'static str,
     pub sha256: String,

@@ -4,13 +4,12 @@ use container::application::Difference;
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, image::ImageView, owner::SharingView};
+use super::{TimeView, age, image::ImageView, owner::SharingView};
 use crate::output::Row;
 
 /// A layer.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of an image and its file")]
 pub struct LayerView {
     pub id: String,
     pub name: String,
@@ -20,7 +19,7 @@ pub struct LayerView {
     pub sha256: String,
     pub size_bytes: u64,
     pub nodes: Vec<String>,
-    pub created_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
 }
 
 impl From<ImageView> for LayerView {
@@ -69,7 +68,6 @@ impl Row for LayerView {
 /// The layers at one path of a VM.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct MountView {
     pub path: String,
     pub layers: Vec<String>,

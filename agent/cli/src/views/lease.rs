@@ -3,19 +3,18 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, time, until};
+use super::{TimeView, age, time, until};
 use crate::output::Row;
 
 /// A lease.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct LeaseView {
     pub id: String,
     pub owner: String,
     pub ttl_ms: u64,
-    pub expires_at: Option<Moment>,
-    pub created_at: Option<Moment>,
+    pub expires_at: Option<TimeView>,
+    pub created_at: Option<TimeView>,
     pub vms: u32,
 }
 
@@ -55,7 +54,6 @@ impl Row for LeaseView {
 /// The result of ending a lease.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct EndedLeaseView {
     pub vms: u32,
     pub pending: u32,

@@ -1,16 +1,15 @@
 //! Maps that run in the cluster, as they are printed.
 
+use client::map::result::ReduceView;
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, time};
+use super::{TimeView, age, time};
 use crate::output::Row;
-use client::map::result::ReduceView;
 
 /// A map.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct MapView {
     pub id: String,
     pub name: String,
@@ -30,9 +29,9 @@ pub struct MapView {
     pub waits_for: String,
     #[serde(flatten)]
     reduced: Option<ReduceView>,
-    pub created_at: Option<Moment>,
-    pub ended_at: Option<Moment>,
-    pub expires_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub ended_at: Option<TimeView>,
+    pub expires_at: Option<TimeView>,
 }
 
 impl From<v1::Map> for MapView {

@@ -9,7 +9,6 @@ use super::vm::MemoryUseView;
 /// The memory of a host.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct HostMemoryView {
     pub total_bytes: u64,
     pub available_bytes: u64,
@@ -22,7 +21,6 @@ pub struct HostMemoryView {
 /// State and cost of KSM, the kernel's merging of equal pages.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct MergingView {
     pub setting: String,
     pub running: bool,

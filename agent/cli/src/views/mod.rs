@@ -32,51 +32,51 @@ use serde::{Serialize, Serializer};
 
 /// A point in time, printed in RFC 3339 format.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Moment(Timestamp);
+pub struct TimeView(Timestamp);
 
-impl fmt::Display for Moment {
+impl fmt::Display for TimeView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
 }
 
-impl Serialize for Moment {
+impl Serialize for TimeView {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
     }
 }
 
-fn time(timestamp: Option<Timestamp>) -> Option<Moment> {
-    timestamp.map(Moment)
+fn time(timestamp: Option<Timestamp>) -> Option<TimeView> {
+    timestamp.map(TimeView)
 }
 
 /// Returns a time as text, or an empty string.
-pub fn time_text(time: Option<Moment>) -> String {
+pub fn time_text(time: Option<TimeView>) -> String {
     time.map_or_else(String::new, |time| time.to_string())
 }
 
 /// Returns the time since `time`, for a table.
-fn age(time: Option<Moment>) -> String {
+fn age(time: Option<TimeView>) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_secs());
-    time.map_or_else(String::new, |Moment(then)| {
+    time.map_or_else(String::new, |TimeView(then)| {
         units::show_seconds(now.saturating_sub(u64::try_from(then.seconds).unwrap_or(0)))
     })
 }
 
 /// Returns the time until `time`, for a table.
-fn until(time: Option<Moment>) -> String {
+fn until(time: Option<TimeView>) -> String {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |now| now.as_secs());
-    time.map_or_else(String::new, |Moment(then)| {
+    time.map_or_else(String::new, |TimeView(then)| {
         units::show_seconds(u64::try_from(then.seconds).unwrap_or(0).saturating_sub(now))
     })
 }
 
 /// Returns the remaining lifetime of an object, or the lease that keeps it, for a table.
-fn kept(expires_at: Option<Moment>, lease: &str) -> String {
+fn kept(expires_at: Option<TimeView>, lease: &str) -> String {
     match (expires_at, lease) {
         (None, "") => String::new(),
         (None, lease) => lease.to_owned(),
@@ -87,9 +87,8 @@ fn kept(expires_at: Option<Moment>, lease: &str) -> String {
 /// The new lifetime of an object, as printed by `keep`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct KeptView {
-    pub expires_at: Option<Moment>,
+    pub expires_at: Option<TimeView>,
 }
 
 impl KeptView {

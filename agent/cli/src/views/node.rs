@@ -5,13 +5,12 @@ use std::collections::BTreeMap;
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, labels_text, time};
+use super::{TimeView, age, labels_text, time};
 use crate::output::Row;
 
 /// A node, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct NodeView {
     pub id: u64,
     pub name: String,
@@ -21,7 +20,7 @@ pub struct NodeView {
     pub role: &'static str,
     pub leader: bool,
     pub labels: BTreeMap<String, String>,
-    pub created_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
     pub vms: u32,
     pub capacity: Option<CapacityView>,
     pub room: Option<RoomView>,
@@ -31,7 +30,6 @@ pub struct NodeView {
 /// Free resources of a node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct RoomView {
     pub free_memory_bytes: u64,
     pub free_disk_bytes: u64,
@@ -41,9 +39,8 @@ pub struct RoomView {
 /// The progress of draining a node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct DrainView {
-    pub since: Option<Moment>,
+    pub since: Option<TimeView>,
     pub moving: Vec<String>,
     pub stays: Vec<StayingView>,
     pub snapshots: Vec<String>,
@@ -54,7 +51,6 @@ pub struct DrainView {
 /// A VM that could not be moved or suspended.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct StayingView {
     pub vm: String,
     pub reason: String,
@@ -102,7 +98,6 @@ impl DrainView {
 /// Resources and versions of a node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CapacityView {
     pub cpus: u32,
     pub memory_bytes: u64,
@@ -163,7 +158,6 @@ impl From<v1::NodeCapacity> for CapacityView {
 /// A removed node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct RemovedNodeView {
     pub id: u64,
     pub name: String,

@@ -3,13 +3,12 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, time};
+use super::{TimeView, age, time};
 use crate::output::Row;
 
 /// An operation, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct OperationView {
     pub id: String,
     pub owner: String,
@@ -19,8 +18,8 @@ pub struct OperationView {
     pub snapshot: String,
     pub vms: Vec<String>,
     pub node: String,
-    pub created_at: Option<Moment>,
-    pub ended_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub ended_at: Option<TimeView>,
     pub error: String,
     pub cancel_requested: bool,
     pub done: u32,
@@ -33,7 +32,6 @@ pub struct OperationView {
 /// The progress of a node that fetches data for an operation.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct TransferView {
     pub node: String,
     pub done_bytes: u64,

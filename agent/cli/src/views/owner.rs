@@ -8,7 +8,6 @@ use crate::output::Row;
 /// The owners that an object is shared with.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct SharingView {
     pub everyone: bool,
     pub owners: Vec<String>,
@@ -37,7 +36,6 @@ impl SharingView {
 /// An amount of each resource. In a quota, `null` means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct AmountsView {
     pub vms: Option<u64>,
     pub cpus: Option<u64>,
@@ -79,7 +77,6 @@ impl From<v1::Usage> for AmountsView {
 /// The usage and the quota of an owner.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct QuotaView {
     pub owner: String,
     pub used: AmountsView,

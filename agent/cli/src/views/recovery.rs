@@ -2,18 +2,17 @@
 
 use agent::backup::Backup;
 use domain::{Millis, State};
-use raft::node::Held;
+use raft::node::StoredMember;
 use serde::Serialize;
 use trust::identity::Identity;
 use ulid::Ulid;
 
-use super::{Moment, time, time_text};
+use super::{TimeView, time, time_text};
 
 /// The cluster's state, as a stopped node has it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct HeldView {
-    /// Id of the cluster.
     pub cluster_id: String,
     /// Incarnation of the cluster that the node belongs to.
     pub incarnation: String,
@@ -28,7 +27,7 @@ pub struct HeldView {
     /// Highest index that the node knows to be committed.
     pub committed: u64,
     /// Newest time in the state.
-    pub newest: Option<Moment>,
+    pub newest: Option<TimeView>,
     /// Nodes in the state.
     pub nodes: Vec<MemberView>,
     /// Number of VMs in the state.
@@ -55,7 +54,7 @@ pub struct MemberView {
     pub vms: usize,
 }
 
-fn when(millis: Millis) -> Option<Moment> {
+fn when(millis: Millis) -> Option<TimeView> {
     time((millis > 0).then(|| agent::convert::timestamp(millis)))
 }
 
@@ -76,7 +75,7 @@ fn members(state: &State, role: impl Fn(u64) -> &'static str) -> Vec<MemberView>
 
 impl HeldView {
     /// Describes a stopped node.
-    pub fn new(identity: &Identity, held: &Held) -> Self {
+    pub fn new(identity: &Identity, held: &StoredMember) -> Self {
         let state = &held.app;
         Self {
             cluster_id: identity.cluster.to_string(),
@@ -138,14 +137,13 @@ impl MemberView {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupView {
-    /// Id of the cluster.
     pub cluster_id: String,
     /// Incarnation of the cluster.
     pub incarnation: String,
     /// Name of the node that wrote the backup.
     pub node: String,
     /// Time of the backup.
-    pub taken_at: Option<Moment>,
+    pub taken_at: Option<TimeView>,
     /// Term of the log at that time.
     pub term: u64,
     /// Index of the last log entry in the backup.

@@ -3,13 +3,12 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{Moment, age, kept, milliseconds, owner::SharingView, time};
+use super::{TimeView, age, kept, milliseconds, owner::SharingView, time};
 use crate::output::Row;
 
 /// A snapshot, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct SnapshotView {
     pub id: String,
     pub name: String,
@@ -25,8 +24,8 @@ pub struct SnapshotView {
     pub state: &'static str,
     pub reason: String,
     pub safety: &'static str,
-    pub created_at: Option<Moment>,
-    pub expires_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub expires_at: Option<TimeView>,
     pub lease: String,
     pub base_bytes: u64,
     pub stream_bytes: u64,
@@ -50,7 +49,6 @@ pub struct SnapshotView {
 /// Durations and sizes of a capture.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct CaptureView {
     /// Absent if the surrounding object has the field.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -12,7 +12,7 @@ mod vm;
 use prost_types::Timestamp;
 use serde::Serialize;
 
-use super::{Moment, age};
+use super::{TimeView, age};
 use crate::output::Row;
 
 const TIME: Timestamp = Timestamp {
@@ -39,7 +39,7 @@ fn check_columns<T: Row>(view: &T) {
 #[test]
 fn an_age_is_zero_if_the_time_is_in_the_future() {
     assert_eq!(age(None), "");
-    let at = |time: &str| time.parse().ok().map(Moment);
+    let at = |time: &str| time.parse().ok().map(TimeView);
     assert!(age(at("2023-11-14T22:13:20Z")).ends_with('d'));
     assert_eq!(
         age(at("2999-01-01T00:00:00Z")),

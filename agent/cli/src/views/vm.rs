@@ -6,7 +6,7 @@ use proto::v1;
 use serde::Serialize;
 
 use super::{
-    Moment, age,
+    TimeView, age,
     guest::{GuestView, NetworkView, PortView, network_text},
     kept, labels_text,
     layer::MountView,
@@ -18,7 +18,6 @@ use crate::output::Row;
 /// A VM, as it is printed.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct VmView {
     pub id: String,
     pub name: String,
@@ -42,8 +41,8 @@ pub struct VmView {
     pub cpu_model: String,
     pub machine: String,
     pub labels: BTreeMap<String, String>,
-    pub created_at: Option<Moment>,
-    pub expires_at: Option<Moment>,
+    pub created_at: Option<TimeView>,
+    pub expires_at: Option<TimeView>,
     pub lease: String,
     pub generation: u64,
     pub power: &'static str,
@@ -53,7 +52,7 @@ pub struct VmView {
     pub restart: &'static str,
     pub ending: Option<EndingView>,
     pub restarts: u32,
-    pub next_start_at: Option<Moment>,
+    pub next_start_at: Option<TimeView>,
     pub network: NetworkView,
     pub publish: Vec<u32>,
     pub self_fork: u32,
@@ -82,20 +81,19 @@ pub struct VmView {
     pub exposed: Vec<u32>,
     pub ha: &'static str,
     pub restore_point: String,
-    pub restore_point_at: Option<Moment>,
+    pub restore_point_at: Option<TimeView>,
     pub restored: Option<RestoredView>,
 }
 
 /// How a VM was restored after the loss of its node.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct RestoredView {
     pub from: String,
     pub snapshot: String,
-    pub captured_at: Option<Moment>,
-    pub heard_at: Option<Moment>,
-    pub restored_at: Option<Moment>,
+    pub captured_at: Option<TimeView>,
+    pub heard_at: Option<TimeView>,
+    pub restored_at: Option<TimeView>,
     pub lost_ms: u64,
 }
 
@@ -123,12 +121,11 @@ fn ha_word(ha: v1::OnHostLoss) -> &'static str {
 /// The schedule of a VM's automatic snapshots.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct ScheduleView {
     pub every_ms: u64,
     pub keep: u32,
     pub replicas: u32,
-    pub next_at: Option<Moment>,
+    pub next_at: Option<TimeView>,
 }
 
 impl From<v1::SnapshotSchedule> for ScheduleView {
@@ -145,11 +142,10 @@ impl From<v1::SnapshotSchedule> for ScheduleView {
 /// How and when a VM ended last.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct EndingView {
     pub cause: &'static str,
     pub detail: String,
-    pub at: Option<Moment>,
+    pub at: Option<TimeView>,
     pub exit_code: Option<i32>,
 }
 
@@ -167,7 +163,6 @@ impl From<v1::Ending> for EndingView {
 /// Limits for a VM's process. 0 means no limit.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct LimitsView {
     pub cpu_percent: u32,
     pub memory_bytes: u64,
@@ -187,7 +182,6 @@ impl From<v1::Limits> for LimitsView {
 /// Host memory that a process uses.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
-#[allow(missing_docs, reason = "the fields are those of the proto message")]
 pub struct MemoryUseView {
     pub private_bytes: u64,
     pub shared_bytes: u64,

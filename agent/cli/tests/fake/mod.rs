@@ -45,7 +45,7 @@ pub enum Reply {
 }
 
 /// Settings and secrets of a fork.
-pub type Told = (BTreeMap<String, String>, BTreeMap<String, bytes::Bytes>);
+pub type ForkSettings = (BTreeMap<String, String>, BTreeMap<String, bytes::Bytes>);
 
 /// State that the services share.
 pub struct Shared {
@@ -54,7 +54,7 @@ pub struct Shared {
     replies: Mutex<VecDeque<Reply>>,
     always: Mutex<Option<Reply>>,
     request_ids: Mutex<Vec<String>>,
-    told: Mutex<Option<Told>>,
+    fork_settings: Mutex<Option<ForkSettings>>,
     tokens: Arc<Tokens>,
     /// Whether joining nodes get another cluster's authority. `withdrawn` counts those that withdrew.
     lies: AtomicBool,
@@ -138,7 +138,7 @@ impl Fake {
             replies: Mutex::default(),
             always: Mutex::default(),
             request_ids: Mutex::default(),
-            told: Mutex::default(),
+            fork_settings: Mutex::default(),
             tokens: Arc::default(),
             lies: AtomicBool::default(),
             withdrawn: AtomicUsize::default(),
@@ -205,8 +205,8 @@ impl Fake {
     }
 
     /// Settings and secrets of the last fork.
-    pub fn told(&self) -> Option<Told> {
-        self.shared.told.lock().unwrap().clone()
+    pub fn fork_settings(&self) -> Option<ForkSettings> {
+        self.shared.fork_settings.lock().unwrap().clone()
     }
 
     /// Stops the agent. Panics if one of its tasks failed.

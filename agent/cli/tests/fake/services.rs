@@ -174,7 +174,7 @@ impl vm_service_server::VmService for Shared {
     async fn fork(&self, request: Request<ForkRequest>) -> Answer<ForkResponse> {
         let request = request.into_inner();
         self.obey(&request.request_id).await?;
-        *self.told.lock().unwrap() = Some((request.settings, request.secrets));
+        *self.fork_settings.lock().unwrap() = Some((request.settings, request.secrets));
         let error = if request.source == "broken" {
             "no memory"
         } else {

@@ -39,7 +39,7 @@ async fn settings_and_secrets_arrive() {
     ];
     let ran = fed(&fake.address, &args, b"\0binary").await;
     assert_eq!(ran.code, 0, "{}", ran.err);
-    let (settings, secrets) = fake.told().unwrap();
+    let (settings, secrets) = fake.fork_settings().unwrap();
     assert_eq!(
         settings.into_iter().collect::<Vec<_>>(),
         [("e".into(), String::new()), ("role".into(), "db".into())]
@@ -56,7 +56,7 @@ async fn a_request_that_is_sent_again_brings_its_secrets_again() {
     let ran = fed(&fake.address, &["fork", "demo", "--secret", "key=@-"], b"x").await;
     assert_eq!(ran.code, 0, "{}", ran.err);
     assert_eq!(fake.request_ids().len(), 2);
-    assert_eq!(fake.told().unwrap().1["key"], b"x"[..]);
+    assert_eq!(fake.fork_settings().unwrap().1["key"], b"x"[..]);
     fake.end().await;
 }
 
@@ -81,7 +81,7 @@ async fn a_secret_is_not_typed() {
     assert!(!ran.err.contains("hunter2"), "{}", ran.err);
     let twice = ["fork", "demo", "--secret", "a=@-", "--secret", "b=@-"];
     assert_eq!(fed(&fake.address, &twice, b"x").await.code, 2);
-    assert!(fake.told().is_none(), "no request was sent");
+    assert!(fake.fork_settings().is_none(), "no request was sent");
     fake.end().await;
 }
 

@@ -21,7 +21,7 @@ use super::{
     forks::{Fork, Forks, Refused},
     items::{Item, Items},
     lease::Lease,
-    program::{AttemptError, Broken, Program, Ran},
+    program::{AttemptError, Broken, Program, ProgramOutcome},
     result::{given_up, result_of},
 };
 use crate::{failure::Failure, reach::Reach};
@@ -29,7 +29,7 @@ use crate::{failure::Failure, reach::Reach};
 /// Number of items that run at once, unless the user gives one.
 const AT_ONCE: usize = 64;
 /// Pause between two queries of the nodes' states.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Pause before an item is repeated. It grows by the factor `LONGER` with each attempt, up to
 /// `LONGEST`.
@@ -68,7 +68,8 @@ pub trait Front {
     async fn take(&self, result: MapResult) -> Result<(), Failure>;
 
     /// Called when an item's program has ended, while its fork still exists.
-    async fn ended(&self, item: &Item, fork: &Fork, ran: &mut Ran) -> Result<(), Broken>;
+    async fn ended(&self, item: &Item, fork: &Fork, ran: &mut ProgramOutcome)
+    -> Result<(), Broken>;
 
     /// Waits until forks may be requested.
     async fn may_fork(&self) -> Result<(), Failure>;
@@ -131,7 +132,7 @@ impl<'a, F: Front> Engine<'a, F> {
     }
 
     /// Runs a shell command in one more fork, with all results as its input.
-    pub async fn reduce(&self, command: &str, results: Vec<u8>) -> Result<Ran, Failure> {
+    pub async fn reduce(&self, command: &str, results: Vec<u8>) -> Result<ProgramOutcome, Failure> {
         let argv = ["/bin/sh", "-c", command].map(|word| word.as_bytes().to_vec());
         let mut program = self.program_of(argv.into());
         program.input = Some(results);
@@ -181,7 +182,7 @@ impl<'a, F: Front> Engine<'a, F> {
         &self,
         program: &Program,
         item: Option<&Item>,
-    ) -> Result<Result<(Ran, Fork), AttemptError>, Failure> {
+    ) -> Result<Result<(ProgramOutcome, Fork), AttemptError>, Failure> {
         let fork = loop {
             self.front.may_fork().await?;
             match self.forks.ask().await {
@@ -245,7 +246,7 @@ impl<'a, F: Front> Engine<'a, F> {
     }
 
     /// Records an item's result, and passes it on.
-    async fn accept(&self, item: &Item, ran: Ran, fork: &Fork) -> Result<(), Failure> {
+    async fn accept(&self, item: &Item, ran: ProgramOutcome, fork: &Fork) -> Result<(), Failure> {
         self.items.borrow_mut().accepted(item);
         self.front.take(result_of(item, ran, fork)).await
     }
@@ -269,7 +270,7 @@ impl<'a, F: Front> Engine<'a, F> {
     async fn look_for_nodes(&self) -> std::convert::Infallible {
         let mut before = BTreeSet::new();
         loop {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             let listed = self.reach.call(async |attempt| {
                 let request = attempt.request(ListNodesRequest {});
                 attempt.nodes().list_nodes(request).await

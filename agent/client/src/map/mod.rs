@@ -12,4 +12,4 @@ pub mod result;
 use std::time::Duration;
 
 /// Time limit for one call. Long, because a fork on a node without the snapshot's data first fetches all of it.
-pub const CALL_PATIENCE: Duration = Duration::from_secs(300);
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(300);

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Bytes to keep of each output stream, for results that are printed at once.
-pub const MOST_OUTPUT: usize = 16 << 20;
+pub const MAX_OUTPUT: usize = 16 << 20;
 /// Bytes of input in one message, the limit of agents.
 const PIECE: usize = 64 << 10;
 
@@ -38,7 +38,7 @@ pub struct Program {
 
 /// The outcome of a program.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Ran {
+pub struct ProgramOutcome {
     /// Exit code, as in a shell: the program's own, 128 plus the number of a signal, 124 after a
     /// timeout, or 127 if the program was not started.
     pub code: u8,
@@ -96,7 +96,7 @@ impl From<Failure> for Broken {
 
 impl Program {
     /// Runs the program in the VM `vm`.
-    pub async fn run(&self, reach: &Reach, vm: &str) -> Result<Ran, Broken> {
+    pub async fn run(&self, reach: &Reach, vm: &str) -> Result<ProgramOutcome, Broken> {
         let start = ExecStart {
             vm: vm.to_owned(),
             argv: self.argv.iter().cloned().map(Into::into).collect(),
@@ -108,7 +108,7 @@ impl Program {
         };
         let (requests, mut answers) = open(reach, start).await?;
         let heard = async {
-            let mut ran = Ran::default();
+            let mut ran = ProgramOutcome::default();
             loop {
                 match answers.message().await {
                     Ok(Some(ExecResponse { part })) => {
@@ -153,7 +153,7 @@ impl Program {
     }
 }
 
-impl Ran {
+impl ProgramOutcome {
     /// Records a message. Returns the program's end, if the message has it.
     fn note(&mut self, part: Option<Out>, most: usize) -> Option<ExecEnd> {
         match part {
@@ -202,16 +202,16 @@ mod tests {
 
     #[test]
     fn what_comes_is_kept_as_far_as_there_is_room() {
-        let mut ran = Ran::default();
-        let piece = vec![b'x'; MOST_OUTPUT - 1];
-        assert_eq!(ran.note(Some(Out::Output(piece.into())), MOST_OUTPUT), None);
+        let mut ran = ProgramOutcome::default();
+        let piece = vec![b'x'; MAX_OUTPUT - 1];
+        assert_eq!(ran.note(Some(Out::Output(piece.into())), MAX_OUTPUT), None);
         assert!(!ran.is_cut);
         assert_eq!(
-            ran.note(Some(Out::Output(b"yz".as_slice().into())), MOST_OUTPUT),
+            ran.note(Some(Out::Output(b"yz".as_slice().into())), MAX_OUTPUT),
             None
         );
         assert!(ran.is_cut);
-        assert_eq!(ran.output.len(), MOST_OUTPUT);
+        assert_eq!(ran.output.len(), MAX_OUTPUT);
         assert_eq!(ran.output.last(), Some(&b'y'));
     }
 
@@ -222,7 +222,7 @@ mod tests {
                 took_us: 5,
                 how: Some(how),
             };
-            Ran::default().ended(end).unwrap().code
+            ProgramOutcome::default().ended(end).unwrap().code
         };
         assert_eq!(code(exec_end::How::Code(3)), 3);
         assert_eq!(code(exec_end::How::Signal(9)), 137);
@@ -232,6 +232,6 @@ mod tests {
             took_us: 5,
             how: None,
         };
-        assert!(Ran::default().ended(unsaid).is_err());
+        assert!(ProgramOutcome::default().ended(unsaid).is_err());
     }
 }

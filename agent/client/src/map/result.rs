@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use proto::v1::MapResult;
 use serde::Serialize;
 
-use super::{forks::Fork, items::Item, printed::Printed, program::Ran};
+use super::{forks::Fork, items::Item, printed::Printed, program::ProgramOutcome};
 use crate::failure::Failure;
 
 /// The result of an item.
@@ -55,7 +55,7 @@ impl From<MapResult> for ItemView {
 }
 
 /// Creates the result of an item whose program ran in `fork`.
-pub fn result_of(item: &Item, ran: Ran, fork: &Fork) -> MapResult {
+pub fn result_of(item: &Item, ran: ProgramOutcome, fork: &Fork) -> MapResult {
     MapResult {
         vm: fork.name.clone(),
         node: fork.node.clone(),
@@ -64,7 +64,7 @@ pub fn result_of(item: &Item, ran: Ran, fork: &Fork) -> MapResult {
 }
 
 /// Creates the result of a program without naming its fork.
-pub fn result_of_ran(index: usize, attempts: u32, ran: Ran) -> MapResult {
+pub fn result_of_ran(index: usize, attempts: u32, ran: ProgramOutcome) -> MapResult {
     MapResult {
         index: index as u32,
         exit_code: Some(ran.code.into()),
@@ -185,12 +185,12 @@ mod tests {
 
     #[test]
     fn a_result_is_printed() {
-        let ran = Ran {
+        let ran = ProgramOutcome {
             code: 3,
             output: b"a\nb".to_vec(),
             errors: b"oh\n".to_vec(),
             took_us: 1_500,
-            ..Ran::default()
+            ..ProgramOutcome::default()
         };
         let view = ItemView::from(result_of(&item(7), ran, &fork()));
         let json = serde_json::to_value(&view).unwrap();
@@ -208,10 +208,10 @@ mod tests {
     #[test]
     fn only_a_program_that_ended_with_0_is_good() {
         let view = |ran| ItemView::from(result_of(&item(0), ran, &fork()));
-        assert!(view(Ran::default()).is_good());
-        let collected = Ran {
+        assert!(view(ProgramOutcome::default()).is_good());
+        let collected = ProgramOutcome {
             error: "nothing was collected".into(),
-            ..Ran::default()
+            ..ProgramOutcome::default()
         };
         assert!(!view(collected).is_good());
         let given_up = ItemView::from(given_up(&item(0), "no host".into()));

@@ -28,7 +28,6 @@ pub struct Stage {
     pub line: usize,
     /// The name after `AS`.
     pub name: Option<String>,
-    /// The instructions.
     pub instructions: Vec<Instruction>,
     base: String,
     platform: Option<String>,
@@ -41,11 +40,11 @@ pub struct Instruction {
     pub line: usize,
     /// Its first line.
     pub text: String,
-    kind: Kind,
+    kind: InstructionKind,
 }
 
 #[derive(Debug, PartialEq)]
-enum Kind {
+enum InstructionKind {
     Arg(String),
     Env(String),
     Workdir(String),
@@ -55,13 +54,13 @@ enum Kind {
     Volume(Vec<String>),
     Shell(Vec<String>),
     Run {
-        command: Command,
+        command: RunCommand,
         mounts: Vec<String>,
         is_offline: bool,
     },
-    Cmd(Command),
-    Entrypoint(Command),
-    Ready(Command),
+    Cmd(RunCommand),
+    Entrypoint(RunCommand),
+    Ready(RunCommand),
     Copy(Transfer),
     OnBuild(String),
     /// Means nothing for a VM, such as `LABEL`.
@@ -69,7 +68,7 @@ enum Kind {
 }
 
 #[derive(Debug, PartialEq)]
-enum Command {
+enum RunCommand {
     Exec(Vec<String>),
     Shell(String),
     /// A here-document that begins with `#!`.
@@ -82,7 +81,7 @@ pub struct Transfer {
     /// True for `ADD`, which also downloads files and unpacks archives.
     pub is_add: bool,
     /// What is copied.
-    pub sources: Vec<Source>,
+    pub sources: Vec<TransferSource>,
     /// Where it is copied to. Ends with `/` if it must be a folder.
     pub destination: String,
     /// `--from`: a stage or an image.
@@ -105,7 +104,7 @@ pub struct Transfer {
 
 /// A source of a [`Transfer`].
 #[derive(Debug, Clone, PartialEq, serde::Serialize)]
-pub enum Source {
+pub enum TransferSource {
     /// A path with wildcards, or a URL.
     Path(String),
     /// A here-document.

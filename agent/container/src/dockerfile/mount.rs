@@ -21,7 +21,6 @@ pub struct Mount {
 
 /// What a [`Mount`] shows.
 #[derive(Debug, PartialEq, serde::Serialize)]
-#[allow(missing_docs, reason = "the fields are Docker's options")]
 pub enum MountKind {
     /// A copy of files of the build's folder, a stage or an image.
     Bind {

@@ -1,7 +1,8 @@
 //! Parses the arguments of instructions.
 
 use super::{
-    Command, Dockerfile, Instruction, Kind, Problem, Source, Stage, SyntaxError, Transfer,
+    Dockerfile, Instruction, InstructionKind, Problem, RunCommand, Stage, SyntaxError, Transfer,
+    TransferSource,
     lines::{self, Line, words},
 };
 
@@ -68,31 +69,36 @@ fn stage(line: &Line, escape: char) -> Result<Stage, Problem> {
 fn instruction(line: &Line, escape: char) -> Result<Instruction, Problem> {
     let rest = line.rest.clone();
     let kind = match &*line.keyword {
-        "CMD" => Kind::Cmd(command(line, &rest)),
-        "ENTRYPOINT" => Kind::Entrypoint(command(line, &rest)),
-        "ARG" => Kind::Arg(rest),
-        "ENV" => Kind::Env(rest),
-        "WORKDIR" => Kind::Workdir(rest),
-        "USER" => Kind::User(rest),
-        "STOPSIGNAL" => Kind::StopSignal(rest),
-        "EXPOSE" => Kind::Expose(list(&rest, escape)),
-        "VOLUME" => Kind::Volume(list(&rest, escape)),
+        "CMD" => InstructionKind::Cmd(command(line, &rest)),
+        "ENTRYPOINT" => InstructionKind::Entrypoint(command(line, &rest)),
+        "ARG" => InstructionKind::Arg(rest),
+        "ENV" => InstructionKind::Env(rest),
+        "WORKDIR" => InstructionKind::Workdir(rest),
+        "USER" => InstructionKind::User(rest),
+        "STOPSIGNAL" => InstructionKind::StopSignal(rest),
+        "EXPOSE" => InstructionKind::Expose(list(&rest, escape)),
+        "VOLUME" => InstructionKind::Volume(list(&rest, escape)),
         "SHELL" => {
             let shell = json(&rest).filter(|shell| !shell.is_empty());
-            Kind::Shell(shell.ok_or(Problem::Expected("a JSON list of words"))?)
+            InstructionKind::Shell(shell.ok_or(Problem::Expected("a JSON list of words"))?)
         }
         "RUN" => run(line, escape)?,
-        "READY" => Kind::Ready(command(line, &rest)),
-        "COPY" | "ADD" => Kind::Copy(transfer(line, escape)?),
+        "READY" => InstructionKind::Ready(command(line, &rest)),
+        "COPY" | "ADD" => InstructionKind::Copy(transfer(line, escape)?),
         "ONBUILD" => {
             let trigger = line.with_documents(&rest);
             Instruction::trigger(&trigger)?;
-            Kind::OnBuild(trigger)
+            InstructionKind::OnBuild(trigger)
         }
-        "LABEL" | "MAINTAINER" | "HEALTHCHECK" => Kind::Ignored,
+        "LABEL" | "MAINTAINER" | "HEALTHCHECK" => InstructionKind::Ignored,
         other => return Err(Problem::UnknownInstruction(other.to_owned())),
     };
-    if line.rest.is_empty() && !matches!(kind, Kind::Cmd(_) | Kind::Entrypoint(_)) {
+    if line.rest.is_empty()
+        && !matches!(
+            kind,
+            InstructionKind::Cmd(_) | InstructionKind::Entrypoint(_)
+        )
+    {
         return Err(Problem::Expected("an argument"));
     }
     Ok(Instruction {
@@ -110,19 +116,19 @@ fn list(text: &str, escape: char) -> Vec<String> {
     json(text).unwrap_or_else(|| words(text, escape).map(str::to_owned).collect())
 }
 
-fn command(line: &Line, text: &str) -> Command {
+fn command(line: &Line, text: &str) -> RunCommand {
     match (json(text), &line.documents[..]) {
-        (Some(words), _) => Command::Exec(words),
+        (Some(words), _) => RunCommand::Exec(words),
         (None, [document]) if document.word == text => match document.content() {
-            script if script.starts_with("#!") => Command::Script(script),
-            commands => Command::Shell(commands),
+            script if script.starts_with("#!") => RunCommand::Script(script),
+            commands => RunCommand::Shell(commands),
         },
-        (None, _) if text.is_empty() => Command::Exec(Vec::new()),
-        (None, _) => Command::Shell(line.with_documents(text)),
+        (None, _) if text.is_empty() => RunCommand::Exec(Vec::new()),
+        (None, _) => RunCommand::Shell(line.with_documents(text)),
     }
 }
 
-fn run(line: &Line, escape: char) -> Result<Kind, Problem> {
+fn run(line: &Line, escape: char) -> Result<InstructionKind, Problem> {
     let (mut options, rest) = Options::split(&line.rest, escape);
     let mounts = options.all("mount");
     let is_offline = match options.one("network").as_deref() {
@@ -133,7 +139,7 @@ fn run(line: &Line, escape: char) -> Result<Kind, Problem> {
     // Root may do anything in a VM.
     options.one("security");
     options.end()?;
-    Ok(Kind::Run {
+    Ok(InstructionKind::Run {
         command: command(line, rest),
         mounts,
         is_offline,
@@ -146,8 +152,8 @@ fn transfer(line: &Line, escape: char) -> Result<Transfer, Problem> {
     let destination = paths.pop().filter(|_| !paths.is_empty());
     let mut documents = line.documents.iter().peekable();
     let source = |path: String| match documents.next_if(|document| document.word == path) {
-        None => Source::Path(path),
-        Some(document) => Source::Text {
+        None => TransferSource::Path(path),
+        Some(document) => TransferSource::Text {
             name: document.name.clone(),
             content: document.content(),
             expands: document.expands(),

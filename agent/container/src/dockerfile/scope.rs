@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, path::Path};
 use guest::container::{BUSYBOX, Config, PATH};
 
 use super::{
-    Command, Dockerfile, Instruction, Kind, Mount, Problem, Source, Stage, SyntaxError, Transfer,
-    words::Words,
+    Dockerfile, Instruction, InstructionKind, Mount, Problem, RunCommand, Stage, SyntaxError,
+    Transfer, TransferSource, words::Words,
 };
 use crate::archive::clamped;
 
@@ -144,8 +144,8 @@ impl Scope {
     /// Applies an instruction.
     pub fn apply(&mut self, instruction: &Instruction) -> Result<Action, Problem> {
         match &instruction.kind {
-            Kind::Ignored => return Ok(Action::Ignored),
-            Kind::Run {
+            InstructionKind::Ignored => return Ok(Action::Ignored),
+            InstructionKind::Run {
                 command,
                 mounts,
                 is_offline,
@@ -159,27 +159,27 @@ impl Scope {
                     is_offline: *is_offline,
                 }));
             }
-            Kind::OnBuild(trigger) => self.config.on_build.push(trigger.clone()),
-            Kind::Copy(transfer) => return self.transfer(transfer).map(Action::Copy),
-            Kind::Volume(paths) => {
+            InstructionKind::OnBuild(trigger) => self.config.on_build.push(trigger.clone()),
+            InstructionKind::Copy(transfer) => return self.transfer(transfer).map(Action::Copy),
+            InstructionKind::Volume(paths) => {
                 let paths = paths.iter().map(|path| self.path(path));
                 return paths.collect::<Result<_, _>>().map(Action::Folders);
             }
-            Kind::Workdir(path) => {
+            InstructionKind::Workdir(path) => {
                 self.config.working_dir = self.path(path)?;
                 return Ok(Action::Folders(vec![self.config.working_dir.clone()]));
             }
-            Kind::Arg(text) => self.declare(text)?,
-            Kind::Env(text) => self.assign(text)?,
-            Kind::User(user) => self.config.user = self.word(user)?,
-            Kind::StopSignal(signal) => {
+            InstructionKind::Arg(text) => self.declare(text)?,
+            InstructionKind::Env(text) => self.assign(text)?,
+            InstructionKind::User(user) => self.config.user = self.word(user)?,
+            InstructionKind::StopSignal(signal) => {
                 self.config.stop_signal = self.word(signal)?;
                 let known = self.config.stop_signal();
                 known.ok_or(Problem::Expected("the name or number of a signal"))?;
             }
-            Kind::Shell(shell) => self.config.shell.clone_from(shell),
-            Kind::Ready(command) => self.ready = Some(self.program(command)),
-            Kind::Expose(ports) => {
+            InstructionKind::Shell(shell) => self.config.shell.clone_from(shell),
+            InstructionKind::Ready(command) => self.ready = Some(self.program(command)),
+            InstructionKind::Expose(ports) => {
                 for port in self.word(&ports.join(" "))?.split_whitespace() {
                     let protocol = if port.contains('/') { "" } else { "/tcp" };
                     self.config
@@ -188,8 +188,10 @@ impl Scope {
                         .or_default();
                 }
             }
-            Kind::Cmd(command) => (self.config.cmd, self.has_cmd) = (self.program(command), true),
-            Kind::Entrypoint(command) => {
+            InstructionKind::Cmd(command) => {
+                (self.config.cmd, self.has_cmd) = (self.program(command), true)
+            }
+            InstructionKind::Entrypoint(command) => {
                 self.config.entrypoint = self.program(command);
                 // An inherited command was meant for another entry point.
                 if !self.has_cmd {
@@ -231,16 +233,16 @@ impl Scope {
         Ok(())
     }
 
-    fn program(&self, command: &Command) -> Vec<String> {
+    fn program(&self, command: &RunCommand) -> Vec<String> {
         match command {
-            Command::Exec(words) => words.clone(),
-            Command::Script(text) => [BUSYBOX, "sh", "-c", RUN_SCRIPT, "sh", text]
+            RunCommand::Exec(words) => words.clone(),
+            RunCommand::Script(text) => [BUSYBOX, "sh", "-c", RUN_SCRIPT, "sh", text]
                 .map(Into::into)
                 .into(),
-            Command::Shell(text) if self.config.shell.is_empty() => {
+            RunCommand::Shell(text) if self.config.shell.is_empty() => {
                 ["/bin/sh", "-c", text].map(Into::into).into()
             }
-            Command::Shell(text) => self.config.shell.iter().chain([text]).cloned().collect(),
+            RunCommand::Shell(text) => self.config.shell.iter().chain([text]).cloned().collect(),
         }
     }
 
@@ -256,12 +258,12 @@ impl Scope {
     }
 
     fn transfer(&self, written: &Transfer) -> Result<Transfer, Problem> {
-        let source = |source: &Source| {
+        let source = |source: &TransferSource| {
             let mut source = source.clone();
             match &mut source {
-                Source::Path(path) => *path = self.word(path)?,
-                Source::Text { expands: false, .. } => {}
-                Source::Text { content, .. } => {
+                TransferSource::Path(path) => *path = self.word(path)?,
+                TransferSource::Text { expands: false, .. } => {}
+                TransferSource::Text { content, .. } => {
                     *content = Words::new(content, &self.variables(), self.escape).document()?;
                 }
             }

@@ -135,7 +135,7 @@ fn here_documents_stand_anywhere_in_a_command() {
     let Action::Copy(copy) = &actions[1] else {
         panic!("{actions:?}");
     };
-    let text = |name: &str, content: &str, expands| Source::Text {
+    let text = |name: &str, content: &str, expands| TransferSource::Text {
         name: name.into(),
         content: content.into(),
         expands,

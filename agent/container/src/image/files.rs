@@ -53,12 +53,12 @@ impl Blob {
     }
 }
 
-pub(super) enum Files {
+pub(super) enum ImageArchive {
     Folder(PathBuf),
     Archive(HashMap<PathBuf, Blob>),
 }
 
-impl Files {
+impl ImageArchive {
     pub fn open(path: &Path, scratch: &Scratch) -> Result<Self, ImageError> {
         if path.is_dir() {
             return Ok(Self::Folder(path.to_owned()));

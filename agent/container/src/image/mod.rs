@@ -13,11 +13,12 @@ use guest::container::Config;
 
 use self::{
     documents::{Descriptor, ImageConfig, Index, Manifest, Saved, parse},
-    files::Files,
+    files::ImageArchive,
     registry::Registry,
 };
-pub use self::{errors::ImageError, files::Blob, registry::Pull};
 use crate::{digest, scratch::Scratch};
+
+pub use self::{errors::ImageError, files::Blob, registry::Pull};
 
 /// Number of layers that are downloaded at a time.
 const DOWNLOADS: usize = 3;
@@ -98,7 +99,7 @@ impl Image {
                 Self::new(&config, Blobs::Remote(registry.into(), manifest.layers))
             }
             Location::Layout(path, tag) => {
-                let files = Files::open(path, scratch)?;
+                let files = ImageArchive::open(path, scratch)?;
                 let index: Index = parse(&files.find("index.json")?.document()?)?;
                 let read = async |next: &Descriptor| Ok(files.blob(next)?.document()?);
                 let top = read(&index.tagged(tag.as_deref())?.for_amd64()?).await?;
@@ -108,7 +109,7 @@ impl Image {
                 Self::new(&files.blob(&manifest.config)?, layers)
             }
             Location::Saved(path, tag) => {
-                let files = Files::open(path, scratch)?;
+                let files = ImageArchive::open(path, scratch)?;
                 let all = parse(&files.find("manifest.json")?.document()?)?;
                 let saved = Saved::tagged(all, tag.as_deref())?;
                 let layers = saved.layers.iter().map(|layer| files.find(layer));

@@ -163,8 +163,8 @@ impl Connection {
                 client: Client::try_from(ClientConfig {
                     protocol,
                     extra_root_certificates: authorities.collect(),
-                    connect_timeout: Some(http::CONNECT_PATIENCE),
-                    read_timeout: Some(http::READ_PATIENCE),
+                    connect_timeout: Some(http::CONNECT_TIMEOUT),
+                    read_timeout: Some(http::READ_TIMEOUT),
                     ..ClientConfig::default()
                 })?,
                 image: image.clone(),

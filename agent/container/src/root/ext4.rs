@@ -14,7 +14,7 @@ use std::{
     process::{Command, ExitStatus, Stdio},
 };
 
-use super::tree::{Child, Id, Kind, Node, ROOT, Tree};
+use super::tree::{Child, Id, Node, NodeKind, ROOT, Tree};
 use crate::{
     archive::{about, invalid},
     scratch::Scratch,
@@ -26,7 +26,7 @@ const BYTES_PER_INODE: u64 = 16 << 10;
 /// Space for the journal, in MiB.
 const JOURNAL_MIB: u64 = 32;
 /// debugfs reads commands into a buffer of 8 KiB, and would take the rest of a longer line as another command.
-const LONGEST_COMMAND: usize = 8000;
+const MAX_COMMAND: usize = 8000;
 /// Number of entries that fit into a block of a folder, whatever their names.
 const ENTRIES_PER_BLOCK: usize = 15;
 /// Entries that are created in one folder at most. They must fill more than a block, or the folder gets no index.
@@ -112,11 +112,11 @@ impl Staging {
 fn measure(tree: &Tree, id: Id, names: &mut [u32]) -> u64 {
     names[id] += 1;
     let content = match &tree.nodes[id].kind {
-        Kind::Folder(children) => children
+        NodeKind::Folder(children) => children
             .values()
             .map(|child| measure(tree, child.id, names))
             .sum(),
-        Kind::File { size, .. } if names[id] == 1 => *size,
+        NodeKind::File { size, .. } if names[id] == 1 => *size,
         _ => 0,
     };
     content + BLOCK
@@ -179,7 +179,7 @@ struct Script<'a> {
 impl Script<'_> {
     /// Fills the current folder of debugfs, which is at `place` now, and at `path` in the end.
     fn folder(&mut self, id: Id, place: &Path, path: &Path) -> io::Result<()> {
-        let Kind::Folder(children) = &self.tree.nodes[id].kind else {
+        let NodeKind::Folder(children) = &self.tree.nodes[id].kind else {
             return Ok(());
         };
         // mke2fs has created it.
@@ -247,21 +247,21 @@ impl Script<'_> {
     fn create(&mut self, node: &Node, name: &OsStr, here: &Path) -> io::Result<()> {
         use rustix::fs::FileType;
         let kind = match &node.kind {
-            Kind::Folder(_) => self
+            NodeKind::Folder(_) => self
                 .command("mkdir", &[&here])
                 .map(|()| FileType::Directory)?,
-            Kind::Link(target) => self
+            NodeKind::Link(target) => self
                 .command("symlink", &[&here, target])
                 .map(|()| FileType::Symlink)?,
-            Kind::Pipe => self
+            NodeKind::Pipe => self
                 .command("mknod", &[&name, &"p"])
                 .map(|()| FileType::Fifo)?,
-            Kind::File { content, size } => {
+            NodeKind::File { content, size } => {
                 self.scratch.advance(*size)?;
                 self.command("write", &[content, &here])?;
                 FileType::RegularFile
             }
-            Kind::Device {
+            NodeKind::Device {
                 is_block,
                 major,
                 minor,
@@ -318,7 +318,7 @@ fn command(out: &mut dyn Write, name: &str, arguments: &[&dyn AsRef<OsStr>]) -> 
         }
         line.push(b'"');
     }
-    if line.len() > LONGEST_COMMAND {
+    if line.len() > MAX_COMMAND {
         return Err(invalid("the path is too long"));
     }
     line.push(b'\n');

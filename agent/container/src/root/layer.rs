@@ -9,7 +9,7 @@ use std::{
 
 use tar::EntryType;
 
-use super::tree::{Kind, Node, Tree};
+use super::tree::{Node, NodeKind, Tree};
 use crate::{
     archive::{self, Entry, inside, invalid},
     digest::Hashing,
@@ -22,7 +22,7 @@ const WHITEOUT: &[u8] = b".wh.";
 /// After [`WHITEOUT`]: deletes all files of the folder.
 const OPAQUE: &[u8] = b".wh..opq";
 /// Linux's limit for a path, in bytes.
-const LONGEST_PATH: usize = 4095;
+const MAX_PATH: usize = 4095;
 /// Limit for the names and values of a file's extended attributes, in bytes: ext4 stores them in one block.
 const ATTRIBUTE_BYTES: usize = 4096;
 
@@ -68,10 +68,10 @@ fn add(
     let header = entry.header().clone();
     let kind = match header.entry_type() {
         EntryType::Link => return tree.hard_link(path, &inside(&target(entry)?)?),
-        EntryType::Symlink => Kind::Link(target(entry)?),
-        EntryType::Directory => Kind::folder(),
-        EntryType::Fifo => Kind::Pipe,
-        device @ (EntryType::Char | EntryType::Block) => Kind::Device {
+        EntryType::Symlink => NodeKind::Link(target(entry)?),
+        EntryType::Directory => NodeKind::folder(),
+        EntryType::Fifo => NodeKind::Pipe,
+        device @ (EntryType::Char | EntryType::Block) => NodeKind::Device {
             is_block: device == EntryType::Block,
             major: header.device_major()?.unwrap_or_default(),
             minor: header.device_minor()?.unwrap_or_default(),
@@ -79,7 +79,7 @@ fn add(
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
             scratch.check_room(entry.size())?;
             let (content, size) = scratch.store(entry)?;
-            Kind::File { content, size }
+            NodeKind::File { content, size }
         }
         _ => return Err(invalid("this type of file is unknown")),
     };
@@ -98,7 +98,7 @@ fn add(
 fn target(entry: &Entry<'_, '_>) -> io::Result<PathBuf> {
     let target = entry
         .link_name()?
-        .filter(|target| target.as_os_str().len() <= LONGEST_PATH);
+        .filter(|target| target.as_os_str().len() <= MAX_PATH);
     Ok(target
         .ok_or_else(|| invalid("the link's target is empty or too long"))?
         .into())

@@ -15,9 +15,10 @@ use std::{
 
 use guest::container::{CONFIG, Config, PROGRAM};
 
-pub use self::ext4::DiskError;
-use self::tree::{Kind, Node, Tree};
+use self::tree::{Node, NodeKind, Tree};
 use crate::{archive::about, image::Layer, scratch::Scratch};
+
+pub use self::ext4::DiskError;
 
 /// The guest agent replaces the name after 127.0.1.1 by the VM's.
 const HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost\n127.0.1.1\tforkypig\n";
@@ -52,7 +53,7 @@ impl Root {
                 .map_err(|error| about(folder.as_ref(), &error))?;
         }
         if tree.find("tmp".as_ref())?.is_none() {
-            tree.put("tmp".as_ref(), Node::new(Kind::folder(), 0o1777))?;
+            tree.put("tmp".as_ref(), Node::new(NodeKind::folder(), 0o1777))?;
         }
         let files = [
             (CONFIG, &*serde_json::to_string(config)?),
@@ -68,13 +69,13 @@ impl Root {
         };
         for (path, text) in files {
             let (content, size) = scratch.store(&mut text.as_bytes())?;
-            put(path, Node::new(Kind::File { content, size }, 0o644))?;
+            put(path, Node::new(NodeKind::File { content, size }, 0o644))?;
         }
         for (path, target) in [
             ("/etc/mtab", "/proc/mounts"),
             ("/usr/local/bin/fpguest", PROGRAM),
         ] {
-            put(path, Node::new(Kind::Link(target.into()), 0o777))?;
+            put(path, Node::new(NodeKind::Link(target.into()), 0o777))?;
         }
         Ok(())
     }

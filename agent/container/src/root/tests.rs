@@ -68,11 +68,11 @@ fn unpack(layers: &[&[&str]], scratch: &Scratch) -> Result<Root, LayerError> {
 fn files(layers: &[&[&str]]) -> Vec<String> {
     fn list(tree: &Tree, id: usize, path: &Path) -> Vec<String> {
         match &tree.nodes[id].kind {
-            Kind::Folder(children) => children
+            NodeKind::Folder(children) => children
                 .iter()
                 .flat_map(|(name, child)| list(tree, child.id, &path.join(name)))
                 .collect(),
-            Kind::File { content, .. } => vec![format!(
+            NodeKind::File { content, .. } => vec![format!(
                 "{}={}",
                 path.display(),
                 fs::read_to_string(content).unwrap()
@@ -208,7 +208,7 @@ fn the_disk_is_sound_and_has_names_owners_and_links() {
     ];
     entries.extend(links.iter().map(String::as_str));
     let mut root = unpack(&[&entries], &scratch).unwrap();
-    let device = Kind::Device {
+    let device = NodeKind::Device {
         is_block: false,
         major: 1,
         minor: 3,
@@ -217,7 +217,7 @@ fn the_disk_is_sound_and_has_names_owners_and_links() {
         .put("null".as_ref(), Node::new(device, 0o666))
         .unwrap();
     root.0
-        .put("pipe".as_ref(), Node::new(Kind::Pipe, 0o600))
+        .put("pipe".as_ref(), Node::new(NodeKind::Pipe, 0o600))
         .unwrap();
     root.make_bootable(&Config::default(), &scratch).unwrap();
     let disk = root.write_disk(64 << 20, &scratch).unwrap();
@@ -269,7 +269,7 @@ fn a_name_cannot_start_another_command() {
     let mut tree = Tree::new();
     tree.put(
         "a".as_ref(),
-        Node::new(Kind::Link("\"".repeat(4095).into()), 0o777),
+        Node::new(NodeKind::Link("\"".repeat(4095).into()), 0o777),
     )
     .unwrap();
     assert!(write(Root(tree)).contains("too long"));

@@ -10,13 +10,13 @@ use std::{
 use crate::archive::invalid;
 
 /// Limit for the files and names that all layers create. Each takes about 300 bytes of memory.
-const MOST_NAMES: usize = 5_000_000;
+const MAX_NAMES: usize = 5_000_000;
 /// Limit for folders in folders. Functions that walk the tree are recursive.
 const DEEPEST: usize = 256;
 /// Linux's limit for the symbolic links on one path.
-const MOST_LINKS: usize = 40;
+const MAX_LINKS: usize = 40;
 /// Linux's limit for a name, in bytes.
-const LONGEST_NAME: usize = 255;
+const MAX_NAME: usize = 255;
 
 /// Number of a node. Hard links share it.
 pub(super) type Id = usize;
@@ -24,7 +24,7 @@ pub(super) const ROOT: Id = 0;
 
 #[derive(Debug)]
 pub(super) struct Node {
-    pub kind: Kind,
+    pub kind: NodeKind,
     /// Permissions, without the type.
     pub mode: u32,
     pub uid: u32,
@@ -37,7 +37,7 @@ pub(super) struct Node {
 
 impl Node {
     /// A node that belongs to root.
-    pub fn new(kind: Kind, mode: u32) -> Self {
+    pub fn new(kind: NodeKind, mode: u32) -> Self {
         Self {
             kind,
             mode,
@@ -50,7 +50,7 @@ impl Node {
 }
 
 #[derive(Debug)]
-pub(super) enum Kind {
+pub(super) enum NodeKind {
     Folder(BTreeMap<OsString, Child>),
     File {
         content: PathBuf,
@@ -65,7 +65,7 @@ pub(super) enum Kind {
     },
 }
 
-impl Kind {
+impl NodeKind {
     pub fn folder() -> Self {
         Self::Folder(BTreeMap::new())
     }
@@ -91,7 +91,7 @@ pub(super) struct Tree {
 
 impl Tree {
     pub fn new() -> Self {
-        let nodes = vec![Node::new(Kind::folder(), 0o755)];
+        let nodes = vec![Node::new(NodeKind::folder(), 0o755)];
         Self {
             nodes,
             layer: 0,
@@ -114,7 +114,7 @@ impl Tree {
                 b"/" => trail.clear(),
                 _ => {
                     let id = self.enter(trail.last().copied().unwrap_or(ROOT), &name)?;
-                    if let Kind::Link(target) = &self.nodes[id].kind {
+                    if let NodeKind::Link(target) = &self.nodes[id].kind {
                         rest.extend(target.iter().rev().map(OsStr::to_owned));
                         links += 1;
                     } else {
@@ -122,7 +122,7 @@ impl Tree {
                     }
                 }
             }
-            if links > MOST_LINKS || trail.len() > DEEPEST {
+            if links > MAX_LINKS || trail.len() > DEEPEST {
                 return Err(invalid("the path has too many links or folders"));
             }
         }
@@ -140,7 +140,7 @@ impl Tree {
     pub fn put(&mut self, path: &Path, mut node: Node) -> io::Result<()> {
         let (folder, name) = self.place(path)?;
         if let Some(old) = self.children(folder)?.get(name).copied()
-            && let (Kind::Folder(old), Kind::Folder(new)) =
+            && let (NodeKind::Folder(old), NodeKind::Folder(new)) =
                 (&mut self.nodes[old.id].kind, &mut node.kind)
         {
             new.append(old);
@@ -194,16 +194,16 @@ impl Tree {
             return Ok(child.id);
         }
         let id = self.nodes.len();
-        self.nodes.push(Node::new(Kind::folder(), 0o755));
+        self.nodes.push(Node::new(NodeKind::folder(), 0o755));
         self.name(folder, name, id).map(|()| id)
     }
 
     fn name(&mut self, folder: Id, name: &OsStr, id: Id) -> io::Result<()> {
         self.names += 1;
-        if self.names > MOST_NAMES {
+        if self.names > MAX_NAMES {
             return Err(invalid("the layers have more than five million files"));
         }
-        if name.len() > LONGEST_NAME {
+        if name.len() > MAX_NAME {
             return Err(invalid("a name is longer than 255 bytes"));
         }
         let layer = self.layer;
@@ -214,7 +214,7 @@ impl Tree {
 
     fn children(&mut self, folder: Id) -> io::Result<&mut BTreeMap<OsString, Child>> {
         match &mut self.nodes[folder].kind {
-            Kind::Folder(children) => Ok(children),
+            NodeKind::Folder(children) => Ok(children),
             _ => Err(io::ErrorKind::NotADirectory.into()),
         }
     }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use domain::{
-    AuthorityCertificate, FinishAuthority, Kind, Problem, Rejection, ReplaceAuthority,
+    AuthorityCertificate, FinishAuthority, ObjectKind, Problem, Rejection, ReplaceAuthority,
     ReplacementPhase, State,
 };
 use os::failpoint;
@@ -64,7 +64,7 @@ impl Authorities {
         // Otherwise the command is rejected. Do not overwrite the stored key: this node may be about to sign with it.
         let is_signing =
             replacement.is_none_or(|one| one.signing().fingerprint == own.fingerprint());
-        let is_made = further.is_none() && is_signing && !self.cluster.was_carried_out(&by, &key);
+        let is_made = further.is_none() && is_signing && !self.cluster.is_repeated(&by, &key);
         // Store the key on disk before the replacement is proposed: other nodes rely on this key from then on.
         if is_made {
             data.stage_authority(&new).map_err(internal)?;
@@ -110,7 +110,7 @@ impl Authorities {
     async fn authority(&self, deadline: Instant) -> Result<Message, ApiError> {
         let state = self.cluster.read(deadline).await?;
         let own = stated(self.cluster.authority().certificate().to_vec())?;
-        let online = self.cluster.leases.online();
+        let online = self.cluster.heartbeats.online();
         let is_online = |id| online.as_ref().is_some_and(|online| online.contains(&id));
         let node = |node: &Arc<domain::Node>| NodeAuthority {
             node: node.name.clone(),
@@ -160,7 +160,7 @@ pub(super) fn check_signs(own: &Authority, known: Option<&Known>) -> Result<(), 
         return Ok(());
     }
     Err(ApiError::Rejected(Rejection::WrongState {
-        kind: Kind::Authority,
+        kind: ObjectKind::Authority,
         name: hex(Some(own.fingerprint())).chars().take(16).collect(),
         problem: Problem::text(
             "was replaced, and this node starts to use the new one within seconds: try again",

@@ -61,10 +61,10 @@ pub fn for_owner(by: Actor, owner: &str) -> Result<Actor, ApiError> {
 }
 
 /// Deadline of a call without `grpc-timeout`.
-pub(super) const DEFAULT_PATIENCE: Duration = Duration::from_secs(60);
+pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Longest deadline that a caller can set with `grpc-timeout`.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(3600);
+const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) fn role<T>(request: &Request<T>) -> Option<&PeerRole> {
     request.extensions().get::<Peer>().map(|peer| &peer.role)
@@ -73,7 +73,7 @@ pub(super) fn role<T>(request: &Request<T>) -> Option<&PeerRole> {
 /// Returns the time at which the call must be answered. This is 5 % earlier than `grpc-timeout`, so that the answer
 /// arrives in time.
 pub(super) fn deadline<T>(request: &Request<T>) -> Instant {
-    deadline_within(request, LONGEST_PATIENCE)
+    deadline_within(request, MAX_TIMEOUT)
 }
 
 /// Like [`deadline`], but with `longest` as the limit.
@@ -82,11 +82,11 @@ pub(super) fn deadline_within<T>(request: &Request<T>, longest: Duration) -> Ins
         .metadata()
         .get("grpc-timeout")
         .and_then(|value| value.to_str().ok());
-    let patience = header
+    let timeout = header
         .and_then(timeout_header)
-        .unwrap_or(DEFAULT_PATIENCE)
+        .unwrap_or(DEFAULT_TIMEOUT)
         .min(longest);
-    Instant::now() + patience.mul_f64(0.95)
+    Instant::now() + timeout.mul_f64(0.95)
 }
 
 /// Parses `grpc-timeout` as defined by gRPC over HTTP/2: up to eight digits and a unit.

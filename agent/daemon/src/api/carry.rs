@@ -3,7 +3,7 @@
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
-use domain::{Actor, Kind, NodeId, Owned as _, Rejection, Vm, VmId, names};
+use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, Vm, VmId, names};
 use futures::{Stream, StreamExt as _, future::BoxFuture};
 use tokio::{
     sync::mpsc,
@@ -27,13 +27,13 @@ pub type Requests<T> = ReceiverStream<T>;
 pub type Answering<T> = BoxFuture<'static, Result<Response<Streaming<T>>, Status>>;
 
 /// Time limit for the first message of a call.
-const FIRST_PATIENCE: Duration = Duration::from_secs(10);
+const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of messages that are buffered for a slow receiver.
 const AHEAD: usize = 4;
 
 /// Reads the first message, which names the VM.
 pub(super) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Status> {
-    match timeout(FIRST_PATIENCE, inputs.message()).await {
+    match timeout(FIRST_TIMEOUT, inputs.message()).await {
         Ok(first) => {
             first?.ok_or_else(|| Status::invalid_argument("the first message must name the VM"))
         }
@@ -122,7 +122,7 @@ pub(super) fn while_seen<T: Send + 'static>(
         return answers;
     };
     let hidden = Status::from(ApiError::from(Rejection::NotFound {
-        kind: Kind::Vm,
+        kind: ObjectKind::Vm,
         name: shared.name_for(by),
     }));
     let (mut published, by) = (cluster.raft.published(), by.clone());

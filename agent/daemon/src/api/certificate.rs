@@ -19,13 +19,13 @@ use crate::{convert, errors::ApiError};
 /// Default lifetime of a user's certificate.
 const DEFAULT_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
 /// Maximum lifetime of a user's certificate.
-const LONGEST_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
+const MAX_TTL: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Returns the lifetime of a certificate or an API key in milliseconds.
 pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
     match Duration::from_secs(seconds) {
         Duration::ZERO => Ok(units::millis(DEFAULT_TTL)),
-        ttl if ttl <= LONGEST_TTL => Ok(units::millis(ttl)),
+        ttl if ttl <= MAX_TTL => Ok(units::millis(ttl)),
         _ => Err(ApiError::InvalidField {
             field: "ttlSeconds",
             problem: "a certificate or key is valid for 366 days at most".to_owned(),
@@ -38,7 +38,7 @@ pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
 pub(super) fn can_sign(cluster: &ClusterAccess) -> Result<(), ApiError> {
     let host = format!("node {}", cluster.identity.name);
     match cluster.clock.problem_of(&host) {
-        Some(problem) => Err(ApiError::HostUnfit {
+        Some(problem) => Err(ApiError::HostIncompatible {
             problem: format!("{problem}: it signs no certificates"),
             hint: "synchronise it (NTP), or ask another node",
         }),

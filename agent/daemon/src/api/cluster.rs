@@ -41,7 +41,7 @@ use crate::{
 /// Default lifetime of a join token.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// Maximum lifetime of a join token.
-const LONGEST_TOKEN_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Size of the chunks in which a backup is sent, bytes.
 const BACKUP_CHUNK: usize = 1 << 20;
@@ -66,7 +66,7 @@ impl ClusterService for ClusterApi {
         let node = &self.node;
         let published = node.cluster.raft.published().borrow().clone();
         let (state, status) = (published.view, node.cluster.raft.status());
-        let online = node.cluster.leases.online();
+        let online = node.cluster.heartbeats.online();
         let nodes: Vec<_> = state
             .nodes
             .values()
@@ -128,7 +128,7 @@ impl ClusterService for ClusterApi {
         let request = request.into_inner();
         let ttl = match Duration::from_secs(request.ttl_seconds) {
             Duration::ZERO => TOKEN_TTL,
-            ttl if ttl > LONGEST_TOKEN_TTL => {
+            ttl if ttl > MAX_TOKEN_TTL => {
                 let problem = "a token can be valid for 30 days at most".to_owned();
                 return Err(ApiError::InvalidField {
                     field: "ttlSeconds",

@@ -12,11 +12,11 @@ use crate::{
     cluster::{Cluster, peers::PeerClient},
     errors::ApiError,
     node::{FromNode, Node},
-    vms::guest::Unheard,
+    vms::guest::GuestUnreachable,
 };
 
 /// Time limit for the answer of a node that the leader considers offline.
-const PROBE_PATIENCE: Duration = Duration::from_millis(500);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The cluster, with the methods that calls need in addition.
 #[derive(Debug, Clone)]
@@ -57,10 +57,10 @@ impl ClusterAccess {
 
     /// Returns an error at once if a node is offline, so that the caller does not wait for a timeout.
     async fn check_online(&self, state: &State, node: NodeId) -> Result<(), ApiError> {
-        let online = self.leases.online();
+        let online = self.heartbeats.online();
         // The leader learns of a new agent within a second. The agent itself may answer earlier.
         if online.is_some_and(|online| !online.contains(&node))
-            && !self.peers.is_there(node, PROBE_PATIENCE).await
+            && !self.peers.is_there(node, PROBE_TIMEOUT).await
         {
             return Err(offline(state, node, "its agent does not answer".to_owned()));
         }
@@ -82,7 +82,7 @@ impl ClusterAccess {
     }
 
     /// Returns true if this node knows that the request was already carried out. Then there is nothing to prepare.
-    pub(super) fn was_carried_out(&self, by: &Actor, key: &RequestKey) -> bool {
+    pub(super) fn is_repeated(&self, by: &Actor, key: &RequestKey) -> bool {
         let state = self.state();
         state.requests.get(&by.owner, &key.id).is_some()
     }
@@ -141,7 +141,7 @@ pub(super) struct Found {
 
 impl Found {
     /// Builds the error for a guest's agent that cannot be reached.
-    pub fn unheard(&self, problem: Unheard) -> ApiError {
+    pub fn unheard(&self, problem: GuestUnreachable) -> ApiError {
         ApiError::Guest {
             vm: self.name.clone(),
             problem,

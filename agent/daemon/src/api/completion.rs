@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use domain::{self as model, Kind, ObjectId, Phase, Power, Rejection, VmId};
+use domain::{self as model, ObjectId, ObjectKind, Phase, Power, Rejection, VmId};
 use proto::Cause;
 use tokio::time::Instant;
 
@@ -10,7 +10,7 @@ use super::cluster_access::ClusterAccess;
 use crate::errors::ApiError;
 
 /// Longest time to wait until nodes have deleted an object's files.
-const LONGEST_DELETION: Duration = Duration::from_secs(30);
+const MAX_DELETION: Duration = Duration::from_secs(30);
 
 /// Waits until a VM has reached its desired power state, or has failed to.
 pub(super) async fn wait_for_power_state(
@@ -21,7 +21,7 @@ pub(super) async fn wait_for_power_state(
     let reached = cluster.wait_for(deadline, |state| {
         let Some(vm) = state.vms.get(&id) else {
             return Some(Err(ApiError::from(Rejection::NotFound {
-                kind: Kind::Vm,
+                kind: ObjectKind::Vm,
                 name: id.to_string(),
             })));
         };
@@ -61,18 +61,23 @@ pub(super) async fn wait_for_power_state(
 
 /// Waits until all nodes have deleted their files of a deleted object. Returns `false` if the remaining nodes are
 /// offline, or do not finish in time.
-pub(super) async fn purged(cluster: &ClusterAccess, object: ObjectId, deadline: Instant) -> bool {
-    let deadline = deadline.min(Instant::now() + LONGEST_DELETION);
+pub(super) async fn wait_until_purged(
+    cluster: &ClusterAccess,
+    object: ObjectId,
+    deadline: Instant,
+) -> bool {
+    let deadline = deadline.min(Instant::now() + MAX_DELETION);
     let mut offline = false;
-    let purged = cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
-        None => Some(()),
-        Some(tombstone) => {
-            let online = cluster.leases.online().unwrap_or_default();
-            offline = tombstone.nodes.iter().all(|node| !online.contains(node));
-            offline.then_some(())
-        }
-    });
-    purged.await.is_some() && !offline
+    let wait_until_purged =
+        cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
+            None => Some(()),
+            Some(tombstone) => {
+                let online = cluster.heartbeats.online().unwrap_or_default();
+                offline = tombstone.nodes.iter().all(|node| !online.contains(node));
+                offline.then_some(())
+            }
+        });
+    wait_until_purged.await.is_some() && !offline
 }
 
 /// Returns the error for a VM that has failed, by its reason.
@@ -80,7 +85,7 @@ pub(super) fn failure_of(vm: &model::Vm) -> ApiError {
     let text = format!("VM {:?} failed: {}", vm.name, vm.reason);
     match Cause::of(&vm.reason) {
         Some(Cause::BootTimeout) => ApiError::BootTimeout(text),
-        Some(Cause::NoKvm) => ApiError::HostUnfit {
+        Some(Cause::NoKvm) => ApiError::HostIncompatible {
             problem: text,
             hint: "use --accel auto or tcg, or a node that has KVM",
         },

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use domain::VmId;
 use futures::{StreamExt as _, stream};
 use proto::v1::{ConsoleRequest, ConsoleResponse};
-use qemu::console::Pen;
+use qemu::console::ConsoleWriter;
 use tokio::sync::{broadcast, mpsc};
 use tonic::{Status, Streaming};
 
@@ -12,7 +12,7 @@ use super::{carry::Answers, guest::access::Guests};
 use crate::vms::VmHandle;
 
 /// Maximum size of one input message, bytes.
-const MOST_INPUT: usize = 64 << 10;
+const MAX_INPUT: usize = 64 << 10;
 
 /// Opens the console of a VM on this node. The stream ends when the caller's input ends, when the VM ends, or when the
 /// node stops.
@@ -79,22 +79,22 @@ async fn write(
     first_input: Bytes,
     mut inputs: Streaming<ConsoleRequest>,
 ) -> Result<(), Status> {
-    let mut pen: Option<Pen> = None;
+    let mut writer: Option<ConsoleWriter> = None;
     let mut input = first_input;
     loop {
-        if input.len() > MOST_INPUT {
+        if input.len() > MAX_INPUT {
             return Err(Status::invalid_argument(
                 "an input message is larger than 64 KiB: send smaller ones",
             ));
         }
         if !input.is_empty() {
-            let pen = match &mut pen {
-                Some(pen) => pen,
-                None => pen.insert(handle.take_pen().ok_or_else(|| {
+            let writer = match &mut writer {
+                Some(writer) => writer,
+                None => writer.insert(handle.take_writer().ok_or_else(|| {
                     Status::failed_precondition("somebody else is writing to this console")
                 })?),
             };
-            pen.write(&input).await.map_err(|error| {
+            writer.write(&input).await.map_err(|error| {
                 Status::failed_precondition(format!("the console accepts no input: {error}"))
             })?;
         }

@@ -3,8 +3,8 @@
 use std::{sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, Command, Kind, Millis, NodeId, Operation, OperationId, OperationState,
-    Rejection, Response as Outcome,
+    Actor, CaptureMode, Command, Millis, NodeId, ObjectKind, Operation, OperationId,
+    OperationState, Rejection, Response as Outcome,
 };
 use proto::{Cause, peer::PrepareForkRequest};
 use tokio::{
@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// Lifetime of an operation. It fails if its node is unreachable for longer.
-pub(super) const OPERATION_PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(120);
 
 from_node! {
     /// Sees operations through.
@@ -35,7 +35,7 @@ from_node! {
 impl Coordinator {
     /// Returns the time at which an operation that starts now expires.
     pub(super) fn expiry(&self) -> Millis {
-        self.cluster.now() + OPERATION_PATIENCE.as_millis() as Millis
+        self.cluster.now() + OPERATION_TIMEOUT.as_millis() as Millis
     }
 
     /// Notifies `node` of a fork with a known `source`. `children` are the numbers of the children on that node.
@@ -47,11 +47,11 @@ impl Coordinator {
         children: Vec<u32>,
         mode: CaptureMode,
     ) -> oneshot::Receiver<Instant> {
-        let (told, when) = oneshot::channel();
+        let (notified, when) = oneshot::channel();
         if node == self.cluster.here() {
             self.operations.prepare(operation, source, children, mode);
             // Sending cannot fail: the receiver is returned below.
-            let _kept = told.send(Instant::now());
+            let _kept = notified.send(Instant::now());
             return when;
         }
         let peers = Arc::clone(&self.cluster.peers);
@@ -75,7 +75,7 @@ impl Coordinator {
             };
             match timeout(Duration::from_secs(2), client.prepare_fork(request)).await {
                 // The caller may have stopped waiting.
-                Ok(Ok(_)) => drop(told.send(Instant::now())),
+                Ok(Ok(_)) => drop(notified.send(Instant::now())),
                 Ok(Err(status)) => {
                     tracing::debug!(%status, "could not notify a node early of a fork")
                 }
@@ -86,7 +86,7 @@ impl Coordinator {
     }
 
     /// Waits until an operation has ended. Returns it if it is complete, else the error.
-    pub(super) async fn ended_operation(
+    pub(super) async fn wait_for_end(
         &self,
         id: OperationId,
         deadline: Instant,
@@ -104,7 +104,7 @@ impl Coordinator {
             });
         };
         let operation = found.ok_or_else(|| Rejection::NotFound {
-            kind: Kind::Operation,
+            kind: ObjectKind::Operation,
             name: id.to_string(),
         })?;
         match &operation.state {
@@ -122,7 +122,7 @@ impl Coordinator {
 
     /// Proposes `change`, and waits for the end of its operation, which has one result. Returns an error if the result
     /// is one.
-    pub(super) async fn carried_out(
+    pub(super) async fn run_operation(
         &self,
         by: &Actor,
         key: domain::RequestKey,
@@ -133,7 +133,7 @@ impl Coordinator {
             Outcome::Operation(id) => id,
             other => return Err(unexpected(other)),
         };
-        let ended = self.ended_operation(id, deadline).await?;
+        let ended = self.wait_for_end(id, deadline).await?;
         match ended.results.get(&0) {
             Some(result) if !result.error.is_empty() => {
                 Err(ApiError::WorkFailed(result.error.clone()))

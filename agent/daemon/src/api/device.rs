@@ -91,7 +91,7 @@ impl DeviceService for DeviceApi {
         self.cluster
             .report(ReclaimDevice { node, address }.into())
             .await;
-        Err(Status::from(ApiError::HostUnfit {
+        Err(Status::from(ApiError::HostIncompatible {
             problem: format!(
                 "device {} cannot be used: {}",
                 device.address, device.problem

@@ -15,7 +15,7 @@ use super::{
     call::asked,
     carry::Answers,
     cluster_access::ClusterAccess,
-    follow::{Follower, Follows, told, until_news},
+    follow::{Follower, Follows, into_stream, wait_for_change},
 };
 use crate::{convert, errors::ApiError, node::from_node};
 
@@ -84,9 +84,9 @@ impl EventService for EventApi {
             kinds: request.kinds,
             until: (!request.follow).then(|| state.events.newest()),
             position,
-            told: None,
+            into_stream: None,
         };
-        Ok(Response::new(told(reader)))
+        Ok(Response::new(into_stream(reader)))
     }
 }
 
@@ -130,7 +130,7 @@ struct Reader {
     /// All events up to this position were examined.
     position: u64,
     /// The last position that was sent to the reader.
-    told: Option<u64>,
+    into_stream: Option<u64>,
 }
 
 impl Follows for Reader {
@@ -141,18 +141,20 @@ impl Follows for Reader {
             // Drop the state before waiting: a reader must not keep old states in memory.
             let (events, is_behind) = {
                 let state = Arc::clone(&self.published.borrow_and_update().view);
-                let events = self.look(&state).map_err(out_of_range)?;
+                let events = self.inspect(&state).map_err(out_of_range)?;
                 let until = self.until.unwrap_or(state.events.newest());
                 (events, self.position < until)
             };
-            let passed = self.told.map(|told| self.position - told);
+            let passed = self
+                .into_stream
+                .map(|into_stream| self.position - into_stream);
             let is_due = match passed {
                 None => true,
                 Some(0) => false,
                 Some(passed) => passed >= AT_ONCE as u64 || (!is_behind && self.until.is_some()),
             };
             if !events.is_empty() || is_due {
-                self.told = Some(self.position);
+                self.into_stream = Some(self.position);
                 return Ok(Some(ReadEventsResponse {
                     events,
                     position: self.shown(self.position),
@@ -163,7 +165,7 @@ impl Follows for Reader {
             } else if self.until.is_some() {
                 return Ok(None);
             } else {
-                until_news(&self.follower, &mut self.published).await?;
+                wait_for_change(&self.follower, &mut self.published).await?;
             }
         }
     }
@@ -171,7 +173,7 @@ impl Follows for Reader {
 
 impl Reader {
     /// Returns the next events that fit into a message, and moves the position behind them.
-    fn look(&mut self, state: &State) -> Result<Vec<v1::Event>, BadPosition> {
+    fn inspect(&mut self, state: &State) -> Result<Vec<v1::Event>, BadPosition> {
         let (mut events, mut bytes, mut position) = (Vec::new(), 0, self.position);
         for (number, event) in state.events.after(position)?.take(AT_ONCE) {
             let is_over = self.until.is_some_and(|until| number > until);

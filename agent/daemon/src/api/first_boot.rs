@@ -10,7 +10,7 @@ use super::cluster_access::ClusterAccess;
 use crate::errors::ApiError;
 
 /// Limit for [`ContainerSettings`], bytes. They must fit into the guest's first message.
-const MOST_SETTINGS: usize = 32 << 10;
+const MAX_SETTINGS: usize = 32 << 10;
 
 /// Refuses settings that the guest of `image` could not apply.
 pub(super) async fn check_container_settings(
@@ -25,7 +25,7 @@ pub(super) async fn check_container_settings(
     let is_assignment = |text: &String| text.find('=').is_some_and(|at| at > 0);
     let problem = if !takes_settings(&names::image(&state, by, image)?.cmdline) {
         "a command or an environment needs a container image; import it again if an earlier version imported it"
-    } else if settings.encoded_len() > MOST_SETTINGS {
+    } else if settings.encoded_len() > MAX_SETTINGS {
         "the command and the environment have more than 32 KiB"
     } else if !settings.env.iter().all(is_assignment) {
         "each variable must have the form NAME=VALUE"

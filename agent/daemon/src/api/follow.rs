@@ -29,7 +29,7 @@ pub(super) trait Follows: Send + 'static {
 }
 
 /// Streams a reader's messages until its end or its first error.
-pub(super) fn told<F: Follows>(reader: F) -> Answers<F::Part> {
+pub(super) fn into_stream<F: Follows>(reader: F) -> Answers<F::Part> {
     let parts = stream::unfold(Some(reader), async |reader| {
         let mut reader = reader?;
         match reader.next().await {
@@ -49,7 +49,7 @@ from_node! {
 }
 
 /// Waits until the state changes, or until a read barrier confirms that this node has the latest state.
-pub(super) async fn until_news(
+pub(super) async fn wait_for_change(
     follower: &Follower,
     published: &mut watch::Receiver<Published>,
 ) -> Result<(), Status> {

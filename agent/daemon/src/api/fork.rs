@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, Candidate, CaptureMode, Constraints, Fork, ForkSource, Kind, MAX_CHILDREN, NodeId,
+    Actor, Candidate, CaptureMode, Constraints, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, Placing, Problem, Rejection, Response, State, Wanted, names,
     places_of_fork,
 };
@@ -21,7 +21,7 @@ use super::{
     gateway::serving,
     layer::attach,
     lease::life,
-    secrets::{hand_ahead, hand_to_its_nodes},
+    secrets::{send_ahead, send_to_its_nodes},
     subjects::forked,
     wake::Waker,
 };
@@ -95,7 +95,7 @@ fn located(
             let node = holder
                 .or(found.nodes.first())
                 .ok_or_else(|| Rejection::WrongState {
-                    kind: Kind::Snapshot,
+                    kind: ObjectKind::Snapshot,
                     name: snapshot.clone(),
                     problem: Problem::text("is on no node"),
                 })?;
@@ -118,7 +118,7 @@ from_node! {
 impl Forker {
     /// Forks a VM or snapshot, and waits until all children have started or failed. `by_guest` is true if a guest forks
     /// its own VM.
-    pub(super) async fn fork_as_asked(
+    pub(super) async fn fork(
         &self,
         by: &Actor,
         mut request: ForkRequest,
@@ -166,11 +166,10 @@ impl Forker {
         };
         let handed = match &given {
             Some(given) => Some(
-                hand_ahead(
+                send_ahead(
                     &self.cluster,
                     &self.vms,
-                    by,
-                    &key,
+                    (by, &key),
                     operation,
                     given,
                     deadline,
@@ -186,7 +185,7 @@ impl Forker {
             ),
             None => None,
         };
-        let told = match self.cluster.was_carried_out(by, &key) {
+        let notified = match self.cluster.is_repeated(by, &key) {
             true => BTreeMap::new(),
             false => self
                 .prepare_fork(&source, operation, &placing, &wanted, mode)
@@ -221,13 +220,13 @@ impl Forker {
         let committed = arrived.elapsed();
         if let (Some(given), Some(handed)) = (&given, handed) {
             let handed = handed.filter(|_| id == operation).unwrap_or_default();
-            hand_to_its_nodes(&self.cluster, &self.vms, id, &handed, given, deadline).await?;
+            send_to_its_nodes(&self.cluster, &self.vms, id, &handed, given, deadline).await?;
         }
-        let ended = self.coordinator.ended_operation(id, deadline).await?;
+        let ended = self.coordinator.wait_for_end(id, deadline).await?;
         // The time at which each node knew of the operation. The times that a node reports count from there.
         let mut ahead = BTreeMap::new();
-        for (node, told) in told {
-            if let Ok(at) = told.await {
+        for (node, notified) in notified {
+            if let Ok(at) = notified.await {
                 ahead.insert(node, (at - arrived).min(committed));
             }
         }
@@ -256,13 +255,13 @@ impl Forker {
         for (number, place) in (0..).zip(places) {
             children.entry(place).or_default().push(number);
         }
-        let told = children.into_iter().map(|(node, children)| {
-            let told = self
+        let notified = children.into_iter().map(|(node, children)| {
+            let notified = self
                 .coordinator
                 .prepare(node, operation, found, children, mode);
-            (node, told)
+            (node, notified)
         });
-        Some(told.collect())
+        Some(notified.collect())
     }
 
     /// Builds the answer to a fork request. `ahead` returns how long after the request a node learned of the operation.

@@ -83,7 +83,7 @@ impl GatewayService for GatewayApi {
         let state = self.cluster.read(deadline).await?;
         let is_key = names::certificate(&state, &request.key)
             .is_ok_and(|(_, record)| record.key_hash.is_some());
-        if !is_key && !self.cluster.was_carried_out(&by, &key) {
+        if !is_key && !self.cluster.is_repeated(&by, &key) {
             return Err(invalid(
                 "key",
                 "no valid key has this name or id: see `fpagent key ls`",

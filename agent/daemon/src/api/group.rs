@@ -21,7 +21,7 @@ use super::{
     call::{request_key, unexpected},
     carry::Answers,
     cluster_access::ClusterAccess,
-    completion::purged,
+    completion::wait_until_purged,
     coordinator::Coordinator,
     disk_space::has_room,
     fork::child_message,
@@ -41,7 +41,7 @@ from_node! {
 
 impl Groups {
     /// Forks a group, and waits until all copies have started or failed.
-    pub(super) async fn fork_group_as_asked(
+    pub(super) async fn fork_group(
         &self,
         by: &Actor,
         request: ForkGroupRequest,
@@ -68,7 +68,7 @@ impl Groups {
         };
         let committed = arrived.elapsed();
         // The operations of all members end together.
-        self.coordinator.ended_operation(id, deadline).await?;
+        self.coordinator.wait_for_end(id, deadline).await?;
         let state = self.cluster.state();
         let parts = state.parts_of_group(Some(id)).into_iter();
         let parts: Vec<Arc<Operation>> = parts
@@ -112,7 +112,7 @@ impl Groups {
         for members in &mut groups {
             members.sort_by_key(|vm| vm.group.as_ref().map(|group| group.number));
         }
-        let online = self.cluster.leases.online();
+        let online = self.cluster.heartbeats.online();
         let shown = move |members: &Vec<Arc<Vm>>| {
             let members: Vec<&Arc<Vm>> = members.iter().collect();
             Some(message(&state, &by, &members, online.as_ref()))
@@ -121,7 +121,7 @@ impl Groups {
     }
 
     /// Deletes a group, and waits until its node has deleted the members' files.
-    pub(super) async fn delete_group_as_asked(
+    pub(super) async fn delete_group(
         &self,
         by: &Actor,
         request: DeleteGroupRequest,
@@ -142,12 +142,12 @@ impl Groups {
             Response::Done => {}
             other => return Err(unexpected(other)),
         }
-        let purged = members
+        let wait_until_purged = members
             .into_iter()
-            .map(|vm| purged(&self.cluster, ObjectId::Vm(vm), deadline));
-        let purged = join_all(purged).await;
+            .map(|vm| wait_until_purged(&self.cluster, ObjectId::Vm(vm), deadline));
+        let wait_until_purged = join_all(wait_until_purged).await;
         Ok(DeleteGroupResponse {
-            completed: purged.into_iter().all(|done| done),
+            completed: wait_until_purged.into_iter().all(|done| done),
         })
     }
 }

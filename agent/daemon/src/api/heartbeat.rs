@@ -16,7 +16,7 @@ use trust::tls::server::PeerRole;
 
 use super::{call::role, cluster_access::ClusterAccess};
 use crate::{
-    cluster::{clock, leases::RENEWAL},
+    cluster::{clock, heartbeats::RENEWAL},
     convert,
     errors::ApiError,
     helpers::fence::{self, Answered},
@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Time limit for the leader's answer to a renewal.
-const RENEW_PATIENCE: Duration = Duration::from_secs(1);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of renewals until the cluster's time is known. Proposals wait for this time.
 const RENEWAL_AT_FIRST: Duration = Duration::from_millis(50);
 
@@ -42,7 +42,7 @@ from_node! {
 
 impl Heartbeats {
     /// Records that the calling node is online, if this node is the leader.
-    pub(super) async fn renew_node_lease(
+    pub(super) async fn answer_heartbeat(
         &self,
         request: Request<RenewLeaseRequest>,
     ) -> Result<RenewLeaseResponse, Status> {
@@ -76,7 +76,7 @@ impl Heartbeats {
         let voters = self.cluster.raft.status().voters;
         let now_ms = self.cluster.clock.hear(node, now_ms, &voters);
         self.record_address(node, address).await;
-        let renewals = self.cluster.leases.renew(node, room.map(convert::room));
+        let renewals = self.cluster.heartbeats.renew(node, room.map(convert::room));
         let ages = renewals.into_iter().map(|(node, (age, room))| NodeAge {
             node,
             age_ms: Some(age.as_millis() as u64),
@@ -104,22 +104,22 @@ impl Heartbeats {
             return;
         }
         let command = MoveNode { node, address }.into();
-        let deadline = Instant::now() + RENEW_PATIENCE / 2;
+        let deadline = Instant::now() + HEARTBEAT_TIMEOUT / 2;
         if let Err(error) = self.cluster.propose(None, command, deadline).await {
             tracing::debug!(node, %error, "could not record a node's address yet");
         }
     }
 
     /// Renews this node's lease with the leader until the node stops.
-    pub async fn renew_leases(self) {
+    pub async fn send_heartbeats(self) {
         loop {
             match self.cluster.raft.status().leader {
                 Some(leader) if leader == self.cluster.here() => {
                     let renewals = self
                         .cluster
-                        .leases
+                        .heartbeats
                         .renew(self.cluster.here(), self.host.room());
-                    self.cluster.leases.learn(renewals);
+                    self.cluster.heartbeats.learn(renewals);
                     self.cluster.hear_own_clock();
                     let (sent, term) = (fence::boottime(), self.cluster.raft.status().term);
                     if let Some(granted) = self.vms.fence().answer(self.cluster.here(), term) {
@@ -166,7 +166,7 @@ impl Heartbeats {
             room: self.host.room().map(convert::room_message),
         };
         let (asked, sent) = (Instant::now(), fence::boottime());
-        match timeout(RENEW_PATIENCE, client.renew_lease(request)).await {
+        match timeout(HEARTBEAT_TIMEOUT, client.renew_lease(request)).await {
             Ok(Ok(answer)) => {
                 let RenewLeaseResponse {
                     ages,
@@ -184,7 +184,7 @@ impl Heartbeats {
                     let age = Duration::from_millis(one.age_ms?);
                     Some((one.node, (age, one.room.map(convert::room))))
                 });
-                self.cluster.leases.learn(renewals.collect());
+                self.cluster.heartbeats.learn(renewals.collect());
             }
             Ok(Err(status)) => {
                 self.cluster.peers.note_refusal(other, &status);

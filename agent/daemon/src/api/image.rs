@@ -24,12 +24,12 @@ use ulid::Ulid;
 
 use self::{
     commit::Committer,
-    upload::{Files, Uploads, invalid},
+    upload::{UploadedFiles, Uploads, invalid},
 };
 use super::{
-    call::{DEFAULT_PATIENCE, asked, for_owner, request_key, unexpected},
+    call::{DEFAULT_TIMEOUT, asked, for_owner, request_key, unexpected},
     cluster_access::ClusterAccess,
-    completion::purged,
+    completion::wait_until_purged,
     disk_space::has_room,
     replicate::Replicator,
     subjects::made,
@@ -72,7 +72,7 @@ impl ImageService for ImageApi {
         let _until_it_is_referred_to = self.storage.begin_import();
         let files = self.uploads.take_files(&mut parts).await?;
         // The upload may have taken longer than a request usually may.
-        let deadline = deadline.max(Instant::now() + DEFAULT_PATIENCE);
+        let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
         if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
             return Err(invalid("kernel", "an initrd or a command line needs a kernel").into());
         }
@@ -233,14 +233,14 @@ impl ImageService for ImageApi {
             .await?;
         if let Ok(id) = id {
             // Nodes that are offline delete their copy when they return.
-            purged(&self.cluster, ObjectId::Image(id), deadline).await;
+            wait_until_purged(&self.cluster, ObjectId::Image(id), deadline).await;
         }
         Ok(Response::new(DeleteImageResponse {}))
     }
 }
 
 /// Returns the request key of an import: a hash of the header and of all files. A repeated import has the same key.
-fn import_key(header: &ImportImageHeader, files: &Files) -> RequestKey {
+fn import_key(header: &ImportImageHeader, files: &UploadedFiles) -> RequestKey {
     let mut key = request_key(header, |header| &mut header.request_id);
     let mut hash = Sha256::new()
         .chain_update(key.body)

@@ -20,7 +20,6 @@ use crate::{
     convert,
     errors::ApiError,
     node::{Settings, from_node},
-    vms::Vms,
 };
 
 from_node! {
@@ -71,9 +70,9 @@ impl JoinService for JoinApi {
         // A repeated call may contain a new CSR.
         body.csr.clear();
         let key = request_key(&body, |request| &mut request.request_id);
-        let patience = self.settings.newcomer_patience.as_millis() as u64;
+        let timeout = self.settings.first_start_timeout.as_millis() as u64;
         let command = Join {
-            start_by: self.cluster.now() + patience,
+            start_by: self.cluster.now() + timeout,
             key_hash,
             name: request.name.clone(),
             address: request.address,
@@ -93,7 +92,7 @@ impl JoinService for JoinApi {
             .sign_node_request(id, &request.name, &request.csr)
             .map_err(internal)?;
         let (state, status) = (self.cluster.state(), self.cluster.raft.status());
-        let online = self.cluster.leases.online();
+        let online = self.cluster.heartbeats.online();
         let known = authority::known(&self.cluster, &state);
         let replacement = known.map_or_else(Vec::new, |known| known.to_text().into_bytes());
         tracing::info!(node = id, name = request.name, "a node joined");

@@ -17,7 +17,7 @@ use ulid::Ulid;
 use super::{
     call::{asked, for_owner, request_key, unexpected},
     cluster_access::ClusterAccess,
-    completion::purged,
+    completion::wait_until_purged,
 };
 use crate::{convert, errors::ApiError, node::from_node};
 
@@ -81,13 +81,16 @@ impl LeaseService for LeaseApi {
             other => return Err(unexpected(other).into()),
         };
         let vms: Vec<VmId> = before.vms.leased(ended).collect();
-        let purged = vms
+        let wait_until_purged = vms
             .iter()
-            .map(|vm| purged(&self.cluster, ObjectId::Vm(*vm), deadline));
-        let purged = join_all(purged).await;
+            .map(|vm| wait_until_purged(&self.cluster, ObjectId::Vm(*vm), deadline));
+        let wait_until_purged = join_all(wait_until_purged).await;
         Ok(Response::new(EndLeaseResponse {
             vms: vms.len() as u32,
-            pending: purged.iter().filter(|purged| !**purged).count() as u32,
+            pending: wait_until_purged
+                .iter()
+                .filter(|wait_until_purged| !**wait_until_purged)
+                .count() as u32,
         }))
     }
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use domain::{
-    CancelMap, DeleteMap, ForkSource, Kind, MapAsker, MapId, MapJob, Millis, OperationId,
+    CancelMap, DeleteMap, ForkSource, MapAsker, MapId, MapJob, Millis, ObjectKind, OperationId,
     Owned as _, Published, Rejection, Response as Outcome, StartMap, names,
 };
 use prost::Message as _;
@@ -24,7 +24,7 @@ use super::{
     cluster_access::ClusterAccess,
     coordinator::Coordinator,
     disk_space::has_room,
-    follow::{Follower, Follows, told, until_news},
+    follow::{Follower, Follows, into_stream, wait_for_change},
     fork::fork_source,
     lists::in_parts,
 };
@@ -59,7 +59,7 @@ impl MapService for MapApi {
         let source = fork_source(&request.source)?;
         let operation = OperationId::from_ulid(Ulid::new().0);
         let state = self.cluster.state();
-        if !self.cluster.was_carried_out(&by, &key)
+        if !self.cluster.is_repeated(&by, &key)
             && let ForkSource::Vm(vm) = &source
             && let Ok(vm) = names::vm(&state, &by, vm)
         {
@@ -139,7 +139,7 @@ impl MapService for MapApi {
             only_end: request.only_end,
             is_over: false,
         };
-        Ok(Response::new(told(reader)))
+        Ok(Response::new(into_stream(reader)))
     }
 
     async fn cancel_map(
@@ -188,7 +188,7 @@ impl MapApi {
 
 fn gone(name: &str) -> Status {
     let name = name.to_owned();
-    let kind = Kind::Map;
+    let kind = ObjectKind::Map;
     ApiError::from(Rejection::NotFound { kind, name }).into()
 }
 
@@ -245,17 +245,17 @@ impl Follows for Reader {
             if self.is_over {
                 return Ok(None);
             }
-            if let Some(part) = self.look()? {
+            if let Some(part) = self.inspect()? {
                 return Ok(Some(part));
             }
-            until_news(&self.follower, &mut self.published).await?;
+            wait_for_change(&self.follower, &mut self.published).await?;
         }
     }
 }
 
 impl Reader {
     /// Returns the next message, or `None` if there is nothing new.
-    fn look(&mut self) -> Result<Option<ReadMapResponse>, Status> {
+    fn inspect(&mut self) -> Result<Option<ReadMapResponse>, Status> {
         let state = Arc::clone(&self.published.borrow_and_update().view);
         let map = state.maps.get(&self.map).ok_or_else(|| gone(&self.name))?;
         let (mut results, mut bytes) = (Vec::new(), 0);
@@ -270,8 +270,8 @@ impl Reader {
                 }
             }
         }
-        let is_told = self.only_end || self.position as usize == map.results.len();
-        self.is_over = is_told && !map.is_running();
+        let is_reported = self.only_end || self.position as usize == map.results.len();
+        self.is_over = is_reported && !map.is_running();
         let part = ReadMapResponse {
             results,
             position: self.position,

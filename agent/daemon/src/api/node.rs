@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use domain::{
-    Actor, CordonNode, DeleteNode, DrainNode, Kind, LabelNode, NodeId, Problem, Rejection,
+    Actor, CordonNode, DeleteNode, DrainNode, LabelNode, NodeId, ObjectKind, Problem, Rejection,
     Response as Outcome, State, names,
 };
 use proto::v1::{
@@ -19,10 +19,10 @@ use super::{
     call::{asked, request_key, unexpected},
     cluster_access::ClusterAccess,
 };
-use crate::{cluster::leases::LEASE, convert, errors::ApiError, node::from_node};
+use crate::{cluster::heartbeats::LEASE, convert, errors::ApiError, node::from_node};
 
 /// Interval at which the online nodes and the voters are checked again.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 from_node! {
     /// Implements `NodeService`.
@@ -125,7 +125,7 @@ impl NodeService for NodeApi {
         let key = request_key(&request, |request| &mut request.request_id);
         // In a repeated request, the named node is already gone: skip the check.
         self.cluster.read(deadline).await?;
-        if !self.cluster.was_carried_out(&by, &key) {
+        if !self.cluster.is_repeated(&by, &key) {
             self.check_majority_without(&request.node, deadline).await?;
         }
         let command = DeleteNode {
@@ -158,16 +158,16 @@ impl NodeApi {
     /// Refuses to remove a node if no majority of the other voters would be online. Right after an election no node
     /// counts as online yet: waits for up to one lease.
     async fn check_majority_without(&self, node: &str, deadline: Instant) -> Result<(), ApiError> {
-        let patience = deadline.min(Instant::now() + LEASE);
+        let timeout = deadline.min(Instant::now() + LEASE);
         loop {
             let state = self.cluster.read(deadline).await?;
             let node = names::node(&state, node)?;
-            let online = self.cluster.leases.online().unwrap_or_default();
+            let online = self.cluster.heartbeats.online().unwrap_or_default();
             let voters = self.cluster.raft.status().voters;
             let Some(away) = away_without(&state, node.id, &voters, &online) else {
                 return Ok(());
             };
-            if Instant::now() >= patience {
+            if Instant::now() >= timeout {
                 let name = node.name.clone();
                 let problem = format!(
                     "cannot be removed now: without it no majority of the voters would be online ({} away: start the \
@@ -178,13 +178,13 @@ impl NodeApi {
                     }
                 );
                 return Err(Rejection::WrongState {
-                    kind: Kind::Node,
+                    kind: ObjectKind::Node,
                     name,
                     problem: Problem::text(problem),
                 }
                 .into());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -195,21 +195,21 @@ impl NodeApi {
         request: &DrainNodeRequest,
         deadline: Instant,
     ) -> Result<(Vec<NodeId>, Vec<NodeId>), ApiError> {
-        let patience = deadline.min(Instant::now() + LEASE);
+        let timeout = deadline.min(Instant::now() + LEASE);
         loop {
             let state = self.cluster.read(deadline).await?;
             let node = names::node(&state, &request.node)?;
-            let online = self.cluster.leases.online().unwrap_or_default();
+            let online = self.cluster.heartbeats.online().unwrap_or_default();
             let voters: Vec<NodeId> = self.cluster.raft.status().voters.into_iter().collect();
             let is_silent = |voter: &NodeId| !online.contains(voter);
             let silent: Vec<NodeId> = voters.iter().copied().filter(is_silent).collect();
             let is_refused = state.check_drain(node, &voters, &silent).is_err();
             // `check_drain` accepts a node that is already drained.
             let by_silence = is_refused && state.check_drain(node, &voters, &[]).is_ok();
-            if request.force || !by_silence || Instant::now() >= patience {
+            if request.force || !by_silence || Instant::now() >= timeout {
                 return Ok((voters, silent));
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -230,7 +230,7 @@ impl NodeApi {
                 if is_led && !status.changing && !status.voters.contains(&node) {
                     return;
                 }
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         timeout_at(deadline, let_go)
@@ -248,10 +248,10 @@ impl NodeApi {
             state,
             by,
             node,
-            self.cluster.leases.online().as_ref(),
+            self.cluster.heartbeats.online().as_ref(),
             &self.cluster.raft.status(),
         );
-        let candidates = self.cluster.leases.candidates().unwrap_or_default();
+        let candidates = self.cluster.heartbeats.candidates().unwrap_or_default();
         let said = candidates.iter().find(|one| one.node == node.id);
         let bytes = |mib: u32| u64::from(mib) << 20;
         message.room = said.and_then(|said| said.room).map(|room| NodeRoom {

@@ -11,7 +11,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{self as model, Actor, Kind, NodeId, Rejection, State, VmId};
+use domain::{self as model, Actor, NodeId, ObjectKind, Rejection, State, VmId};
 use futures::future::join_all;
 use proto::{
     peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 
 use super::cluster_access::ClusterAccess;
 use crate::{
-    convert::{self, Fresh},
+    convert,
     errors::ApiError,
     host::density,
     node::from_node,
@@ -37,7 +37,7 @@ use crate::{
 
 /// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
 /// lost node's lease is still valid, each answer about its VMs takes this long.
-const OBSERVE_PATIENCE: Duration = Duration::from_secs(2);
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 from_node! {
     /// Asks nodes about their VMs.
@@ -68,12 +68,12 @@ impl Observer {
         let vm = state.vms.get(&id);
         let seen = vm.filter(|vm| vm.ownership.is_seen_by(by));
         let vm = seen.ok_or_else(|| Rejection::NotFound {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: id.to_string(),
         })?;
-        let fresh = self.observe_vms(state, Some(vm)).await;
-        let online = self.cluster.leases.online();
-        Ok(message(state, by, vm, &fresh, online.as_ref()))
+        let observed = self.observe_vms(state, Some(vm)).await;
+        let online = self.cluster.heartbeats.online();
+        Ok(message(state, by, vm, &observed, online.as_ref()))
     }
 
     /// Asks nodes for the current state of their VMs: of the VM `only`, or of all.
@@ -81,7 +81,7 @@ impl Observer {
         &self,
         state: &State,
         only: Option<&model::Vm>,
-    ) -> BTreeMap<VmId, Fresh> {
+    ) -> BTreeMap<VmId, ObservedVm> {
         let nodes: BTreeSet<NodeId> = match only {
             Some(vm) => [vm.node].into(),
             None => state.vms.nodes().collect(),
@@ -89,18 +89,8 @@ impl Observer {
         let vms = only.map(|vm| vm.id.to_string()).into_iter().collect();
         let answers = self.ask_nodes(nodes, vms).await;
         let all = answers.into_iter().flat_map(|answer| answer.vms);
-        all.filter_map(|observed| {
-            let fresh = Fresh {
-                pid: observed.pid,
-                state: Some(observed.state()),
-                warnings: observed.warnings,
-                memory: observed.memory_use,
-                guest: observed.guest,
-                ports: observed.ports,
-            };
-            Some((observed.id.parse().ok()?, fresh))
-        })
-        .collect()
+        all.filter_map(|observed| Some((observed.id.parse().ok()?, observed)))
+            .collect()
     }
 
     /// Asks nodes for their current observations of `vms`, or of all VMs if `vms` is empty. Nodes that are offline or
@@ -110,7 +100,7 @@ impl Observer {
         nodes: BTreeSet<NodeId>,
         vms: Vec<String>,
     ) -> Vec<ObserveResponse> {
-        let online = self.cluster.leases.online().unwrap_or_default();
+        let online = self.cluster.heartbeats.online().unwrap_or_default();
         let reachable = nodes
             .into_iter()
             .filter(|node| *node == self.cluster.here() || online.contains(node));
@@ -121,7 +111,7 @@ impl Observer {
                     return Some(observe_with_guests(self, &vms).await);
                 }
                 let mut client = self.cluster.peers.client(node).await.ok()?;
-                let answer = timeout(OBSERVE_PATIENCE, client.observe(ObserveRequest { vms }));
+                let answer = timeout(OBSERVE_TIMEOUT, client.observe(ObserveRequest { vms }));
                 Some(answer.await.ok()?.ok()?.into_inner())
             }
         });
@@ -135,11 +125,11 @@ pub(super) fn message(
     state: &State,
     by: &Actor,
     vm: &model::Vm,
-    fresh: &BTreeMap<VmId, Fresh>,
+    observed: &BTreeMap<VmId, ObservedVm>,
     online: Option<&BTreeSet<NodeId>>,
 ) -> Vm {
     let is_online = online.is_none_or(|online| online.contains(&vm.node));
-    convert::vm(state, by, vm, fresh.get(&vm.id), is_online)
+    convert::vm(state, by, vm, observed.get(&vm.id), is_online)
 }
 
 /// Returns this node's observations of the VMs in `wanted`, with the reports of their guests. If `wanted` is empty,
@@ -153,7 +143,7 @@ pub(super) async fn observe_with_guests(observer: &Observer, wanted: &[String]) 
         let handle = observed.id.parse().ok().and_then(|vm| observer.vms.get(vm));
         if let Some(handle) = handle.filter(|_| observed.pid != 0) {
             let is_paused = observed.state() == VmState::Paused;
-            observed.guest = guest::look(handle.guest(), is_paused).await;
+            observed.guest = guest::inspect(handle.guest(), is_paused).await;
             let warning = observed.guest.as_ref().and_then(oom_warning);
             observed.warnings.extend(warning);
         }
@@ -233,7 +223,7 @@ fn observed_vm(
 /// Lists what does not work as specified for a VM that runs as process `pid`.
 fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) -> Vec<String> {
     let limits = launch::limits(&vm.spec);
-    let mut all = observer.vms.engine().groups.not_enforced(pid, &limits);
+    let mut all = observer.vms.engine().cgroups.not_enforced(pid, &limits);
     all.extend(observer.ports.problems(vm.id));
     all.extend(handle.device_warning());
     let layers = &vm.spec.attachments.layers.problem;

@@ -1,8 +1,8 @@
 //! Shares objects with other owners, and manages owners' quotas.
 
 use domain::{
-    self, DeleteQuota, Kind, ObjectName, Rejection, Response as Outcome, SetQuota, Share, State,
-    names,
+    self, DeleteQuota, ObjectKind, ObjectName, Rejection, Response as Outcome, SetQuota, Share,
+    State, names,
 };
 use proto::v1::{
     DeleteQuotaRequest, DeleteQuotaResponse, GetQuotaRequest, ListQuotasRequest,
@@ -107,7 +107,7 @@ impl OwnerService for OwnerApi {
         audit::about(|| format!("quota of {owner}"));
         names::check_owner("owner", &owner).map_err(ApiError::from)?;
         if !by.sees(&owner) {
-            let kind = Kind::Quota;
+            let kind = ObjectKind::Quota;
             let hidden = Rejection::NotFound { kind, name: owner };
             return Err(ApiError::from(hidden).into());
         }

@@ -69,7 +69,7 @@ impl PeerService for PeerApi {
         request: Request<RenewLeaseRequest>,
     ) -> Result<Response<RenewLeaseResponse>, Status> {
         self.heartbeats
-            .renew_node_lease(request)
+            .answer_heartbeat(request)
             .await
             .map(Response::new)
     }

@@ -11,22 +11,21 @@ use crate::{
     errors::ApiError,
     vms::{
         Vms,
-        secrets::{self, Given},
+        secrets::{self, ForkSecrets},
     },
 };
 
 /// Time limit for a node to accept secrets.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends secrets to the nodes in `places` before their fork is proposed, so that no child starts without them.
 /// Returns these nodes. Returns `None` if the request was already carried out: the source may be gone by now.
-pub(super) async fn hand_ahead(
+pub(super) async fn send_ahead(
     cluster: &ClusterAccess,
     vms: &Vms,
-    by: &Actor,
-    key: &RequestKey,
+    (by, key): (&Actor, &RequestKey),
     operation: OperationId,
-    given: &Arc<Given>,
+    given: &Arc<ForkSecrets>,
     deadline: Instant,
     places: impl FnOnce(&State) -> Result<Vec<NodeId>, Rejection>,
 ) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
@@ -36,7 +35,7 @@ pub(super) async fn hand_ahead(
     }
     let nodes: BTreeSet<NodeId> = places(&state)?.into_iter().collect();
     for node in &nodes {
-        hand(cluster, vms, *node, operation, given, deadline).await?;
+        send(cluster, vms, *node, operation, given, deadline).await?;
     }
     Ok(Some(nodes))
 }
@@ -44,12 +43,12 @@ pub(super) async fn hand_ahead(
 /// Sends secrets to the nodes of an open operation's children, except the nodes in `have`. This is necessary in two
 /// cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
 /// other nodes than expected.
-pub(super) async fn hand_to_its_nodes(
+pub(super) async fn send_to_its_nodes(
     cluster: &ClusterAccess,
     vms: &Vms,
     operation: OperationId,
     have: &BTreeSet<NodeId>,
-    given: &Arc<Given>,
+    given: &Arc<ForkSecrets>,
     deadline: Instant,
 ) -> Result<(), ApiError> {
     let state = cluster.state();
@@ -61,17 +60,17 @@ pub(super) async fn hand_to_its_nodes(
         .map(|number| state.node_of_child(found, number))
         .collect();
     for node in nodes.difference(have) {
-        hand(cluster, vms, *node, operation, given, deadline).await?;
+        send(cluster, vms, *node, operation, given, deadline).await?;
     }
     Ok(())
 }
 
-async fn hand(
+async fn send(
     cluster: &ClusterAccess,
     vms: &Vms,
     node: NodeId,
     operation: OperationId,
-    given: &Arc<Given>,
+    given: &Arc<ForkSecrets>,
     deadline: Instant,
 ) -> Result<(), ApiError> {
     if node == cluster.here() {
@@ -88,7 +87,7 @@ async fn hand(
         operation: operation.to_string(),
         secrets: secrets::message(given),
     };
-    let deadline = deadline.min(Instant::now() + PATIENCE);
+    let deadline = deadline.min(Instant::now() + TIMEOUT);
     match timeout_at(deadline, client.hand_secrets(request)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(status)) => Err(failed(status.message().to_owned())),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use domain::{
-    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Kind, ObjectId, OperationId, Rejection,
+    Actor, Candidate, CreateSnapshot, DeleteSnapshot, ObjectId, ObjectKind, OperationId, Rejection,
     ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot, WarmSnapshot,
     names,
 };
@@ -21,7 +21,7 @@ use super::{
     call::{asked, for_owner, request_key, unexpected, vm_and_name},
     carry::Answers,
     cluster_access::ClusterAccess,
-    completion::purged,
+    completion::wait_until_purged,
     coordinator::Coordinator,
     disk_space::has_room,
     lease::life,
@@ -60,7 +60,7 @@ impl SnapshotService for SnapshotApi {
         let operation = OperationId::from_ulid(Ulid::new().0);
         let mode = convert::capture_mode(request.mode());
         let state = self.cluster.state();
-        if !self.cluster.was_carried_out(&by, &key)
+        if !self.cluster.is_repeated(&by, &key)
             && let Ok(vm) = names::vm(&state, &by, &request.vm)
         {
             self.coordinator
@@ -84,10 +84,7 @@ impl SnapshotService for SnapshotApi {
             Outcome::Operation(operation) => operation,
             other => return Err(unexpected(other).into()),
         };
-        let ended = self
-            .coordinator
-            .ended_operation(operation, deadline)
-            .await?;
+        let ended = self.coordinator.wait_for_end(operation, deadline).await?;
         if wait {
             self.held_as_asked(&by, ended.snapshot, deadline).await?;
         }
@@ -207,7 +204,8 @@ impl SnapshotService for SnapshotApi {
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
             Outcome::DeletedSnapshot(id) => {
-                let completed = purged(&self.cluster, ObjectId::Snapshot(id), deadline).await;
+                let completed =
+                    wait_until_purged(&self.cluster, ObjectId::Snapshot(id), deadline).await;
                 Ok(Response::new(DeleteSnapshotResponse { completed }))
             }
             other => Err(unexpected(other).into()),
@@ -217,7 +215,7 @@ impl SnapshotService for SnapshotApi {
 
 fn not_found(id: SnapshotId) -> ApiError {
     ApiError::from(Rejection::NotFound {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: id.to_string(),
     })
 }
@@ -258,7 +256,7 @@ impl SnapshotApi {
         })
     }
 
-    /// Returns a snapshot with the number of its preloaded forks, as far as its nodes answer.
+    /// Returns a snapshot with the number of its ready forks, as far as its nodes answer.
     async fn snapshot_with_ready(&self, by: &Actor, id: SnapshotId) -> Result<Snapshot, ApiError> {
         let mut message = self.snapshot_message(by, id)?;
         let nodes = self

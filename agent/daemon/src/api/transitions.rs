@@ -58,7 +58,7 @@ impl Transitions {
         let source = names::snapshot_of(&self.cluster.state(), by, name, of)
             .ok()
             .map(|found| Parent::Snapshot(found.id));
-        self.go_back(by, key, &request.vm, source, change, deadline)
+        self.reset_to(by, key, &request.vm, source, change, deadline)
             .await
     }
 
@@ -73,7 +73,7 @@ impl Transitions {
         audit::about(|| format!("VM {vm}, Resume"));
         let state = self.cluster.read(deadline).await?;
         let found = names::vm(&state, by, vm)?;
-        let domain::Source::Snapshot(moment) = found.source else {
+        let domain::VmSource::Snapshot(moment) = found.source else {
             return Ok(None);
         };
         if found.power != Power::Suspended {
@@ -90,12 +90,12 @@ impl Transitions {
             .into()
         };
         let source = Some(Parent::Snapshot(moment));
-        self.go_back(by, key, vm, source, change, deadline)
+        self.reset_to(by, key, vm, source, change, deadline)
             .await
             .map(Some)
     }
 
-    async fn go_back(
+    async fn reset_to(
         &self,
         by: &Actor,
         key: domain::RequestKey,
@@ -106,10 +106,10 @@ impl Transitions {
     ) -> Result<ResetVmResponse, ApiError> {
         let arrived = Instant::now();
         let operation = OperationId::from_ulid(Ulid::new().0);
-        let told = match (names::vm(&self.cluster.state(), by, vm), source) {
+        let notified = match (names::vm(&self.cluster.state(), by, vm), source) {
             // Only the owner can reset a VM: prepare nothing for other callers.
             (Ok(vm), Some(source))
-                if vm.ownership.is_ruled_by(by) && !self.cluster.was_carried_out(by, &key) =>
+                if vm.ownership.is_ruled_by(by) && !self.cluster.is_repeated(by, &key) =>
             {
                 Some(self.coordinator.prepare(
                     vm.node,
@@ -123,12 +123,12 @@ impl Transitions {
         };
         let ended = self
             .coordinator
-            .carried_out(by, key, change(operation), deadline)
+            .run_operation(by, key, change(operation), deadline)
             .await?;
         let result = ended.results.get(&0);
         let running = result.map_or(0, |result| result.running_us);
-        let ahead = match told {
-            Some(told) => told
+        let ahead = match notified {
+            Some(notified) => notified
                 .await
                 .map_or_else(|_| arrived.elapsed(), |at: Instant| at - arrived),
             None => arrived.elapsed(),
@@ -150,7 +150,7 @@ impl Transitions {
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
         let operation = OperationId::from_ulid(Ulid::new().0);
-        if !self.cluster.was_carried_out(by, &key)
+        if !self.cluster.is_repeated(by, &key)
             && let Ok(vm) = names::vm(&self.cluster.state(), by, &request.vm)
             && vm.ownership.is_ruled_by(by)
         {
@@ -167,7 +167,7 @@ impl Transitions {
         .into();
         let ended = self
             .coordinator
-            .carried_out(by, key, change, deadline)
+            .run_operation(by, key, change, deadline)
             .await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         self.observer.vm_message(by, id).await
@@ -190,7 +190,7 @@ impl Transitions {
         .into();
         let ended = self
             .coordinator
-            .carried_out(by, key, change, deadline)
+            .run_operation(by, key, change, deadline)
             .await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         Ok(MoveVmResponse {

@@ -31,7 +31,7 @@ use super::{
     call::{asked, deadline_within, for_owner, request_key, unexpected},
     carry::{Answers, carry, first, while_seen},
     cluster_access::ClusterAccess,
-    completion::{purged, wait_for_power_state},
+    completion::{wait_for_power_state, wait_until_purged},
     console, console_log,
     disk_space::has_room,
     first_boot::check_container_settings,
@@ -173,7 +173,7 @@ impl VmService for VmApi {
         // This node is online, even if no leader knows it.
         let online = match only_here {
             Some(node) => Some(BTreeSet::from([node])),
-            None => self.cluster.leases.online(),
+            None => self.cluster.heartbeats.online(),
         };
         let seen = state.vms.by_name();
         let seen = seen.filter(|vm| vm.ownership.is_seen_by(&by));
@@ -270,7 +270,7 @@ impl VmService for VmApi {
         .into();
         match self.cluster.change(&by, key, command, deadline).await? {
             Outcome::DeletedVm(id) => {
-                let completed = purged(&self.cluster, ObjectId::Vm(id), deadline).await;
+                let completed = wait_until_purged(&self.cluster, ObjectId::Vm(id), deadline).await;
                 Ok(Response::new(DeleteVmResponse { completed }))
             }
             other => Err(unexpected(other).into()),
@@ -319,9 +319,7 @@ impl VmService for VmApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
-        let forked = self
-            .forker
-            .fork_as_asked(&by, request, false, arrived, deadline);
+        let forked = self.forker.fork(&by, request, false, arrived, deadline);
         forked.await.map(Response::new).map_err(Status::from)
     }
 
@@ -333,9 +331,7 @@ impl VmService for VmApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
-        let forked = self
-            .groups
-            .fork_group_as_asked(&by, request, arrived, deadline);
+        let forked = self.groups.fork_group(&by, request, arrived, deadline);
         forked.await.map(Response::new).map_err(Status::from)
     }
 
@@ -359,7 +355,7 @@ impl VmService for VmApi {
         audit::about(|| format!("group {named}"));
         let state = self.cluster.read(deadline).await?;
         let members = names::group(&state, &by, &named).map_err(ApiError::from)?;
-        let online = self.cluster.leases.online();
+        let online = self.cluster.heartbeats.online();
         let shown = group::message(&state, &by, &members, online.as_ref());
         Ok(Response::new(shown))
     }
@@ -371,7 +367,7 @@ impl VmService for VmApi {
         let (by, deadline) = asked(&request)?;
         let deleted = self
             .groups
-            .delete_group_as_asked(&by, request.into_inner(), deadline);
+            .delete_group(&by, request.into_inner(), deadline);
         deleted.await.map(Response::new).map_err(Status::from)
     }
 
@@ -397,7 +393,7 @@ impl VmService for VmApi {
     async fn wait_vm(&self, request: Request<WaitVmRequest>) -> Result<Response<Vm>, Status> {
         let (by, _) = asked(&request)?;
         let deadline = deadline_within(&request, wait::LONGEST);
-        let waited = self.waiter.waited_for(&by, request.into_inner(), deadline);
+        let waited = self.waiter.wait(&by, request.into_inner(), deadline);
         waited.await.map(Response::new).map_err(Status::from)
     }
 

@@ -3,7 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{self as model, Actor, Kind, Phase, Rejection, VmId, names};
+use domain::{self as model, Actor, ObjectKind, Phase, Rejection, VmId, names};
 use proto::{
     peer::{WaitGuestRequest, WaitGuestResponse},
     v1::{Vm, WaitFor, WaitVmRequest},
@@ -18,7 +18,7 @@ use crate::{
     vms::{
         Vms,
         guest::{
-            Guest, Unheard,
+            Guest, GuestUnreachable,
             wait::{self, Waited},
         },
     },
@@ -45,7 +45,7 @@ from_node! {
 }
 
 impl Waiter {
-    pub(super) async fn waited_for(
+    pub(super) async fn wait(
         &self,
         by: &Actor,
         request: WaitVmRequest,
@@ -70,10 +70,10 @@ impl Waiter {
         audit::about(|| format!("VM {}", request.vm));
         let id = names::vm(&*self.cluster.read(deadline).await?, by, &request.vm)?.id;
         loop {
-            let vm = self.waited_outside(by, &request, id, met, deadline).await?;
+            let vm = self.wait_in_state(by, &request, id, met, deadline).await?;
             let Some(port) = inside else { return Ok(vm) };
             // If the VM or its node's agent ends meanwhile, check the replicated state again.
-            if self.turn_inside(id, &vm.name, port, deadline).await? {
+            if self.wait_in_guest(id, &vm.name, port, deadline).await? {
                 return self
                     .observer
                     .message_of(&self.cluster.state(), by, id)
@@ -83,7 +83,7 @@ impl Waiter {
     }
 
     /// Waits for a condition in the replicated state.
-    async fn waited_outside(
+    async fn wait_in_state(
         &self,
         by: &Actor,
         request: &WaitVmRequest,
@@ -96,7 +96,7 @@ impl Waiter {
             // The VM may have been deleted, or may not be shared with the caller any more.
             let Some(vm) = there.filter(|vm| vm.ownership.is_seen_by(by)) else {
                 return Some(Err(ApiError::from(Rejection::NotFound {
-                    kind: Kind::Vm,
+                    kind: ObjectKind::Vm,
                     name: request.vm.clone(),
                 })));
             };
@@ -114,7 +114,7 @@ impl Waiter {
 
     /// Waits for at most [`TURN`] for a condition inside a running VM. Returns false if it was not met: the caller must
     /// then check that the VM still runs.
-    pub(super) async fn turn_inside(
+    pub(super) async fn wait_in_guest(
         &self,
         id: VmId,
         name: &str,
@@ -139,8 +139,8 @@ impl Waiter {
             let turn = deadline.min(Instant::now() + TURN);
             return match in_guest(self, id, port, turn).await {
                 Waited::Met => Ok(true),
-                Waited::Never(why) => Err(never(Unheard::Unsound(why))),
-                Waited::Absent => Err(never(Unheard::Absent)),
+                Waited::Never(why) => Err(never(GuestUnreachable::Unsound(why))),
+                Waited::Absent => Err(never(GuestUnreachable::Absent)),
                 Waited::Open => Ok(false),
             };
         }
@@ -151,11 +151,11 @@ impl Waiter {
         let mut client = self.cluster.client(&state, vm.node).await?;
         match timeout_at(deadline, client.wait_guest(asked)).await {
             Ok(Ok(answer)) => match answer.into_inner() {
-                WaitGuestResponse { absent: true, .. } => Err(never(Unheard::Absent)),
+                WaitGuestResponse { absent: true, .. } => Err(never(GuestUnreachable::Absent)),
                 WaitGuestResponse {
                     met, never: why, ..
                 } if why.is_empty() => Ok(met),
-                WaitGuestResponse { never: why, .. } => Err(never(Unheard::Unsound(why))),
+                WaitGuestResponse { never: why, .. } => Err(never(GuestUnreachable::Unsound(why))),
             },
             Ok(Err(status)) => {
                 tracing::debug!(%status, "a node could not wait for a guest; trying again");
@@ -179,7 +179,7 @@ impl Waiter {
             let Some(vm) = state.vms.get(&id).filter(|vm| !has_ended(vm.phase)) else {
                 return Ok(true);
             };
-            match self.turn_inside(id, &vm.name, 0, deadline).await {
+            match self.wait_in_guest(id, &vm.name, 0, deadline).await {
                 Ok(false) => {}
                 // This node must know which steps have failed.
                 Ok(true) => return self.cluster.read(deadline).await.map(|_| true),
@@ -233,7 +233,7 @@ fn has_ended(vm: &model::Vm) -> Option<Result<(), ApiError>> {
 
 #[cfg(test)]
 mod tests {
-    use domain::{ImageId, Source, VmId, VmSpec};
+    use domain::{ImageId, VmId, VmSource, VmSpec};
 
     use super::*;
 
@@ -247,7 +247,7 @@ mod tests {
             phase,
             reported_boot,
             boot: 2,
-            ..model::Vm::new(VmId(1), "a".into(), "ann", 1, spec, Source::Image, 0)
+            ..model::Vm::new(VmId(1), "a".into(), "ann", 1, spec, VmSource::Image, 0)
         }
     }
 

@@ -19,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::sync::watch;
 
-use super::leases::LEASE;
+use super::heartbeats::LEASE;
 
 /// Maximum offset of a host's clock. A host with a larger offset logs a warning and signs no certificates.
 const TOLERANCE: Duration = Duration::from_secs(5);
@@ -73,7 +73,7 @@ impl Readings {
 struct Inner {
     readings: Readings,
     /// True while the host's clock is known to be off: the warning was logged.
-    is_told: bool,
+    is_reported: bool,
 }
 
 /// Cluster time as this node knows it.
@@ -120,7 +120,7 @@ impl Clock {
     /// As [`Clock::problem`], with `host` as the host's name in the text, for readers on other hosts.
     pub fn problem_of(&self, host: &str) -> Option<String> {
         let ahead = self.ahead().filter(|ahead| is_off(*ahead))?;
-        Some(format!("{host}'s clock is {}", told(ahead)))
+        Some(format!("{host}'s clock is {}", describe(ahead)))
     }
 
     /// True once this node knows the cluster time.
@@ -187,13 +187,13 @@ impl Clock {
     fn watch(&self) {
         let Some(ahead) = self.ahead() else { return };
         let is_off = is_off(ahead);
-        if std::mem::replace(&mut self.inner.lock().is_told, is_off) == is_off {
+        if std::mem::replace(&mut self.inner.lock().is_reported, is_off) == is_off {
             return;
         }
         match is_off {
             true => tracing::warn!(
                 "this host's clock is {}; the cluster uses the median of its voters' clocks",
-                told(ahead)
+                describe(ahead)
             ),
             false => tracing::info!("this host's clock is right again"),
         }
@@ -221,7 +221,7 @@ fn is_off(ahead: i64) -> bool {
 }
 
 /// Describes the offset of a clock from the cluster time for people. `ahead` is in milliseconds.
-fn told(ahead: i64) -> String {
+fn describe(ahead: i64) -> String {
     let seconds = ahead.unsigned_abs() as f64 / 1000.0;
     match ahead < 0 {
         true => format!("{seconds:.1} s behind the cluster's time"),
@@ -308,7 +308,7 @@ mod tests {
         assert!(follower.now().abs_diff(of_host() + hour) < 1000);
         assert!(follower.ahead().unwrap().abs_diff(-3_600_000) < 1000);
         assert_eq!(
-            told(-hour.cast_signed()),
+            describe(-hour.cast_signed()),
             "3600.0 s behind the cluster's time"
         );
         // A difference within the uncertainty of the call's duration changes nothing.

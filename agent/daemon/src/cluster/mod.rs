@@ -2,7 +2,7 @@
 //! nodes, and this node's certificates.
 
 pub mod clock;
-pub mod leases;
+pub mod heartbeats;
 pub mod peers;
 pub mod rotation;
 
@@ -22,18 +22,18 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use trust::{authority::Authority, identity::Identity, tls::own::OwnCertificate};
 
-use self::{clock::Clock, leases::Leases, peers::Peers};
+use self::{clock::Clock, heartbeats::HeartbeatLog, peers::Peers};
 use crate::metrics;
 
 /// Time limit for one attempt to report a fact to the cluster.
-const REPORT_PATIENCE: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const REPORT_PAUSE: Duration = Duration::from_millis(200);
 /// How long a proposal on a node that has just started waits for the cluster time, before it fails as if there were no
 /// leader.
-const TIME_PATIENCE: Duration = Duration::from_secs(2);
+const TIME_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time limit for one attempt to read the latest state.
-const CATCH_UP_PATIENCE: Duration = Duration::from_secs(5);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
 
@@ -47,7 +47,7 @@ pub struct Cluster {
     /// The cluster time.
     pub clock: Arc<Clock>,
     /// The leases of all nodes.
-    pub leases: Leases,
+    pub heartbeats: HeartbeatLog,
     /// The connections to the other nodes.
     pub peers: Arc<Peers>,
     /// The certificates that this node presents, and the authorities that it trusts.
@@ -77,7 +77,7 @@ impl Cluster {
             identity,
             raft,
             clock,
-            leases: Leases::default(),
+            heartbeats: HeartbeatLog::default(),
             peers,
             own,
             replacing: tokio::sync::Mutex::default(),
@@ -123,7 +123,7 @@ impl Cluster {
 
     /// The nodes that can be given work: those that are online. `room` are this node's current free resources.
     pub fn candidates(&self, room: Option<Room>) -> Vec<Candidate> {
-        let mut all = self.leases.candidates().unwrap_or_default();
+        let mut all = self.heartbeats.candidates().unwrap_or_default();
         if let Some(own) = all.iter_mut().find(|one| one.node == self.here()) {
             own.room = room;
         }
@@ -164,7 +164,7 @@ impl Cluster {
         // must not wait: its node is the only voter.
         if !matches!(command, Command::Found(_)) {
             self.hear_own_clock();
-            let until = deadline.min(Instant::now() + TIME_PATIENCE);
+            let until = deadline.min(Instant::now() + TIME_TIMEOUT);
             if timeout_at(until, self.clock.known()).await.is_err() {
                 return Err(ProposeError::no_leader());
             }
@@ -203,7 +203,7 @@ impl Cluster {
     /// next agent finds the same fact again. A refusal means that the fact is already known or too late.
     pub async fn report(&self, command: Command) -> Option<Result<(), Rejection>> {
         loop {
-            let deadline = Instant::now() + REPORT_PATIENCE;
+            let deadline = Instant::now() + REPORT_TIMEOUT;
             let attempt = async {
                 match self.propose(None, command.clone(), deadline).await {
                     Ok(outcome) => Some(outcome),
@@ -253,7 +253,7 @@ impl Cluster {
         let caught_up = async || {
             while let Err(error) = self
                 .raft
-                .read_barrier(Instant::now() + CATCH_UP_PATIENCE)
+                .read_barrier(Instant::now() + CATCH_UP_TIMEOUT)
                 .await
             {
                 tracing::debug!(%error, "the state may be out of date; operations wait");

@@ -33,7 +33,7 @@ use super::Cluster;
 /// Interval of checks without changes.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for a report or another node's answer. After that, the next check tries again.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A failed step. The next check tries it again.
 #[derive(Debug, thiserror::Error)]
@@ -83,13 +83,13 @@ pub async fn run(
         // Cancelling is safe: a step that waits for another node has changed nothing yet.
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = keeper.look(&state) => {}
+            () = keeper.inspect(&state) => {}
         }
         let is_news = |now: &Published| now.view.replacement != state.replacement;
         let news = async { published.wait_for(is_news).await.is_ok() };
         tokio::select! {
             () = cancel.cancelled() => return,
-            goes_on = news => if !goes_on {
+            continues = news => if !continues {
                 return;
             },
             () = next_tick(PAUSE) => {}
@@ -98,7 +98,7 @@ pub async fn run(
 }
 
 impl Keeper {
-    async fn look(&mut self, state: &State) {
+    async fn inspect(&mut self, state: &State) {
         match self.step(state).await {
             Ok(()) => self.said.clear(),
             Err(error) => {
@@ -110,7 +110,7 @@ impl Keeper {
             }
         }
         if self.cluster.raft.status().leader == Some(self.cluster.here()) {
-            self.go_on(state).await;
+            self.resume(state).await;
         }
     }
 
@@ -237,8 +237,8 @@ impl Keeper {
 
     /// Lets the new authority sign when all nodes that are online have its key. Offline nodes do not delay this: they
     /// will still trust the others when they return.
-    async fn go_on(&self, state: &State) {
-        let Some(online) = self.cluster.leases.online() else {
+    async fn resume(&self, state: &State) {
+        let Some(online) = self.cluster.heartbeats.online() else {
             return;
         };
         if let Some((number, absent)) = ready(state, &online) {
@@ -248,7 +248,7 @@ impl Keeper {
     }
 
     async fn propose(&self, command: Command) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         if let Err(error) = self.cluster.propose(None, command, deadline).await {
             tracing::debug!(%error, "could not propose a step of the authority's replacement yet");
         }
@@ -292,7 +292,7 @@ async fn fetch(cluster: &Cluster, replacement: &Replacement) -> Result<Authority
         let request = FetchAuthorityRequest {
             fingerprint: new.fingerprint.to_vec().into(),
         };
-        let answer = match timeout(PATIENCE, client.fetch_authority(request)).await {
+        let answer = match timeout(TIMEOUT, client.fetch_authority(request)).await {
             Ok(Ok(answer)) => answer.into_inner(),
             Ok(Err(status)) => {
                 tracing::debug!(other, %status, "a node did not send the new authority's key");

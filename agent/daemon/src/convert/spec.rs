@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use domain::{
-    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits, Machine, Network,
-    RestartPolicy, Schedule, ScheduleChange, Unready, Vm, VmSpec,
+    Accelerator, Attach, ContainerSettings, FirstBoot, GuestAgent, Ha, Limits, MachineModel,
+    Network, RestartPolicy, Schedule, ScheduleChange, Unready, Vm, VmSpec,
 };
 use proto::v1;
 
@@ -24,7 +24,7 @@ pub fn of_request(
         default.memory_bytes = DISTRIBUTION_MEMORY;
     }
     if boots_from_disk || attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
-        default.machine = Machine::Q35;
+        default.machine = MachineModel::Q35;
     }
     Ok(VmSpec {
         cpus: Some(request.cpus)
@@ -53,8 +53,8 @@ pub fn of_request(
 /// Returns a VM's message with only the fields that need nothing but the specification.
 pub(super) fn message(spec: &VmSpec) -> v1::Vm {
     let machine = match spec.machine {
-        Machine::Microvm => "microvm",
-        Machine::Q35 => "q35",
+        MachineModel::Microvm => "microvm",
+        MachineModel::Q35 => "q35",
     };
     v1::Vm {
         cpus: spec.cpus,
@@ -75,11 +75,11 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
 }
 
 /// Converts a request's machine type.
-fn machine(machine: v1::Machine) -> Option<Machine> {
+fn machine(machine: v1::Machine) -> Option<MachineModel> {
     match machine {
         v1::Machine::Unspecified => None,
-        v1::Machine::Microvm => Some(Machine::Microvm),
-        v1::Machine::Q35 => Some(Machine::Q35),
+        v1::Machine::Microvm => Some(MachineModel::Microvm),
+        v1::Machine::Q35 => Some(MachineModel::Q35),
     }
 }
 

@@ -1,37 +1,26 @@
 //! Converts VMs.
 
-use domain::{Actor, Ha, Phase, Power, Source, State, Vm};
-use proto::v1;
+use domain::{Actor, Ha, Phase, Power, State, Vm, VmSource};
+use proto::{peer::ObservedVm, v1};
 
 use super::{
     attach, ending_message, image_name, life, sharing, snapshot::snapshot_id, spec, timestamp,
 };
 use crate::vms::{guest::identity, status::VmPhase};
 
-/// A node's current report of one of its VMs.
-#[derive(Debug, Clone, Default)]
-pub struct Fresh {
-    /// Process id. 0 if there is no process.
-    pub pid: u32,
-    /// The VM's state, if the node reported one.
-    pub state: Option<v1::VmState>,
-    /// Missing protections and limits that the host could not apply.
-    pub warnings: Vec<String>,
-    /// The memory use of the VM's process.
-    pub memory: Option<v1::MemoryUse>,
-    /// The guest's own report.
-    pub guest: Option<v1::GuestInfo>,
-    /// The addresses of the VM's published ports.
-    pub ports: Vec<v1::PublishedPort>,
-}
-
-/// Converts a VM to a message for `by`. `fresh` is its node's current report. `online` is true if the node is online.
-pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: bool) -> v1::Vm {
+/// Converts a VM to a message for `by`. `observed` is its node's current report. `online` is true if the node is online.
+pub fn vm(
+    state: &State,
+    by: &Actor,
+    vm: &Vm,
+    observed: Option<&ObservedVm>,
+    online: bool,
+) -> v1::Vm {
     let settled = vm.reported_boot == vm.boot;
     let is = match (online, vm.phase) {
         (false, _) => v1::VmState::Unknown,
-        (true, Phase::Pending) => fresh
-            .and_then(|fresh| fresh.state)
+        (true, Phase::Pending) => observed
+            .map(ObservedVm::state)
             .filter(|state| *state == v1::VmState::Starting)
             .unwrap_or(v1::VmState::Pending),
         (true, _) if !settled => v1::VmState::Starting,
@@ -74,10 +63,10 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         parent: seen_parent.map_or_else(String::new, |one| one.vm.to_string()),
         parent_name: seen_parent.map_or_else(String::new, |one| one.name.clone()),
         snapshot: match vm.source {
-            Source::Image => String::new(),
-            Source::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
+            VmSource::Image => String::new(),
+            VmSource::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
         },
-        pid: fresh.map_or(0, |fresh| fresh.pid),
+        pid: observed.map_or(0, |observed| observed.pid),
 
         labels: vm.labels.clone(),
         created_at: Some(timestamp(vm.created_at)),
@@ -112,9 +101,9 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
             Power::Suspended => v1::PowerState::Suspended,
         }
         .into(),
-        warnings: fresh.map_or_else(Vec::new, |fresh| fresh.warnings.clone()),
+        warnings: observed.map_or_else(Vec::new, |observed| observed.warnings.clone()),
 
-        memory_use: fresh.and_then(|fresh| fresh.memory),
+        memory_use: observed.and_then(|observed| observed.memory_use),
 
         ending: vm.ending.as_ref().map(ending_message),
         restarts: vm.restarts,
@@ -124,8 +113,8 @@ pub fn vm(state: &State, by: &Actor, vm: &Vm, fresh: Option<&Fresh>, online: boo
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
         failed_steps: vm.failed_steps.clone(),
-        guest: fresh.and_then(|fresh| fresh.guest.clone()),
-        ports: fresh.map_or_else(Vec::new, |fresh| fresh.ports.clone()),
+        guest: observed.and_then(|observed| observed.guest.clone()),
+        ports: observed.map_or_else(Vec::new, |observed| observed.ports.clone()),
         family: vm.family.map_or_else(String::new, |founder| {
             let is_seen = match state.vms.get(&founder) {
                 Some(founder) => founder.ownership.is_seen_by(by),

@@ -23,7 +23,7 @@ use trust::{
 
 use super::{
     addresses::{apply_peer_addresses, listen_ip},
-    host::{Host as HostSetup, look_at_host},
+    host::{Host as HostSetup, inspect_host},
     options::RunOptions,
 };
 use crate::{
@@ -54,7 +54,7 @@ pub(super) struct Assembled {
     /// The node's certificate and its key.
     pub(super) credentials: Credentials,
     /// Requests of guests.
-    pub(super) requests: mpsc::Receiver<guest::Asked>,
+    pub(super) requests: mpsc::Receiver<guest::GuestRequest>,
 }
 
 /// Builds a node, and starts its consensus on `calls`.
@@ -68,7 +68,7 @@ pub(super) async fn assemble(
         write_tracking,
         can_merge,
         engine,
-    } = look_at_host(options).await?;
+    } = inspect_host(options).await?;
     renewal::renew_before_start(data, &mut local).context("cannot renew the node's certificate")?;
     let shown = OwnCertificate::new(&local)?;
     let credentials = local.credentials.clone();
@@ -222,7 +222,7 @@ pub(super) async fn assemble(
             guest: options.guest.clone(),
             qemu_img: options.qemu_img.clone(),
             helper_user: Some(helper),
-            newcomer_patience: options.newcomer_patience,
+            first_start_timeout: options.first_start_timeout,
             lost_after: options.lost_after,
             started_at: SystemTime::now(),
         }),

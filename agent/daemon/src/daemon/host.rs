@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use client::failure::chain;
-use os::{cgroups::Groups, sys::spawn};
+use os::{cgroups::Cgroups, sys::spawn};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
@@ -43,7 +43,7 @@ pub(super) struct Host {
 }
 
 /// Prepares the data directory, and tests what this host can do.
-pub(super) async fn look_at_host(options: &RunOptions) -> anyhow::Result<Host> {
+pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
     let layout = Layout::create(&options.data_dir, Some(options.vm_uid_base))
         .context("cannot create the folders of the data directory")?;
     layout
@@ -92,7 +92,7 @@ pub(super) async fn look_at_host(options: &RunOptions) -> anyhow::Result<Host> {
         aslr: options.qemu_aslr == Switch::On,
         early_bases: (options.copy_early == Switch::On)
             .then(|| EarlyBases::new(options.reserve_disk)),
-        groups: Groups::open(options.cgroup.as_deref(), &group_name(layout.root())),
+        cgroups: Cgroups::open(options.cgroup.as_deref(), &group_name(layout.root())),
         priorities: Arc::default(),
         host_boot: host_boot(&options.host_boot_file).context("cannot read the host's boot id")?,
         naming: RwLock::default(),
@@ -113,7 +113,7 @@ pub fn group_name(data: &Path) -> String {
 }
 
 /// Gives the agent priority over guests: it answers their requests and starts them. Failures are only logged.
-pub(super) fn come_first() {
+pub(super) fn raise_priority() {
     let own = std::process::id();
     if let Err(error) = spawn::set_oom_score(own, os::oom::AGENT) {
         tracing::warn!(%error, "the kernel may kill the agent before its VMs when memory is short");

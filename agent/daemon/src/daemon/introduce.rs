@@ -17,7 +17,7 @@ use trust::authority::{self, load_certificate};
 use crate::node::Node;
 
 /// Interval between two checks whether the host's capabilities have changed.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Registers the certificate that `fpagent init` created in the replicated state, so that it is listed and can be
 /// revoked. The file may be missing: its owner may have moved it before the first start.
@@ -92,11 +92,13 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
             .and_then(|own| own.capacity.as_ref());
         state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
     };
-    let mut told: Option<Capacity> = None;
+    let mut reported: Option<Capacity> = None;
     loop {
         let capacity = capacity(&node);
         if lacks_features(&node.cluster.state())
-            || told.as_ref().is_none_or(|told| !is_same(told, &capacity))
+            || reported
+                .as_ref()
+                .is_none_or(|reported| !is_same(reported, &capacity))
         {
             let command = ReportNode {
                 node: node.cluster.here(),
@@ -105,12 +107,12 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
             }
             .into();
             node.cluster.report(command).await;
-            told = Some(capacity);
+            reported = Some(capacity);
         }
         let is_due = |state: &Arc<State>| lacks_features(state).then_some(());
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            _ = node.cluster.wait_for(Instant::now() + LOOK, is_due) => {}
+            _ = node.cluster.wait_for(Instant::now() + POLL_INTERVAL, is_due) => {}
         }
     }
 }

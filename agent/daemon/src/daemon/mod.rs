@@ -32,7 +32,7 @@ use trust::{
 use self::{
     addresses::save_addresses,
     assemble::{Assembled, assemble},
-    host::{come_first, end_strays},
+    host::{end_strays, raise_priority},
     logging::start_logging,
     options::RunOptions,
     servers::Servers,
@@ -41,7 +41,7 @@ use self::{
 use crate::{map_driver, node::Node, reconcile::removal};
 
 /// Time limit for work in progress when the agent ends.
-const STOP_PATIENCE: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a node until SIGTERM or SIGINT. Its VMs keep running. API calls and the consensus run on `calls`.
 pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
@@ -52,7 +52,7 @@ pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
         "fpagent run needs root: it reads guests' memory and runs each VM under its own user"
     );
     layout::be_private();
-    come_first();
+    raise_priority();
     let data = DataDir::new(&options.data_dir);
     let (_lock, local) = lock_and_load(&data, &options)?;
     spare::release(data.root()).context("cannot release the disk space reserved for this start")?;
@@ -71,8 +71,8 @@ pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
     let outcome = tokio::select! {
         _ = terminate.recv() => Ok(()),
         _ = interrupt.recv() => Ok(()),
-        told_by = removal::learned(&agent.node) => {
-            Err(anyhow::anyhow!(removal::depart(&agent.node, &data, told_by).await))
+        reported_by = removal::learned(&agent.node) => {
+            Err(anyhow::anyhow!(removal::depart(&agent.node, &data, reported_by).await))
         }
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
         ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
@@ -157,10 +157,10 @@ impl Agent {
                 .await;
             self.node.vms.close().await;
         };
-        if timeout(STOP_PATIENCE, parts).await.is_err() {
+        if timeout(STOP_TIMEOUT, parts).await.is_err() {
             tracing::warn!("work in progress did not end in time; the next agent continues it");
         }
-        removal::leave_no_group(&self.node).await;
+        removal::remove_cgroup(&self.node).await;
         // The servers end last: until here, other parts may still answer calls.
         self.servers.stop().await;
         self.node.cluster.raft.shutdown().await;

@@ -109,7 +109,8 @@ pub struct RunOptions {
     pub lost_after: Duration,
     /// Time within which the agent of a newly joined host must start. The host has at least until its token expires.
     #[arg(long, value_name = "TIME", default_value = "1h", value_parser = parse_duration, hide = true)]
-    pub newcomer_patience: Duration,
+    #[arg(alias = "newcomer-patience")]
+    pub first_start_timeout: Duration,
     /// File with the id of the host's boot. After a reboot, files that were not synced to disk are discarded.
     #[arg(long, value_name = "FILE", default_value = qemu::record::HOST_BOOT, hide = true)]
     pub host_boot_file: PathBuf,
@@ -175,7 +176,7 @@ pub struct RunOptions {
     #[arg(long, value_name = "DIR")]
     pub cgroup: Option<PathBuf>,
     /// Maximum number of forks that are prepared in advance for snapshots that are forked again and again; 0 for none.
-    /// Forks that `snapshot warm` prepares are not counted.
+    /// Forks that `snapshot ready` prepares are not counted.
     #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u32).range(..=1000))]
     pub ready_forks: u32,
     /// Number of QEMU processes that are started in advance for forks that were not prepared. They match the machine

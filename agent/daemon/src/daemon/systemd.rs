@@ -11,7 +11,7 @@ use crate::node::Node;
 /// thread pools work: each report needs a task on one pool to await a task on the other.
 pub(super) fn serving(node: &Arc<Node>, calls: &Handle) {
     tell(NotifyState::Ready);
-    let Some(patience) = sd_notify::watchdog_enabled() else {
+    let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
     let (cancel, calls) = (node.cancel.clone(), calls.clone());
@@ -20,7 +20,7 @@ pub(super) fn serving(node: &Arc<Node>, calls: &Handle) {
             tell(NotifyState::Watchdog);
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = sleep(patience / 3) => {}
+                () = sleep(timeout / 3) => {}
             }
         }
     });

@@ -23,10 +23,10 @@ pub(super) fn work(
     calls: &Handle,
     data: &DataDir,
     own: Credentials,
-    requests: mpsc::Receiver<guest::Asked>,
+    requests: mpsc::Receiver<guest::GuestRequest>,
 ) {
     let tasks = &node.tasks;
-    tasks.spawn_on(api::Heartbeats::from_node(node).renew_leases(), calls);
+    tasks.spawn_on(api::Heartbeats::from_node(node).send_heartbeats(), calls);
     tasks.spawn_on(lead(Arc::clone(node)), calls);
     tasks.spawn_on(guard(Arc::clone(node)), calls);
     tasks.spawn(newcomers::forget_late(Arc::clone(node)));
@@ -42,7 +42,7 @@ pub(super) fn work(
     tasks.spawn(upgrade::run(Arc::clone(node)));
     tasks.spawn(upkeep::run(Arc::clone(node)));
     tasks.spawn(reconcile::run(Arc::clone(node)));
-    tasks.spawn(reconcile::sweep_now_and_then(Arc::clone(node)));
+    tasks.spawn(reconcile::sweep_periodically(Arc::clone(node)));
     tasks.spawn_on(Arc::clone(&node.operations).start_prepared(), calls);
     let (cluster, wake) = (node.cluster.clone(), node.wake.clone());
     tasks.spawn(async move {
@@ -92,6 +92,6 @@ pub(super) async fn lead(node: Arc<Node>) {
 /// Keeps this node's VMs with high availability watched.
 pub(super) async fn guard(node: Arc<Node>) {
     let (fence, cluster) = (Arc::clone(node.vms.fence()), Arc::clone(&node.cluster));
-    let look = |vm| node.vms.get(vm).map(|handle| handle.sight());
+    let look = |vm| node.vms.get(vm).map(|handle| handle.fenced_vm());
     fence::run(fence, cluster, look, node.cancel.clone()).await;
 }

@@ -59,7 +59,7 @@ fn warning(name: &str, found: String, hint: &str) -> HostCheck {
 fn limits(node: &Node) -> HostCheck {
     let hint = "boot the host with the unified cgroup hierarchy (systemd.unified_cgroup_hierarchy=1), or use --cgroup \
                 to name a group with these controllers";
-    match node.host.engine.groups.controllers() {
+    match node.host.engine.cgroups.controllers() {
         Err(why) => warning(
             "limits",
             format!("no limit of a VM is enforced: {why}"),

@@ -1,13 +1,13 @@
 //! The gRPC code, the machine-readable reason and the hint for each error.
 
-use domain::{Kind, OperationId, Rejection};
+use domain::{ObjectKind, OperationId, Rejection};
 use guest::channel::mux::Broken;
 use proto::v1::Reason;
 use raft::node::ProposeError;
 use tonic::Code;
 
 use super::ApiError;
-use crate::vms::guest::{AtRest, Unheard};
+use crate::vms::guest::{AtRest, GuestUnreachable};
 
 /// The hint for an event position from which events cannot be read.
 const FROM_THE_OLDEST: &str = "read from the oldest event that is kept (--since oldest), and check the current state: \
@@ -97,7 +97,7 @@ impl ApiError {
                 Reason::NoCapacity,
                 "stop or delete VMs on the node, use another one, or give its agent a smaller --reserve-memory",
             ),
-            Self::HostUnfit { hint, .. } => {
+            Self::HostIncompatible { hint, .. } => {
                 Answer::new(FailedPrecondition, Reason::HostUnfit, *hint)
             }
             Self::Unsupported(_) => Answer::new(
@@ -111,43 +111,45 @@ impl ApiError {
                 "import a valid file of the kind that you named",
             ),
             Self::Guest { vm, problem } => match problem {
-                Unheard::AtRest(rest) => Answer::new(
+                GuestUnreachable::AtRest(rest) => Answer::new(
                     FailedPrecondition,
                     Reason::GuestUnheard,
                     wake_hint(vm, *rest),
                 ),
-                Unheard::Late => Answer::new(
+                GuestUnreachable::Late => Answer::new(
                     DeadlineExceeded,
                     Reason::GuestUnheard,
                     "the program is ended when the guest runs again; see `fpagent vm show`",
                 ),
-                Unheard::Silent => Answer::new(
+                GuestUnreachable::Silent => Answer::new(
                     FailedPrecondition,
                     Reason::GuestUnheard,
                     "check that the VM runs and that its image contains fpguest: see `fpagent vm show` and `fpagent \
                      logs`",
                 ),
-                Unheard::Absent => Answer::new(
+                GuestUnreachable::Absent => Answer::new(
                     FailedPrecondition,
                     Reason::GuestUnheard,
                     "copy /usr/share/fpagent/fpguest into the guest, for example with scp, and run `fpguest agent` there \
                      as root; see docs/guides/images.md",
                 ),
-                Unheard::NotYet => Answer::new(Unavailable, Reason::GuestUnheard, "try again"),
-                Unheard::Unable(_) => Answer::new(
+                GuestUnreachable::NotYet => {
+                    Answer::new(Unavailable, Reason::GuestUnheard, "try again")
+                }
+                GuestUnreachable::Unable(_) => Answer::new(
                     Unimplemented,
                     Reason::NotSupported,
                     "use an image with fpguest",
                 ),
-                Unheard::Unsound(_) => Answer::new(
+                GuestUnreachable::Unsound(_) => Answer::new(
                     FailedPrecondition,
                     Reason::GuestUnheard,
                     "use an image with the fpguest of this version",
                 ),
-                Unheard::Broken(Broken::Failed(_)) => {
+                GuestUnreachable::Broken(Broken::Failed(_)) => {
                     Answer::new(FailedPrecondition, Reason::GuestUnheard, "")
                 }
-                Unheard::Broken(_) => Answer::new(
+                GuestUnreachable::Broken(_) => Answer::new(
                     Aborted,
                     Reason::GuestUnheard,
                     "the request has ended; try again",
@@ -242,14 +244,15 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             "the cluster cannot restore it; its disk may still be on that node's host",
         ),
         Rejection::InUse {
-            kind: Kind::Node, ..
+            kind: ObjectKind::Node,
+            ..
         } => Answer::new(
             FailedPrecondition,
             Reason::InUse,
             "delete these first, or abandon them with --force",
         ),
         Rejection::InUse {
-            kind: Kind::Authority,
+            kind: ObjectKind::Authority,
             ..
         } => Answer::new(
             FailedPrecondition,
@@ -291,22 +294,22 @@ fn for_rejection(rejection: &Rejection) -> Answer {
     }
 }
 
-fn list_command(kind: Kind) -> &'static str {
+fn list_command(kind: ObjectKind) -> &'static str {
     match kind {
-        Kind::Node => "node ls",
-        Kind::Token => "token ls",
-        Kind::Image => "image ls",
-        Kind::Vm => "vm ls",
-        Kind::Snapshot => "snapshot ls",
-        Kind::Operation => "op ls",
-        Kind::Certificate => "cert ls",
-        Kind::Quota => "quota ls",
-        Kind::Authority => "authority show",
-        Kind::Lease => "lease ls",
-        Kind::Group => "group ls",
-        Kind::Map => "maps ls",
-        Kind::Layer => "layer ls",
-        Kind::Device => "device ls",
+        ObjectKind::Node => "node ls",
+        ObjectKind::Token => "token ls",
+        ObjectKind::Image => "image ls",
+        ObjectKind::Vm => "vm ls",
+        ObjectKind::Snapshot => "snapshot ls",
+        ObjectKind::Operation => "op ls",
+        ObjectKind::Certificate => "cert ls",
+        ObjectKind::Quota => "quota ls",
+        ObjectKind::Authority => "authority show",
+        ObjectKind::Lease => "lease ls",
+        ObjectKind::Group => "group ls",
+        ObjectKind::Map => "maps ls",
+        ObjectKind::Layer => "layer ls",
+        ObjectKind::Device => "device ls",
     }
 }
 

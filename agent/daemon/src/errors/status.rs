@@ -58,14 +58,14 @@ fn one_line(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use domain::{Kind, Rejection};
+    use domain::{ObjectKind, Rejection};
 
     use super::*;
 
     #[test]
     fn a_status_contains_a_reason_and_a_hint() {
         let status = Status::from(ApiError::Rejected(Rejection::NotFound {
-            kind: Kind::Vm,
+            kind: ObjectKind::Vm,
             name: "a\nb".into(),
         }));
         assert_eq!(status.code(), Code::NotFound);

@@ -11,7 +11,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// One kind of helper process. It listens on `run/NAME.sock` in the data directory.
 #[derive(Debug)]
-pub struct Beside {
+pub struct HelperProcess {
     /// The helper's subcommand of `fpagent`, also the name of its control group.
     name: &'static str,
     engine: Arc<Engine>,
@@ -19,7 +19,7 @@ pub struct Beside {
     tasks: TaskTracker,
 }
 
-impl Beside {
+impl HelperProcess {
     /// Describes a kind of helper process of this node. `tasks` tracks the task that waits for a started helper; the
     /// task ends on `cancel`, while the helper runs on.
     pub fn new(
@@ -54,7 +54,7 @@ impl Beside {
         let log = fs::File::create(self.log())?;
         // The helper has its own control group, as guests have: ending all processes of the agent's group must not end
         // it.
-        let group = self.engine.groups.prepare(name, &Limits::default())?;
+        let group = self.engine.cgroups.prepare(name, &Limits::default())?;
         let procs = group.as_ref().map(|group| group.procs.try_clone());
         let process = Process::start(Spawn {
             args: std::iter::once(name.into()).chain(args).collect(),
@@ -80,7 +80,7 @@ impl Beside {
                 }
             }
             if let Some(group) = group {
-                engine.groups.remove(&group.path);
+                engine.cgroups.remove(&group.path);
             }
         });
         Ok(())
@@ -111,8 +111,8 @@ impl Beside {
             }
             _ => {}
         }
-        if let Some(group) = self.engine.groups.named(self.name) {
-            self.engine.groups.remove(&group);
+        if let Some(group) = self.engine.cgroups.named(self.name) {
+            self.engine.cgroups.remove(&group);
         }
     }
 }

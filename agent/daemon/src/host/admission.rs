@@ -42,16 +42,15 @@ pub enum NoRoom {
     Pressure(String),
     /// Too little memory is free.
     #[error("{}about {} MiB of memory are needed; {}", Cause::NoMemory, .0.needed, .0)]
-    Memory(Lack),
+    Memory(Shortfall),
     /// Too little disk space is free.
     #[error("{}about {} MiB of disk are needed; {}", Cause::NoDisk, .0.needed, .0)]
-    Disk(Lack),
+    Disk(Shortfall),
     /// The free amount cannot be read.
     #[error("free {what} cannot be read")]
     Unseen {
         /// What was to be read.
         what: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -60,7 +59,7 @@ pub enum NoRoom {
 /// The amounts of a refusal, in MiB.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{free} MiB are free, of which {kept} MiB are kept back (node {node})")]
-pub struct Lack {
+pub struct Shortfall {
     needed: u64,
     free: u64,
     kept: u64,
@@ -71,7 +70,7 @@ pub struct Lack {
 fn check(need: Need, free: Need, reserves: Reserves, node: &str) -> Result<(), NoRoom> {
     let lack = |needed: u64, free: u64, kept: u64| {
         let is_refused = needed > 0 && free < needed.saturating_add(kept);
-        is_refused.then(|| Lack {
+        is_refused.then(|| Shortfall {
             needed: needed.div_ceil(1 << 20),
             free: free >> 20,
             kept: kept.div_ceil(1 << 20),

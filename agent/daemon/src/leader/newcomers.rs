@@ -11,7 +11,7 @@ use crate::node::Node;
 /// Interval between two checks.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Time limit for one attempt to remove them.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Removes new nodes that have not started in time. Acts only while this node is the leader; runs until the agent ends.
 pub async fn forget_late(node: Arc<Node>) {
@@ -22,7 +22,7 @@ pub async fn forget_late(node: Arc<Node>) {
         }
         let leads = node.cluster.raft.status().leader == Some(node.cluster.here());
         if leads && is_one_late(&node.cluster.state(), node.cluster.now()) {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIMEOUT;
             match node
                 .cluster
                 .propose(None, ForgetNewcomers.into(), deadline)

@@ -140,11 +140,11 @@ mod tests {
             Some((3, &["a"][..])),
             version(3),
         ];
-        let told = held_back_by(&state(3, &reports));
-        assert_eq!(told.len(), 1, "n3 has yet to report: {told:?}");
+        let reported = held_back_by(&state(3, &reports));
+        assert_eq!(reported.len(), 1, "n3 has yet to report: {reported:?}");
         assert!(
-            told[0].starts_with("node n2") && told[0].ends_with("features: b"),
-            "{told:?}"
+            reported[0].starts_with("node n2") && reported[0].ends_with("features: b"),
+            "{reported:?}"
         );
     }
 }

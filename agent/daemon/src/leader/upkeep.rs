@@ -12,7 +12,7 @@ use crate::node::Node;
 /// Interval between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for a proposal. The next check repeats what failed.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// For this long after the election of a leader nothing expires: without a leader, no lease
 /// could be renewed.
 const GRACE: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub async fn run(node: Arc<Node>) {
         if !state.overdue(node.cluster.now()).is_empty() {
             propose(&node, Expire.into()).await;
         }
-        let silent_for = |id| node.cluster.leases.silent_for(id, since);
+        let silent_for = |id| node.cluster.heartbeats.silent_for(id, since);
         for command in waited_for_too_long(&state, node.settings.lost_after, silent_for) {
             propose(&node, command).await;
         }
@@ -107,7 +107,7 @@ fn waited_for_too_long(
 async fn propose(node: &Node, command: Command) {
     match node
         .cluster
-        .propose(None, command.clone(), Instant::now() + PATIENCE)
+        .propose(None, command.clone(), Instant::now() + TIMEOUT)
         .await
     {
         Ok(_) => tracing::info!(?command, "carried out a timed task"),

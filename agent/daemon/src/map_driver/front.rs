@@ -9,7 +9,7 @@ use client::{
         engine::Front,
         forks::Fork,
         items::Item,
-        program::{Broken, Ran},
+        program::{Broken, ProgramOutcome},
     },
 };
 use domain::Map;
@@ -22,7 +22,7 @@ use crate::node::Node;
 /// Interval of checks whether a fork is possible again.
 const PAUSE: Duration = Duration::from_secs(2);
 /// Time to wait for free capacity while no item makes progress.
-const ROOM_PATIENCE: Duration = Duration::from_secs(10 * 60);
+const ROOM_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The engine's front end for a map that this node runs.
 pub(super) struct Driver<'a> {
@@ -47,14 +47,14 @@ impl<'a> Driver<'a> {
     fn waits_for(&self) -> Result<Option<String>, Failure> {
         let state = self.node.cluster.state();
         let why = |reason| Failure::refused(reason, "");
-        if !state.moment_of(self.map).map_err(why)? {
+        if !state.snapshot_for(self.map).map_err(why)? {
             return Ok(Some("its VM is being captured".to_owned()));
         }
         let Some(moment) = state.snapshots.get(&self.map.snapshot) else {
             return Ok(None);
         };
         // Without information about the other nodes, assume that they are online.
-        let online = self.node.cluster.leases.online();
+        let online = self.node.cluster.heartbeats.online();
         let is_there = |node| online.as_ref().is_none_or(|online| online.contains(node));
         if moment.nodes.iter().any(is_there) {
             return Ok(None);
@@ -76,7 +76,12 @@ impl Front for Driver<'_> {
         Ok(())
     }
 
-    async fn ended(&self, _item: &Item, _fork: &Fork, _ran: &mut Ran) -> Result<(), Broken> {
+    async fn ended(
+        &self,
+        _item: &Item,
+        _fork: &Fork,
+        _ran: &mut ProgramOutcome,
+    ) -> Result<(), Broken> {
         Ok(())
     }
 
@@ -96,7 +101,7 @@ impl Front for Driver<'_> {
     async fn no_room(&self, why: Failure) -> Result<(), Failure> {
         let now = Instant::now();
         let since = self.full_since.get().unwrap_or(now);
-        if now.duration_since(since) > ROOM_PATIENCE {
+        if now.duration_since(since) > ROOM_TIMEOUT {
             return Err(why);
         }
         self.full_since.set(Some(since));

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use client::{
     failure::{Failure, FailureKind},
     map::{
-        CALL_PATIENCE,
+        CALL_TIMEOUT,
         engine::{Engine, Job},
         items::Items,
         lease::Lease,
@@ -39,7 +39,7 @@ use crate::{convert, node::Node};
 /// Interval of checks without changes, and pause before an interrupted map is continued.
 const PAUSE: Duration = Duration::from_secs(1);
 /// Time limit for a proposal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the maps of which this node is the driver, until the node stops. Uses a thread of its own, because the engine
 /// is single-threaded.
@@ -93,7 +93,7 @@ fn driven_by(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Map>> {
 /// Runs a map until it has ended, gets another driver, or is interrupted.
 async fn drive(node: Arc<Node>, calls: Within, id: MapId) {
     match begin(&node, id).await {
-        Some(map) => go_on(&node, &calls, &map).await,
+        Some(map) => resume(&node, &calls, &map).await,
         None => sleep(PAUSE).await,
     }
 }
@@ -109,7 +109,7 @@ async fn begin(node: &Node, id: MapId) -> Option<Arc<Map>> {
         lease,
     }
     .into();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     match node.cluster.propose(None, command, deadline).await {
         Ok(Ok(_)) => {}
         Ok(Err(refusal)) => {
@@ -126,15 +126,13 @@ async fn begin(node: &Node, id: MapId) -> Option<Arc<Map>> {
         (map.lease == Some(lease)).then(|| Arc::clone(map))
     };
     // Another driver may have claimed the map meanwhile.
-    node.cluster
-        .wait_for(Instant::now() + PATIENCE, taken)
-        .await
+    node.cluster.wait_for(Instant::now() + TIMEOUT, taken).await
 }
 
-async fn go_on(node: &Arc<Node>, calls: &Within, map: &Map) {
+async fn resume(node: &Arc<Node>, calls: &Within, map: &Map) {
     let Some(id) = map.lease else { return };
     tracing::info!(map = %map.id, drive = map.drives, done = map.results.len(), of = map.job.count, "running a map");
-    let reach = Reach::within(calls.channel(asker(map)), CALL_PATIENCE);
+    let reach = Reach::within(calls.channel(asker(map)), CALL_TIMEOUT);
     let ttl = Duration::from_millis(map.job.lease_ttl);
     let lease = Lease::held(&reach, id.to_string(), map.ownership.owner.clone(), ttl);
     let reports = Reports::new(node, map);
@@ -160,11 +158,11 @@ async fn go_on(node: &Arc<Node>, calls: &Within, map: &Map) {
         reduced: reduced.map(convert::map_result_of),
     }
     .into();
-    let told = tokio::select! {
-        told = node.cluster.report(command) => told,
+    let reported = tokio::select! {
+        reported = node.cluster.report(command) => reported,
         () = is_over(node, map) => return,
     };
-    if let Some(Err(refusal)) = told {
+    if let Some(Err(refusal)) = reported {
         tracing::error!(map = %map.id, %refusal, "the end of a map was refused; trying again");
         sleep(PAUSE).await;
     }
@@ -183,7 +181,7 @@ async fn breaks_off(node: &Node, lease: LeaseId, failure: &Failure) -> bool {
     let barrier = node
         .cluster
         .raft
-        .read_barrier(Instant::now() + PATIENCE)
+        .read_barrier(Instant::now() + TIMEOUT)
         .await;
     is_away || barrier.is_err() || !node.cluster.state().leases.contains_key(&lease)
 }

@@ -37,10 +37,10 @@ impl<'a> Reports<'a> {
     /// Reports a result, and waits until it is in the replicated state. This limits the engine to the speed of the
     /// cluster.
     pub async fn tell(&self, result: MapResult) {
-        let (sender, told) = oneshot::channel();
+        let (sender, confirmed) = oneshot::channel();
         self.waiting.borrow_mut().push((result, sender));
         self.rung.notify_one();
-        if told.await.is_err() {
+        if confirmed.await.is_err() {
             // The map has ended or has another driver. The caller is about to be cancelled.
             pending::<()>().await;
         }
@@ -59,7 +59,7 @@ impl<'a> Reports<'a> {
         loop {
             self.rung.notified().await;
             loop {
-                let (results, told) = self.batch();
+                let (results, confirmed) = self.batch();
                 let command = ReportMap {
                     map: self.map,
                     epoch: self.epoch,
@@ -71,9 +71,9 @@ impl<'a> Reports<'a> {
                     // The agent is being stopped.
                     pending::<()>().await;
                 }
-                for told in told {
+                for confirmed in confirmed {
                     // The caller may have been cancelled.
-                    let _gone = told.send(());
+                    let _gone = confirmed.send(());
                 }
                 if self.waiting.borrow().is_empty() {
                     break;
@@ -89,7 +89,7 @@ impl<'a> Reports<'a> {
         let count = fitting(sizes.map(|(one, _)| (one.stdout.len() + one.stderr.len()) as u64));
         let batch = waiting.drain(..count);
         batch
-            .map(|(result, told)| (convert::map_result_of(result), told))
+            .map(|(result, confirmed)| (convert::map_result_of(result), confirmed))
             .unzip()
     }
 }

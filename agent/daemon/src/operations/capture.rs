@@ -2,7 +2,7 @@
 
 use domain::{Accelerator, Content, FileUse, Safety, SnapshotFiles, VmId};
 use qemu::{
-    machine::capture::{Afterwards, Captured, Ticket},
+    machine::capture::{AfterCapture, Captured, Ticket},
     names::StreamName,
 };
 
@@ -13,14 +13,14 @@ use super::{
 use crate::{
     metrics,
     storage::names,
-    vms::{attach::devices, command::Command, errors::OperationError, report},
+    vms::{attach::devices, command::VmCommand, errors::OperationError, report},
 };
 
 /// Captures the operation's VM. `with` joins the captures of several VMs.
 pub(super) async fn capture(
     job: &Job<'_>,
     prepared: &mut Prepared,
-    afterwards: Afterwards,
+    after_capture: AfterCapture,
     with: Option<Ticket>,
 ) -> Result<Content, OperationError> {
     job.check_cancelled()?;
@@ -30,12 +30,12 @@ pub(super) async fn capture(
     let (_, stream) = &*prepared
         .capture
         .get_or_insert_with(|| (vm.id, names::stream_name(fresh_file(id))));
-    let command = |done| Command::Capture {
+    let command = |done| VmCommand::Capture {
         stream: stream.clone(),
         layer: names::layer_name(fresh_file(id)),
         disk_bytes: vm.spec.disk_bytes,
         mode: engine_mode(job.operation.mode),
-        afterwards,
+        after_capture,
         with,
         done,
     };

@@ -14,11 +14,11 @@ use super::{
 };
 use crate::vms::{
     VmHandle,
-    command::Then,
+    command::AfterLoad,
     errors::OperationError,
     guest::{
-        becoming::{self, One},
         identity,
+        pending_identities::{self, PendingIdentity},
     },
     launch::{self, Child},
 };
@@ -38,7 +38,7 @@ pub(super) struct Loaded {
 impl Loaded {
     /// Starts the guest, and returns when it started.
     pub async fn resume(&self, job: &Job<'_>) -> Result<Instant, OperationError> {
-        let then = Then::unless_paused(self.paused);
+        let then = AfterLoad::unless_paused(self.paused);
         job.services
             .launcher
             .resume(&self.handle, self.id, 1, then)
@@ -124,22 +124,26 @@ pub(super) async fn result(
     handle: &VmHandle,
     (id, boot): (VmId, u64),
     started: Instant,
-    pending: Option<One>,
+    pending: Option<PendingIdentity>,
 ) -> ChildResult {
     let mut result = running(started - job.begun);
     if let Some(_pending) = pending {
         let (incarnation, deadline) = (
             identity::incarnation(id, boot),
-            Instant::now() + becoming::PATIENCE,
+            Instant::now() + pending_identities::TIMEOUT,
         );
-        match handle.guest().became(&incarnation, deadline).await {
+        match handle
+            .guest()
+            .identity_applied(&incarnation, deadline)
+            .await
+        {
             Some((at, failed_steps)) => {
                 result.ready_us = (at - job.begun).as_micros() as u64;
                 result.failed_steps = failed_steps;
             }
             None => result.failed_steps.push(format!(
                 "agent: the guest's agent did not answer within {} s after the guest resumed",
-                becoming::PATIENCE.as_secs()
+                pending_identities::TIMEOUT.as_secs()
             )),
         }
     }
@@ -151,7 +155,7 @@ pub(super) fn expect_requests(job: &Job<'_>) {
     let (storage, cancel) = (Arc::clone(&job.services.storage), job.cancel.clone());
     storage.store.note_forks();
     job.services.tasks.spawn(async move {
-        let _io = storage.store.give_way();
+        let _io = storage.store.pause_background_io();
         cancel.run_until_cancelled(sleep(FIRST_REQUESTS)).await;
     });
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use domain::{ChildResult, Content, OperationKind, SnapshotReady, State};
 use futures::future::join_all;
 use os::failpoint;
-use qemu::machine::capture::Afterwards;
+use qemu::machine::capture::AfterCapture;
 
 use super::{
     capture::capture,
@@ -14,11 +14,11 @@ use super::{
     prepare::Prepared,
 };
 use crate::{
-    storage::snapshots::Way,
+    storage::snapshots::IoPriority,
     vms::{
         attach::{devices, layers},
         errors::OperationError,
-        guest::becoming::One,
+        guest::pending_identities::PendingIdentity,
     },
 };
 
@@ -31,7 +31,7 @@ pub(super) struct Fork<'a> {
 }
 
 impl Fork<'_> {
-    pub async fn run(mut self, io: Way<'_>) -> Result<(), OperationError> {
+    pub async fn run(mut self, io: IoPriority<'_>) -> Result<(), OperationError> {
         let Job {
             services,
             operation,
@@ -51,7 +51,7 @@ impl Fork<'_> {
                 self.captured_elsewhere().await?
             }
             None => {
-                let content = capture(job, self.prepared, Afterwards::GoOn, None).await;
+                let content = capture(job, self.prepared, AfterCapture::Resume, None).await;
                 job.attach_devices().await;
                 let content = content?;
                 failpoint::reached("operation.captured");
@@ -62,14 +62,14 @@ impl Fork<'_> {
                 .into();
                 if operation.kind == OperationKind::Snapshot {
                     services.cluster.report(ready).await;
-                    failpoint::reached("operation.snapshot-told");
+                    failpoint::reached("operation.snapshot-reported");
                     return Ok(());
                 }
                 // The report is sent while the children are being loaded: only the operation's result must wait for it.
                 let cluster = Arc::clone(&services.cluster);
                 reporting = Some(services.tasks.spawn(async move {
                     let outcome = cluster.report(ready).await;
-                    failpoint::reached("operation.fork-told");
+                    failpoint::reached("operation.fork-reported");
                     outcome
                 }));
                 content
@@ -80,7 +80,7 @@ impl Fork<'_> {
             io = io.filter(|_| snapshot.nodes.contains(&here));
             pin = job.fetch_snapshot(&content).await?;
         }
-        let _io = io.unwrap_or_else(|| services.storage.store.give_way());
+        let _io = io.unwrap_or_else(|| services.storage.store.pause_background_io());
         if operation.vm.is_none() && self.prepared.ready.is_none() {
             // The operation was not announced to this node.
             let missing = count.saturating_sub(self.prepared.starting.len()) as u32;
@@ -143,7 +143,7 @@ impl Fork<'_> {
         let this = &*self;
         let starting = loaded.iter().map(|child| {
             // Count all guests before the first one starts.
-            let pending = job.services.vms.becoming().one();
+            let pending = job.services.vms.pending_identities().one();
             async move {
                 match this.start(child, content, pending).await {
                     Ok(result) => (child.number, result),
@@ -163,7 +163,7 @@ impl Fork<'_> {
         &self,
         child: &Loaded,
         content: &Content,
-        pending: One,
+        pending: PendingIdentity,
     ) -> Result<ChildResult, OperationError> {
         let (job, Loaded { id, handle, .. }) = (self.job, child);
         let Services { cluster, vms, .. } = job.services;

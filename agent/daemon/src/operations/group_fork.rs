@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use domain::{ChildResult, Content, GroupCaptured, ReportGroup};
 use futures::future::{join_all, try_join_all};
 use os::failpoint;
-use qemu::machine::capture::{Afterwards, together};
+use qemu::machine::capture::{AfterCapture, together};
 
 use super::{
     capture::capture,
@@ -76,7 +76,7 @@ impl<'a> GroupFork<'a> {
                 // The report is sent while the children are being loaded.
                 reporting = Some(services.tasks.spawn(async move {
                     let outcome = cluster.report(GroupCaptured { captured }.into()).await;
-                    failpoint::reached("group.told");
+                    failpoint::reached("group.reported");
                     outcome
                 }));
                 contents
@@ -105,7 +105,7 @@ impl<'a> GroupFork<'a> {
             .cluster
             .report(ReportGroup { results }.into())
             .await;
-        failpoint::reached("group.children-told");
+        failpoint::reached("group.children-reported");
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl<'a> GroupFork<'a> {
             .zip(&mut *self.prepared)
             .zip(together(self.jobs.len()));
         let captures = members.map(|((job, prepared), ticket)| {
-            capture(job, prepared, Afterwards::GoOn, Some(ticket))
+            capture(job, prepared, AfterCapture::Resume, Some(ticket))
         });
         let (mut contents, mut problems) = (Vec::new(), Vec::new());
         for (job, captured) in self.jobs.iter().zip(join_all(captures).await) {
@@ -231,7 +231,7 @@ impl<'a> GroupFork<'a> {
         failpoint::reached("group.plugged");
         let resuming = loaded.iter().map(|(member, child)| {
             // Count all guests before the first one starts.
-            let pending = vms.becoming().one();
+            let pending = vms.pending_identities().one();
             async move {
                 let started = child.resume(&self.jobs[*member]).await;
                 Ok((

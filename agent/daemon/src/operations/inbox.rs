@@ -32,7 +32,6 @@ pub struct Arrival {
 /// A transfer, with the channel for its answer.
 #[derive(Debug)]
 pub struct Delivery {
-    /// The transfer.
     pub arrival: Arrival,
     /// Answered when the files are on this node.
     pub done: oneshot::Sender<Result<(), Arc<OperationError>>>,

@@ -16,7 +16,7 @@ use crate::{
     metrics,
     storage::{
         Storage,
-        transfer::{Kept, Until},
+        transfer::{SnapshotPin, Until},
     },
     vms::{
         Vms,
@@ -131,7 +131,10 @@ impl<'a> Job<'a> {
     }
 
     /// Fetches the missing files of the snapshot and of its image.
-    pub async fn fetch_snapshot(&self, content: &Content) -> Result<Option<Kept>, OperationError> {
+    pub async fn fetch_snapshot(
+        &self,
+        content: &Content,
+    ) -> Result<Option<SnapshotPin>, OperationError> {
         let storage = &self.services.storage;
         let both = futures::future::try_join(
             storage.obtain(self.snapshot.id, content, Until::Usable),
@@ -163,7 +166,7 @@ impl<'a> Job<'a> {
             .cluster
             .report(ReportChildren { operation, results }.into())
             .await;
-        failpoint::reached("operation.children-told");
+        failpoint::reached("operation.children-reported");
     }
 
     /// Logs the progress of the operation, with the time since this node learned of it.
@@ -257,7 +260,7 @@ pub(super) fn failed(error: String) -> ChildResult {
         running_us: 0,
         ready_us: 0,
         error,
-        gave_way: false,
+        lost_process: false,
         failed_steps: vec![],
     }
 }

@@ -10,7 +10,7 @@ use os::failpoint;
 use proto::peer::ReceiveVmRequest;
 use qemu::{
     console::{Mark, read_log_since},
-    machine::capture::Afterwards,
+    machine::capture::AfterCapture,
     names::LayerName,
 };
 use tokio::{
@@ -25,8 +25,8 @@ use super::{
     prepare::{Prepared, fresh_file},
 };
 use crate::{
-    storage::{names, snapshots::Way},
-    vms::{Vms, command::Command, errors::OperationError, status::VmPhase, vm_name},
+    storage::{names, snapshots::IoPriority},
+    vms::{Vms, command::VmCommand, errors::OperationError, status::VmPhase, vm_name},
 };
 
 /// Maximum number of captures that are sent while the VM runs. Each one contains fewer changes than the last.
@@ -67,7 +67,7 @@ impl<'a> MoveSource<'a> {
         })
     }
 
-    pub async fn run(self, io: Way<'_>) -> Result<(), OperationError> {
+    pub async fn run(self, io: IoPriority<'_>) -> Result<(), OperationError> {
         if self.vm.power != Power::Suspended && self.job.services.vms.pid_of(self.vm.id) != 0 {
             return self.send_running(io).await;
         }
@@ -79,7 +79,7 @@ impl<'a> MoveSource<'a> {
         }
     }
 
-    async fn send_running(mut self, io: Way<'_>) -> Result<(), OperationError> {
+    async fn send_running(mut self, io: IoPriority<'_>) -> Result<(), OperationError> {
         let (job, is_running) = (self.job, self.vm.power == Power::Running);
         if is_running
             && matches!(
@@ -97,7 +97,7 @@ impl<'a> MoveSource<'a> {
         let mut io = Some(io);
         for _ in 0..MAX_ROUNDS {
             let begun = Instant::now();
-            let content = capture(job, self.prepared, Afterwards::GoOn, None).await?;
+            let content = capture(job, self.prepared, AfterCapture::Resume, None).await?;
             failpoint::reached("move.captured-ahead");
             drop(io.take());
             self.console.read_new().await;
@@ -109,8 +109,8 @@ impl<'a> MoveSource<'a> {
                 break;
             }
         }
-        let _io = job.services.storage.store.give_way();
-        let content = capture(job, self.prepared, Afterwards::Hold, None).await?;
+        let _io = job.services.storage.store.pause_background_io();
+        let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
         let captured = Instant::now();
         failpoint::reached("move.stopped");
         let before = Duration::from_micros(content.report.agent_pause_us + content.report.write_us);
@@ -139,7 +139,7 @@ impl<'a> MoveSource<'a> {
             let layer = names::layer_name(fresh_file(self.job.operation.id));
             let disk_bytes = self.vm.spec.disk_bytes;
             frozen = handle
-                .ask(|done| Command::FreezeDisk {
+                .ask(|done| VmCommand::FreezeDisk {
                     layer,
                     disk_bytes,
                     done,

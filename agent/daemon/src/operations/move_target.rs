@@ -6,8 +6,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use domain::{
-    Arrive, CHILD_BYTES, ChildResult, Content, FileId, ObjectId, Power, SnapshotId, Source, State,
-    Vm, VmId,
+    Arrive, CHILD_BYTES, ChildResult, Content, FileId, ObjectId, Power, SnapshotId, State, Vm,
+    VmId, VmSource,
 };
 use os::failpoint;
 use qemu::{console::keep_before, hardware::Hardware};
@@ -20,12 +20,12 @@ use super::{
 };
 use crate::{
     host::admission::Need,
-    storage::transfer::{Goods, Stock, Until},
+    storage::transfer::{MovedFiles, ReceivedFiles, Until},
     vms::{
         VmHandle,
-        command::{Command, Then},
+        command::{AfterLoad, VmCommand},
         errors::OperationError,
-        launch::{self, Child, Kind},
+        launch::{self, Child, ProcessProfile},
         launcher::{self, Starting},
         vm_name,
     },
@@ -42,7 +42,7 @@ pub(super) struct MoveTarget<'a> {
     /// The id of the process until the VM lives here.
     temporary: VmId,
     /// The files that have arrived.
-    stock: Stock,
+    received: ReceivedFiles,
     /// A process that waits for the VM's files.
     waiting: Option<VmHandle>,
     /// Console output from the source.
@@ -69,7 +69,7 @@ impl<'a> MoveTarget<'a> {
             job,
             vm,
             temporary,
-            stock: Stock::default(),
+            received: ReceivedFiles::default(),
             waiting: None,
             console: Vec::new(),
         };
@@ -81,7 +81,7 @@ impl<'a> MoveTarget<'a> {
         job.unless_cancelled(job.services.storage.fetch_image_disk(vm.spec.image))
             .await??;
         job.fetch_layers(&vm.spec.attachments.layers).await?;
-        if let (Power::Suspended, Source::Snapshot(snapshot)) = (vm.power, vm.source) {
+        if let (Power::Suspended, VmSource::Snapshot(snapshot)) = (vm.power, vm.source) {
             return this.receive_suspended(snapshot).await;
         }
         let received = this.receive(inboxes.open(job.operation.id)).await;
@@ -136,15 +136,15 @@ impl<'a> MoveTarget<'a> {
             ..
         } = self.job.services;
         let Some(content) = &arrival.content else {
-            let goods = Goods::Disk(arrival.disk.as_deref().unwrap_or_default());
-            self.fetch_files(goods).await?;
-            storage.layers_on_disk(goods).await?;
+            let moved = MovedFiles::Disk(arrival.disk.as_deref().unwrap_or_default());
+            self.fetch_files(moved).await?;
+            storage.layers_on_disk(moved).await?;
             return Ok(None);
         };
         let hardware = launch::snapshot_hardware(&self.vm.spec, content, &host.fitness.now())?;
         if !arrival.last {
-            self.fetch_files(Goods::Ahead(content)).await?;
-            storage.layers_on_disk(Goods::Ahead(content)).await?;
+            self.fetch_files(MovedFiles::Ahead(content)).await?;
+            storage.layers_on_disk(MovedFiles::Ahead(content)).await?;
             self.job.log("the files sent ahead are here");
             failpoint::reached("move.ahead-here");
             if self.waiting.is_none() {
@@ -152,9 +152,9 @@ impl<'a> MoveTarget<'a> {
             }
             return Ok(None);
         }
-        self.fetch_files(Goods::Moment(content)).await?;
+        self.fetch_files(MovedFiles::Moment(content)).await?;
         self.job.log("its snapshot is here");
-        failpoint::reached("move.moment-here");
+        failpoint::reached("move.snapshot-here");
         let (backing, disk_bytes) = (launcher.backing(content)?, self.vm.spec.disk_bytes);
         let starting = self.waiting.take().map(|handle| {
             let disk = backing.clone();
@@ -168,7 +168,7 @@ impl<'a> MoveTarget<'a> {
         });
         let (loaded, synced) = tokio::join!(
             self.load(content, hardware, starting),
-            storage.layers_on_disk(Goods::Moment(content))
+            storage.layers_on_disk(MovedFiles::Moment(content))
         );
         synced?;
         self.job.log("loaded");
@@ -177,7 +177,7 @@ impl<'a> MoveTarget<'a> {
         Ok(Some(handle))
     }
 
-    async fn fetch_files(&mut self, goods: Goods<'_>) -> Result<(), OperationError> {
+    async fn fetch_files(&mut self, moved: MovedFiles<'_>) -> Result<(), OperationError> {
         let Job {
             services,
             operation,
@@ -185,11 +185,11 @@ impl<'a> MoveTarget<'a> {
         } = *self.job;
         Ok(services
             .storage
-            .stock_up(
-                &mut self.stock,
+            .receive_files(
+                &mut self.received,
                 operation.snapshot,
                 self.vm.lineage,
-                goods,
+                moved,
                 operation.node,
             )
             .await?)
@@ -213,7 +213,7 @@ impl<'a> MoveTarget<'a> {
             disk: 0,
         })?;
         let lineage = launcher.backing(content)?.lineage;
-        let kind = Kind::of(
+        let kind = ProcessProfile::of(
             &cluster.state(),
             &self.vm.spec,
             hardware,
@@ -223,7 +223,7 @@ impl<'a> MoveTarget<'a> {
         let handle = vms.get_or_create(self.temporary, lineage)?;
         let launch = Box::new(launch::shapeless(self.temporary, kind, handle.place()));
         handle
-            .ask(|done| Command::Prestart { launch, done })
+            .ask(|done| VmCommand::Prestart { launch, done })
             .await??;
         self.job.log("a process is waiting for it");
         Ok(handle)
@@ -307,9 +307,9 @@ impl<'a> MoveTarget<'a> {
             vm,
         ) = (self.job.services, self.vm);
         let then = if self.job.operation.paused {
-            Then::Pause
+            AfterLoad::Pause
         } else {
-            Then::Arrive
+            AfterLoad::Arrive
         };
         let started = match vms.rename(self.temporary, vm.id) {
             true => launcher.resume(handle, vm.id, vm.boot, then).await,
@@ -322,7 +322,7 @@ impl<'a> MoveTarget<'a> {
                 return lost(&problem);
             }
         };
-        failpoint::reached("move.went-on");
+        failpoint::reached("move.resumed");
         vms.introduce(&cluster.state(), vm, vm.boot);
         if !cluster.state().vms.contains_key(&vm.id) {
             // The VM was deleted in the meantime, perhaps while there were no files under its id.
@@ -357,7 +357,7 @@ impl<'a> MoveTarget<'a> {
             .job
             .unless_cancelled(storage.obtain(snapshot.id, content, Until::Whole))
             .await??;
-        storage.layers_on_disk(Goods::Moment(content)).await?;
+        storage.layers_on_disk(MovedFiles::Moment(content)).await?;
         self.load(content, hardware, None).await
     }
 
@@ -394,7 +394,7 @@ impl<'a> MoveTarget<'a> {
         };
         let held = self.job.wait_for(SNAPSHOT_TIMEOUT, is_held).await?;
         held.ok_or("its snapshot was not synced to its new node's disk in time")?;
-        failpoint::reached("move.moment-held");
+        failpoint::reached("move.snapshot-held");
         self.report_arrival(None, Some(content.layers.clone()))
             .await
     }
@@ -407,7 +407,7 @@ fn lost(problem: &OperationError) -> ChildResult {
         problem.reason()
     );
     ChildResult {
-        gave_way: true,
+        lost_process: true,
         ..failed(error)
     }
 }

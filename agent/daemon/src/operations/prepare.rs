@@ -9,7 +9,7 @@ use std::{
 };
 
 use domain::{CaptureMode, FileId, OperationId, SnapshotId, State, VmId, VmSpec};
-use os::{failpoint, priority::ComesFirst};
+use os::{failpoint, priority::RaisedPriority};
 use qemu::{machine::capture::Mode, names::StreamName};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,11 +20,11 @@ use crate::{
     storage::{lineages::Reserved, names},
     vms::{
         VmHandle,
-        command::Command,
+        command::VmCommand,
         errors::OperationError,
-        launch::{self, Child, Kind},
+        launch::{self, Child, ProcessProfile},
         launcher::{Backing, Starting},
-        pool::Member,
+        pool::ReadyFork,
     },
 };
 
@@ -33,7 +33,6 @@ use crate::{
 pub enum Parent {
     /// A VM that will be captured.
     Vm(VmId),
-    /// A snapshot.
     Snapshot(SnapshotId),
 }
 
@@ -44,9 +43,9 @@ pub(super) struct Prepared {
     pub capture: Option<(VmId, StreamName)>,
     /// Gives the parent the priority of its children until they are loaded. Otherwise its guest would stand still
     /// meanwhile on a host without an idle processor.
-    pub parent_priority: Option<ComesFirst>,
+    pub parent_priority: Option<RaisedPriority>,
     /// Children from the pool, and their snapshot.
-    pub ready: Option<(SnapshotId, Vec<Member>)>,
+    pub ready: Option<(SnapshotId, Vec<ReadyFork>)>,
     /// A process that is being started for a child whose parent is on another node, and the reserved group id of its
     /// lineage.
     pub expected: Option<(JoinHandle<()>, Reserved)>,
@@ -93,13 +92,13 @@ impl Prepared {
                 let handle = services.vms.get(id).ok_or("the VM is not here")?;
                 let stream = names::stream_name(fresh_file(operation));
                 prepared.capture = Some((id, stream.clone()));
-                let (expected, priority) = handle.ask(|done| Command::Expect { done }).await??;
+                let (expected, priority) = handle.ask(|done| VmCommand::Expect { done }).await??;
                 prepared.parent_priority = (!children.is_empty()).then_some(priority);
                 // The preparation runs while processes start. The capture follows in the VM's queue, and handles all
                 // problems itself.
                 let (layer, mode) = (names::layer_name(fresh_file(operation)), engine_mode(mode));
                 handle
-                    .tell(Command::Prepare {
+                    .tell(VmCommand::Prepare {
                         stream,
                         layer,
                         mode,
@@ -178,7 +177,7 @@ impl Prepared {
         let lineage = services.storage.reserve_lineage(state, lineage)?;
         let fitness = services.host.fitness.now();
         let hardware = launch::hardware(state, spec, &fitness)?;
-        let kind = Kind::of(state, spec, hardware, lineage.group(), &fitness)?;
+        let kind = ProcessProfile::of(state, spec, hardware, lineage.group(), &fitness)?;
         let launcher = Arc::clone(&services.launcher);
         let waiting = services
             .tasks
@@ -208,7 +207,7 @@ impl Prepared {
             && let Some(vm) = services.vms.get(vm)
         {
             // If its task has ended, there are no preparations left.
-            let _gone = vm.tell(Command::Unprepare(stream)).await;
+            let _gone = vm.tell(VmCommand::Unprepare(stream)).await;
         }
     }
 

@@ -18,7 +18,7 @@ use crate::{
     host::admission::Need,
     vms::{
         VmHandle,
-        command::{Command, Then},
+        command::{AfterLoad, VmCommand},
         errors::OperationError,
         launch::{self, Child},
         status::VmPhase,
@@ -140,9 +140,9 @@ impl<'a> Reset<'a> {
         // Without the old process, the reset can no longer be cancelled.
         if let Some(old) = self.job.services.vms.get(self.vm.id) {
             self.job.check_cancelled()?;
-            old.ask(|done| Command::MakeWay { done }).await??;
+            old.ask(|done| VmCommand::Replace { done }).await??;
         }
-        failpoint::reached("reset.gave-way");
+        failpoint::reached("reset.old-killed");
         Ok(())
     }
 
@@ -157,16 +157,16 @@ impl<'a> Reset<'a> {
         } = job.services;
         vms.replace(self.temporary, id);
         let started = launcher
-            .resume(handle, id, self.boot, Then::unless_paused(paused))
+            .resume(handle, id, self.boot, AfterLoad::unless_paused(paused))
             .await?;
-        failpoint::reached("reset.went-on");
+        failpoint::reached("reset.resumed");
         if paused {
             return Ok(running(started - job.begun));
         }
         // The VM continues from another moment, so its guest needs the current time and new random numbers.
         vms.introduce(&cluster.state(), self.vm, self.boot);
         let has_agent = job.snapshot.content.as_ref().is_some_and(|it| it.agent);
-        let pending = has_agent.then(|| vms.becoming().one());
+        let pending = has_agent.then(|| vms.pending_identities().one());
         let result = children::result(job, handle, (id, self.boot), started, pending).await;
         job.attach_devices().await;
         Ok(result)
@@ -180,7 +180,7 @@ fn lost(problem: &OperationError) -> ChildResult {
         problem.reason()
     );
     ChildResult {
-        gave_way: true,
+        lost_process: true,
         ..failed(error)
     }
 }

@@ -31,7 +31,7 @@ use super::{
     suspend::Suspend,
 };
 use crate::{
-    storage::snapshots::{Look, Way},
+    storage::snapshots::{Integrity, IoPriority},
     vms::errors::OperationError,
 };
 
@@ -119,7 +119,7 @@ impl Operations {
         let this = Arc::clone(self);
         let work = async move {
             let services = &this.services;
-            let _io = services.storage.store.give_way();
+            let _io = services.storage.store.pause_background_io();
             if services.host.density.is_short() {
                 return Prepared::default();
             }
@@ -201,7 +201,7 @@ impl Operations {
                 let snapshot = state.snapshots.get(&operation.snapshot);
                 let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
                 !operation.cancel_requested
-                    && content.is_none_or(|it| storage.store.look(it) != Look::Unverified)
+                    && content.is_none_or(|it| storage.store.inspect(it) != Integrity::Unverified)
             };
             let is_due = |id: &OperationId| self.open_here(&state, id).is_some_and(can_start);
             let due: Vec<_> = self
@@ -243,7 +243,7 @@ impl Operations {
         let this = Arc::clone(self);
         let work = async move {
             let services = &this.services;
-            let io = services.storage.store.give_way();
+            let io = services.storage.store.pause_background_io();
             services.cluster.catch_up().await;
             let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
             let begun = preparation
@@ -271,7 +271,7 @@ impl Operations {
                 // Files that were fetched for the operation may now be unused.
                 services.storage.left_over.notify_one();
             }
-            services.pool.look_again();
+            services.pool.wake();
             this.wake.notify_one();
         };
         self.services
@@ -286,7 +286,7 @@ impl Operations {
         prepared: &mut [Prepared],
         begun: Instant,
         cancel: &CancellationToken,
-        io: Way<'_>,
+        io: IoPriority<'_>,
     ) -> Result<(), OperationError> {
         let state = self.services.cluster.state();
         let jobs = ids

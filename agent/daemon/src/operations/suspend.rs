@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use domain::{Safety, SnapshotReady};
 use os::failpoint;
-use qemu::machine::capture::Afterwards;
+use qemu::machine::capture::AfterCapture;
 use tokio::sync::Notify;
 
 use super::{
@@ -14,8 +14,8 @@ use super::{
     prepare::Prepared,
 };
 use crate::{
-    storage::snapshots::Way,
-    vms::{command::Command, errors::OperationError},
+    storage::snapshots::IoPriority,
+    vms::{command::VmCommand, errors::OperationError},
 };
 
 /// How long the sync to disk may take: a base may have several GiB, and the disk may be busy.
@@ -28,7 +28,7 @@ pub(super) struct Suspend<'a> {
 
 impl Suspend<'_> {
     /// `reconciler` is notified when the snapshot can be synced.
-    pub async fn run(self, io: Way<'_>, reconciler: &Notify) -> Result<(), OperationError> {
+    pub async fn run(self, io: IoPriority<'_>, reconciler: &Notify) -> Result<(), OperationError> {
         let job = self.job;
         let Services {
             cluster, host, vms, ..
@@ -41,7 +41,7 @@ impl Suspend<'_> {
                 return Err(OperationError::Refused(problem));
             }
             job.admit()?;
-            let content = capture(job, self.prepared, Afterwards::Hold, None).await?;
+            let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
             failpoint::reached("suspend.captured");
             let operation = job.operation.id;
             cluster
@@ -50,7 +50,7 @@ impl Suspend<'_> {
                 .transpose()?;
         }
         job.log("captured");
-        failpoint::reached("suspend.told");
+        failpoint::reached("suspend.reported");
         // Background work on files may now continue, because it includes the sync of this snapshot.
         drop(io);
         reconciler.notify_one();
@@ -62,9 +62,9 @@ impl Suspend<'_> {
         }
         failpoint::reached("suspend.secured");
         if let Some(handle) = vms.get(id) {
-            handle.ask(|done| Command::PutAway { done }).await?;
+            handle.ask(|done| VmCommand::EndSuspended { done }).await?;
         }
-        failpoint::reached("suspend.put-away");
+        failpoint::reached("suspend.killed");
         job.report(vec![(0, running(job.begun.elapsed()))]).await;
         Ok(())
     }

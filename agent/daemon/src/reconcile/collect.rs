@@ -6,12 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, State, VmId};
 use qemu::record::VmRecord;
 
-use crate::storage::{blobs::hex, files::Files};
+use crate::storage::{blobs::hex, files::FileSet};
 
 /// The files to which something refers: snapshots and images in the state, and the records of this node's VMs, which
 /// are given by VM id. Files of operations that are open or may come must be kept, too: see [`unreferenced`].
-pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmRecord>) -> Files {
-    let mut files = Files::default();
+pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmRecord>) -> FileSet {
+    let mut files = FileSet::default();
     for snapshot in state
         .snapshots
         .values()
@@ -49,11 +49,11 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
 /// date from a period that the state has lost: a newer state may refer to them, and may still be restored. Names of
 /// image files do not show their age, so the caller checks them.
 pub fn unreferenced(
-    there: &Files,
-    referenced: &Files,
+    there: &FileSet,
+    referenced: &FileSet,
     in_flight: &BTreeSet<OperationId>,
     forgotten: Option<&Forgotten>,
-) -> Files {
+) -> FileSet {
     let free = |there: &BTreeSet<String>, referenced: &BTreeSet<String>| {
         there
             .difference(referenced)
@@ -61,7 +61,7 @@ pub fn unreferenced(
             .cloned()
             .collect()
     };
-    Files {
+    FileSet {
         bases: free(&there.bases, &referenced.bases),
         streams: free(&there.streams, &referenced.streams),
         layers: free(&there.layers, &referenced.layers),

@@ -6,8 +6,8 @@ use std::{collections::BTreeMap, fs, io, sync::Arc, time::Duration};
 
 use domain::{
     Actor, CaptureMode, DrainHow, Millis, MoveVm, Node as Member, NodeId, Operation, OperationId,
-    OperationKind, OperationState, Power, Rejection, ResetVm, Source, State, StayOnNode, SuspendVm,
-    Vm, VmId, WakeNode,
+    OperationKind, OperationState, Power, Rejection, ResetVm, State, StayOnNode, SuspendVm, Vm,
+    VmId, VmSource, WakeNode,
 };
 use qemu::layout::write_whole;
 use tokio::time::{Instant, sleep};
@@ -21,16 +21,16 @@ const AT_ONCE: usize = 2;
 /// Number of attempts for each VM.
 const TRIES: usize = 2;
 /// How long to retry a VM that is busy with another operation.
-const BUSY_PATIENCE: Duration = Duration::from_secs(60);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to retry a VM for which no node has room.
-const PLACE_PATIENCE: Duration = Duration::from_secs(5);
+const PLACE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between two checks while no new state arrives.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Time limit for a proposal.
-const PROPOSAL_PATIENCE: Duration = Duration::from_secs(5);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a move or another operation that draining starts, including the wait for the target node. In
 /// milliseconds.
-const MOVE_PATIENCE: Millis = 120_000;
+const MOVE_TIMEOUT: Millis = 120_000;
 /// File in the data directory that holds the host's boot id from when its VMs began to be suspended.
 const RESTING: &str = "run/resting";
 
@@ -125,7 +125,7 @@ async fn wake(node: &Node) {
         node: node.cluster.here(),
     }
     .into();
-    let deadline = Instant::now() + PROPOSAL_PATIENCE;
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     match node.cluster.propose(None, command, deadline).await {
         Ok(_) => {
             tracing::info!("the host was restarted; resuming the VMs that were suspended for that")
@@ -217,8 +217,8 @@ fn next(
 /// it.
 fn resumes(state: &State, node: NodeId) -> Vec<Step> {
     let begun = |vm: &Vm| match vm.source {
-        Source::Snapshot(moment) => state.snapshots.get(&moment).map(|one| one.created_at),
-        Source::Image => None,
+        VmSource::Snapshot(moment) => state.snapshots.get(&moment).map(|one| one.created_at),
+        VmSource::Image => None,
     };
     let counts = |one: &Operation| {
         let vm = one.vm.and_then(|vm| state.vms.get(&vm));
@@ -244,11 +244,11 @@ fn reason_of(failed: &Operation) -> String {
 
 /// Returns the reason to give up on a refused VM, or `None` while the drain keeps trying.
 fn gives_up(refused: &Refused, now: Instant) -> Option<String> {
-    let patience = match &refused.reason {
-        Rejection::WrongState { .. } => BUSY_PATIENCE,
-        _ => PLACE_PATIENCE,
+    let timeout = match &refused.reason {
+        Rejection::WrongState { .. } => BUSY_TIMEOUT,
+        _ => PLACE_TIMEOUT,
     };
-    (now.saturating_duration_since(refused.since) >= patience).then(|| refused.reason.to_string())
+    (now.saturating_duration_since(refused.since) >= timeout).then(|| refused.reason.to_string())
 }
 
 async fn carry_out(
@@ -265,7 +265,7 @@ async fn carry_out(
                 vm: vm.to_string(),
                 node: None,
                 candidates: node.candidates(),
-                expires_at: node.cluster.now() + MOVE_PATIENCE,
+                expires_at: node.cluster.now() + MOVE_TIMEOUT,
             }
             .into();
             (vm, command)
@@ -275,7 +275,7 @@ async fn carry_out(
                 operation: OperationId::from_ulid(Ulid::new().0),
                 vm: vm.to_string(),
                 mode: CaptureMode::Auto,
-                expires_at: node.cluster.now() + MOVE_PATIENCE,
+                expires_at: node.cluster.now() + MOVE_TIMEOUT,
             }
             .into();
             (vm, command)
@@ -286,7 +286,7 @@ async fn carry_out(
                 vm: vm.to_string(),
                 to: None,
                 paused: power == Power::Paused,
-                expires_at: node.cluster.now() + MOVE_PATIENCE,
+                expires_at: node.cluster.now() + MOVE_TIMEOUT,
             }
             .into();
             (vm, command)
@@ -298,7 +298,7 @@ async fn carry_out(
             (vm, StayOnNode { node, vm, reason }.into())
         }
     };
-    let deadline = Instant::now() + PROPOSAL_PATIENCE;
+    let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     match node
         .cluster
         .propose_for(&Actor::cluster(), None, command, deadline)

@@ -27,20 +27,20 @@ use crate::{
     host::admission,
     node::Node,
     storage::{
-        files::Files,
+        files::FileSet,
         names,
         snapshots::work::{self, Work},
     },
     vms::{
         VmHandle,
-        command::{Command, Equipment},
+        command::{BootAttachments, VmCommand},
         errors::OperationError,
         launch, vm_name,
     },
 };
 
 /// Time limit for a report.
-const REPORT_PATIENCE: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed report.
 const REPORT_PAUSE: Duration = Duration::from_millis(250);
 
@@ -62,11 +62,11 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
                 restore_command(node, state, vm, snapshot, paused, handle)
             });
         }
-        Action::Pause(vm) => act(node, vm, Command::Pause),
-        Action::Resume(vm) => act(node, vm, Command::Resume),
-        Action::Stop(vm) => act(node, vm, Command::Stop),
-        Action::Kill(vm) => act(node, vm, Command::Kill),
-        Action::Destroy(vm) => act(node, vm, Command::Destroy),
+        Action::Pause(vm) => act(node, vm, VmCommand::Pause),
+        Action::Resume(vm) => act(node, vm, VmCommand::Resume),
+        Action::Stop(vm) => act(node, vm, VmCommand::Stop),
+        Action::Kill(vm) => act(node, vm, VmCommand::Kill),
+        Action::Destroy(vm) => act(node, vm, VmCommand::Destroy),
         Action::Plug(vm) => node.networks.plug_soon(state, vm),
         Action::Run(operation) => node.operations.start(operation),
         Action::GiveUp {
@@ -105,7 +105,7 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
     }
 }
 
-fn act(node: &Node, vm: VmId, command: Command) {
+fn act(node: &Node, vm: VmId, command: VmCommand) {
     if let Some(handle) = node.vms.get(vm) {
         // If the VM's task cannot take the command now, the next plan repeats it.
         handle.act(command);
@@ -119,7 +119,7 @@ fn report_lost(node: &Arc<Node>, state: &State, snapshot: SnapshotId, reason: St
     let planned_for = state.snapshots.get(&snapshot).cloned();
     let context = Arc::clone(node);
     node.tasks.spawn(async move {
-        let deadline = Instant::now() + REPORT_PATIENCE;
+        let deadline = Instant::now() + REPORT_TIMEOUT;
         if let Err(error) = context.cluster.raft.read_barrier(deadline).await {
             tracing::debug!(%error, "cannot report a lost snapshot yet; the next plan repeats the report");
             return;
@@ -143,7 +143,7 @@ pub(super) fn report(node: &Arc<Node>, change: Change) {
         return;
     }
     node.tasks.spawn(async move {
-        let deadline = Instant::now() + REPORT_PATIENCE;
+        let deadline = Instant::now() + REPORT_TIMEOUT;
         if let Err(error) = context.cluster.propose(None, change, deadline).await {
             tracing::debug!(%error, "cannot send a report; the next plan repeats it");
             // Without a leader, the next report would fail at once, too.
@@ -159,7 +159,7 @@ fn start(
     vm: VmId,
     boot: u64,
     snapshot: Option<SnapshotId>,
-    command: impl FnOnce(&VmHandle) -> Result<Command, OperationError>,
+    command: impl FnOnce(&VmHandle) -> Result<VmCommand, OperationError>,
 ) {
     let state = node.cluster.state();
     let content = snapshot.and_then(|id| state.snapshots.get(&id)?.content.as_ref());
@@ -176,7 +176,7 @@ fn start(
             let command = command(&handle).unwrap_or_else(|error| {
                 let problem = error.reason();
                 tracing::warn!(%vm, problem, "cannot start a VM");
-                Command::CannotStart { boot, problem }
+                VmCommand::CannotStart { boot, problem }
             });
             handle.act(command);
             return;
@@ -208,7 +208,7 @@ fn boot_command(
     state: &State,
     vm: VmId,
     handle: &VmHandle,
-) -> Result<Command, OperationError> {
+) -> Result<VmCommand, OperationError> {
     let spec = state.vms.get(&vm).ok_or("it was deleted")?;
     let record = VmRecord::load(&node.vms.engine().layout.vm(&vm_name(vm)))?;
     let layers = record.as_ref().map(VmRecord::layers_with_next);
@@ -234,12 +234,12 @@ fn boot_command(
         &node.settings.guest_program,
     )?;
     node.host.admit(admission::boot(spec.spec.memory_bytes))?;
-    let patience = launch::image(state, &spec.spec).map(launch::patience)?;
-    Ok(Command::Boot {
+    let timeout = launch::image(state, &spec.spec).map(launch::timeout)?;
+    Ok(VmCommand::Boot {
         launch: Box::new(launch),
-        patience,
-        equipment: Equipment {
-            shelf: launch::shelf(state, &spec.spec.attachments.layers),
+        timeout,
+        equipment: BootAttachments {
+            layer_disk: launch::layer_disk(state, &spec.spec.attachments.layers),
             devices: state.devices_of(vm, spec.node),
             installer,
         },
@@ -253,9 +253,9 @@ fn restore_command(
     snapshot: SnapshotId,
     paused: bool,
     handle: &VmHandle,
-) -> Result<Command, OperationError> {
+) -> Result<VmCommand, OperationError> {
     let spec = state.vms.get(&vm).ok_or("it was deleted")?;
-    let missing = || launch::Unfit::NoSnapshot(snapshot);
+    let missing = || launch::Incompatible::NoSnapshot(snapshot);
     let record = state.snapshots.get(&snapshot).ok_or_else(missing)?;
     let content = record.content.as_ref().ok_or_else(missing)?;
     if record.nodes.is_empty() {
@@ -280,10 +280,10 @@ fn restore_command(
                 &below,
             )
         })?;
-    Ok(Command::Restore {
+    Ok(VmCommand::Restore {
         launch: Box::new(launch),
         stream: names::stream(content),
-        shelf: launch::shelf(state, &spec.spec.attachments.layers),
+        layer_disk: launch::layer_disk(state, &spec.spec.attachments.layers),
         paused,
     })
 }
@@ -346,7 +346,7 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
         let layout = &looking.layout;
         let mut images = names(&layout.images(), "")?;
         images.retain(|name| !name.ends_with(".part"));
-        let there = Files {
+        let there = FileSet {
             bases: names(&layout.bases(), "")?,
             streams: names(&layout.streams(), "")?,
             layers: names(&layout.layers(), ".qcow2")?,
@@ -376,7 +376,7 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
         let forgotten = state.forgotten.as_ref();
         let mut free = there.without(&coming);
         // Files that are complete, and that no running operation has created.
-        let settled = unreferenced(&free, &Files::default(), &in_flight, forgotten).bases;
+        let settled = unreferenced(&free, &FileSet::default(), &in_flight, forgotten).bases;
         let records = [before, records(&engine)?];
         for records in &records {
             let referenced = referenced(&state, id, records);

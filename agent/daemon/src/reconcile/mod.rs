@@ -46,7 +46,7 @@ const SWEEP: Duration = Duration::from_secs(60);
 const TURN_PAUSE: Duration = Duration::from_millis(50);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
-pub async fn sweep_now_and_then(node: Arc<Node>) {
+pub async fn sweep_periodically(node: Arc<Node>) {
     let mut pause = FIRST_SWEEP;
     loop {
         tokio::select! {

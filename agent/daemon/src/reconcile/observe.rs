@@ -7,10 +7,10 @@ use std::{
 
 use domain::{SnapshotId, State};
 
-use super::plan::{Files, Observed};
+use super::plan::{FilesStatus, Observed};
 use crate::{
     node::Node,
-    storage::snapshots::{Look, files_of},
+    storage::snapshots::{Integrity, files_of},
 };
 
 /// Observes everything that planning needs, and returns it with the state for the plan. The state must be read last:
@@ -55,7 +55,7 @@ pub fn observe(node: &Node, latest: impl FnOnce() -> Arc<State>) -> (Arc<State>,
 }
 
 /// Condition of the files of this node's snapshots.
-fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, Files> {
+fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, FilesStatus> {
     let layout = &node.vms.engine().layout;
     let mut exists = BTreeMap::new();
     let ours = state
@@ -70,11 +70,11 @@ fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, Files> {
                 .entry(file)
                 .or_insert_with_key(|file| file.path(layout).exists())
         });
-        let files = match node.storage.store.look(content) {
-            _ if !whole => Files::Gone,
-            Look::Good => Files::Good,
-            Look::Unverified => Files::Unverified,
-            Look::Damaged(reason) => Files::Damaged(reason),
+        let files = match node.storage.store.inspect(content) {
+            _ if !whole => FilesStatus::Gone,
+            Integrity::Good => FilesStatus::Good,
+            Integrity::Unverified => FilesStatus::Unverified,
+            Integrity::Damaged(reason) => FilesStatus::Damaged(reason),
         };
         Some((snapshot.id, files))
     })

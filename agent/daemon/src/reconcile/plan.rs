@@ -14,13 +14,14 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use domain::{Millis, NodeId, ObjectId, OperationState, State, Vm};
 
-pub use self::actions::{Action, Files, Observed};
 use self::{
     operations::{plan_operations, taken_by_operations},
     snapshots::{Missing, is_elsewhere, missing_copies, plan_snapshots},
     vm::plan_vm,
 };
 use crate::vms::status::{VmPhase, VmStatus};
+
+pub use self::actions::{Action, FilesStatus, Observed};
 
 /// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]

@@ -9,11 +9,11 @@ use domain::NodeId;
 use tokio::time::{sleep, timeout};
 use trust::identity::DataDir;
 
-use crate::{node::Node, vms::command::Command};
+use crate::{node::Node, vms::command::VmCommand};
 
 /// How long the processes of abandoned VMs may take to end.
-const PATIENCE: Duration = Duration::from_secs(10);
-const LOOK: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the kernel may take to release a control group after its processes have ended.
 const LET_GO: Duration = Duration::from_secs(2);
 
@@ -21,7 +21,7 @@ const LET_GO: Duration = Duration::from_secs(2);
 /// `None` if this node saw its removal in the replicated state.
 pub async fn learned(node: &Node) -> Option<NodeId> {
     let mut removed = node.cluster.peers.removed();
-    let told = async {
+    let reported = async {
         match removed.wait_for(Option::is_some).await {
             Ok(by) => *by,
             Err(_) => std::future::pending().await,
@@ -29,13 +29,13 @@ pub async fn learned(node: &Node) -> Option<NodeId> {
     };
     tokio::select! {
         () = node.cluster.raft.removed(node.cluster.here()) => None,
-        by = told => by,
+        by = reported => by,
     }
 }
 
 /// Marks the data directory as removed, and ends the VMs that were abandoned with this node according to the state. All
 /// other VMs keep running. Returns a message for the operator.
-pub async fn depart(node: &Node, data: &DataDir, told_by: Option<NodeId>) -> String {
+pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) -> String {
     if let Err(error) = data.mark_removed() {
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
@@ -43,7 +43,7 @@ pub async fn depart(node: &Node, data: &DataDir, told_by: Option<NodeId>) -> Str
     end_given_up(node).await;
     let own = &node.cluster.identity;
     let (name, number, cluster) = (&own.name, own.node, own.cluster);
-    let by = match told_by {
+    let by = match reported_by {
         Some(by) => format!(", as node {by} says"),
         None => String::new(),
     };
@@ -64,10 +64,10 @@ pub async fn depart(node: &Node, data: &DataDir, told_by: Option<NodeId>) -> Str
 
 /// Removes the control group of this node after its removal, because no later agent will. The kernel needs a moment
 /// after the last process has ended.
-pub async fn leave_no_group(node: &Node) {
+pub async fn remove_cgroup(node: &Node) {
     let gone = async {
-        while !node.vms.engine().groups.close() {
-            sleep(LOOK).await;
+        while !node.vms.engine().cgroups.close() {
+            sleep(POLL_INTERVAL).await;
         }
     };
     if node.cluster.state().was_removed(node.cluster.here()) && timeout(LET_GO, gone).await.is_err()
@@ -96,14 +96,14 @@ async fn end_given_up(node: &Node) {
     for (vm, handle) in given_up() {
         tracing::warn!(%vm, "ending a VM that was abandoned with this node; its files stay");
         // If the VM's task no longer takes commands, the loop below still waits for the process.
-        let _gone = handle.tell(Command::Kill).await;
+        let _gone = handle.tell(VmCommand::Kill).await;
     }
     let ended = async {
         while given_up().next().is_some() {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    if timeout(PATIENCE, ended).await.is_err() {
+    if timeout(TIMEOUT, ended).await.is_err() {
         tracing::error!("VMs that were abandoned with this node do not end");
     }
 }

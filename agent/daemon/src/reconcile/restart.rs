@@ -3,12 +3,12 @@
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 use domain::{Millis, RestartPolicy};
-use qemu::past::{Cause, End};
+use qemu::exits::{Cause, End};
 
 /// First wait in milliseconds. Doubles with each restart.
 const FIRST_WAIT: Millis = 1_000;
 /// Maximum wait in milliseconds.
-const LONGEST_WAIT: Millis = 5 * 60 * 1_000;
+const MAX_WAIT: Millis = 5 * 60 * 1_000;
 
 /// What to do after the end of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,8 +73,8 @@ fn wait(cause: Cause, in_a_row: u32) -> Millis {
         (_, times) => times,
     };
     1u64.checked_shl(doublings)
-        .map_or(LONGEST_WAIT, |factor| FIRST_WAIT.saturating_mul(factor))
-        .min(LONGEST_WAIT)
+        .map_or(MAX_WAIT, |factor| FIRST_WAIT.saturating_mul(factor))
+        .min(MAX_WAIT)
 }
 
 #[cfg(test)]
@@ -129,7 +129,7 @@ mod tests {
     #[test]
     fn waits_double_up_to_five_minutes() {
         let waits = |cause| [0, 1, 2, 3, 8, 9, 64, u32::MAX].map(|times| wait(cause, times));
-        let longest = LONGEST_WAIT;
+        let longest = MAX_WAIT;
         assert_eq!(
             waits(Cause::Panic),
             [
@@ -149,7 +149,7 @@ mod tests {
             cause in select([&BAD[..], &[Cause::Stopped, Cause::Reboot, Cause::Poweroff, Cause::Exited]].concat()),
             code in proptest::option::of(0..2),
             in_a_row: u32,
-            later in 0..2 * LONGEST_WAIT,
+            later in 0..2 * MAX_WAIT,
         ) {
             let end = End { exit_code: code, ..end(cause) };
             let (at, now) = (end.at, end.at + later);
@@ -157,7 +157,7 @@ mod tests {
                 Verdict::Stay => prop_assert!(!is_followed(policy, &end)),
                 Verdict::Start => prop_assert!(later >= wait(cause, in_a_row)),
                 Verdict::Wait { until, wait } => {
-                    prop_assert!(now < until && until == at + wait && wait <= LONGEST_WAIT);
+                    prop_assert!(now < until && until == at + wait && wait <= MAX_WAIT);
                     prop_assert_eq!(verdict(policy, &end, in_a_row, until), Verdict::Start);
                     prop_assert_eq!(verdict(policy, &end, in_a_row, at - 1), Verdict::Start, "clock set back");
                 }

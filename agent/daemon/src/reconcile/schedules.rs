@@ -20,9 +20,9 @@ const AT_ONCE: usize = 2;
 /// Pause after a refused snapshot before the next attempt.
 const REFUSED_PAUSE: Duration = Duration::from_secs(10);
 /// Time limit for a proposal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a capture, in milliseconds.
-const CAPTURE_PATIENCE: Millis = 60_000;
+const CAPTURE_TIMEOUT: Millis = 60_000;
 
 /// Takes due snapshots until the agent ends.
 pub async fn run(node: Arc<Node>) {
@@ -61,10 +61,10 @@ async fn begin(node: &Node, vm: VmId) -> bool {
         vm,
         node: node.cluster.here(),
         candidates: node.candidates(),
-        expires_at: node.cluster.now() + CAPTURE_PATIENCE,
+        expires_at: node.cluster.now() + CAPTURE_TIMEOUT,
     }
     .into();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let cluster = Actor::cluster();
     let proposed = node.cluster.propose_for(&cluster, None, command, deadline);
     match proposed.await {

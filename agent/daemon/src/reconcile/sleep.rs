@@ -19,9 +19,9 @@ const AT_ONCE: usize = 4;
 /// Pause after a suspension that was refused or has failed.
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time limit for a proposal.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Time limit for a suspension, in milliseconds.
-const SUSPEND_PATIENCE: Millis = 120_000;
+const SUSPEND_TIMEOUT: Millis = 120_000;
 
 /// What is known about a VM's process.
 #[derive(Debug, Clone, Copy)]
@@ -110,13 +110,13 @@ async fn suspend(node: &Node, vm: &Vm) {
         operation: OperationId::from_ulid(Ulid::new().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,
-        expires_at: node.cluster.now() + SUSPEND_PATIENCE,
+        expires_at: node.cluster.now() + SUSPEND_TIMEOUT,
     }
     .into();
     let owner = Actor::user(&vm.ownership.owner);
     match node
         .cluster
-        .propose_for(&owner, None, command, Instant::now() + PATIENCE)
+        .propose_for(&owner, None, command, Instant::now() + TIMEOUT)
         .await
     {
         Ok(Ok(_)) => tracing::debug!(vm = vm.name, "putting a VM to sleep"),

@@ -9,7 +9,7 @@ use std::{
     io,
 };
 
-use domain::{FileId, NodeId, OperationKind, OperationState, Source, State};
+use domain::{FileId, NodeId, OperationKind, OperationState, State, VmSource};
 use qemu::{
     bases::Bases,
     names::{BaseName, StreamName},
@@ -45,7 +45,7 @@ pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
             files.extend(memory.map(|file| (file, vm.lineage)));
         } else if last.is_some_and(|last| !state.snapshots.contains_key(&last.snapshot)) {
             unknown.extend(memory);
-        } else if matches!(vm.source, Source::Snapshot(source) if !state.snapshots.contains_key(&source))
+        } else if matches!(vm.source, VmSource::Snapshot(source) if !state.snapshots.contains_key(&source))
         {
             unsettled.insert(vm.lineage);
         }

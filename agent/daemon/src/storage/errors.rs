@@ -5,7 +5,7 @@ use std::io;
 use domain::{ImageId, SnapshotId};
 use tokio::task::JoinError;
 
-use super::{lineages::NoUser, transfer::Unfetched};
+use super::{lineages::NoUser, transfer::FetchFailure};
 use crate::host::admission::NoRoom;
 
 /// The reason why a snapshot's files cannot be used now.
@@ -45,7 +45,7 @@ pub enum StorageError {
     Unusable(#[from] Unusable),
     /// A file could not be fetched.
     #[error(transparent)]
-    Unfetched(#[from] Unfetched),
+    FetchFailure(#[from] FetchFailure),
     /// The lineage has no group on this host.
     #[error(transparent)]
     NoUser(#[from] NoUser),
@@ -57,7 +57,6 @@ pub enum StorageError {
     Image {
         /// Name of the image.
         name: String,
-        /// The cause.
         #[source]
         source: Box<Self>,
     },
@@ -66,7 +65,6 @@ pub enum StorageError {
     File {
         /// The failed action.
         what: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },

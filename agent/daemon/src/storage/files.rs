@@ -8,7 +8,7 @@ use qemu::record::VmRecord;
 
 /// A set of files of a node, by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Files {
+pub struct FileSet {
     /// Bases and memory layers.
     pub bases: BTreeSet<String>,
     /// Snapshot streams.
@@ -19,7 +19,7 @@ pub struct Files {
     pub images: BTreeSet<String>,
 }
 
-impl Files {
+impl FileSet {
     /// Adds the files of a snapshot.
     pub fn add_content(&mut self, content: &Content) {
         self.bases

@@ -6,7 +6,7 @@ use std::{fmt::Debug, io, path::PathBuf, sync::Arc};
 use async_trait::async_trait;
 use domain::VmId;
 
-use super::files::Files;
+use super::files::FileSet;
 
 /// Number of user ids for QEMU processes on a node, and of group ids for lineages.
 pub const USERS: u32 = 65_000;
@@ -25,7 +25,7 @@ pub trait FileUsers: Debug + Send + Sync {
     ) -> Result<Reserved, NoUser>;
 
     /// Kills the VMs that need any of these files, which are lost for the reason `problem`.
-    async fn end_those_that_need(&self, files: &Files, problem: &str);
+    async fn end_those_that_need(&self, files: &FileSet, problem: &str);
 }
 
 /// The reserved group id of a lineage whose files are being fetched.

@@ -92,7 +92,7 @@ impl Storage {
     ) -> io::Result<T> {
         let mut work = blocking(begin).await?;
         loop {
-            self.store.way_is_free().await;
+            self.store.is_io_idle().await;
             let has_new_forks = self.store.has_new_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {

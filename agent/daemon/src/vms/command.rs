@@ -3,15 +3,15 @@
 use std::{io, os::fd::OwnedFd, time::Duration};
 
 use domain::HostDevice;
-use os::priority::ComesFirst;
+use os::priority::RaisedPriority;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
+    layer_disk::LayerDisk,
     machine::{
         Launch, MachineError, Shape,
-        capture::{Afterwards, CaptureError, Captured, Expected, Mode, Ticket},
+        capture::{AfterCapture, CaptureError, Captured, Expected, Mode, Ticket},
     },
     names::{LayerName, StreamName, VmName},
-    shelf::Shelf,
 };
 use tokio::{sync::oneshot, time::Instant};
 
@@ -19,9 +19,9 @@ use crate::{helpers::fence::FenceError, host::devices::binding::BindError};
 
 /// What a guest gets before it boots.
 #[derive(Debug, Default)]
-pub struct Equipment {
+pub struct BootAttachments {
     /// The files of its layers.
-    pub shelf: Shelf,
+    pub layer_disk: LayerDisk,
     /// Its devices. The firmware reserves addresses only for devices that it finds.
     pub devices: Vec<HostDevice>,
     /// Installs the guest agent on its disk.
@@ -30,7 +30,7 @@ pub struct Equipment {
 
 /// What the guest of a loaded process does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Then {
+pub enum AfterLoad {
     /// The guest stays paused.
     Pause,
     /// The guest runs.
@@ -39,7 +39,7 @@ pub enum Then {
     Arrive,
 }
 
-impl Then {
+impl AfterLoad {
     /// `Pause` if `paused` is true, else `Run`.
     pub fn unless_paused(paused: bool) -> Self {
         if paused { Self::Pause } else { Self::Run }
@@ -77,21 +77,20 @@ pub enum CommandError {
 
 /// A command to a VM's task.
 #[derive(Debug)]
-pub enum Command {
+pub enum VmCommand {
     /// Boot the VM from its disk.
     Boot {
         /// How to start the process.
         launch: Box<Launch>,
         /// How long the guest may take until it reports that it is ready.
-        patience: Duration,
+        timeout: Duration,
         /// Layers and devices.
-        equipment: Equipment,
+        equipment: BootAttachments,
     },
     /// Record that the VM could not be started.
     CannotStart {
         /// Number of the boot.
         boot: u64,
-        /// The reason.
         problem: String,
     },
     /// Start the VM from a snapshot.
@@ -101,7 +100,7 @@ pub enum Command {
         /// The snapshot's stream.
         stream: StreamRef,
         /// The files of the VM's layers.
-        shelf: Shelf,
+        layer_disk: LayerDisk,
         /// True if the VM stays paused after the start.
         paused: bool,
     },
@@ -122,14 +121,13 @@ pub enum Command {
     },
     /// Kill the process and end the task. Only files are left.
     Destroy,
-    /// As [`Command::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest can
+    /// As [`VmCommand::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest can
     /// no longer run and the VM's folder is gone, while the kernel is still removing the old process.
-    MakeWay {
-        /// Receives the answer.
+    Replace {
         done: oneshot::Sender<Result<(), CommandError>>,
     },
     /// Kill the process, because the VM's state is saved in a snapshot.
-    PutAway {
+    EndSuspended {
         /// Answered when the VM has no process.
         done: oneshot::Sender<()>,
     },
@@ -150,9 +148,9 @@ pub enum Command {
         done: oneshot::Sender<Result<(), CommandError>>,
     },
     /// Change the files of the VM's layers.
-    SetShelf {
+    SetLayerDisk {
         /// All files.
-        shelf: Shelf,
+        layer_disk: LayerDisk,
         /// Answered when the guest can read them.
         done: oneshot::Sender<Result<(), CommandError>>,
     },
@@ -165,7 +163,6 @@ pub enum Command {
     },
     /// Tell whether devices of the host are plugged in.
     HasDevices {
-        /// Receives the answer.
         done: oneshot::Sender<Result<bool, CommandError>>,
     },
     /// Unplug all devices of the host.
@@ -189,7 +186,6 @@ pub enum Command {
     },
     /// Load a stream into the waiting process.
     Load {
-        /// The stream.
         stream: CheckedStream,
         /// Answered when the stream is loaded.
         done: oneshot::Sender<Result<(), CommandError>>,
@@ -201,9 +197,9 @@ pub enum Command {
         /// Number of the VM's boot.
         boot: u64,
         /// What the guest does next.
-        then: Then,
+        then: AfterLoad,
         /// The files of the VM's layers.
-        shelf: Shelf,
+        layer_disk: LayerDisk,
         /// Answered with the time at which the guest started.
         done: oneshot::Sender<Result<Instant, CommandError>>,
     },
@@ -215,11 +211,10 @@ pub enum Command {
     /// Tell which files a capture will refer to.
     Expect {
         /// Answered at once. The VM has priority over other guests while the caller keeps the second value.
-        done: oneshot::Sender<Result<(Expected, ComesFirst), CaptureError>>,
+        done: oneshot::Sender<Result<(Expected, RaisedPriority), CaptureError>>,
     },
     /// Prepare a capture.
     Prepare {
-        /// The snapshot.
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.
         layer: LayerName,
@@ -230,7 +225,6 @@ pub enum Command {
     Unprepare(StreamName),
     /// Capture the VM.
     Capture {
-        /// The snapshot.
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.
         layer: LayerName,
@@ -239,7 +233,7 @@ pub enum Command {
         /// Mode of the capture.
         mode: Mode,
         /// What the guest does after the capture.
-        afterwards: Afterwards,
+        after_capture: AfterCapture,
         /// Ticket for a joint capture of several VMs.
         with: Option<Ticket>,
         /// Answered when the snapshot's files are written.

@@ -1,7 +1,7 @@
 //! Determines how a VM's process ended, from what QEMU, the kernel and the guest reported. Pure. Called by the VM's
 //! task.
 
-use qemu::{machine::Ending, past::Cause, qmp::ShutdownCause};
+use qemu::{exits::Cause, machine::Ending, qmp::ShutdownCause};
 
 /// The text with which a Linux kernel starts its panic message.
 const PANIC: &[u8] = b"Kernel panic - not syncing: ";

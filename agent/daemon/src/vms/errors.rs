@@ -5,14 +5,14 @@ use std::{sync::Arc, time::Duration};
 use client::failure::chain;
 use domain::{Rejection, SnapshotId};
 use proto::Cause;
-use qemu::{checksum::StreamUnfit, machine::capture::CaptureError, record::RecordError};
+use qemu::{checksum::BadStream, machine::capture::CaptureError, record::RecordError};
 use tokio::task::JoinError;
 
 use super::{
     Gone,
     attach::{devices::DeviceError, layers::LayerError},
     command::CommandError,
-    launch::Unfit,
+    launch::Incompatible,
 };
 use crate::{
     helpers::switch::SwitchError,
@@ -49,7 +49,7 @@ pub enum OperationError {
     NoUser(#[from] NoUser),
     /// The host cannot run the VM.
     #[error(transparent)]
-    Unfit(#[from] Unfit),
+    Incompatible(#[from] Incompatible),
     /// The VM cannot be captured with its devices.
     #[error("the guest does not release its devices")]
     Devices(#[from] DeviceError),
@@ -61,7 +61,7 @@ pub enum OperationError {
     Capture(#[from] CaptureError),
     /// The capture's stream cannot be loaded.
     #[error(transparent)]
-    Stream(#[from] Arc<StreamUnfit>),
+    Stream(#[from] Arc<BadStream>),
     /// A command to a VM failed.
     #[error(transparent)]
     Command(#[from] CommandError),
@@ -83,7 +83,6 @@ pub enum OperationError {
     /// The VM's snapshot was lost.
     #[error("its snapshot {snapshot} is on no node any more: {reason}")]
     Lost {
-        /// The snapshot.
         snapshot: SnapshotId,
         /// Why no node has it.
         reason: String,
@@ -99,7 +98,6 @@ pub enum OperationError {
     Member {
         /// Name of the member.
         name: String,
-        /// The cause.
         #[source]
         source: Box<Self>,
     },

@@ -5,23 +5,23 @@ use std::sync::Arc;
 use domain::VmId;
 use os::process::ProcessId;
 use qemu::{
-    console::{Pen, Wire},
+    console::{ConsoleWriter, Wire},
     names::VmName,
     port::Line,
 };
 use tokio::sync::{Mutex, broadcast, mpsc, oneshot, watch};
 
 use super::{
-    command::Command,
+    command::VmCommand,
     guest::Guest,
     status::{VmPhase, VmStatus},
 };
-use crate::helpers::fence::Sight;
+use crate::helpers::fence::FencedVm;
 
 /// A handle to a VM of this node, for use by other tasks.
 #[derive(Debug, Clone)]
 pub struct VmHandle {
-    pub(super) commands: mpsc::Sender<Command>,
+    pub(super) commands: mpsc::Sender<VmCommand>,
     pub(super) seen: Arc<watch::Sender<VmStatus>>,
     pub(super) process: Arc<watch::Sender<Option<ProcessId>>>,
     pub(super) console: Wire,
@@ -36,7 +36,7 @@ pub(super) struct Attached {
     /// Locked by the one task that does this in the background.
     pub tending: Arc<Mutex<()>>,
     /// The process whose guest knows that its devices are plugged in. Locked while they are attached or detached.
-    pub told: Mutex<Option<ProcessId>>,
+    pub notified: Mutex<Option<ProcessId>>,
     /// Why the devices could not be attached.
     pub warning: watch::Sender<Option<String>>,
 }
@@ -63,10 +63,10 @@ impl VmHandle {
     }
 
     /// What the fencing needs to know.
-    pub fn sight(&self) -> Sight {
+    pub fn fenced_vm(&self) -> FencedVm {
         let (seen, process) = (self.seen(), self.process());
         let has_ended = matches!(seen.phase, VmPhase::Absent | VmPhase::Ended { .. });
-        Sight {
+        FencedVm {
             process,
             runs: matches!(
                 seen.phase,
@@ -77,8 +77,8 @@ impl VmHandle {
     }
 
     /// Parameters that are the same in each start of the VM.
-    pub fn place(&self) -> Place {
-        Place {
+    pub fn place(&self) -> VmWiring {
+        VmWiring {
             user: self.user,
             console: self.console.clone(),
             port: self.guest.line(),
@@ -106,13 +106,13 @@ impl VmHandle {
     }
 
     /// Takes the exclusive right to write to the VM's console. `None` while another client has it.
-    pub fn take_pen(&self) -> Option<Pen> {
-        self.console.take_pen()
+    pub fn take_writer(&self) -> Option<ConsoleWriter> {
+        self.console.take_writer()
     }
 
     /// Sends a command without waiting for its result. The VM counts as busy until the command is done. `false` if the
     /// queue is full or the task has ended; the next plan then repeats the action.
-    pub fn act(&self, command: Command) -> bool {
+    pub fn act(&self, command: VmCommand) -> bool {
         self.seen.send_modify(|seen| seen.busy = true);
         let sent = self.commands.try_send(command).is_ok();
         if !sent {
@@ -124,7 +124,7 @@ impl VmHandle {
     /// Sends a command, and waits for its answer.
     pub async fn ask<T>(
         &self,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        command: impl FnOnce(oneshot::Sender<T>) -> VmCommand,
     ) -> Result<T, Gone> {
         let (done, answer) = oneshot::channel();
         self.commands.send(command(done)).await.map_err(|_| Gone)?;
@@ -134,7 +134,7 @@ impl VmHandle {
     /// Kills the VM's process, and deletes its files. Waits only until the command is queued.
     pub async fn destroy(&self) {
         // If the task has ended, there is nothing left to destroy.
-        let _gone = self.tell(Command::Destroy).await;
+        let _gone = self.tell(VmCommand::Destroy).await;
     }
 
     /// True if the guest has been started in this process, and now runs or is paused.
@@ -156,14 +156,14 @@ impl VmHandle {
     }
 
     /// Sends a command, and waits only until the queue has room for it.
-    pub async fn tell(&self, command: Command) -> Result<(), Gone> {
+    pub async fn tell(&self, command: VmCommand) -> Result<(), Gone> {
         self.commands.send(command).await.map_err(|_| Gone)
     }
 }
 
 /// Parameters that are the same in each start of a VM.
 #[derive(Debug, Clone)]
-pub struct Place {
+pub struct VmWiring {
     /// User and group id of the process. The group is that of the lineage.
     pub user: Option<(u32, u32)>,
     /// Connects the console to its readers and writers.

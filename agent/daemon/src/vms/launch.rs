@@ -10,31 +10,32 @@ use domain::{FileId, Image, ImageId, Layers, Network, State, Vm, VmId, VmSpec};
 use os::cgroups::Limits;
 use qemu::{
     console::{LOGIN, ReadyLine},
+    exits::ExitHistory,
     hardware::{Accelerator, Device, Hardware},
+    layer_disk::LayerDisk,
     layout,
     machine::{Launch, Rescue},
     names::LayerName,
-    past::Past,
-    shelf::Shelf,
     spec::{self, NetworkLine, Start},
 };
 use ulid::Ulid;
 
-pub use self::errors::{Unfit, image};
 use super::{
     first_boot,
     guest::identity::{self, number},
-    handle::Place,
+    handle::VmWiring,
 };
 use crate::{
     host::fitness::Fitness,
     storage::{blobs::hex, names},
 };
 
+pub use self::errors::{Incompatible, image};
+
 pub use self::machine::{hardware, hardware_of, snapshot_hardware};
 
 /// Boot timeout. Applies only to images with a ready line.
-pub fn patience(image: &Image) -> Duration {
+pub fn timeout(image: &Image) -> Duration {
     Duration::from_millis(image.boot_timeout_ms)
 }
 
@@ -66,10 +67,10 @@ pub fn boot(
     state: &State,
     vm: &Vm,
     fitness: &Fitness,
-    place: Place,
+    place: VmWiring,
     layers: Option<Vec<LayerName>>,
     has_run: bool,
-) -> Result<Launch, Unfit> {
+) -> Result<Launch, Incompatible> {
     let image = image(state, &vm.spec)?;
     let hardware = hardware_of(state, vm, fitness)?;
     let mut cmdline = [image.cmdline.as_str(), vm.spec.cmdline.as_str()]
@@ -89,7 +90,7 @@ pub fn boot(
             cmdline,
         },
         None if image.firmware.is_some() => Start::Firmware,
-        None => return Err(Unfit::NoKernel(image.name.clone())),
+        None => return Err(Incompatible::NoKernel(image.name.clone())),
     };
     let new_layer = layers.is_none();
     let launch = of_image(&Child::of(vm), hardware, image, place);
@@ -127,13 +128,13 @@ pub fn boot(
 }
 
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
-pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Unfit> {
+pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Incompatible> {
     let first = vm.first_boot.as_ref();
     let Some(first) = first.filter(|_| state.boots_from_disk(&vm.spec)) else {
         return Ok(None);
     };
     let agent = match first.installs_agent {
-        true => fs::read(program).map_err(|_| Unfit::NoGuestProgram(program.to_owned()))?,
+        true => fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?,
         false => Vec::new(),
     };
     Ok(Some(Arc::new(first_boot::disk(vm, first, &agent))))
@@ -147,7 +148,7 @@ pub fn installer(
     fitness: &Fitness,
     tiny: &Path,
     program: &Path,
-) -> Result<Option<Rescue>, Unfit> {
+) -> Result<Option<Rescue>, Incompatible> {
     let installs = vm.first_boot.as_ref().is_some_and(|it| it.installs_agent);
     if !installs || launch.start != Start::Firmware || launch.has_run {
         return Ok(None);
@@ -160,7 +161,7 @@ pub fn installer(
         );
         return Ok(None);
     }
-    let agent = fs::read(program).map_err(|_| Unfit::NoGuestProgram(program.to_owned()))?;
+    let agent = fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?;
     let mut cmdline = first_boot::INSTALLER_CMDLINE.to_owned();
     if let (Accelerator::Tcg, Some(khz)) = (launch.hardware.accelerator, fitness.tsc_khz) {
         cmdline = format!("{cmdline} {}", spec::counter_words(khz));
@@ -194,9 +195,9 @@ pub fn restore(
     state: &State,
     child: &Child,
     hardware: Hardware,
-    place: Place,
+    place: VmWiring,
     below: &[LayerName],
-) -> Result<Launch, Unfit> {
+) -> Result<Launch, Incompatible> {
     let image = image(state, &child.spec)?;
     // For a VM that is reset to its own snapshot, the first overlay is already one of the lower layers.
     let own = Some(names::layer_name(child.id.0)).filter(|own| !below.contains(own));
@@ -214,8 +215,7 @@ pub fn restore(
 
 /// Properties that cannot be changed in a process that waits without a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kind {
-    /// The machine.
+pub struct ProcessProfile {
     pub hardware: Hardware,
     /// Resource limits.
     pub limits: Limits,
@@ -231,7 +231,7 @@ pub struct Kind {
     qemu: String,
 }
 
-impl Kind {
+impl ProcessProfile {
     /// The properties that children with this spec need in this lineage.
     pub fn of(
         state: &State,
@@ -239,7 +239,7 @@ impl Kind {
         hardware: Hardware,
         lineage: Option<u32>,
         fitness: &Fitness,
-    ) -> Result<Self, Unfit> {
+    ) -> Result<Self, Incompatible> {
         Ok(Self {
             qemu: fitness.qemu_version().to_owned(),
             hardware,
@@ -253,7 +253,7 @@ impl Kind {
 }
 
 /// The parameters to start a process that belongs to no VM, and has no disk yet.
-pub fn shapeless(id: VmId, kind: Kind, place: Place) -> Launch {
+pub fn shapeless(id: VmId, kind: ProcessProfile, place: VmWiring) -> Launch {
     let layers = match kind.hardware.devices.contains(&Device::Disk) {
         true => vec![names::layer_name(id.0)],
         false => vec![],
@@ -268,7 +268,7 @@ pub fn shapeless(id: VmId, kind: Kind, place: Place) -> Launch {
 }
 
 /// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.
-pub fn shelf(state: &State, layers: &Layers) -> Shelf {
+pub fn layer_disk(state: &State, layers: &Layers) -> LayerDisk {
     let file =
         |(slot, layer): (&u32, &ImageId)| Some((*slot, image_disk(state.images.get(layer)?)?));
     layers.slots.iter().filter_map(file).collect()
@@ -279,7 +279,7 @@ fn image_disk(image: &Image) -> Option<String> {
 }
 
 /// Parameters for a VM whose disk is based on its image's disk.
-fn of_image(vm: &Child, hardware: Hardware, image: &Image, place: Place) -> Launch {
+fn of_image(vm: &Child, hardware: Hardware, image: &Image, place: VmWiring) -> Launch {
     Launch {
         disk_bytes: vm.spec.disk_bytes,
         image_disk: image_disk(image),
@@ -299,13 +299,19 @@ fn egress(spec: &VmSpec) -> bool {
 }
 
 /// Common parameters. `may` holds the resource limits, and whether the guest may connect to outside networks.
-fn skeleton(id: VmId, boot: u64, hardware: Hardware, may: (Limits, bool), place: Place) -> Launch {
+fn skeleton(
+    id: VmId,
+    boot: u64,
+    hardware: Hardware,
+    may: (Limits, bool),
+    place: VmWiring,
+) -> Launch {
     let (limits, egress) = may;
     Launch {
         vm: super::vm_name(id),
         boot,
         has_run: false,
-        past: Past::default(),
+        exits: ExitHistory::default(),
         user: place.user,
         hardware,
         limits,

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use domain::{Content, State, VmId};
 use futures::future::{BoxFuture, FutureExt as _, Shared};
 use qemu::{
-    checksum::{CheckedStream, StreamUnfit},
+    checksum::{BadStream, CheckedStream},
     hardware::Hardware,
     machine::Shape,
     names::{LayerName, StreamName},
@@ -19,11 +19,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{
     VmHandle, Vms,
     attach::layers,
-    command::{Command, Then},
+    command::{AfterLoad, VmCommand},
     errors::OperationError,
-    launch::{self, Child, Kind},
+    launch::{self, Child, ProcessProfile},
     vm_name,
-    waiting::{Blank, Blanks},
+    waiting::{WaitingProcess, WaitingProcesses},
 };
 use crate::{
     cluster::Cluster,
@@ -55,7 +55,7 @@ pub struct Starting {
 }
 
 /// The verification of a stream, shared by all children that load the stream.
-pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<StreamUnfit>>>>;
+pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadStream>>>>;
 
 /// Makes processes for children: forks, ready forks, and VMs that are reset or move here.
 #[derive(Debug)]
@@ -65,7 +65,7 @@ pub struct Launcher {
     storage: Arc<Storage>,
     vms: Arc<Vms>,
     /// Processes that were started in advance.
-    pub waiting: Blanks,
+    pub waiting: WaitingProcesses,
     /// Limits how many processes are started or loaded at once. More would only slow each other down.
     starts: Semaphore,
 }
@@ -85,7 +85,7 @@ impl Launcher {
             host: host.clone(),
             storage: storage.clone(),
             vms: vms.clone(),
-            waiting: Blanks::new(
+            waiting: WaitingProcesses::new(
                 cluster.clone(),
                 host.clone(),
                 storage.clone(),
@@ -116,7 +116,7 @@ impl Launcher {
         let check = async move {
             let checked = CheckedStream::check(&engine.bases, stream).await;
             checked
-                .inspect_err(|error| storage.store.note_unfit(error))
+                .inspect_err(|error| storage.store.note_bad_stream(error))
                 .map_err(Arc::new)
         };
         check.boxed().shared()
@@ -133,7 +133,7 @@ impl Launcher {
     ) -> Result<(), OperationError> {
         let _permit = self.permit().await?;
         let (state, fitness) = (self.cluster.state(), self.host.fitness.now());
-        let kind = Kind::of(
+        let kind = ProcessProfile::of(
             &state,
             &child.spec,
             hardware.clone(),
@@ -208,7 +208,9 @@ impl Launcher {
                 .get(child.id)
                 .ok_or("it was deleted while it was being made")?;
             let _permit = self.permit().await?;
-            handle.ask(|done| Command::Load { stream, done }).await??;
+            handle
+                .ask(|done| VmCommand::Load { stream, done })
+                .await??;
             Ok(handle)
         };
         let loaded = loaded.await;
@@ -218,14 +220,14 @@ impl Launcher {
         loaded
     }
 
-    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`Then::Pause`] the guest
+    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`AfterLoad::Pause`] the guest
     /// stays paused.
     pub async fn resume(
         &self,
         handle: &VmHandle,
         id: VmId,
         boot: u64,
-        then: Then,
+        then: AfterLoad,
     ) -> Result<Instant, OperationError> {
         if handle.has_started() {
             // An earlier agent had already started the child.
@@ -233,14 +235,14 @@ impl Launcher {
         }
         let (name, state) = (vm_name(id), self.cluster.state());
         let wanted = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
-        let shelf =
+        let layer_disk =
             layers::fetch(&self.cluster, &self.storage, &wanted.unwrap_or_default()).await?;
         Ok(handle
-            .ask(|done| Command::Go {
+            .ask(|done| VmCommand::Go {
                 name,
                 boot,
                 then,
-                shelf,
+                layer_disk,
                 done,
             })
             .await??)
@@ -256,7 +258,7 @@ impl Launcher {
     /// Turns a waiting process into a child's process.
     async fn assign(
         &self,
-        process: &Blank,
+        process: &WaitingProcess,
         child: &Child,
         backing: &Backing,
         stream: Option<StreamName>,
@@ -283,7 +285,7 @@ impl Launcher {
             &backing.layers,
         )?);
         Ok(handle
-            .ask(|done| Command::Prestart { launch, done })
+            .ask(|done| VmCommand::Prestart { launch, done })
             .await??)
     }
 }
@@ -300,5 +302,7 @@ pub async fn attach_disk(
         below: backing.layers.clone(),
         disk_bytes,
     });
-    Ok(handle.ask(|done| Command::Shape { shape, done }).await??)
+    Ok(handle
+        .ask(|done| VmCommand::Shape { shape, done })
+        .await??)
 }

@@ -21,9 +21,9 @@ pub mod waiting;
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use domain::{GuestAgent, Source, State, Vm, VmId};
+use domain::{GuestAgent, State, Vm, VmId, VmSource};
 use parking_lot::{Mutex, MutexGuard};
-use qemu::{console::Wire, machine::Engine, past::Past, record::VmRecord};
+use qemu::{console::Wire, exits::ExitHistory, machine::Engine, record::VmRecord};
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, oneshot, watch},
@@ -32,7 +32,7 @@ use tokio::{
 use tokio_util::task::TaskTracker;
 
 use self::{
-    guest::{Asked, Becoming, Guest, Introduction, identity},
+    guest::{Guest, GuestRequest, Introduction, PendingIdentities, identity},
     secrets::Secrets,
     status::{VmPhase, VmStatus},
     task::{Next, VmTask},
@@ -64,8 +64,8 @@ pub struct Vms {
     changed: Arc<Notify>,
     fence: Arc<Fence>,
     /// Receives the requests from guests.
-    asked: mpsc::Sender<Asked>,
-    becoming: Becoming,
+    asked: mpsc::Sender<GuestRequest>,
+    pending_identities: PendingIdentities,
     /// Secrets for the guests of forks, in memory only.
     pub secrets: Secrets,
 }
@@ -77,7 +77,7 @@ impl Vms {
         engine: Arc<Engine>,
         first_user: Option<u32>,
         changed: Arc<Notify>,
-        asked: mpsc::Sender<Asked>,
+        asked: mpsc::Sender<GuestRequest>,
         fence: Arc<Fence>,
     ) -> Self {
         Self {
@@ -90,7 +90,7 @@ impl Vms {
             changed,
             fence,
             asked,
-            becoming: Becoming::default(),
+            pending_identities: PendingIdentities::default(),
             secrets: Secrets::default(),
         }
     }
@@ -100,7 +100,6 @@ impl Vms {
         &self.threads
     }
 
-    /// The engine.
     pub fn engine(&self) -> &Arc<Engine> {
         &self.engine
     }
@@ -111,8 +110,8 @@ impl Vms {
     }
 
     /// Counts guests that have not applied their new identity yet.
-    pub fn becoming(&self) -> &Becoming {
-        &self.becoming
+    pub fn pending_identities(&self) -> &PendingIdentities {
+        &self.pending_identities
     }
 
     fn handles(&self) -> MutexGuard<'_, BTreeMap<VmId, VmHandle>> {
@@ -183,7 +182,7 @@ impl Vms {
     }
 
     /// Re-registers a VM under `to`, when a waiting process becomes a fork. Returns `false` if `to` exists or `from`
-    /// does not. The VM's task gets its new name with [`Command::Go`](command::Command::Go).
+    /// does not. The VM's task gets its new name with [`Command::Go`](command::VmCommand::Go).
     pub fn rename(&self, from: VmId, to: VmId) -> bool {
         let mut handles = self.handles();
         if handles.contains_key(&to) {
@@ -196,7 +195,7 @@ impl Vms {
     }
 
     /// Re-registers a VM under `to`, and replaces the VM that was registered there. See
-    /// [`Command::MakeWay`](command::Command::MakeWay).
+    /// [`Command::Replace`](command::VmCommand::MakeWay).
     pub fn replace(&self, from: VmId, to: VmId) {
         let mut handles = self.handles();
         if let Some(handle) = handles.remove(&from) {
@@ -215,7 +214,7 @@ impl Vms {
         let agent = image.map(|image| image.guest_agent);
         // A guest with our kernel may have been captured just before its agent started.
         let lacked_agent = match vm.source {
-            Source::Snapshot(id) if state.boots_from_disk(&vm.spec) => {
+            VmSource::Snapshot(id) if state.boots_from_disk(&vm.spec) => {
                 let content = state.snapshots.get(&id).and_then(|it| it.content.as_ref());
                 content.is_some_and(|content| !content.agent)
             }
@@ -301,7 +300,7 @@ impl Vms {
             held: false,
             disk_full: false,
             boots_again: None,
-            past: Past::default(),
+            exits: ExitHistory::default(),
             runs_on: None,
             has_group_card: false,
             phase,
@@ -309,7 +308,7 @@ impl Vms {
         let process = Arc::new(watch::Sender::new(None));
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let console = Wire::default();
-        let (guest, ends) = Guest::new(self.becoming.clone());
+        let (guest, ends) = Guest::new(self.pending_identities.clone());
         let handle = VmHandle {
             commands,
             seen: Arc::clone(&seen),

@@ -6,7 +6,7 @@ use domain::{InGroup, State, VmId};
 use tokio::{sync::Notify, time::sleep};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{VmHandle, Vms, command::Command, errors::OperationError, guest::identity::number};
+use super::{VmHandle, Vms, command::VmCommand, errors::OperationError, guest::identity::number};
 use crate::helpers::switch::{Member, Switch};
 
 /// Pause after a failed attempt.
@@ -73,7 +73,7 @@ impl Networks {
             number: group.map_or(0, number),
         };
         let plugged = async {
-            let (end, pid) = handle.ask(|done| Command::GroupEnd { done }).await??;
+            let (end, pid) = handle.ask(|done| VmCommand::GroupEnd { done }).await??;
             self.switch.plug(&member, &end).await?;
             Ok::<_, OperationError>(pid)
         };

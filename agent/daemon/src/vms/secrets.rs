@@ -20,14 +20,13 @@ const MOST: usize = 64;
 /// Maximum length of one secret, in bytes.
 const LONGEST: usize = 16 << 10;
 /// Maximum total length of a fork's secrets, in bytes.
-const LONGEST_TOGETHER: usize = 32 << 10;
+const MAX_TOGETHER: usize = 32 << 10;
 
 /// One secret. Its memory is zeroed when it is dropped.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Zeroizing<Vec<u8>>);
 
 impl Secret {
-    /// The value.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -45,13 +44,13 @@ impl fmt::Debug for Secret {
 pub struct BadSecrets(String);
 
 /// The secrets of one fork, by key.
-pub type Given = BTreeMap<String, Secret>;
+pub type ForkSecrets = BTreeMap<String, Secret>;
 
 /// Takes the secrets out of a request. `None` if there are none.
 ///
 /// # Errors
 /// There are too many secrets, a secret is too long, or a key is invalid.
-pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<Given>>, BadSecrets> {
+pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<ForkSecrets>>, BadSecrets> {
     let refuse = |problem| Err(BadSecrets(problem));
     if message.len() > MOST {
         return refuse(format!("must be at most {MOST}"));
@@ -66,13 +65,13 @@ pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<Given>>, BadS
         ));
     }
     let bytes: usize = message.values().map(Bytes::len).sum();
-    if bytes > LONGEST_TOGETHER {
+    if bytes > MAX_TOGETHER {
         return refuse(format!(
-            "must be at most {LONGEST_TOGETHER} bytes together, and are {bytes}"
+            "must be at most {MAX_TOGETHER} bytes together, and are {bytes}"
         ));
     }
     let secret = |value: Bytes| Secret(Zeroizing::new(value.to_vec()));
-    let given: Given = message
+    let given: ForkSecrets = message
         .into_iter()
         .map(|(key, value)| (key, secret(value)))
         .collect();
@@ -80,7 +79,7 @@ pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<Given>>, BadS
 }
 
 /// Converts secrets for a message to another node.
-pub fn message(given: &Given) -> BTreeMap<String, Bytes> {
+pub fn message(given: &ForkSecrets) -> BTreeMap<String, Bytes> {
     let value = |secret: &Secret| Bytes::from_owner(secret.0.clone());
     given
         .iter()
@@ -91,13 +90,13 @@ pub fn message(given: &Given) -> BTreeMap<String, Bytes> {
 /// The secrets that this node keeps for forks.
 #[derive(Default)]
 pub struct Secrets {
-    held: Mutex<BTreeMap<OperationId, Held>>,
+    held: Mutex<BTreeMap<OperationId, StoredSecrets>>,
     /// Notified when secrets were added.
     more: Notify,
 }
 
-struct Held {
-    given: Arc<Given>,
+struct StoredSecrets {
+    given: Arc<ForkSecrets>,
     until: Instant,
 }
 
@@ -112,18 +111,18 @@ impl fmt::Debug for Secrets {
 impl Secrets {
     /// Keeps an operation's secrets for ten minutes. A repeated call extends the time but keeps the first values, so
     /// that all children get the same secrets.
-    pub fn put(&self, operation: OperationId, given: Arc<Given>) {
+    pub fn put(&self, operation: OperationId, given: Arc<ForkSecrets>) {
         let until = Instant::now() + KEPT;
         self.held
             .lock()
             .entry(operation)
             .and_modify(|held| held.until = until)
-            .or_insert(Held { given, until });
+            .or_insert(StoredSecrets { given, until });
         self.more.notify_one();
     }
 
     /// Returns an operation's secrets, or `None` if there are none or they have expired.
-    pub fn get(&self, operation: OperationId) -> Option<Arc<Given>> {
+    pub fn get(&self, operation: OperationId) -> Option<Arc<ForkSecrets>> {
         let held = self.held.lock();
         let found = held.get(&operation)?;
         (found.until > Instant::now()).then(|| Arc::clone(&found.given))

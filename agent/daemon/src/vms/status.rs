@@ -1,7 +1,7 @@
 //! What a node observes of its VMs. A VM's task publishes it; the planner, the API and the metrics read it.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
-use qemu::past::{End, Past};
+use qemu::exits::{End, ExitHistory};
 
 use crate::host::fitness::RunsOn;
 
@@ -19,7 +19,7 @@ pub struct VmStatus {
     /// Why the guest is being booted again; `None` in its first attempt, and if it is not booting.
     pub boots_again: Option<String>,
     /// Restarts and ends of the VM's processes so far.
-    pub past: Past,
+    pub exits: ExitHistory,
     /// QEMU version and machine type of the process; `None` without a process.
     pub runs_on: Option<RunsOn>,
     /// True if the process has a network card for a group's network.

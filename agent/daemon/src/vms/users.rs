@@ -18,9 +18,9 @@ use qemu::{
     record::VmRecord,
 };
 
-use super::{VmHandle, Vms, command::Command, vm_name};
+use super::{VmHandle, Vms, command::VmCommand, vm_name};
 use crate::storage::{
-    files::Files,
+    files::FileSet,
     lineages::{FileUsers, NoUser, Reserved, USERS},
 };
 
@@ -126,7 +126,7 @@ impl FileUsers for Vms {
         Ok(Reserved { group: Some(group) })
     }
 
-    async fn end_those_that_need(&self, files: &Files, problem: &str) {
+    async fn end_those_that_need(&self, files: &FileSet, problem: &str) {
         let layout = &self.engine.layout;
         for (vm, handle) in self.all() {
             let record = match VmRecord::load(&layout.vm(&vm_name(vm))) {
@@ -138,12 +138,12 @@ impl FileUsers for Vms {
                     continue;
                 }
             };
-            let mut needs = Files::default();
+            let mut needs = FileSet::default();
             needs.add_record(&record);
             if !needs.is_disjoint(files) {
                 tracing::error!(%vm, problem, "killing a VM: files that it needs cannot be fetched");
                 // If the VM's task has ended, so has the VM.
-                let _gone = handle.tell(Command::Kill).await;
+                let _gone = handle.tell(VmCommand::Kill).await;
             }
         }
     }

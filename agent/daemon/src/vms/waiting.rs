@@ -12,9 +12,9 @@ use ulid::Ulid;
 
 use super::{
     VmHandle, Vms,
-    command::Command,
+    command::VmCommand,
     errors::OperationError,
-    launch::{self, Kind},
+    launch::{self, ProcessProfile},
 };
 use crate::{cluster::Cluster, host::Host, storage::Storage};
 
@@ -25,31 +25,31 @@ const AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 /// A waiting process that belongs to no VM.
 #[derive(Debug)]
-pub struct Blank {
+pub struct WaitingProcess {
     /// Its temporary id.
     pub id: VmId,
     /// Its task.
     pub handle: VmHandle,
-    kind: Kind,
+    kind: ProcessProfile,
 }
 
 /// The waiting processes of a node.
 #[derive(Debug)]
-pub struct Blanks {
+pub struct WaitingProcesses {
     cluster: Arc<Cluster>,
     host: Arc<Host>,
     storage: Arc<Storage>,
     vms: Arc<Vms>,
     /// Number of processes to keep.
     count: usize,
-    waiting: Mutex<Vec<Blank>>,
+    waiting: Mutex<Vec<WaitingProcess>>,
     /// The kind that was needed last, and when.
-    last: Mutex<Option<(Kind, Instant)>>,
+    last: Mutex<Option<(ProcessProfile, Instant)>>,
     /// Time of the last failed start or unexpected end.
     failed: Mutex<Option<Instant>>,
 }
 
-impl Blanks {
+impl WaitingProcesses {
     /// Creates an empty collection that keeps `count` processes.
     pub fn new(
         cluster: Arc<Cluster>,
@@ -71,16 +71,16 @@ impl Blanks {
     }
 
     /// Takes a waiting process of this kind, if there is one, and records that the kind was needed.
-    pub fn take(&self, kind: &Kind) -> Option<Blank> {
+    pub fn take(&self, kind: &ProcessProfile) -> Option<WaitingProcess> {
         *self.last.lock() = Some((kind.clone(), Instant::now()));
         let mut waiting = self.waiting.lock();
-        let fits = |blank: &Blank| blank.kind == *kind && blank.handle.pid() != 0;
+        let fits = |blank: &WaitingProcess| blank.kind == *kind && blank.handle.pid() != 0;
         let found = waiting.iter().position(fits)?;
         Some(waiting.swap_remove(found))
     }
 
     /// Ensures that a process of this kind is waiting, for a child that will soon be created here.
-    pub async fn expect(&self, kind: Kind) {
+    pub async fn expect(&self, kind: ProcessProfile) {
         *self.last.lock() = Some((kind.clone(), Instant::now()));
         let waits = self.waiting.lock().iter().any(|blank| blank.kind == kind);
         if self.count > 0
@@ -96,7 +96,7 @@ impl Blanks {
     }
 
     /// The kind of process to keep: the one needed recently, or else the kind of the newest VM on this node.
-    fn wanted(&self, state: &State) -> Option<Kind> {
+    fn wanted(&self, state: &State) -> Option<ProcessProfile> {
         let last = self.last.lock().clone();
         if let Some((kind, at)) = last
             && at.elapsed() < RECENT
@@ -109,18 +109,22 @@ impl Blanks {
         let lineage = self.vms.get(newest.id)?.lineage();
         let fitness = self.host.fitness.now();
         let hardware = launch::hardware_of(state, newest, &fitness).ok()?;
-        Kind::of(state, &newest.spec, hardware, lineage, &fitness).ok()
+        ProcessProfile::of(state, &newest.spec, hardware, lineage, &fitness).ok()
     }
 
     /// Returns the processes that are no longer needed, and the kind of a missing one. `room` is true if there is
     /// memory for waiting processes.
-    pub fn compare(&self, state: &State, room: bool) -> (Vec<Blank>, Option<Kind>) {
+    pub fn compare(
+        &self,
+        state: &State,
+        room: bool,
+    ) -> (Vec<WaitingProcess>, Option<ProcessProfile>) {
         let wanted = self.wanted(state).filter(|_| room && self.count > 0);
         let mut waiting = self.waiting.lock();
-        let leaves = |blank: &mut Blank| {
+        let leaves = |blank: &mut WaitingProcess| {
             blank.handle.pid() == 0 || wanted.as_ref().is_none_or(|kind| blank.kind != *kind)
         };
-        let leaving: Vec<Blank> = waiting.extract_if(.., leaves).collect();
+        let leaving: Vec<WaitingProcess> = waiting.extract_if(.., leaves).collect();
         if leaving.iter().any(|blank| blank.handle.pid() == 0) {
             self.note_failure();
         }
@@ -138,12 +142,12 @@ impl Blanks {
     }
 
     /// Removes and returns all waiting processes.
-    pub fn take_all(&self) -> Vec<Blank> {
+    pub fn take_all(&self) -> Vec<WaitingProcess> {
         std::mem::take(&mut *self.waiting.lock())
     }
 
     /// Starts a process of this kind. `in_reserve` is false if a child will need it soon.
-    pub async fn make(&self, kind: Kind, in_reserve: bool) -> Result<(), OperationError> {
+    pub async fn make(&self, kind: ProcessProfile, in_reserve: bool) -> Result<(), OperationError> {
         self.storage
             .fetch_image_disk(kind.image)
             .await
@@ -155,7 +159,7 @@ impl Blanks {
             ..launch::shapeless(id, kind.clone(), handle.place())
         };
         let started = handle
-            .ask(|done| Command::Prestart {
+            .ask(|done| VmCommand::Prestart {
                 launch: Box::new(launch),
                 done,
             })
@@ -164,7 +168,9 @@ impl Blanks {
             self.note_failure();
             handle.destroy().await;
         } else {
-            self.waiting.lock().push(Blank { id, handle, kind });
+            self.waiting
+                .lock()
+                .push(WaitingProcess { id, handle, kind });
         }
         Ok(started?)
     }

@@ -21,10 +21,10 @@ use self::{
     wire::Framing,
 };
 use crate::{
+    admission::Visit,
     answer::{self, Answer},
     body::{Request, header, invalid},
     caller::Caller,
-    door::Visit,
 };
 
 /// The package whose services are offered.

@@ -23,7 +23,7 @@ use crate::{
 /// The size of a read in bytes.
 const READ: usize = 64 << 10;
 /// Maximum number of files in one request.
-const MOST_FILES: usize = 10_000;
+const MAX_FILES: usize = 10_000;
 
 pub async fn download(caller: &Caller, vm: VmId, query: &Query) -> Result<Answer, Status> {
     let path = query.get("path").ok_or_else(no_path)?;
@@ -93,9 +93,9 @@ pub async fn upload(
         let (parser, input) = mpsc::unbounded();
         let (mut parts, mut feeder) = (Multipart::new(input, boundary), Feeder { content, parser });
         while let Some(part) = feeder.complete(parts.next_field()).await? {
-            if written.len() == MOST_FILES {
+            if written.len() == MAX_FILES {
                 return Err(invalid(format_args!(
-                    "only the first {MOST_FILES} files were written"
+                    "only the first {MAX_FILES} files were written"
                 )));
             }
             if part.name() == Some("file") {

@@ -5,7 +5,7 @@ use std::{io, pin::pin};
 use bytes::{Bytes, BytesMut};
 use domain::VmId;
 use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
-use guest::sandbox::{self, Failure, Frame, Kind, What};
+use guest::sandbox::{self, Failure, Frame, PayloadKind, What};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 use tokio_util::codec::{Decoder, Encoder, Framed};
@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use crate::{
     caller::Caller,
-    limits::READ_PATIENCE,
+    limits::READ_TIMEOUT,
     tunnel::{End, Tunnel},
 };
 
@@ -34,7 +34,7 @@ impl Call {
             })?;
         let mut frames = Framed::new(tunnel, Frames);
         let first = Frame::json(
-            Kind::Message,
+            PayloadKind::Message,
             &sandbox::Call {
                 user: user.to_owned(),
                 what,
@@ -48,7 +48,7 @@ impl Call {
     /// Makes a short call as root, and returns its answer.
     pub async fn once(caller: &Caller, vm: VmId, what: What) -> Result<Bytes, Status> {
         let answer = timeout(
-            READ_PATIENCE,
+            READ_TIMEOUT,
             Self::open(caller, vm, "root", what).await?.answer(),
         )
         .await;
@@ -76,7 +76,7 @@ impl Call {
             while let Some(bytes) = data.try_next().await? {
                 for piece in bytes.chunks(PIECE) {
                     if to
-                        .send(Frame(Kind::Data, bytes.slice_ref(piece)))
+                        .send(Frame(PayloadKind::Data, bytes.slice_ref(piece)))
                         .await
                         .is_err()
                     {
@@ -106,8 +106,8 @@ fn checked(next: Option<io::Result<Frame>>) -> Result<Option<Frame>, Status> {
     match next.map_err(|error| {
         Status::unavailable(format!("the connection to the sandbox broke: {error}"))
     })? {
-        Frame(Kind::Done, _) => Ok(None),
-        Frame(Kind::Failed, failure) => Err(match parse(&failure)? {
+        Frame(PayloadKind::Done, _) => Ok(None),
+        Frame(PayloadKind::Failed, failure) => Err(match parse(&failure)? {
             Failure::NotFound(text) => Status::not_found(text),
             Failure::Exists(text) => Status::already_exists(text),
             Failure::Invalid(text) => Status::invalid_argument(text),

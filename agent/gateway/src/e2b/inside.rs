@@ -5,9 +5,9 @@ use tonic::{Code, Status};
 
 use super::{files, rpc, signed};
 use crate::{
+    admission::Visit,
     answer::{self, Answer},
     body::{self, Query, Request},
-    door::Visit,
     sandbox::{Sandbox, vm_of},
     secret::Purpose,
 };

@@ -24,7 +24,7 @@ use crate::{
 /// The options of the calls in this file.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Asked {
+pub struct LifeOptions {
     timeout: Option<u32>,
     /// False keeps only the disk.
     memory: Option<bool>,
@@ -45,7 +45,7 @@ pub async fn kill(team: &Team, vm: VmId) -> Result<Answer, Status> {
     Ok(answer::nothing())
 }
 
-pub async fn pause(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+pub async fn pause(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
     if sandbox.is_paused() {
         return Err(Status::already_exists("the sandbox is paused already"));
@@ -74,7 +74,7 @@ pub async fn pause(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status
 }
 
 /// Resumes a paused sandbox. The time-out of a running one is only ever extended.
-pub async fn connect(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+pub async fn connect(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
     check_size(&sandbox.vm.spec, asked.cpu_count, asked.memory_size)?;
     let timeout = timeout(asked.timeout);
@@ -104,7 +104,7 @@ pub async fn connect(team: &Team, id: &str, asked: Asked) -> Result<Answer, Stat
     ))
 }
 
-pub async fn set_timeout(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+pub async fn set_timeout(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
     set(
         team,
         &team.find(id).await?,
@@ -113,7 +113,7 @@ pub async fn set_timeout(team: &Team, id: &str, asked: Asked) -> Result<Answer, 
     .await
 }
 
-pub async fn set_retention(team: &Team, id: &str, asked: Asked) -> Result<Answer, Status> {
+pub async fn set_retention(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
     let time = u64::from(asked.paused_retention_seconds.unwrap_or(0)) * 1000;
     set(team, &team.find(id).await?, Change::RetentionMs(time)).await
 }

@@ -19,9 +19,9 @@ use tonic::Status;
 pub use self::inside::in_guest;
 use self::team::Team;
 use crate::{
+    admission::Visit,
     answer::{self, Answer},
     body::{self, Query, Request},
-    door::Visit,
 };
 
 /// The port at which the clients expect commands and files.

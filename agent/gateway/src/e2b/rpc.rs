@@ -5,7 +5,7 @@ use std::{future::ready, time::Duration};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use guest::sandbox::{Frame, Kind, What};
+use guest::sandbox::{Frame, PayloadKind, What};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::Status;
@@ -142,10 +142,10 @@ fn kept_alive(events: Messages, keepalive: &'static str) -> Messages {
 
 fn event(Frame(kind, bytes): Frame) -> Bytes {
     let field = match kind {
-        Kind::Data => "stdout",
-        Kind::Errors => "stderr",
-        Kind::Terminal => "pty",
-        Kind::Message | Kind::Done | Kind::Failed => return bytes,
+        PayloadKind::Data => "stdout",
+        PayloadKind::Errors => "stderr",
+        PayloadKind::Terminal => "pty",
+        PayloadKind::Message | PayloadKind::Done | PayloadKind::Failed => return bytes,
     };
     json!({"event": {"data": {field: BASE64_STANDARD.encode(bytes)}}})
         .to_string()

@@ -9,9 +9,9 @@ use tokio::{sync::Semaphore, task::spawn_blocking};
 use tonic::Status;
 
 use crate::{
+    admission::Visit,
     body::Query,
     caller::Caller,
-    door::Visit,
     secret::{Purpose, same, sha256, token},
 };
 
@@ -30,7 +30,7 @@ pub async fn admit(
 ) -> Result<(Caller, VmId), Status> {
     visit.count_unknown()?;
     let expires = query.parse::<i64>("signature_expiration")?;
-    if expires.is_some_and(|at| i128::from(at) * 1000 < visit.door.agent.now().into()) {
+    if expires.is_some_and(|at| i128::from(at) * 1000 < visit.admission.agent.now().into()) {
         return Err(visit.refuse("the signature has expired"));
     }
     let [path, user, signature] = ["path", "username", "signature"]
@@ -52,7 +52,7 @@ pub async fn admit(
             &format!("v1_{}", BASE64_STANDARD_NO_PAD.encode(hash)),
         )
     };
-    let state = visit.door.agent.latest().await?;
+    let state = visit.admission.agent.latest().await?;
     let turn = SEARCHES.acquire().await;
     let found = spawn_blocking(move || {
         let _turn = turn;

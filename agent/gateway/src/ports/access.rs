@@ -7,9 +7,9 @@ use tonic::Status;
 
 use super::Address;
 use crate::{
+    admission::{Visit, key_in},
     body::{Request, authority, basic, header},
     caller::Caller,
-    door::{Visit, key_in},
     sandbox::{Sandbox, vm_of},
     secret::{PREFIX, Purpose},
 };
@@ -20,7 +20,7 @@ pub async fn admit(
     address: &Address,
     request: &Request,
 ) -> Result<(Caller, Arc<Vm>), Status> {
-    let agent = &visit.door.agent;
+    let agent = &visit.admission.agent;
     let visitor = |vm: Arc<Vm>| {
         (
             Caller::visitor(Arc::clone(agent), &vm.ownership.owner, visit.from),

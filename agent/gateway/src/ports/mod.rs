@@ -15,9 +15,9 @@ use tonic::{Code, Status, body::Body};
 pub use self::address::Address;
 use self::pool::Pool;
 use crate::{
+    admission::Visit,
     answer::{self, Answer},
     body::Request,
-    door::Visit,
 };
 
 /// The proxy.

@@ -103,7 +103,7 @@ impl Pool {
                 .entry(vm)
                 .or_insert_with(|| Semaphore::new(limits::PORT_REQUESTS).into()),
         );
-        match timeout(limits::RETRY_PATIENCE, places.acquire_owned()).await {
+        match timeout(limits::RETRY_TIMEOUT, places.acquire_owned()).await {
             Ok(Ok(place)) => Ok(Arc::new(place)),
             _ => Err(Status::unavailable("this VM has too many open requests")),
         }

@@ -64,7 +64,6 @@ pub enum ConnectError {
     Unreachable {
         /// The agent's address.
         target: String,
-        /// The cause.
         #[source]
         source: Arc<io::Error>,
     },

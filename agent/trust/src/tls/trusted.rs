@@ -141,17 +141,17 @@ fn first<T>(
     anchors: &[Anchor],
     believes: impl Fn(&Anchor) -> Result<T, Error>,
 ) -> Result<T, Error> {
-    let mut told = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+    let mut rejection = Error::InvalidCertificate(CertificateError::UnknownIssuer);
     for anchor in anchors {
         match believes(anchor) {
             Ok(found) => return Ok(found),
             Err(Error::InvalidCertificate(
                 CertificateError::UnknownIssuer | CertificateError::BadSignature,
             )) => {}
-            Err(error) => told = error,
+            Err(error) => rejection = error,
         }
     }
-    Err(told)
+    Err(rejection)
 }
 
 fn refused() -> Error {

@@ -7,7 +7,7 @@ use crate::{
         fields::{check_line, invalid},
         life,
     },
-    kind::Kind,
+    kind::ObjectKind,
     limits::{MAP_ITEMS, MAP_JOB, MAPS_HELD, MAPS_HELD_OF_OWNER, MAPS_OF_OWNER, most_of},
     model::{Map, MapJob, Millis, State},
     names,
@@ -17,9 +17,9 @@ use crate::{
 };
 
 /// Maximum number of items that run at once.
-const MOST_PARALLEL: u32 = 1_000;
+const MAX_PARALLEL: u32 = 1_000;
 /// Maximum number of retries for an item.
-const MOST_RETRIES: u32 = 100;
+const MAX_RETRIES: u32 = 100;
 /// Permitted retention times after a map's end, in milliseconds: up to ten days.
 const KEPT_FOR: std::ops::RangeInclusive<Millis> = 1..=10 * 24 * 3_600_000;
 
@@ -37,7 +37,7 @@ pub(super) fn check(
             |map: &Arc<Map>| map.name.as_deref() == Some(name) && map.ownership.owner == by.owner;
         if state.maps.values().any(is_it) {
             return Err(Rejection::NameTaken {
-                kind: Kind::Map,
+                kind: ObjectKind::Map,
                 name: name.to_owned(),
             });
         }
@@ -98,15 +98,15 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
     if !job.env.iter().all(is_setting) {
         return Err(invalid("env", Problem::BadEnvironment));
     }
-    if job.parallel > MOST_PARALLEL {
+    if job.parallel > MAX_PARALLEL {
         let problem = Problem::AtMost {
-            max: MOST_PARALLEL as usize,
+            max: MAX_PARALLEL as usize,
         };
         return Err(invalid("parallel", problem));
     }
-    if job.retries > MOST_RETRIES {
+    if job.retries > MAX_RETRIES {
         let problem = Problem::AtMost {
-            max: MOST_RETRIES as usize,
+            max: MAX_RETRIES as usize,
         };
         return Err(invalid("retries", problem));
     }

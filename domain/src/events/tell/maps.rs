@@ -1,12 +1,12 @@
 //! Events about maps that the cluster runs.
 
-use super::{Event, EventKind, Subject, Teller};
+use super::{Event, EventKind, EventWriter, Subject};
 use crate::{
     events::Audience,
     model::{Map, MapState},
 };
 
-impl Teller<'_> {
+impl EventWriter<'_> {
     pub(super) fn maps_started(&mut self) {
         for (_, then, now) in self.after.maps.differences(&self.before.maps) {
             if let (None, Some(now)) = (then, now) {

@@ -1,6 +1,6 @@
 //! Events about images, snapshots and operations.
 
-use super::{Audience, Event, EventKind, Subject, Teller};
+use super::{Audience, Event, EventKind, EventWriter, Subject};
 use crate::{
     model::{Image, Life, Operation, OperationKind, OperationState, Safety, Snapshot},
     owners::{Captured, EVERYONE, Ownership},
@@ -13,17 +13,17 @@ pub(super) fn sharing(
     now: &Ownership,
     (more, fewer): (EventKind, EventKind),
 ) -> Vec<(EventKind, String)> {
-    let mut told = Vec::new();
+    let mut events = Vec::new();
     match (then.everyone, now.everyone) {
-        (false, true) => told.push((more, EVERYONE.to_owned())),
-        (true, false) => told.push((fewer, EVERYONE.to_owned())),
+        (false, true) => events.push((more, EVERYONE.to_owned())),
+        (true, false) => events.push((fewer, EVERYONE.to_owned())),
         _ => {}
     }
     let added = now.shared_with.difference(&then.shared_with);
     let removed = then.shared_with.difference(&now.shared_with);
-    told.extend(added.map(|owner| (more, owner.clone())));
-    told.extend(removed.map(|owner| (fewer, owner.clone())));
-    told
+    events.extend(added.map(|owner| (more, owner.clone())));
+    events.extend(removed.map(|owner| (fewer, owner.clone())));
+    events
 }
 
 /// Describes a lifetime for users.
@@ -35,7 +35,7 @@ pub(super) fn life_text(life: Life) -> String {
     }
 }
 
-impl Teller<'_> {
+impl EventWriter<'_> {
     pub(super) fn images(&mut self) {
         for (_, then, now) in self.after.images.differences(&self.before.images) {
             match (then, now) {
@@ -66,7 +66,7 @@ impl Teller<'_> {
     }
 
     fn image(&mut self, then: &Image, now: &Image) {
-        let told = self.told.len();
+        let events = self.events.len();
         for node in now.nodes.difference(&then.nodes) {
             let node = self.node_name(*node);
             self.image_event(EventKind::ImageHeld, now, String::new(), node);
@@ -75,7 +75,7 @@ impl Teller<'_> {
         for (kind, with) in sharing(&then.ownership, &now.ownership, kinds) {
             self.image_event(kind, now, with, String::new());
         }
-        if self.told.len() == told {
+        if self.events.len() == events {
             let none = String::new;
             self.image_event(EventKind::ImageChanged, now, none(), none());
         }
@@ -122,7 +122,7 @@ impl Teller<'_> {
     }
 
     fn snapshot(&mut self, then: &Snapshot, now: &Snapshot) {
-        let told = self.told.len();
+        let events = self.events.len();
         let is_new = then.content.is_none() && now.content.is_some();
         if is_new && let Some(content) = &now.content {
             let pause = match content.report.pause_us {
@@ -166,7 +166,7 @@ impl Teller<'_> {
         if then.life != now.life {
             self.snapshot_event(EventKind::SnapshotKept, now, life_text(now.life));
         }
-        if self.told.len() == told {
+        if self.events.len() == events {
             self.snapshot_event(EventKind::SnapshotChanged, now, String::new());
         }
     }

@@ -1,20 +1,20 @@
 //! Events about VMs.
 
-use super::{Audience, Event, EventKind, Subject, Teller};
+use super::{Audience, Event, EventKind, EventWriter, Subject};
 use crate::{
     features::SERVING_EVENTS,
-    model::{Phase, Power, Source, Vm},
+    model::{Phase, Power, Vm, VmSource},
     sizes::size,
 };
 
-impl Teller<'_> {
+impl EventWriter<'_> {
     pub(super) fn vms(&mut self) {
         for (_, then, now) in self.after.vms.all().differences(&self.before.vms) {
             match (then, now) {
                 (None, Some(now)) => {
                     let how = match now.source {
-                        Source::Image => "from its image",
-                        Source::Snapshot(_) => "forked",
+                        VmSource::Image => "from its image",
+                        VmSource::Snapshot(_) => "forked",
                     };
                     self.vm_event(EventKind::VmCreated, now, how.to_owned());
                     if now.phase != Phase::Pending {
@@ -48,7 +48,7 @@ impl Teller<'_> {
     }
 
     fn vm(&mut self, then: &Vm, now: &Vm) {
-        let told = self.told.len();
+        let events = self.events.len();
         if let Some(restored) = &now.restored
             && then.restored != now.restored
         {
@@ -92,7 +92,7 @@ impl Teller<'_> {
             let disk = size(now.spec.disk_bytes);
             self.vm_event(EventKind::VmChanged, now, format!("disk of {disk}"));
         }
-        let is_told = self.told.len() > told;
+        let is_reported = self.events.len() > events;
         // Ignores what has other events: the flag that an open operation sets, and the end of the first boot.
         let sees_serving = self.after.has_feature(SERVING_EVENTS);
         let unmarked = |vm: &Vm| {
@@ -107,7 +107,7 @@ impl Teller<'_> {
             }
             vm
         };
-        if !is_told && unmarked(then) != unmarked(now) {
+        if !is_reported && unmarked(then) != unmarked(now) {
             self.vm_event(EventKind::VmChanged, now, now.reason.clone());
         }
     }

@@ -120,14 +120,14 @@ pub(super) fn reset_vm() -> impl Strategy<Value = Command> {
 
 pub(super) fn child_results() -> impl Strategy<Value = Command> {
     let result = (0..4u32, select(&["", "", "failed"][..]), any::<bool>()).prop_map(
-        |(index, error, gave_way)| {
+        |(index, error, lost_process)| {
             (
                 index,
                 ChildResult {
                     running_us: 1,
                     ready_us: 1,
                     error: error.into(),
-                    gave_way,
+                    lost_process,
                     failed_steps: vec!["clock: refused".into()],
                 },
             )

@@ -9,18 +9,16 @@ use std::{
 };
 
 use base64::Engine as _;
+use fp_guest::ports;
 use serde_json::Value;
 
-use crate::{
-    agent::{
-        self,
-        local::{Ask, SOCKET},
-    },
-    ports,
+use crate::agent::{
+    self,
+    local::{Ask, SOCKET},
 };
 
 /// How long to wait for an agent that has not started yet.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts to reach the agent.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -74,7 +72,7 @@ pub fn run(ask: &Ask) -> io::Result<()> {
 /// channel to a host or does not run the agent.
 ///
 /// # Errors
-/// Fails if the identity does not arrive within [`PATIENCE`].
+/// Fails if the identity does not arrive within [`TIMEOUT`].
 pub fn wait_until_known() -> io::Result<()> {
     if !agent::is_wanted() || !ports::have_device(Path::new(ports::DRIVER))? {
         return Ok(());
@@ -85,7 +83,7 @@ pub fn wait_until_known() -> io::Result<()> {
         if known.is_ok_and(|answer| answer["error"].is_null()) {
             return Ok(());
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > TIMEOUT {
             return Err(io::ErrorKind::TimedOut.into());
         }
         std::thread::sleep(PAUSE);
@@ -104,7 +102,7 @@ fn connect() -> io::Result<UnixStream> {
     loop {
         match UnixStream::connect(SOCKET) {
             Err(error)
-                if begun.elapsed() < PATIENCE
+                if begun.elapsed() < TIMEOUT
                     && matches!(
                         error.kind(),
                         io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused

@@ -48,7 +48,7 @@ pub fn run() -> ExitCode {
     start::raise_limits();
     start::take_console();
     // Ctrl-Alt-Del then sends a signal to this process instead of resetting the machine.
-    start::or_tell(
+    start::or_log(
         "cannot disable the reset by Ctrl-Alt-Del",
         reboot(RebootCommand::CadOff),
     );
@@ -57,7 +57,7 @@ pub fn run() -> ExitCode {
     if system.is_container {
         // Outside the container, so that it can signal this process.
         start::script("/dev/.forkypig/power-button");
-        container = start::or_tell("cannot start the container", Container::create());
+        container = start::or_log("cannot start the container", Container::create());
     }
     let begun = Instant::now();
     let mut plan = Plan::new(start::script(system.rc), agent::is_wanted());

@@ -5,18 +5,16 @@
 
 mod agent;
 mod ask;
-mod beat;
-mod churn;
-mod echo;
-mod fill;
-mod hostile;
 mod init;
 mod options;
-mod ports;
-mod pulse;
-mod sys;
 
-use std::process::ExitCode;
+use std::{
+    os::unix::process::CommandExt as _,
+    process::{Command, ExitCode},
+};
+
+/// Commands that `fptest` carries out.
+const TEST_COMMANDS: [&str; 6] = ["beat", "churn", "echo", "fill", "hostile", "pulse"];
 
 const USAGE: &str = "\
 usage: fpguest agent
@@ -25,12 +23,6 @@ usage: fpguest agent
        fpguest wait [CHILD...]
        fpguest get KEY
        fpguest identity | watch | up
-       fpguest pulse --disk FILE [--raw DEVICE [--raw-offset 0]] [--interval-ms 100]
-       fpguest beat [--interval-ms 50]
-       fpguest churn [--mib 64] [--disk FILE]
-       fpguest fill [--mib 64] [--rate MIB]
-       fpguest echo --port NAME
-       fpguest hostile --kind KIND
        fpguest init | entrypoint
 
 agent  serves the host through the virtio-serial port org.forkypig.agent, and programs in this VM
@@ -46,17 +38,6 @@ identity
 watch  prints the identity of this VM now and whenever it changes
 up     waits until the host has sent the identity of this VM; returns immediately if there is no
        host or the agent is turned off
-pulse  writes numbered records with checksums to memory, to FILE (synced) and to standard output;
-       with --raw also to 2.3 MiB of a block device, without caching
-beat   prints a mark at each interval
-churn  rewrites and zeroes memory as fast as possible on each processor, and checks the previous
-       content; with --disk also rewrites the blocks of a file
-fill   fills memory once; with --rate also rewrites this many MiB of it per second
-echo   sends back all data that arrives at a virtio-serial port
-hostile
-       replaces the agent with one that violates the protocol, to test the host. Kinds: silent deaf
-       rubbish zeros version another length endless tiny overrun opens credits foreign; honest runs
-       the real agent; name uses the VM's name as the kind
 init   runs as the first process of a guest; the kernel starts it as /sbin/init
 entrypoint
        is process 1 of a container image until it becomes the image's program; init starts it
@@ -71,6 +52,11 @@ fn main() -> ExitCode {
         eprint!("{USAGE}");
         return ExitCode::from(2);
     };
+    if TEST_COMMANDS.contains(&command.as_str()) {
+        let error = Command::new("fptest").args(&words).exec();
+        eprintln!("fpguest {command}: cannot start fptest, which only the tiny image has: {error}");
+        return ExitCode::FAILURE;
+    }
     if words.iter().any(|word| word == "--help" || word == "-h") {
         print!("{USAGE}");
         return ExitCode::SUCCESS;
@@ -80,12 +66,6 @@ fn main() -> ExitCode {
         options::Command::Entrypoint => init::entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Up => ask::wait_until_known(),
-        options::Command::Pulse(pulse) => pulse::run(&pulse),
-        options::Command::Beat { interval } => beat::run(interval),
-        options::Command::Churn(churn) => churn::run(&churn),
-        options::Command::Fill(fill) => fill::run(&fill),
-        options::Command::Echo { port } => echo::run(&port),
-        options::Command::Hostile { kind } => hostile::run(&kind),
     });
     match outcome {
         Ok(Ok(())) => ExitCode::SUCCESS,

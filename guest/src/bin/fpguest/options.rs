@@ -1,14 +1,6 @@
 //! Parses the command line. Called by `main`.
 
-use std::path::PathBuf;
-use std::time::Duration;
-
-use fp_guest::pages::PAGE_SIZE;
-
 use crate::agent::local::Ask;
-use crate::churn::Churn;
-use crate::fill::Fill;
-use crate::pulse::{Pulse, Raw};
 
 /// A command with its options.
 #[derive(Debug, PartialEq)]
@@ -21,27 +13,6 @@ pub enum Command {
     Ask(Ask),
     /// `fpguest up`
     Up,
-    /// `fpguest pulse`
-    Pulse(Pulse),
-    /// `fpguest beat`
-    Beat {
-        /// The time between two marks.
-        interval: Duration,
-    },
-    /// `fpguest churn`
-    Churn(Churn),
-    /// `fpguest fill`
-    Fill(Fill),
-    /// `fpguest echo`
-    Echo {
-        /// The name of the virtio-serial port.
-        port: String,
-    },
-    /// `fpguest hostile`
-    Hostile {
-        /// The kind of misbehaviour.
-        kind: String,
-    },
 }
 
 /// An invalid command line.
@@ -59,8 +30,6 @@ pub enum UsageError {
     Code(String),
     #[error("{0} needs a number of at least 1, not {1:?}")]
     Number(String, String),
-    #[error("{0} needs a multiple of {PAGE_SIZE}, not {1:?}")]
-    PageOffset(String, String),
 }
 
 /// Returns the error for the command or option `name`, which lacks `argument`.
@@ -69,65 +38,7 @@ fn needs(name: &str, argument: &'static str) -> UsageError {
 }
 
 /// Parses the arguments of a command.
-///
-/// # Errors
-/// The command is unknown, or its arguments are invalid.
 pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
-    if let Some(asked) = parse_asked(command, words)? {
-        return Ok(asked);
-    }
-    let (mut disk, mut interval, mut mib, mut rate) = (None, None, 64, 0);
-    let (mut raw, mut raw_offset, mut port, mut kind) = (None, 0, None, None);
-    let mut words = words.iter();
-    while let Some(name) = words.next() {
-        let value = words.next().ok_or_else(|| needs(name, "a value"))?;
-        match (command, name.as_str()) {
-            ("pulse" | "churn", "--disk") => disk = Some(PathBuf::from(value)),
-            ("pulse" | "beat", "--interval-ms") => interval = Some(number(name, value)?),
-            ("fill", "--rate") => rate = number(name, value)?,
-            ("churn" | "fill", "--mib") => mib = number(name, value)?,
-            ("pulse", "--raw") => raw = Some(PathBuf::from(value)),
-            ("pulse", "--raw-offset") => raw_offset = page_offset(name, value)?,
-            ("echo", "--port") => port = Some(value.clone()),
-            ("hostile", "--kind") => kind = Some(value.clone()),
-            _ => return Err(UsageError::UnknownOption(command.to_owned(), name.clone())),
-        }
-    }
-    let interval = |default| Duration::from_millis(interval.map_or(default, u64::from));
-    match command {
-        "agent" => Ok(Command::Agent),
-        "entrypoint" => Ok(Command::Entrypoint),
-        "pulse" => Ok(Command::Pulse(Pulse {
-            disk: disk.ok_or_else(|| needs(command, "--disk FILE"))?,
-            raw: raw.map(|device| Raw {
-                device,
-                offset: raw_offset,
-            }),
-            interval: interval(100),
-        })),
-        "beat" => Ok(Command::Beat {
-            interval: interval(50),
-        }),
-        "churn" => Ok(Command::Churn(Churn {
-            mib: mib as usize,
-            disk,
-        })),
-        "fill" => Ok(Command::Fill(Fill {
-            mib: mib as usize,
-            rate: rate as usize,
-        })),
-        "echo" => Ok(Command::Echo {
-            port: port.ok_or_else(|| needs(command, "--port NAME"))?,
-        }),
-        "hostile" => Ok(Command::Hostile {
-            kind: kind.ok_or_else(|| needs(command, "--kind KIND"))?,
-        }),
-        _ => Err(UsageError::UnknownCommand(command.to_owned())),
-    }
-}
-
-/// Parses the commands that are requests to the agent. Returns `None` for all other commands.
-fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, UsageError> {
     let one = |what| match words {
         [word] => Ok(word.clone()),
         _ => Err(needs(command, what)),
@@ -144,15 +55,17 @@ fn parse_asked(command: &str, words: &[String]) -> Result<Option<Command>, Usage
             children: words.to_vec(),
         },
         "get" => Ask::Get { key: one("KEY")? },
-        "identity" | "watch" | "up" if !words.is_empty() => {
+        "agent" | "entrypoint" | "identity" | "watch" | "up" if !words.is_empty() => {
             return Err(UsageError::ExtraArguments(command.to_owned()));
         }
         "identity" => Ask::Identity,
         "watch" => Ask::Watch,
-        "up" => return Ok(Some(Command::Up)),
-        _ => return Ok(None),
+        "up" => return Ok(Command::Up),
+        "agent" => return Ok(Command::Agent),
+        "entrypoint" => return Ok(Command::Entrypoint),
+        _ => return Err(UsageError::UnknownCommand(command.to_owned())),
     };
-    Ok(Some(Command::Ask(ask)))
+    Ok(Command::Ask(ask))
 }
 
 fn parse_fork(words: &[String]) -> Result<Ask, UsageError> {
@@ -179,13 +92,6 @@ fn number(name: &str, value: &str) -> Result<u32, UsageError> {
     }
 }
 
-fn page_offset(name: &str, value: &str) -> Result<u64, UsageError> {
-    match value.parse::<u64>() {
-        Ok(offset) if offset.is_multiple_of(PAGE_SIZE as u64) => Ok(offset),
-        _ => Err(UsageError::PageOffset(name.to_owned(), value.to_owned())),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -194,45 +100,6 @@ mod tests {
         let mut words = text.split(' ').map(String::from);
         let command = words.next().unwrap();
         parse(&command, &words.collect::<Vec<_>>())
-    }
-
-    #[test]
-    fn options_have_defaults() {
-        let pulse = |ms| {
-            Command::Pulse(Pulse {
-                disk: "/p".into(),
-                raw: None,
-                interval: Duration::from_millis(ms),
-            })
-        };
-        assert_eq!(parse_text("pulse --disk /p"), Ok(pulse(100)));
-        assert_eq!(parse_text("pulse --interval-ms 5 --disk /p"), Ok(pulse(5)));
-        let Ok(Command::Pulse(raw)) =
-            parse_text("pulse --disk /p --raw /dev/vda --raw-offset 8192")
-        else {
-            panic!("not parsed");
-        };
-        let expected = Raw {
-            device: "/dev/vda".into(),
-            offset: 8192,
-        };
-        assert_eq!(raw.raw, Some(expected));
-        assert_eq!(
-            parse_text("churn"),
-            Ok(Command::Churn(Churn {
-                mib: 64,
-                disk: None
-            }))
-        );
-        let beat = |ms| {
-            Ok(Command::Beat {
-                interval: Duration::from_millis(ms),
-            })
-        };
-        assert_eq!(parse_text("beat"), beat(50));
-        assert_eq!(parse_text("beat --interval-ms 20"), beat(20));
-        let fill = Command::Fill(Fill { mib: 3, rate: 2 });
-        assert_eq!(parse_text("fill --mib 3 --rate 2"), Ok(fill));
     }
 
     #[test]
@@ -270,18 +137,9 @@ mod tests {
     #[test]
     fn errors_name_the_wrong_argument() {
         for (text, word) in [
-            ("pulse", "--disk"),
-            ("pulse --disk", "value"),
-            ("pulse --disk /p --mib 3", "--mib"),
-            ("pulse --disk /p --raw /d --raw-offset 100", "4096"),
-            ("beat --interval-ms 0", "at least 1"),
-            ("beat --mib 3", "--mib"),
-            ("echo", "--port"),
-            ("echo --disk /p", "--disk"),
-            ("hostile", "--kind"),
-            ("churn --mib 0", "at least 1"),
-            ("churn --mib many", "many"),
-            ("fill --disk /p", "--disk"),
+            ("fork -n 0", "at least 1"),
+            ("fork --name", "value"),
+            ("fork --mib 3", "--mib"),
             ("frob", "frob"),
         ] {
             assert!(

@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::*;
-use crate::channel::message::{Answer, Looks, Request};
+use crate::channel::message::{Answer, GuestReport, Request};
 
 /// Moves the bytes of one end, and passes the streams that the other side opens to `opened`.
 fn drive(
@@ -18,8 +18,8 @@ fn drive(
     tokio::spawn(async move {
         while let Ok(Some(Ok(frame))) = wire.next(Some(&link)).await {
             match link.receive(frame) {
-                Ok(Came::Opened { stream, .. }) => drop(opened.send(link.stream(stream))),
-                Ok(Came::Handled) => {}
+                Ok(FrameOutcome::Opened { stream, .. }) => drop(opened.send(link.stream(stream))),
+                Ok(FrameOutcome::Handled) => {}
                 Err(violation) => return Some(violation),
             }
         }
@@ -95,13 +95,13 @@ async fn a_stalled_reader_does_not_hold_up_others() {
     for _ in 0..50 {
         let near = host.open(&Request::default()).unwrap();
         let far = came.recv().await.unwrap();
-        far.tell(&Looks {
+        far.tell(&GuestReport {
             memory_total: 7,
-            ..Looks::default()
+            ..GuestReport::default()
         })
         .await
         .unwrap();
-        let heard = timeout(Duration::from_secs(20), near.hear::<Looks>());
+        let heard = timeout(Duration::from_secs(20), near.hear::<GuestReport>());
         assert_eq!(heard.await.unwrap().unwrap().unwrap().memory_total, 7);
     }
     assert!(!flood.is_finished());

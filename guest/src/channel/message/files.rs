@@ -80,7 +80,6 @@ pub mod from_receiver {
 pub enum PieceKind {
     /// A file. Its content follows if the receiver needs it.
     File = 0,
-    /// A folder.
     Folder = 1,
     /// A symbolic link.
     Link = 2,

@@ -178,7 +178,6 @@ pub struct Failed {
     /// The step.
     #[prost(string, tag = "1")]
     pub step: String,
-    /// The reason.
     #[prost(string, tag = "2")]
     pub reason: String,
 }

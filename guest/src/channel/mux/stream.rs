@@ -8,7 +8,7 @@ use super::{
     errors::{Broken, Violation},
     limits::{LANES, MESSAGES},
 };
-use crate::channel::frame::Kind;
+use crate::channel::frame::FrameKind;
 
 /// Flow control cost of a message in addition to its length, in bytes.
 pub(super) const MESSAGE_COST: u32 = 64;
@@ -175,7 +175,7 @@ impl Stream {
     }
 
     /// Returns the next frame that the stream may send: its kind, lane and payload.
-    pub(super) fn next_frame(&mut self) -> Option<(Kind, u8, Bytes)> {
+    pub(super) fn next_frame(&mut self) -> Option<(FrameKind, u8, Bytes)> {
         if self.broken.is_some() {
             return None;
         }
@@ -186,7 +186,7 @@ impl Stream {
             let Some(first) = out.queue.front_mut() else {
                 if out.ending && !out.ended {
                     out.ended = true;
-                    return Some((Kind::End, number, Bytes::new()));
+                    return Some((FrameKind::End, number, Bytes::new()));
                 }
                 continue;
             };
@@ -211,10 +211,10 @@ impl Stream {
             };
             out.queued -= payload.len();
             wake(&mut out.waker);
-            return Some((Kind::Data, number, payload));
+            return Some((FrameKind::Data, number, payload));
         }
         let all_sent = self.outgoing.iter().all(|out| out.queue.is_empty());
-        (self.closing && all_sent).then(|| (Kind::Close, 0, Bytes::new()))
+        (self.closing && all_sent).then(|| (FrameKind::Close, 0, Bytes::new()))
     }
 }
 

@@ -5,7 +5,7 @@ use super::{
     *,
 };
 
-fn pump(from: &mut Mux, to: &mut Mux) -> Vec<Came> {
+fn pump(from: &mut Mux, to: &mut Mux) -> Vec<FrameOutcome> {
     let mut came = Vec::new();
     while let Some(frame) = from.next_frame(Waker::noop()) {
         came.push(to.receive(frame).unwrap());
@@ -23,7 +23,7 @@ fn opened() -> (Mux, Mux, u32) {
     let id = host.open(Bytes::from_static(b"please")).unwrap();
     let came = pump(&mut host, &mut guest);
     assert!(
-        matches!(&came[..], [Came::Opened { stream, request }] if *stream == id && request == "please"),
+        matches!(&came[..], [FrameOutcome::Opened { stream, request }] if *stream == id && request == "please"),
         "{came:?}"
     );
     (host, guest, id)
@@ -41,7 +41,7 @@ fn data(stream: u32, lane: u8, payload: &[u8]) -> Frame {
     Frame {
         session: 9,
         stream,
-        kind: Kind::Data,
+        kind: FrameKind::Data,
         lane,
         payload: Bytes::copy_from_slice(payload),
     }
@@ -154,15 +154,15 @@ fn frames_that_make_no_sense_are_violations() {
         payload: Bytes::new(),
     };
     let cases = [
-        (frame(0, Kind::Data, 0), Violation::Stream),
-        (frame(id + 2, Kind::Data, 0), Violation::Stream),
-        (frame(2, Kind::End, 0), Violation::Stream),
-        (frame(id, Kind::Data, 4), Violation::Sense),
-        (frame(id, Kind::Data, 0), Violation::Sense),
-        (frame(id, Kind::Credit, 0), Violation::Sense),
-        (frame(id, Kind::Hello, 0), Violation::Sense),
-        (frame(id, Kind::Open, 0), Violation::Stream),
-        (frame(0, Kind::Open, 0), Violation::Stream),
+        (frame(0, FrameKind::Data, 0), Violation::Stream),
+        (frame(id + 2, FrameKind::Data, 0), Violation::Stream),
+        (frame(2, FrameKind::End, 0), Violation::Stream),
+        (frame(id, FrameKind::Data, 4), Violation::Sense),
+        (frame(id, FrameKind::Data, 0), Violation::Sense),
+        (frame(id, FrameKind::Credit, 0), Violation::Sense),
+        (frame(id, FrameKind::Hello, 0), Violation::Sense),
+        (frame(id, FrameKind::Open, 0), Violation::Stream),
+        (frame(0, FrameKind::Open, 0), Violation::Stream),
     ];
     for (frame, violation) in cases {
         assert_eq!(
@@ -173,7 +173,7 @@ fn frames_that_make_no_sense_are_violations() {
     }
     let credit = Frame {
         payload: Bytes::copy_from_slice(&u32::MAX.to_le_bytes()),
-        ..frame(id, Kind::Credit, 0)
+        ..frame(id, FrameKind::Credit, 0)
     };
     assert_eq!(host.receive(credit).unwrap_err(), Violation::Window);
 }
@@ -185,13 +185,13 @@ fn no_more_streams_than_may_be_are_kept_however_many_are_begun() {
     let mut id = 2;
     let violation = loop {
         let open = Frame {
-            kind: Kind::Open,
+            kind: FrameKind::Open,
             ..data(id, 0, b"")
         };
         id += 2;
         match host.receive(open) {
-            Ok(Came::Opened { .. }) => assert_eq!(refused, 0),
-            Ok(Came::Handled) => refused += 1,
+            Ok(FrameOutcome::Opened { .. }) => assert_eq!(refused, 0),
+            Ok(FrameOutcome::Handled) => refused += 1,
             Err(violation) => break violation,
         }
     };
@@ -205,7 +205,7 @@ fn who_takes_no_answers_is_not_answered_for_ever() {
     let mut host = Mux::new(Side::Host, 9);
     let violation = (1..).find_map(|number| {
         let open = Frame {
-            kind: Kind::Open,
+            kind: FrameKind::Open,
             ..data(2 * number, 0, b"")
         };
         let opened = host.receive(open);
@@ -230,7 +230,7 @@ fn who_takes_no_credits_has_its_window_and_no_more() {
     let more = host.receive(data(id, 1, b"x"));
     assert_eq!(more.unwrap_err(), Violation::Window);
     let credit = host.next_frame(Waker::noop()).unwrap();
-    assert_eq!((credit.kind, credit.lane), (Kind::Credit, 1));
+    assert_eq!((credit.kind, credit.lane), (FrameKind::Credit, 1));
     assert_eq!(credit.payload, WINDOW.to_le_bytes()[..]);
     host.receive(data(id, 1, b"x")).unwrap();
 }
@@ -244,11 +244,11 @@ fn nothing_is_left_of_a_stream_that_was_forgotten() {
             kind,
             ..data(id, MESSAGES, payload)
         };
-        host.receive(of(Kind::Open, b"")).unwrap();
-        host.receive(of(Kind::Credit, &[1, 0, 0, 0])).unwrap();
-        host.receive(of(Kind::Data, &[0; 20 << 10])).unwrap();
+        host.receive(of(FrameKind::Open, b"")).unwrap();
+        host.receive(of(FrameKind::Credit, &[1, 0, 0, 0])).unwrap();
+        host.receive(of(FrameKind::Data, &[0; 20 << 10])).unwrap();
         take(&mut host, id, MESSAGES).unwrap().unwrap();
-        host.receive(of(Kind::Reset, b"")).unwrap();
+        host.receive(of(FrameKind::Reset, b"")).unwrap();
         host.abandon(id, Broken::Cancelled);
     }
     assert!(host.turns.is_empty() && host.credits.is_empty() && host.is_idle());
@@ -262,7 +262,7 @@ fn a_stream_that_the_other_side_never_heard_of_leaves_nothing_to_be_sent() {
     assert!(host.next_frame(Waker::noop()).is_none());
     let next = host.open(Bytes::new()).unwrap();
     let came = pump(&mut host, &mut guest);
-    assert!(matches!(&came[..], [Came::Opened { stream, .. }] if *stream == next));
+    assert!(matches!(&came[..], [FrameOutcome::Opened { stream, .. }] if *stream == next));
 }
 
 #[test]

@@ -28,9 +28,9 @@ fn a_sender_announces_a_limited_number_of_entries_in_advance() {
     let mut answered = 0;
     while let Some(said) = said.blocking_recv() {
         match said {
-            Said::Piece(_) => offered += 1,
-            Said::Content(_) => panic!("content without a request"),
-            Said::End(_) => {
+            SenderMessage::Piece(_) => offered += 1,
+            SenderMessage::Content(_) => panic!("content without a request"),
+            SenderMessage::End(_) => {
                 heard
                     .blocking_send(Ok(Reply::Done(Done::default())))
                     .unwrap();
@@ -64,7 +64,7 @@ fn a_shrunk_source_is_an_error_and_a_grown_one_is_cut() {
         let (mut sender, Mover { mut said, heard }) = sender();
         let source = From::Path(from.clone());
         let sending = thread::spawn(move || send(source, &mut sender, &Meter::default()));
-        let Some(Said::Piece(piece)) = said.blocking_recv() else {
+        let Some(SenderMessage::Piece(piece)) = said.blocking_recv() else {
             panic!("no announcement");
         };
         assert_eq!(piece.bytes, Some(8 * CHUNK as u64));
@@ -73,7 +73,7 @@ fn a_shrunk_source_is_an_error_and_a_grown_one_is_cut() {
         let answer = |reply| heard.blocking_send(Ok(reply)).unwrap();
         answer(Reply::Wanted(Wanted::default()));
         let mut bytes = 0;
-        while let Some(Said::Content(content)) = said.blocking_recv() {
+        while let Some(SenderMessage::Content(content)) = said.blocking_recv() {
             bytes += content.bytes.len();
         }
         if !fails {

@@ -5,7 +5,7 @@ use super::*;
 /// A receiver for messages that a test makes up.
 struct TestReceiver {
     folder: tempfile::TempDir,
-    heard: mpsc::Sender<Result<Said, Broken>>,
+    heard: mpsc::Sender<Result<SenderMessage, Broken>>,
     said: mpsc::Receiver<Reply>,
     work: thread::JoinHandle<Result<(), CopyError>>,
 }
@@ -32,7 +32,7 @@ impl TestReceiver {
     /// was written outside of the tree.
     fn receive_all(
         self,
-        pieces: impl IntoIterator<Item = Said>,
+        pieces: impl IntoIterator<Item = SenderMessage>,
     ) -> (Result<(), CopyError>, tempfile::TempDir) {
         let Self {
             folder,
@@ -69,26 +69,26 @@ fn piece(path: &[&str], kind: PieceKind) -> Piece {
     }
 }
 
-fn folder(path: &[&str]) -> Said {
-    Said::Piece(piece(path, PieceKind::Folder))
+fn folder(path: &[&str]) -> SenderMessage {
+    SenderMessage::Piece(piece(path, PieceKind::Folder))
 }
 
-fn file(path: &[&str], bytes: u64) -> Said {
-    Said::Piece(Piece {
+fn file(path: &[&str], bytes: u64) -> SenderMessage {
+    SenderMessage::Piece(Piece {
         bytes: Some(bytes),
         ..piece(path, PieceKind::File)
     })
 }
 
-fn link(path: &[&str], target: &str) -> Said {
-    Said::Piece(Piece {
+fn link(path: &[&str], target: &str) -> SenderMessage {
+    SenderMessage::Piece(Piece {
         target: target.into(),
         ..piece(path, PieceKind::Link)
     })
 }
 
-fn content(offset: u64, bytes: &'static [u8], last: bool) -> Said {
-    Said::Content(Content {
+fn content(offset: u64, bytes: &'static [u8], last: bool) -> SenderMessage {
+    SenderMessage::Content(Content {
         offset,
         bytes: bytes.into(),
         last,
@@ -96,13 +96,13 @@ fn content(offset: u64, bytes: &'static [u8], last: bool) -> Said {
     })
 }
 
-fn end() -> Said {
-    Said::End(TreeEnd::default())
+fn end() -> SenderMessage {
+    SenderMessage::End(TreeEnd::default())
 }
 
 #[test]
 fn invalid_trees_are_refused_and_write_nothing_outside() {
-    let cases: Vec<(&str, Vec<Said>)> = vec![
+    let cases: Vec<(&str, Vec<SenderMessage>)> = vec![
         ("not a valid name", vec![folder(&[]), file(&[".."], 0)]),
         (
             "not a valid name",
@@ -261,7 +261,7 @@ fn a_sender_cannot_exhaust_the_memory_of_a_receiver() {
 
 #[test]
 fn a_file_larger_than_the_free_disk_space_is_refused() {
-    let huge = Said::Piece(Piece {
+    let huge = SenderMessage::Piece(Piece {
         bytes: Some(1 << 60),
         ..piece(&[], PieceKind::File)
     });

@@ -44,7 +44,7 @@ impl Incoming {
                     0 => part::begin(&*self.folder, &self.part),
                     offset if self.have.is_some_and(|have| have.bytes == offset) => {
                         spared = offset;
-                        part::go_on(&*self.folder, &self.part, offset)
+                        part::resume(&*self.folder, &self.part, offset)
                     }
                     _ => {
                         return Err(CopyError::unsound(

@@ -2,15 +2,15 @@
 
 use std::io::{self, Write};
 
-use crate::files::{CopyError, Done, Ends, Meter, PieceKind, Reply, Said, Wanted, check};
+use crate::files::{CopyError, Done, Ends, Meter, PieceKind, Reply, SenderMessage, Wanted, check};
 
 /// Receives a single file and forwards its content to a writer.
 pub(super) fn receive_to_writer(
     mut writer: Box<dyn Write + Send>,
-    ends: &mut Ends<Reply, Said>,
+    ends: &mut Ends<Reply, SenderMessage>,
     meter: &Meter,
 ) -> Result<(), CopyError> {
-    let Said::Piece(piece) = ends.hear()? else {
+    let SenderMessage::Piece(piece) = ends.hear()? else {
         return Err(CopyError::unsound("the first message announces no file"));
     };
     if check::piece(&piece).map_err(CopyError::unsound)? != PieceKind::File {
@@ -22,7 +22,7 @@ pub(super) fn receive_to_writer(
     let mut at = 0;
     loop {
         match ends.hear()? {
-            Said::Content(content) => {
+            SenderMessage::Content(content) => {
                 check::content(&content).map_err(CopyError::unsound)?;
                 let count = content.bytes.len() as u64;
                 if content.offset != at {
@@ -57,7 +57,7 @@ pub(super) fn receive_to_writer(
     }
     Meter::add(&meter.files, 1);
     match ends.hear()? {
-        Said::End(_) => ends.say(Reply::Done(Done::default())),
+        SenderMessage::End(_) => ends.say(Reply::Done(Done::default())),
         _ => Err(CopyError::unsound("another message follows the only file")),
     }
 }

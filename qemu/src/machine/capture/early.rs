@@ -37,7 +37,7 @@ const FEW_PAGES: usize = 512;
 /// Maximum number of rounds. Pages that were written in the last one belong to the next stream.
 const MAX_ROUNDS: u32 = 4;
 /// Time until the first look at a machine, and the time over which its guest must be quiet.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum time between two looks at a machine that needs no base.
 const LONGEST: Duration = Duration::from_secs(60);
 /// The part of one processor that the process of a quiet guest uses at most.
@@ -53,7 +53,7 @@ pub struct EarlyBases {
     /// Disk space that must stay free, bytes.
     reserve: u64,
     /// Time until the first look at a machine, and the time over which its guest must be quiet.
-    look: Duration,
+    inspect: Duration,
     /// The part of one processor that the process of a quiet guest uses at most.
     quiet: f64,
 }
@@ -64,7 +64,7 @@ impl EarlyBases {
         Self {
             turns: Arc::new(Semaphore::new(1)),
             reserve,
-            look: LOOK,
+            inspect: POLL_INTERVAL,
             quiet: QUIET,
         }
     }
@@ -72,7 +72,7 @@ impl EarlyBases {
     /// Does not wait until guests are quiet.
     pub fn at_once(self) -> Self {
         Self {
-            look: Duration::from_millis(10),
+            inspect: Duration::from_millis(10),
             quiet: f64::INFINITY,
             ..self
         }
@@ -119,7 +119,7 @@ impl Early {
             record.base.is_some() || record.captured.is_some() || record.has_shared_memory;
         let settings = settings.filter(|_| !needs_none && !record.has_devices);
         let now = Instant::now();
-        let interval = settings.map_or(LONGEST, |settings| settings.look);
+        let interval = settings.map_or(LONGEST, |settings| settings.inspect);
         Self {
             phase: match settings {
                 Some(_) => Phase::Watching,
@@ -193,7 +193,7 @@ enum Step {
 }
 
 impl Copying {
-    fn go_on(
+    fn resume(
         mut self,
         guest: &mut Memory,
         bases: &Bases,

@@ -15,7 +15,6 @@ pub enum CaptureError {
     Memory {
         /// The operation.
         what: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },
@@ -24,7 +23,6 @@ pub enum CaptureError {
     Write {
         /// The file.
         what: &'static str,
-        /// The cause.
         #[source]
         source: io::Error,
     },

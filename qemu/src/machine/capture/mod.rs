@@ -88,13 +88,11 @@ pub struct Captured {
     pub layer_sizes: Vec<u64>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
-    /// Version of QEMU.
     pub qemu_version: String,
     /// Size of the base or memory layer that this capture created, bytes.
     pub new_memory_bytes: u64,
     /// Size of the stream, bytes.
     pub stream_bytes: u64,
-    /// Checksum of the stream.
     pub stream_checksum: Checksum,
     /// Size of the newest layer, bytes. 0 if nothing was written to the disk since the previous capture.
     pub layer_bytes: u64,
@@ -104,9 +102,9 @@ pub struct Captured {
 
 /// What the guest does after a capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Afterwards {
+pub enum AfterCapture {
     /// The guest continues if it ran before.
-    GoOn,
+    Resume,
     /// The guest stays paused until [`Machine::resume`].
     Hold,
 }
@@ -125,8 +123,8 @@ enum Step {
 impl Machine {
     /// Captures the machine. A fork can boot only if the guest's kernel ran: see [`Machine::kernel_runs`].
     ///
-    /// `running` says whether the guest runs now. If so, it continues afterwards, unless `afterwards` is
-    /// [`Afterwards::Hold`]. `with` is the machine's part in a joint capture: either all its machines are captured at
+    /// `running` says whether the guest runs now. If so, it continues afterwards, unless `after_capture` is
+    /// [`AfterCapture::Hold`]. `with` is the machine's part in a joint capture: either all its machines are captured at
     /// the same instant, or none. `disk_bytes` is the disk size of the snapshot; a smaller disk grows first.
     #[allow(clippy::too_many_arguments)] // The parameters are unrelated.
     pub async fn capture(
@@ -136,7 +134,7 @@ impl Machine {
         disk_bytes: u64,
         mode: Mode,
         running: bool,
-        afterwards: Afterwards,
+        after_capture: AfterCapture,
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
         self.ensure_disk_size(disk_bytes).await?;
@@ -147,12 +145,12 @@ impl Machine {
                 "the preparation of the capture was discarded",
             )));
         };
-        if afterwards == Afterwards::Hold {
+        if after_capture == AfterCapture::Hold {
             self.record.held = true;
             self.record.save(&self.dir).map_err(MachineError::from)?;
         }
         let result = self
-            .pause_and_capture(prepared, running, afterwards, with)
+            .pause_and_capture(prepared, running, after_capture, with)
             .await;
         if let Ok(captured) = &result {
             self.merging.captured(stream, captured.layer_bytes > 0);
@@ -170,7 +168,7 @@ impl Machine {
         &mut self,
         mut prepared: Prepared,
         running: bool,
-        afterwards: Afterwards,
+        after_capture: AfterCapture,
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
         let begun = Instant::now();
@@ -192,9 +190,9 @@ impl Machine {
         while let Ok(event) = self.events.try_recv() {
             self.note(&event);
         }
-        let comes_first = self.come_first();
+        let raised_priority = self.raise_priority();
         let begun = Instant::now();
-        let go_on = running && afterwards == Afterwards::GoOn;
+        let resume = running && after_capture == AfterCapture::Resume;
         let taken = self.take(prepared).await;
         drop(held);
         let before_others = Instant::now();
@@ -207,20 +205,20 @@ impl Machine {
         failpoint::reached("capture.all-taken");
         let before_cont = Instant::now();
         // Continue the guest even after a failure.
-        let went_on = match go_on {
+        let resumed = match resume {
             true => self.cont().await,
             false => Ok(()),
         };
-        drop(comes_first);
-        failpoint::reached("capture.went-on");
+        drop(raised_priority);
+        failpoint::reached("capture.resumed");
         // Return the first error, since the others may be its consequences.
         let (mut prepared, moment) = taken?;
         all_taken?;
-        went_on?;
+        resumed?;
         prepared.report.others = before_cont - before_others;
         prepared.report.cont = before_cont.elapsed();
         prepared.report.agent_pause = begun.elapsed();
-        if go_on {
+        if resume {
             prepared.report.pause = self.pause_by_events().await?;
             sleep(WRITE_DELAY).await;
         }

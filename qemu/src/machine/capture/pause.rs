@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// State that was captured during the pause.
-pub(super) struct Moment {
+pub(super) struct PausedState {
     /// Path of the device state. The next capture removes the file.
     pub(super) devices: PathBuf,
     pub(super) others: Vec<(Block, Vec<u8>)>,
@@ -40,7 +40,7 @@ impl Machine {
     pub(super) async fn take(
         &mut self,
         mut prepared: Prepared,
-    ) -> Result<(Prepared, Moment), CaptureError> {
+    ) -> Result<(Prepared, PausedState), CaptureError> {
         let begun = Instant::now();
         // Send the following commands together with `stop` if they are certainly needed: QEMU reads them while it
         // executes `stop`.
@@ -69,7 +69,7 @@ impl Machine {
         let saving = async {
             if !certain {
                 // This also returns if `stop` failed. The following commands then fail as well.
-                let _told = stopped.await;
+                let _sent = stopped.await;
             }
             self.save(&state).await
         };
@@ -105,7 +105,7 @@ impl Machine {
         prepared.report.devices = devices_at.saturating_duration_since(disk_at.max(stopped_at));
         Ok((
             prepared,
-            Moment {
+            PausedState {
                 devices: self.engine.layout.root().join(state),
                 others,
                 layers,

@@ -238,7 +238,7 @@ impl Machine {
         }
         let running = self.is_running().await?;
         let held = self.hold_port().await?;
-        let comes_first = self.come_first();
+        let raised_priority = self.raise_priority();
         if running {
             self.pause().await?;
         }
@@ -248,7 +248,7 @@ impl Machine {
         if running {
             self.cont().await?;
         }
-        drop((comes_first, held));
+        drop((raised_priority, held));
         scanned
     }
 }

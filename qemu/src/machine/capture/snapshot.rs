@@ -14,7 +14,7 @@ use super::{
     CaptureError, Captured,
     draft::Draft,
     memory,
-    pause::Moment,
+    pause::PausedState,
     prepared::Prepared,
     report::explain,
     tasks::{blocking, lock},
@@ -39,7 +39,7 @@ impl Machine {
     pub(super) async fn write_snapshot(
         &mut self,
         prepared: Prepared,
-        moment: Moment,
+        moment: PausedState,
     ) -> Result<Captured, CaptureError> {
         let begun = Instant::now();
         let Prepared {

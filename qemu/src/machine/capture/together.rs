@@ -26,7 +26,7 @@ pub(super) enum Stage {
 
 impl Stage {
     /// Time limit for the other machines to reach the stage. During the last stage the guest is paused.
-    fn patience(self) -> Duration {
+    fn timeout(self) -> Duration {
         match self {
             Self::Prepared => Duration::from_secs(60),
             Self::Ready => Duration::from_secs(10),
@@ -78,7 +78,7 @@ impl Ticket {
         let mut watched = progress.subscribe();
         let all =
             |progress: &Progress| progress.is_broken || progress.came[stage as usize] >= *members;
-        let came = timeout(stage.patience(), watched.wait_for(all)).await;
+        let came = timeout(stage.timeout(), watched.wait_for(all)).await;
         let is_broken = match came {
             // The sender cannot be dropped here, since `self` holds it.
             Ok(progress) => progress.map_or(true, |progress| progress.is_broken),

@@ -6,7 +6,7 @@
 //! new layer becomes read-only, and the layer above the merged ones gets it as its backing file. Both chains have the
 //! same content, so the chain in the record is correct at every moment.
 //!
-//! The machine's owner waits for [`Machine::happened`] and then calls [`Machine::go_on_merging`].
+//! The machine's owner waits for [`Machine::happened`] and then calls [`Machine::continue_merge`].
 
 mod nodes;
 mod plan;
@@ -33,7 +33,7 @@ use crate::{
 };
 
 pub use self::plan::plan_merge;
-pub use super::events::Happened;
+pub use super::events::MachineEvent;
 
 /// Maximum number of frozen layers of a machine that was captured itself. Its forks have one more.
 pub const OWN_LIMIT: usize = 4;
@@ -75,7 +75,7 @@ impl Machine {
 
     /// Performs the next step of a merge: starts the job, or puts the merged layer into the chain. `name` is the name
     /// for a new layer, and must never have been used. After a failure the machine continues with the old chain.
-    pub async fn go_on_merging(&mut self, name: LayerName) -> Result<(), MachineError> {
+    pub async fn continue_merge(&mut self, name: LayerName) -> Result<(), MachineError> {
         let result = match self.merging.phase {
             Phase::Idle | Phase::Running => return Ok(()),
             Phase::Waiting => self.begin_merge(name).await,

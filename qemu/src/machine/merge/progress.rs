@@ -59,7 +59,7 @@ impl Merging {
         self.phase == Phase::Copied
     }
 
-    /// Lets the waiting merge begin with the next call of [`Machine::go_on_merging`].
+    /// Lets the waiting merge begin with the next call of [`Machine::continue_merge`].
     pub(crate) fn take_turn(&mut self, turn: Option<OwnedSemaphorePermit>) {
         self.turn = turn;
     }

@@ -14,11 +14,11 @@ use tokio::{
 };
 
 /// Limit for an answer. The guest shares its processor with other tests.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of lines without an answer. A slow guest would otherwise have a backlog, which its forks inherit and
 /// must work off before they answer anything new.
-const MOST_OPEN: u64 = 16;
+const MAX_OPEN: u64 = 16;
 /// Number of ticks after which a line is sent in any case, because the first lines may be lost.
 const RETRY: u64 = 1000;
 
@@ -65,7 +65,7 @@ impl Witness {
         let later = self
             .last
             .wait_for(|last| last.is_some_and(|last| last > since));
-        match timeout(PATIENCE, later).await.context("no answer")? {
+        match timeout(TIMEOUT, later).await.context("no answer")? {
             Ok(_) => Ok(()),
             // `end` returns the cause.
             Err(closed) => Err(closed).context("the measurement has ended"),
@@ -122,7 +122,7 @@ impl Talk {
     fn send(&mut self) -> anyhow::Result<()> {
         self.ticks += 1;
         let open = self.sent - self.received.unwrap_or_default();
-        if open >= MOST_OPEN && !self.ticks.is_multiple_of(RETRY) {
+        if open >= MAX_OPEN && !self.ticks.is_multiple_of(RETRY) {
             return Ok(());
         }
         let line = format!("{}:{}\n", self.tag, self.sent + 1);

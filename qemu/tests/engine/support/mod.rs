@@ -8,30 +8,31 @@ pub mod records;
 
 use std::{
     fs,
+    os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     sync::{Arc, LazyLock, atomic::Ordering},
     time::Duration,
 };
 
 use anyhow::Context as _;
-use os::cgroups::{Groups, Limits, NoGroups};
+use os::cgroups::{Cgroups, Limits, NoCgroup};
 use qemu::{
     TRACKING_LIBRARY,
     bases::Bases,
     checksum::{CheckedStream, StreamRef},
     console::{ReadyLine, Wire},
     disk::Overlays,
+    exits::ExitHistory,
     hardware::{Accelerator, Device, Hardware, MachineType},
     kvm,
     layout::Layout,
     machine::{
         Engine, Launch, Machine,
-        capture::{Afterwards, Captured, EarlyBases, Expected, Mode},
-        merge::Happened,
+        capture::{AfterCapture, Captured, EarlyBases, Expected, Mode},
+        merge::MachineEvent,
     },
     memory::Tracking,
     names::{BaseName, LayerName, StreamName, VmName},
-    past::Past,
     port::Line,
     program::{Program, Qemu, Wanted},
     record::{HOST_BOOT, VmRecord, host_boot},
@@ -164,7 +165,7 @@ impl Host {
             aslr: true,
             early_bases: Some(EarlyBases::new(0).at_once()),
             // Tests do not use control groups.
-            groups: Groups::none(NoGroups::NotMounted),
+            cgroups: Cgroups::none(NoCgroup::NotMounted),
             priorities: Arc::default(),
             host_boot: host_boot(Path::new(HOST_BOOT))?,
             naming: Default::default(),
@@ -197,7 +198,7 @@ impl Host {
             vm: VmName(name.into()),
             boot: 1,
             has_run: false,
-            past: Past::default(),
+            exits: ExitHistory::default(),
             user: Some((uid, GID)),
             hardware: Hardware {
                 machine: shape.machine,
@@ -288,7 +289,7 @@ impl Host {
         name: &str,
         mode: Mode,
         running: bool,
-        afterwards: Afterwards,
+        after_capture: AfterCapture,
     ) -> Result<Captured, qemu::machine::capture::CaptureError> {
         machine
             .capture(
@@ -297,7 +298,7 @@ impl Host {
                 self.disk,
                 mode,
                 running,
-                afterwards,
+                after_capture,
                 None,
             )
             .await
@@ -401,7 +402,7 @@ fn tracking() -> Tracking {
 }
 
 /// Limit for merging a chain.
-const MERGE_PATIENCE: Duration = Duration::from_secs(60);
+const MERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Merges a machine's layers as its owner would, until the time `until`, or until nothing is left to merge if that is
 /// `None`. Returns the number of steps.
@@ -410,7 +411,7 @@ pub async fn merge(
     name: &mut u32,
     until: Option<Instant>,
 ) -> anyhow::Result<u32> {
-    let deadline = until.unwrap_or_else(|| Instant::now() + MERGE_PATIENCE);
+    let deadline = until.unwrap_or_else(|| Instant::now() + MERGE_TIMEOUT);
     let mut steps = 0;
     loop {
         machine.want_merge();
@@ -418,20 +419,20 @@ pub async fn merge(
             return Ok(steps);
         }
         match timeout_at(deadline, machine.happened()).await {
-            Ok(Happened::Merge) => {
+            Ok(MachineEvent::Merge) => {
                 *name += 1;
                 steps += 1;
                 machine
-                    .go_on_merging(LayerName(format!("merged{name}")))
+                    .continue_merge(LayerName(format!("merged{name}")))
                     .await?;
             }
-            Ok(Happened::CopyEarly) => {
+            Ok(MachineEvent::CopyEarly) => {
                 *name += 1;
                 machine.copy_early(BaseName(format!("early{name}"))).await?;
             }
-            Ok(Happened::FreeSealed) => machine.free_sealed_pages().await?,
-            Ok(Happened::StoodStill) => {}
-            Ok(Happened::Ended(ending)) => anyhow::bail!("the machine ended: {ending:?}"),
+            Ok(MachineEvent::FreeSealed) => machine.free_sealed_pages().await?,
+            Ok(MachineEvent::StoodStill) => {}
+            Ok(MachineEvent::Ended(ending)) => anyhow::bail!("the machine ended: {ending:?}"),
             Err(_) if until.is_some() => return Ok(steps),
             Err(_) => anyhow::bail!("a merge did not end in time"),
         }

@@ -11,12 +11,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use guest::{
+use qemu::{disk, machine::Machine, memory::MainMemory, spec};
+use test_guest::{
     history::{Broken, parse_disk, verify},
     pages::{PAGE_SIZE, Scan},
     record::{RECORD_SIZE, Record},
 };
-use qemu::{disk, machine::Machine, memory::MainMemory, spec};
 use tokio::sync::broadcast;
 
 use super::{DISK, Host};
@@ -26,7 +26,7 @@ pub type Histories = BTreeMap<u64, Vec<Record>>;
 
 /// Limit for a running guest to write its next record. The guest shares its processors with other tests, and each
 /// record waits for the host's disk: during compilations a sync was seen to take a minute.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Reads the records in a guest's memory. The guest must be paused.
 pub fn in_memory(memory: &MainMemory) -> anyhow::Result<Histories> {
@@ -50,12 +50,12 @@ fn histories(scan: &Scan) -> Result<Histories, Broken> {
 }
 
 /// Resumes the guest and waits until each of its writers has printed a record newer than those in `moment`.
-pub async fn go_on(machine: &mut Machine, moment: &Histories) -> anyhow::Result<()> {
+pub async fn resume(machine: &mut Machine, moment: &Histories) -> anyhow::Result<()> {
     let console = machine.follow_console();
     machine.resume().await?;
     let newer = |newest: &BTreeMap<u64, u64>| {
-        moment.iter().all(|(run, past)| {
-            let last = past.last().map_or(0, |last| last.n);
+        moment.iter().all(|(run, exits)| {
+            let last = exits.last().map_or(0, |last| last.n);
             newest.get(run).is_some_and(|n| *n > last)
         })
     };
@@ -102,11 +102,11 @@ async fn printed(
         }
         Ok(())
     };
-    let waited = tokio::time::timeout(PATIENCE, wait).await;
+    let waited = tokio::time::timeout(TIMEOUT, wait).await;
     waited.unwrap_or_else(|_| {
         let said = &said[said.len().saturating_sub(20)..];
         anyhow::bail!(
-            "after {PATIENCE:?} the newest records are {newest:?}; {lost} chunks of console output were lost; other output: {said:#?}"
+            "after {TIMEOUT:?} the newest records are {newest:?}; {lost} chunks of console output were lost; other output: {said:#?}"
         )
     })
 }
@@ -122,12 +122,12 @@ pub async fn continued(machine: &Machine, moment: &Histories) -> anyhow::Result<
 /// Checks that `now` contains all records of `moment` and newer ones in every run.
 pub fn follows(moment: &Histories, now: &Histories) -> anyhow::Result<()> {
     anyhow::ensure!(moment.keys().eq(now.keys()), "the runs have changed");
-    for (run, past) in moment {
+    for (run, exits) in moment {
         anyhow::ensure!(
-            now[run].starts_with(past) && now[run].len() > past.len(),
+            now[run].starts_with(exits) && now[run].len() > exits.len(),
             "run {run:016x} has {} records after {}, or its records differ",
             now[run].len(),
-            past.len()
+            exits.len()
         );
     }
     Ok(())

@@ -24,7 +24,7 @@ use super::{
 };
 
 /// Time limit for a single step of a test.
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Leaves the settings of a member as they are.
 pub fn usual_config(_: &mut Config) {}
@@ -135,7 +135,7 @@ impl Cluster {
         let mut config = Config::new(id, cluster, dir);
         config.create = create;
         // A busy host must not count as a missing majority.
-        config.patience = PATIENCE;
+        config.timeout = TIMEOUT;
         (self.tune)(&mut config);
         let disk = Arc::clone(self.disks.entry(id).or_default());
         let engine = move |path: &_, create| Faulty::open(path, create, &disk);
@@ -209,7 +209,7 @@ impl Cluster {
     pub async fn write(&self, id: u64, text: &str) -> Proposed {
         let ask = self.ask(text);
         self.handle(id)
-            .propose(ask, Instant::now() + PATIENCE)
+            .propose(ask, Instant::now() + TIMEOUT)
             .await
             .unwrap()
     }
@@ -224,7 +224,7 @@ impl Cluster {
         let members = members.iter().map(|(id, zone)| (*id, (*zone).to_owned()));
         let ask = Ask::Members(members.collect()).bytes();
         self.handle(id)
-            .propose(ask, Instant::now() + PATIENCE)
+            .propose(ask, Instant::now() + TIMEOUT)
             .await
             .unwrap();
     }

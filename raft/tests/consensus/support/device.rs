@@ -75,8 +75,8 @@ pub enum Luck {
 
 /// Name of the environment variable with the path of the report file. The recorded test writes to this file what it has
 /// acknowledged.
-pub const TOLD: &str = "FP_POWER_CUT_TOLD";
-const TOLD_NAME: &str = "told";
+pub const REPORTS: &str = "FP_POWER_CUT_TOLD";
+const REPORTS_NAME: &str = "told";
 
 /// Generates pseudorandom numbers (splitmix64).
 pub fn random(seed: u64) -> impl FnMut(u64) -> u64 {
@@ -96,7 +96,7 @@ pub struct Device {
     files: Vec<Kept<Change>>,
     folders: BTreeMap<PathBuf, Kept<Names>>,
     /// Lines of the report file, with the line of the record at which each was written.
-    pub told: Vec<(usize, String)>,
+    pub reported: Vec<(usize, String)>,
     /// Number of lines in the record.
     pub end: usize,
 }
@@ -107,14 +107,14 @@ struct Reader {
     device: Device,
     paths: BTreeMap<PathBuf, usize>,
     offsets: BTreeMap<String, usize>,
-    told: String,
+    reported: String,
 }
 
 impl Device {
     /// Runs a test of this program and records its writes.
     pub fn record(test: &str) -> Self {
         let work = TempDir::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        let (record, told) = (work.path().join("record"), work.path().join(TOLD_NAME));
+        let (record, reported) = (work.path().join("record"), work.path().join(REPORTS_NAME));
         let mut strace = Command::new("strace");
         strace
             .args(["-f", "--seccomp-bpf", "-xx", "-y", "-s", "100000000", "-e"])
@@ -123,19 +123,19 @@ impl Device {
             .arg(&record)
             .arg(env::current_exe().unwrap())
             .args(["--ignored", "--exact", test])
-            .env(TOLD, &told)
+            .env(REPORTS, &reported)
             .env("TMPDIR", work.path());
         let output = strace
             .output()
             .expect("strace is missing: deploy/deps.sh --test installs it");
         assert!(output.status.success(), "{output:?}");
-        Self::read(&fs::read_to_string(&record).unwrap(), TOLD_NAME)
+        Self::read(&fs::read_to_string(&record).unwrap(), REPORTS_NAME)
     }
 
-    /// Parses a record. `told` is the name of the report file.
-    fn read(record: &str, told: &str) -> Self {
+    /// Parses a record. `reported` is the name of the report file.
+    fn read(record: &str, reported: &str) -> Self {
         let mut reader = Reader {
-            told: told.to_owned(),
+            reported: reported.to_owned(),
             ..Reader::default()
         };
         let mut open: BTreeMap<&str, (usize, String)> = BTreeMap::new();
@@ -378,10 +378,10 @@ impl Reader {
             }
             "write" => {
                 let data = data();
-                if file_name(&path) == self.told {
+                if file_name(&path) == self.reported {
                     let text = String::from_utf8(data).expect("the report file contains text");
                     let lines = text.lines().map(|line| (timed.0, line.to_owned()));
-                    self.device.told.extend(lines);
+                    self.device.reported.extend(lines);
                     return;
                 }
                 let offset = self.offsets.entry(handle).or_default();

@@ -28,7 +28,7 @@ const CALM: Duration = Duration::from_secs(2);
 /// If the first write after a kill takes longer than this, the agents' logs are printed.
 const LATE: Duration = Duration::from_millis(1_500);
 /// Time limit for a write. No failure should delay a write for this long.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Parser)]
 struct Options {
@@ -86,7 +86,7 @@ fn measure(cluster: &mut Cluster, options: &Options, writes: &Writes) -> anyhow:
         let leader = cluster.leader()?;
         let killed = Instant::now();
         cluster.node_mut(leader).kill()?;
-        let first = wait_for("a write after the leader was killed", PATIENCE, || {
+        let first = wait_for("a write after the leader was killed", TIMEOUT, || {
             let all = all(writes).into_iter();
             // A write that started before the kill may also have been committed before.
             let since = all.filter(|write| write.node != leader && write.begun > killed);
@@ -168,7 +168,7 @@ fn write(
         .build()?;
     runtime.block_on(async {
         let address = address.parse().map_err(anyhow::Error::msg)?;
-        let reach = Reach::for_user(&[address], Some(&certs), PATIENCE)
+        let reach = Reach::for_user(&[address], Some(&certs), TIMEOUT)
             .map_err(|failure| anyhow::anyhow!("{}", failure.line()))?;
         let mut count = 0u64;
         while !stop.load(Ordering::Relaxed) {

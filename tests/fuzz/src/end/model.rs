@@ -12,7 +12,7 @@ use guest::channel::{
     mux::{GUEST_STREAMS, HOST_STREAMS, MESSAGES, Side},
 };
 
-pub use self::received::Came;
+pub use self::received::FrameOutcome;
 use self::stream::{Break, Stream, opener};
 
 /// Maximum number of queued frames that do not belong to a lane.

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     fpagent,
     probe::{Attempt, ORDERS, Report},
     wait_for,
@@ -99,7 +99,7 @@ impl ProbedNode {
                 .stderr(Stdio::null())
                 .spawn()?,
         );
-        let report = wait_for("the probe's report", PATIENCE, || {
+        let report = wait_for("the probe's report", TIMEOUT, || {
             for folder in fs::read_dir(self.data().join("vms"))? {
                 let log = folder?.path().join("qemu.log");
                 // The folder may be deleted in the meantime.

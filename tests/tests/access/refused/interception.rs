@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use harness::cluster::{Cluster, PATIENCE};
+use harness::cluster::{Cluster, TIMEOUT};
 use rustls::{
     ServerConfig, ServerConnection,
     crypto::ring,
@@ -201,7 +201,7 @@ fn an_intercepted_join_token_is_useless() -> anyhow::Result<()> {
         let results = intercept(listener, identity)?;
         ensure!(!setup.can_join(&redirected)?, "{what}: the node joined");
         // The client may end before the interceptor has read its alert.
-        let first = results.recv_timeout(PATIENCE);
+        let first = results.recv_timeout(TIMEOUT);
         let first = first.with_context(|| format!("{what}: no client connected"))?;
         for result in [first].into_iter().chain(results.try_iter()) {
             ensure!(

@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     requests::Request,
     soundness::Acknowledged,
     wait_for,
@@ -17,7 +17,7 @@ use super::{
 /// Waits until the new authority signs and the nodes `names` have certificates of it. Returns the authority's
 /// fingerprint.
 fn wait_renewed(cluster: &Cluster, through: usize, names: &[&str]) -> anyhow::Result<String> {
-    wait_for(&format!("new certificates for {names:?}"), PATIENCE, || {
+    wait_for(&format!("new certificates for {names:?}"), TIMEOUT, || {
         let shown = cluster.node(through).json(&["authority", "show"])?;
         let (signing, nodes) = (&shown["signing"]["fingerprint"], &shown["nodes"]);
         let is_renewed = |name: &&str| {

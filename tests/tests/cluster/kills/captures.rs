@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     memory::{self, MIB},
     requests::Request,
     soundness::Acknowledged,
@@ -104,7 +104,7 @@ fn an_early_memory_copy_survives_a_kill_at_each_step() -> anyhow::Result<()> {
         assert_eq!(note.out, "kept\n", "killed at {name}: {}", note.err);
         node.fp(&["vm", "rm", "--force", "parent", "child"])?
             .success()?;
-        wait_for("the bases to be deleted", PATIENCE, || {
+        wait_for("the bases to be deleted", TIMEOUT, || {
             Ok(fs::read_dir(&bases)?.next().is_none().then_some(()))
         })?;
     }
@@ -182,7 +182,7 @@ fn a_verification_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     for pid in cluster.processes()? {
         signal(pid, Signal::KILL)?;
     }
-    wait_for("all guests to end", PATIENCE, || {
+    wait_for("all guests to end", TIMEOUT, || {
         Ok(cluster.processes()?.is_empty().then_some(()))
     })?;
     fs::write(cluster.folder().join("boot"), "second\n")?;

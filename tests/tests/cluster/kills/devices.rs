@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, env, fs, os::unix::fs::MetadataExt as _};
 
 use anyhow::{Context as _, ensure};
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     containers::script,
     fpagent::Answer,
     guests::{put_script, shell},
@@ -209,7 +209,7 @@ fn fork(cluster: &mut Cluster) -> anyhow::Result<()> {
     check_holders(cluster, ["train", "next"])?;
     with_kills(cluster, &STEPS[4..], &["vm", "rm", "--force", "next"])?.success()?;
     assert_eq!(write(cluster, "late")?, "second next");
-    wait_for("the fork to have its device", PATIENCE, || {
+    wait_for("the fork to have its device", TIMEOUT, || {
         Ok(check_holders(cluster, ["train", "late"]).ok())
     })?;
     fp(cluster, "vm rm --force late trial")?.success()
@@ -234,7 +234,7 @@ fn rest_and_move(cluster: &mut Cluster) -> anyhow::Result<()> {
     }
     fp(cluster, &format!("device reclaim node1 {second}"))?.success()?;
     let release = format!("device release node2 {second}");
-    wait_for("the devices of node2", PATIENCE, || {
+    wait_for("the devices of node2", TIMEOUT, || {
         Ok(fp(cluster, &release)?.success().ok())
     })?;
     fp(cluster, "vm move train")?.success()?;

@@ -4,9 +4,9 @@ use std::fs;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::PATIENCE,
+    cluster::TIMEOUT,
     lineage::histories,
-    soundness::{Acknowledged, goes_on, settled},
+    soundness::{Acknowledged, continues, settled},
     wait_for,
 };
 
@@ -82,7 +82,7 @@ fn reset_and_suspend_survive_a_kill_at_each_step() -> anyhow::Result<()> {
                 assert_eq!(node.cluster.vm(1, "child")?["state"], "suspended");
                 node.fp(&["vm", then, "child"])?;
             }
-            goes_on(&node.cluster, "child")?;
+            continues(&node.cluster, "child")?;
             node.check(&acknowledged)
                 .with_context(|| format!("killed at {name}"))?;
         }
@@ -116,7 +116,7 @@ fn a_group_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
             acknowledged.is_there(&node.cluster)?;
             let copies = ["try-1-db", "try-1-web", "try-2-db", "try-2-web"];
             for vm in ["db", "web"].into_iter().chain(copies) {
-                goes_on(&node.cluster, vm)?;
+                continues(&node.cluster, vm)?;
             }
             histories(&node.cluster, &copies.map(str::to_owned))?;
             for copy in ["try-1", "try-2"] {
@@ -129,7 +129,7 @@ fn a_group_fork_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     node.fp(&["group", "rm", "app", "--force"])?;
     // The switch ends with the last member. Delete its log, which stays.
     let log = node.cluster.node(1).data.join("run/switch.log");
-    wait_for("the switch to end", PATIENCE, || {
+    wait_for("the switch to end", TIMEOUT, || {
         Ok((!log.with_extension("sock").exists()).then_some(()))
     })?;
     fs::remove_file(log)?;

@@ -4,10 +4,10 @@ use std::fs;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, TIMEOUT},
     fpagent::Answer,
     requests::Request,
-    soundness::{Acknowledged, Ground, goes_on, settled, usable},
+    soundness::{Acknowledged, Ground, continues, settled, usable},
     wait_for,
 };
 use os::failpoint::KILL;
@@ -138,7 +138,7 @@ impl Node {
         let before = self.cluster.processes()?.len();
         let agent = self.cluster.node_mut(1);
         agent.restart_with(&options)?;
-        wait_for("two waiting processes", PATIENCE, || {
+        wait_for("two waiting processes", TIMEOUT, || {
             Ok((self.cluster.processes()?.len() == before + 2).then_some(()))
         })?;
         self.cluster.node_mut(1).set_options(&without_waiting);
@@ -153,7 +153,7 @@ impl Node {
     /// Prepares one ready fork of the snapshot.
     pub(super) fn prepare_fork(&self) -> anyhow::Result<()> {
         self.fp(&["snapshot", "warm", "@kept", "-n", "1"])?;
-        wait_for("one fork to be ready", PATIENCE, || {
+        wait_for("one fork to be ready", TIMEOUT, || {
             let shown = self.cluster.node(1).json(&["snapshot", "show", "@kept"])?;
             Ok((shown["ready"] == 1).then_some(()))
         })
@@ -172,7 +172,7 @@ pub(super) fn restart_with_failpoints(agent: &mut Agent) -> anyhow::Result<()> {
 pub(super) fn wait_killed(cluster: &mut Cluster, number: usize, name: &str) -> anyhow::Result<()> {
     let agent = cluster.node_mut(number);
     let what = format!("the agent to be killed at {name}");
-    wait_for(&what, PATIENCE, || Ok(agent.has_ended()?.then_some(())))?;
+    wait_for(&what, TIMEOUT, || Ok(agent.has_ended()?.then_some(())))?;
     anyhow::ensure!(
         agent.was_reached(),
         "the agent ended before it reached {name}:\n{}",
@@ -185,12 +185,12 @@ pub(super) fn wait_killed(cluster: &mut Cluster, number: usize, name: &str) -> a
 pub(super) fn restart(cluster: &mut Cluster) -> anyhow::Result<()> {
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
-    goes_on(cluster, "parent")
+    continues(cluster, "parent")
 }
 
 /// Waits until the snapshot `@kept` is written to disk.
 fn wait_on_disk(cluster: &Cluster) -> anyhow::Result<()> {
-    wait_for("the snapshot to be on disk", PATIENCE, || {
+    wait_for("the snapshot to be on disk", TIMEOUT, || {
         let shown = cluster.node(1).json(&["snapshot", "show", "@kept"])?;
         Ok((shown["safety"] == "disk").then_some(()))
     })

@@ -4,11 +4,11 @@ use std::fs;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     copies::agree,
     lineage::histories,
     requests::Request,
-    soundness::{goes_on, settled},
+    soundness::{continues, settled},
     wait_for,
 };
 use os::failpoint::KILL;
@@ -48,8 +48,8 @@ fn a_transfer_survives_a_kill_at_each_step() -> anyhow::Result<()> {
             request
                 .answer()?
                 .success()
-                .and_then(|()| goes_on(&cluster, "far"))
-                .and_then(|()| goes_on(&cluster, "parent"))
+                .and_then(|()| continues(&cluster, "far"))
+                .and_then(|()| continues(&cluster, "parent"))
                 .and_then(|()| agree(&cluster))
                 .with_context(|| format!("killed at {name}"))?;
             // Once the fork is deleted, none of its files may be left. So the next round fetches everything again.
@@ -58,7 +58,7 @@ fn a_transfer_survives_a_kill_at_each_step() -> anyhow::Result<()> {
                 .fp(&["vm", "rm", "--force", "far"])?
                 .success()?;
             let (bases, streams) = ("bases", "streams");
-            wait_for("all fetched files to be deleted", PATIENCE, || {
+            wait_for("all fetched files to be deleted", TIMEOUT, || {
                 let left = |folder| {
                     Ok::<_, anyhow::Error>(fs::read_dir(cluster.node(2).data.join(folder))?.count())
                 };
@@ -141,7 +141,7 @@ fn move_and_kill(
     if let Some((_, after)) = around {
         cluster.node(3).fp(&["vm", after, "web"])?.success()?;
     }
-    goes_on(cluster, "web")?;
+    continues(cluster, "web")?;
     cluster.wait_pulses("web", 2)?;
     let other = 3 - now;
     // The snapshot that a suspended VM was resumed from stays on its old node.
@@ -150,7 +150,7 @@ fn move_and_kill(
         _ => &["bases", "streams", "layers", "vms"],
     };
     let mut left = Vec::new();
-    let cleaned = wait_for("the other node to be cleaned up", PATIENCE, || {
+    let cleaned = wait_for("the other node to be cleaned up", TIMEOUT, || {
         left.clear();
         for folder in folders {
             for entry in fs::read_dir(cluster.node(other).data.join(folder))? {

@@ -11,11 +11,11 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     copies::agree,
     guests::{amount, shell},
     lineage::names,
-    soundness::{goes_on, settled},
+    soundness::{continues, settled},
     wait_for,
 };
 use serde_json::Value;
@@ -27,7 +27,7 @@ use super::{
 
 /// Waits until the drain of a node has ended.
 fn wait_drained(cluster: &Cluster, name: &str) -> anyhow::Result<Value> {
-    wait_for(&format!("the drain of {name} to end"), 2 * PATIENCE, || {
+    wait_for(&format!("the drain of {name} to end"), 2 * TIMEOUT, || {
         let shown = cluster.node(3).json(&["node", "show", name])?;
         Ok((shown["drain"]["done"] == true).then_some(shown))
     })
@@ -98,7 +98,7 @@ fn a_drain_reports_pauses_and_runs_no_vm_twice() -> anyhow::Result<()> {
         println!("{name}: pause as reported {reported:?}, as observed {observed:?}");
     }
     println!("{count} VMs were moved in {took:?}");
-    wait_for("one process for each VM", PATIENCE, || {
+    wait_for("one process for each VM", TIMEOUT, || {
         Ok((cluster.processes()?.len() == count).then_some(()))
     })
 }
@@ -139,15 +139,15 @@ fn a_drain_moves_all_vms_and_reports_those_that_stay() -> anyhow::Result<()> {
         let vm = cluster.wait_vm(2, name, state)?;
         assert_ne!(vm["node"], "node1", "{vm}");
     }
-    wait_for("two processes", PATIENCE, || {
+    wait_for("two processes", TIMEOUT, || {
         Ok((cluster.processes()?.len() == 2).then_some(()))
     })?;
-    goes_on(&cluster, "web")?;
-    goes_on(&cluster, "web-1")?;
+    continues(&cluster, "web")?;
+    continues(&cluster, "web-1")?;
     for (name, action) in [("web-2", "resume"), ("web-3", "start")] {
         cluster.node(1).fp(&["vm", action, name])?.success()?;
         cluster.wait_vm(1, name, "running")?;
-        goes_on(&cluster, name)?;
+        continues(&cluster, name)?;
     }
     let refused = ["vm", "create", "more", "--image", "tiny", "--node", "node1"];
     cluster.node(1).fp(&refused)?.refused(&["cordoned"])?;
@@ -178,7 +178,7 @@ fn a_drain_moves_all_vms_and_reports_those_that_stay() -> anyhow::Result<()> {
         stays[0]["name"].as_str().unwrap_or_default(),
     ])?;
     for vm in &stays {
-        goes_on(&cluster, vm["name"].as_str().unwrap_or_default())?;
+        continues(&cluster, vm["name"].as_str().unwrap_or_default())?;
     }
     let shown = cluster.node(1).json(&["node", "show", "node2"])?;
     assert_eq!(shown["state"], "draining");
@@ -200,7 +200,7 @@ fn a_drain_continues_after_agents_were_killed() -> anyhow::Result<()> {
     cluster.node(1).fp(&["fork", "web", "-n", "3"])?.success()?;
     let drain = ["node", "drain", "node1", "--no-wait"];
     cluster.node(2).fp(&drain)?.success()?;
-    wait_for("the first VM to be moved", PATIENCE, || {
+    wait_for("the first VM to be moved", TIMEOUT, || {
         let shown = cluster.node(3).json(&["node", "show", "node1"])?;
         Ok((shown["vms"].as_u64() < Some(4)).then_some(()))
     })?;
@@ -225,9 +225,9 @@ fn a_drain_continues_after_agents_were_killed() -> anyhow::Result<()> {
     for name in ["web", "web-1", "web-2", "web-3"] {
         let vm = cluster.wait_vm(2, name, "running")?;
         assert_ne!(vm["node"], "node1");
-        goes_on(&cluster, name)?;
+        continues(&cluster, name)?;
     }
-    wait_for("one process for each VM", PATIENCE, || {
+    wait_for("one process for each VM", TIMEOUT, || {
         Ok((cluster.processes()?.len() == 4).then_some(()))
     })?;
     agree(&cluster)

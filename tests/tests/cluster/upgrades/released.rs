@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     fpagent, lineage, wait_for,
 };
 use serde_json::Value;
@@ -77,7 +77,7 @@ fn add_objects(cluster: &Cluster, through: usize, files: &Path) -> anyhow::Resul
 
 /// Checks that all agents have the same state, byte for byte. Returns a node's status.
 fn same_state(cluster: &Cluster) -> anyhow::Result<Value> {
-    let mut all = wait_for("all nodes to apply the same entries", PATIENCE, || {
+    let mut all = wait_for("all nodes to apply the same entries", TIMEOUT, || {
         let all = cluster.agents.iter().map(|agent| agent.json(&["status"]));
         let all = all.collect::<anyhow::Result<Vec<Value>>>()?;
         Ok(all
@@ -105,7 +105,7 @@ struct Forker {
 impl Forker {
     fn run(&self, addresses: &str) -> anyhow::Result<()> {
         while !self.is_done.load(Ordering::Relaxed) {
-            wait_for("the end of the pause", PATIENCE, || {
+            wait_for("the end of the pause", TIMEOUT, || {
                 Ok((!self.is_paused.load(Ordering::Relaxed)).then_some(()))
             })?;
             for args in [
@@ -121,7 +121,7 @@ impl Forker {
 
     fn wait_for_forks(&self) -> anyhow::Result<()> {
         let wanted = self.forks.load(Ordering::Relaxed) + 2;
-        wait_for("two more forks", PATIENCE, || {
+        wait_for("two more forks", TIMEOUT, || {
             anyhow::ensure!(!self.is_done.load(Ordering::Relaxed), "a fork has failed");
             Ok((self.forks.load(Ordering::Relaxed) >= wanted).then_some(()))
         })

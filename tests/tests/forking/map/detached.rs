@@ -5,7 +5,7 @@ use std::fs;
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE, signal},
+    cluster::{Cluster, TIMEOUT, signal},
     guests::amount,
     requests::Request,
     users::Users,
@@ -33,7 +33,7 @@ fn show_map(cluster: &Cluster, through: usize, map: &str) -> anyhow::Result<Valu
 
 /// Waits until a map has at least one result.
 fn wait_first_result(cluster: &Cluster, through: usize, map: &str) -> anyhow::Result<()> {
-    wait_for("the first result", PATIENCE, || {
+    wait_for("the first result", TIMEOUT, || {
         let done = show_map(cluster, through, map)?["done"].as_u64();
         Ok((done > Some(0)).then_some(()))
     })
@@ -83,7 +83,7 @@ fn a_detached_map_survives_its_driver() -> anyhow::Result<()> {
 
     // The driver's node also runs the source VM, and at first holds the only copy of its snapshot.
     let id = start_detached(&cluster, 1, &args)?;
-    wait_for("a second copy of the map's snapshot", PATIENCE, || {
+    wait_for("a second copy of the map's snapshot", TIMEOUT, || {
         let listed = cluster.node(2).json(&["snapshot", "ls"])?;
         let nodes = listed["items"][0]["nodes"].as_array().map(Vec::len);
         Ok((nodes >= Some(2)).then_some(()))
@@ -251,7 +251,7 @@ fn a_detached_map_has_the_rights_of_its_creator() -> anyhow::Result<()> {
         .run(node, "vic", &sleeps)?
         .refused(&["role operator"])?;
     users.run(node, "ann", &sleeps)?.success()?;
-    let vms = wait_for("the map's forks", PATIENCE, || {
+    let vms = wait_for("the map's forks", TIMEOUT, || {
         let listed = users.json(node, "ann", &["vm", "ls"])?;
         let all = listed["items"].as_array().cloned().unwrap_or_default();
         Ok((all.len() >= 3).then_some(all))

@@ -7,7 +7,7 @@ use guest::container::BUSYBOX;
 use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
 
-use crate::commands::machine::{Machine, tool};
+use crate::commands::machine::{RunningVm, tool};
 
 pub(super) use proto::BUILD_PREFIX as PREFIX;
 
@@ -48,7 +48,7 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    pub async fn boot(self, mut request: v1::CreateVmRequest) -> Result<Machine<'a>, Failure> {
+    pub async fn boot(self, mut request: v1::CreateVmRequest) -> Result<RunningVm<'a>, Failure> {
         (request.name, request.request_id) = (new_name(), Ulid::new().to_string());
         (request.keep, request.wait) = (Some(self.lease.keeps()), true);
         let created = self.reach.change(&request.request_id, async |attempt| {
@@ -57,10 +57,10 @@ impl<'a> Cluster<'a> {
                 .create_vm(attempt.request(request.clone()))
                 .await
         });
-        Ok(Machine::new(self.reach, created.await?.id))
+        Ok(RunningVm::new(self.reach, created.await?.id))
     }
 
-    pub async fn fork(self, snapshot: &str, name: String) -> Result<Machine<'a>, Failure> {
+    pub async fn fork(self, snapshot: &str, name: String) -> Result<RunningVm<'a>, Failure> {
         let (source, keep) = (format!("@{snapshot}"), Some(self.lease.keeps()));
         let forked = change!(
             self,
@@ -74,7 +74,7 @@ impl<'a> Cluster<'a> {
         )?;
         let child = forked.children.into_iter().next().unwrap_or_default();
         match child.error.as_str() {
-            "" => Ok(Machine::new(self.reach, child.id)),
+            "" => Ok(RunningVm::new(self.reach, child.id)),
             error => Err(Failure::refused(
                 error,
                 "--no-cache builds without the snapshots of earlier builds",
@@ -82,7 +82,7 @@ impl<'a> Cluster<'a> {
         }
     }
 
-    pub async fn remove(self, machine: Machine<'_>) -> Result<(), Failure> {
+    pub async fn remove(self, machine: RunningVm<'_>) -> Result<(), Failure> {
         change!(
             self,
             vms.delete_vm,
@@ -95,7 +95,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Shuts a VM down, and boots it in a new process.
-    pub async fn reboot(self, machine: &Machine<'_>) -> Result<(), Failure> {
+    pub async fn reboot(self, machine: &RunningVm<'_>) -> Result<(), Failure> {
         // The VM is ended by force if its shutdown takes too long.
         machine.run(tool(&[BUSYBOX, "sync"])).await?;
         for action in [v1::PowerAction::Stop, v1::PowerAction::Start] {
@@ -112,7 +112,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns whether a VM has ended, or ends soon.
-    pub async fn ends(self, machine: &Machine<'_>) -> bool {
+    pub async fn ends(self, machine: &RunningVm<'_>) -> bool {
         let request = v1::WaitVmRequest {
             vm: machine.id.clone(),
             until: v1::WaitFor::Exit.into(),
@@ -135,7 +135,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Takes a snapshot, which ends with the build unless it gets a name.
-    pub async fn capture(self, machine: &Machine<'_>) -> Result<String, Failure> {
+    pub async fn capture(self, machine: &RunningVm<'_>) -> Result<String, Failure> {
         let (vm, keep) = (machine.id.clone(), Some(self.lease.keeps()));
         Ok(change!(
             self,

@@ -6,7 +6,7 @@ use client::failure::Failure;
 use container::{
     bundle::Bundle,
     context::Context,
-    dockerfile::{Source, Transfer},
+    dockerfile::{Transfer, TransferSource},
     git, http,
     ignore::Ignore,
     scratch::Scratch,
@@ -17,9 +17,11 @@ use super::{
     cluster::{Cluster, new_name},
     steps::Steps,
 };
-use crate::commands::machine::{Machine, check, show, tool};
 use crate::{
-    commands::container::{Work, about, refused},
+    commands::{
+        container::{Work, about, refused},
+        machine::{RunningVm, check, show, tool},
+    },
     progress::Progress,
 };
 
@@ -31,7 +33,7 @@ pub(super) async fn folders(
     paths: &[String],
     user: &str,
 ) -> Result<(), Failure> {
-    let create = async |machine: &Machine<'_>| {
+    let create = async |machine: &RunningVm<'_>| {
         let (uid, gid) = machine.owner(user).await?;
         for path in paths {
             machine
@@ -44,7 +46,7 @@ pub(super) async fn folders(
 }
 
 /// The files of a `COPY`, an `ADD` or a bind mount.
-pub(super) struct Files {
+pub(super) struct CopiedFiles {
     transfer: Transfer,
     origin: Origin,
 }
@@ -56,26 +58,26 @@ enum Origin {
     Snapshot(String),
 }
 
-impl Files {
+impl CopiedFiles {
     /// Collects files of the build's folder, downloads and here-documents.
     pub async fn here(transfer: Transfer, context: &Arc<Context>) -> Result<Self, Failure> {
         let (work, mut bundle) = (Work::new()?, Bundle::default());
         for source in &transfer.sources {
             bundle.append(match source {
-                Source::Path(url) if transfer.is_add && is_remote(url) => {
+                TransferSource::Path(url) if transfer.is_add && is_remote(url) => {
                     let fetched = fetch(url, &transfer, &work).await;
                     fetched.map_err(|failure| about(url, &failure))?
                 }
                 _ if transfer.checksum.is_some() => {
                     return Err(Failure::refused("--checksum needs a URL", ""));
                 }
-                Source::Text { name, content, .. } => {
+                TransferSource::Text { name, content, .. } => {
                     let ((file, path), mut one) = (work.scratch().create()?, Bundle::default());
                     work.scratch().append(&file, content.as_bytes())?;
                     one.add_file(name.as_ref(), path, Some(0o644))?;
                     one
                 }
-                Source::Path(pattern) => {
+                TransferSource::Path(pattern) => {
                     let (context, pattern, transfer) =
                         (Arc::clone(context), pattern.clone(), transfer.clone());
                     let list =
@@ -105,7 +107,11 @@ impl Files {
     }
 
     /// Copies the files into a VM.
-    pub async fn deliver(self, machine: &Machine<'_>, cluster: Cluster<'_>) -> Result<(), Failure> {
+    pub async fn deliver(
+        self,
+        machine: &RunningVm<'_>,
+        cluster: Cluster<'_>,
+    ) -> Result<(), Failure> {
         let (bundle, work) = match self.origin {
             Origin::Here(bundle, _, work) => (bundle, work),
             Origin::Snapshot(snapshot) => {
@@ -195,10 +201,14 @@ async fn fetch(url: &str, transfer: &Transfer, work: &Work) -> Result<Bundle, Fa
 }
 
 /// Fetches the files of `--from` out of a fork of their stage.
-async fn pack(machine: &Machine<'_>, transfer: &Transfer, work: &Work) -> Result<Bundle, Failure> {
+async fn pack(
+    machine: &RunningVm<'_>,
+    transfer: &Transfer,
+    work: &Work,
+) -> Result<Bundle, Failure> {
     let mut all = Bundle::default();
     for source in &transfer.sources {
-        let Source::Path(pattern) = source else {
+        let TransferSource::Path(pattern) = source else {
             return Err(Failure::refused(
                 "a here-document cannot be copied with --from",
                 "",
@@ -230,7 +240,7 @@ async fn pack(machine: &Machine<'_>, transfer: &Transfer, work: &Work) -> Result
 }
 
 async fn unpack(
-    machine: &Machine<'_>,
+    machine: &RunningVm<'_>,
     bundle: Bundle,
     transfer: &Transfer,
     work: &Work,

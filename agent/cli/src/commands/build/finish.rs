@@ -10,9 +10,11 @@ use super::{
     cluster::{Cluster, MARK, PREFIX},
     stage::Built,
 };
-use crate::commands::machine::{Machine, check, program, show, tool};
 use crate::{
-    commands::container::{about, refused},
+    commands::{
+        container::{about, refused},
+        machine::{RunningVm, check, program, show, tool},
+    },
     progress::Progress,
     views::image::ImageView,
 };
@@ -59,7 +61,7 @@ pub(super) async fn finish(
     cluster: Cluster<'_>,
     built: Built<'_>,
     name: &str,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(Snapshot, ImageView), Failure> {
     let Built { scope, steps } = built;
     let machine = cluster.fork(&steps.end().await?, last_vm(name)).await?;
@@ -85,7 +87,7 @@ pub(super) async fn finish(
         }
         Some(words) => {
             eprintln!("==> waiting until READY succeeds");
-            if let Err(failure) = warm_up(&machine, program(words, &scope), patience).await {
+            if let Err(failure) = warm_up(&machine, program(words, &scope), timeout).await {
                 eprintln!("==> the end of the console:");
                 if let Err(unread) = machine.show_console().await {
                     eprintln!("{}", unread.line());
@@ -122,13 +124,13 @@ pub(super) async fn finish(
 
 /// Starts the entry point, and repeats `ready` until it succeeds.
 async fn warm_up(
-    machine: &Machine<'_>,
+    machine: &RunningVm<'_>,
     mut ready: ExecStart,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), Failure> {
     machine.run(tool(&[START])).await?;
     let begun = Instant::now();
-    while let Some(left) = patience.checked_sub(begun.elapsed()) {
+    while let Some(left) = timeout.checked_sub(begun.elapsed()) {
         ready.timeout_ms = units::millis(left).max(1);
         if let how @ (How::Code(0) | How::NotStarted(_)) =
             machine.exec(ready.clone(), None, &mut show).await?
@@ -137,10 +139,7 @@ async fn warm_up(
         }
         tokio::time::sleep(READY_PAUSE).await;
     }
-    let problem = format!(
-        "the command did not succeed within {} s",
-        patience.as_secs()
-    );
+    let problem = format!("the command did not succeed within {} s", timeout.as_secs());
     Err(Failure::new(
         FailureKind::TimedOut,
         problem,

@@ -20,7 +20,7 @@ use crate::{args::build::BuildArgs, context::Context, text, views::snapshot::Sna
 /// The VMs of a build are deleted this long after the command was killed.
 const LEASE: Duration = Duration::from_secs(60);
 /// Time limit for one call, which may convert or transfer a whole disk.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
     let path = args
@@ -48,7 +48,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     let secrets = Secrets::read(&args.secrets)?;
     let (name, tiny) = (name(&args)?, kernel(&args.tiny.folder)?);
 
-    let (quick, reach) = (context.reach()?, context.reach_for(PATIENCE)?);
+    let (quick, reach) = (context.reach()?, context.reach_for(TIMEOUT)?);
     let lease = Lease::take(&quick, LEASE).await?;
     let cluster = Cluster {
         reach: &reach,

@@ -5,14 +5,14 @@ use std::{fs::File, io::Write as _, os::fd::AsRawFd as _};
 use client::failure::Failure;
 use container::{
     digest,
-    dockerfile::{Mount, MountKind, Run, Scope, Source, Transfer},
+    dockerfile::{Mount, MountKind, Run, Scope, Transfer, TransferSource},
 };
 use proto::v1::ExecStart;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::json;
 
-use super::{cluster::Cluster, copy::Files, secrets::Secrets, steps::Steps};
-use crate::commands::machine::{Machine, check, program, show, tool};
+use super::{cluster::Cluster, copy::CopiedFiles, secrets::Secrets, steps::Steps};
+use crate::commands::machine::{RunningVm, check, program, show, tool};
 
 /// The guest's part: deploy/guest/tiny/etc/container/mount.
 const SCRIPT: &str = "/dev/.forkypig/mount";
@@ -24,7 +24,7 @@ pub(super) fn transfers(run: &Run) -> impl Iterator<Item = Transfer> {
     let numbered = run.mounts.iter().enumerate();
     numbered.filter_map(|(number, mount)| match &mount.kind {
         MountKind::Bind { from, source } => Some(Transfer {
-            sources: vec![Source::Path(source.clone())],
+            sources: vec![TransferSource::Path(source.clone())],
             destination: bound(number),
             from: from.clone(),
             ..Transfer::default()
@@ -43,14 +43,14 @@ pub(super) async fn step(
     cluster: Cluster<'_>,
     run: &Run,
     scope: &Scope,
-    files: Vec<Files>,
+    files: Vec<CopiedFiles>,
     secrets: &Secrets,
 ) -> Result<(), Failure> {
     let (user, folder) = (&scope.config.user, scope.config.folder());
-    let keys: Vec<_> = files.iter().map(Files::key).collect();
+    let keys: Vec<_> = files.iter().map(CopiedFiles::key).collect();
     // As in Docker, the values of secrets do not count.
     let inputs = json!(["run", run, scope.variables(), user, folder, keys]);
-    let work = async |machine: &Machine<'_>| {
+    let work = async |machine: &RunningVm<'_>| {
         for files in files {
             files.deliver(machine, cluster).await?;
         }
@@ -76,7 +76,7 @@ pub(super) async fn step(
 
 /// Returns whether the guest has got a secret.
 async fn mount(
-    machine: &Machine<'_>,
+    machine: &RunningVm<'_>,
     number: usize,
     mount: &Mount,
     secrets: &Secrets,

@@ -16,7 +16,7 @@ use ulid::Ulid;
 
 use super::{
     cluster::{Cluster, MARK, cache_name},
-    copy::{self, Files},
+    copy::{self, CopiedFiles},
     run,
     secrets::Secrets,
     steps::Steps,
@@ -134,12 +134,12 @@ impl<'a> Stages<'a> {
     }
 
     /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary.
-    async fn files(&mut self, transfer: Transfer, index: usize) -> Result<Files, Failure> {
+    async fn files(&mut self, transfer: Transfer, index: usize) -> Result<CopiedFiles, Failure> {
         let Some(name) = &transfer.from else {
-            return Files::here(transfer, &self.files).await;
+            return CopiedFiles::here(transfer, &self.files).await;
         };
         let snapshot = self.open(name, index).await?.steps.end().await?;
-        Ok(Files::in_snapshot(transfer, snapshot))
+        Ok(CopiedFiles::in_snapshot(transfer, snapshot))
     }
 
     /// Returns the result of one of the first `before` stages, or else of booting an image.

@@ -6,8 +6,11 @@ use proto::v1::{CreateVmRequest, SnapshotState};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, cache_name, new_name};
-use crate::commands::machine::{Machine, tool};
-use crate::{args::build::BuildArgs, progress::Progress};
+use crate::{
+    args::build::BuildArgs,
+    commands::machine::{RunningVm, tool},
+    progress::Progress,
+};
 
 /// The guest agent mounts a file over this one, which a step could then neither replace nor delete.
 const FREE_MACHINE_ID: &str =
@@ -20,7 +23,7 @@ pub(super) struct Steps<'a> {
     /// The id of the snapshot after the last step.
     snapshot: String,
     /// A VM in the state of the snapshot. `None` as long as no step had to run.
-    machine: Option<Machine<'a>>,
+    machine: Option<RunningVm<'a>>,
 }
 
 impl<'a> Steps<'a> {
@@ -69,7 +72,7 @@ impl<'a> Steps<'a> {
     pub async fn step(
         &mut self,
         inputs: Value,
-        work: impl AsyncFnOnce(&Machine<'a>) -> Result<(), Failure>,
+        work: impl AsyncFnOnce(&RunningVm<'a>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let name = cache_name(&json!([self.snapshot, inputs]));
         if self.machine.is_none() && self.reuse(&name).await? {
@@ -114,7 +117,7 @@ impl<'a> Steps<'a> {
         Ok(true)
     }
 
-    async fn save(&mut self, machine: Machine<'a>, name: &str) -> Result<(), Failure> {
+    async fn save(&mut self, machine: RunningVm<'a>, name: &str) -> Result<(), Failure> {
         self.snapshot = self.cluster.capture(&machine).await?;
         self.machine = Some(machine);
         self.cluster

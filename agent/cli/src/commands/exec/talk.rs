@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use client::{
-    exec::{BY_SIGNAL, Opened, go_on, open},
+    exec::{BY_SIGNAL, Opened, open, resume},
     failure::{Failure, FailureKind},
     reach::{Reach, broken},
 };
@@ -29,7 +29,7 @@ use crate::{signals::Ending, terminal};
 /// The largest piece of input, bytes: the limit of agents.
 const PIECE: usize = 64 << 10;
 /// Standard input is not read while this much of it has not arrived in the guest, bytes.
-const MOST_INPUT: usize = 1 << 20;
+const MAX_INPUT: usize = 1 << 20;
 /// The guest is told of received output after this many bytes.
 const REPORT: u64 = 64 << 10;
 /// Time after which a guest that reports input has done so for the first time.
@@ -61,7 +61,7 @@ pub(super) struct Talk<'a> {
     /// When the program was started.
     begun: Instant,
     /// Whether the guest can continue the call. Its first report says so.
-    can_go_on: bool,
+    can_resume: bool,
     ending: Ending,
 }
 
@@ -96,7 +96,7 @@ impl<'a> Talk<'a> {
             received: ExecReceived::default(),
             reported: ExecReceived::default(),
             begun: Instant::now(),
-            can_go_on: false,
+            can_resume: false,
             ending,
         };
         let reads_input = start.input;
@@ -116,7 +116,7 @@ impl<'a> Talk<'a> {
                 }
                 Err(Cut::Lost(failure)) => failure,
             };
-            opened = self.go_on(lost).await?;
+            opened = self.resume(lost).await?;
         }
     }
 
@@ -138,7 +138,7 @@ impl<'a> Talk<'a> {
                             self.received.errors += bytes.len() as u64;
                         }
                         Some(Out::InputTaken(taken)) => {
-                            self.can_go_on = true;
+                            self.can_resume = true;
                             self.input.free(taken);
                         }
                         Some(Out::End(end)) => return Ok(end),
@@ -167,7 +167,7 @@ impl<'a> Talk<'a> {
                         room.send(ExecRequest { part: Some(part) });
                     }
                 }
-                key = next(&mut self.keys), if self.input.kept() < MOST_INPUT => match key.transpose()? {
+                key = next(&mut self.keys), if self.input.kept() < MAX_INPUT => match key.transpose()? {
                     Some(bytes) => self.input.push(&bytes),
                     None => {
                         self.keys = None;
@@ -186,13 +186,13 @@ impl<'a> Talk<'a> {
 
     /// Returns whether the input waits for the guest's first report.
     fn is_unreported(&self) -> bool {
-        !self.can_go_on && self.input.kept() >= MOST_INPUT && !self.input.has_next()
+        !self.can_resume && self.input.kept() >= MAX_INPUT && !self.input.has_next()
     }
 
     /// Returns whether output must be reported to the guest.
     fn owes_report(&self) -> bool {
         let ExecReceived { output, errors } = self.received;
-        self.can_go_on
+        self.can_resume
             && (output - self.reported.output >= REPORT || errors - self.reported.errors >= REPORT)
     }
 
@@ -216,7 +216,7 @@ impl<'a> Talk<'a> {
     }
 
     /// Continues the call on another connection. `lost` is the reason why the last one ended.
-    async fn go_on(&mut self, lost: Failure) -> Result<Opened, Failure> {
+    async fn resume(&mut self, lost: Failure) -> Result<Opened, Failure> {
         let begun = Instant::now();
         let asked = ExecContinue {
             vm: self.vm.clone(),
@@ -230,7 +230,7 @@ impl<'a> Talk<'a> {
         }
         loop {
             let continued = tokio::select! {
-                continued = go_on(self.reach, asked.clone()) => continued,
+                continued = resume(self.reach, asked.clone()) => continued,
                 signal = self.ending.next() => {
                     self.abort().await;
                     return Err(by_signal(signal));
@@ -274,7 +274,7 @@ impl<'a> Talk<'a> {
             abort: true,
         };
         // The call fails, because the program has ended.
-        let _ended = timeout(ABORT, go_on(self.reach, asked)).await;
+        let _ended = timeout(ABORT, resume(self.reach, asked)).await;
     }
 }
 

@@ -213,13 +213,13 @@ pub(super) enum Piece {
 }
 
 /// A file that is being read.
-pub(super) struct Source {
+pub(super) struct UploadSource {
     path: PathBuf,
     content: Content,
     /// Bytes of the file that were read.
     read: u64,
-    /// Value of `read` at the last call of [`Source::newly_read`].
-    told: u64,
+    /// Value of `read` at the last call of [`UploadSource::newly_read`].
+    reported: u64,
 }
 
 enum Content {
@@ -236,7 +236,7 @@ enum Content {
     },
 }
 
-impl Source {
+impl UploadSource {
     pub(super) async fn open(file: &LocalFile) -> Result<Self, Failure> {
         let (opened, _) = open(file.kind, &file.path)?;
         let content = match file.reading {
@@ -259,14 +259,14 @@ impl Source {
             path: file.path.clone(),
             content,
             read: 0,
-            told: 0,
+            reported: 0,
         })
     }
 
     /// Returns the number of bytes that were read from the file since the last call.
     pub(super) fn newly_read(&mut self) -> u64 {
-        let newly = self.read - self.told;
-        self.told = self.read;
+        let newly = self.read - self.reported;
+        self.reported = self.read;
         newly
     }
 

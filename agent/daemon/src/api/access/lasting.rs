@@ -19,7 +19,7 @@ use super::check_certificate;
 use crate::{errors::ApiError, node::Node};
 
 /// Interval at which a certificate is checked for expiry. Revocations are noticed at once.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// An answer that ends when the caller's certificate becomes invalid.
 struct Lasting {
@@ -49,9 +49,9 @@ async fn refused(node: Arc<Node>, user: User) -> Status {
         if let Err(why) = check_certificate(&user, &published.borrow_and_update().view, now) {
             return ApiError::NotAllowed(why.to_string()).into();
         }
-        if let Ok(Err(_)) = timeout(LOOK, published.changed()).await {
+        if let Ok(Err(_)) = timeout(POLL_INTERVAL, published.changed()).await {
             // The node is being stopped, which ends its calls, too.
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }

@@ -23,14 +23,14 @@ use crate::{
     vms::{
         VmHandle, Vms,
         activity::Activity,
-        guest::{AtRest, Contact, Guest, Unheard},
+        guest::{AtRest, Contact, Guest, GuestUnreachable},
         status::VmPhase,
     },
 };
 
 /// Time to wait for a guest's agent that does not answer yet. A fork takes its new identity in less time, and a
 /// restarted host agent reconnects in less.
-pub(super) const CONTACT_PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
 pub(super) async fn guest(
@@ -44,12 +44,12 @@ pub(super) async fn guest(
     if let Some(rest) = at_rest(guests, found.vm, handle.as_ref()) {
         return Err(found.unheard(rest.into()));
     }
-    let handle = handle.ok_or_else(|| found.unheard(Unheard::Silent))?;
+    let handle = handle.ok_or_else(|| found.unheard(GuestUnreachable::Silent))?;
     let guest = handle.guest().clone();
     if guest.is_absent() {
-        return Err(found.unheard(Unheard::Absent));
+        return Err(found.unheard(GuestUnreachable::Absent));
     }
-    let deadline = deadline.min(Instant::now() + CONTACT_PATIENCE);
+    let deadline = deadline.min(Instant::now() + CONTACT_TIMEOUT);
     let mut contact = guest.watch();
     let heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent));
     // The guest's state is checked below.
@@ -103,7 +103,7 @@ pub(super) fn attended<A, F>(
 ) -> Answers<A>
 where
     A: Send + 'static,
-    F: Future<Output = Result<(), Unheard>> + Send + 'static,
+    F: Future<Output = Result<(), GuestUnreachable>> + Send + 'static,
 {
     let (answers, receiver) = mpsc::channel(ANSWERS);
     let (ended, found) = (guests.cancel.clone(), found.clone());

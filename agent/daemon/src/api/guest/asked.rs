@@ -19,21 +19,21 @@ use crate::{
     node::from_node,
     vms::{
         Vms,
-        command::Command,
-        guest::{Asked, identity},
+        command::VmCommand,
+        guest::{GuestRequest, identity},
     },
 };
 
 /// Time limit for a fork that a guest requests. After a timeout, the guest can repeat the same request.
-const FORK_PATIENCE: Duration = Duration::from_secs(120);
+const FORK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum length of the request name that a guest chooses. With a prefix, it becomes the id of a request to the
 /// cluster.
-const LONGEST_REQUEST: usize = 28;
+const MAX_REQUEST: usize = 28;
 
 /// Why a fork that a guest requested failed.
 #[derive(Debug, thiserror::Error)]
 enum ForkError {
-    #[error("the request's name must be 1 to {LONGEST_REQUEST} hexadecimal digits")]
+    #[error("the request's name must be 1 to {MAX_REQUEST} hexadecimal digits")]
     RequestName,
     #[error("this VM was deleted")]
     Deleted,
@@ -59,13 +59,13 @@ from_node! {
 
 impl GuestRequests {
     /// Handles the requests of all guests until the node stops.
-    pub async fn run(self, mut requests: mpsc::Receiver<Asked>) {
+    pub async fn run(self, mut requests: mpsc::Receiver<GuestRequest>) {
         loop {
             let asked = tokio::select! {
                 () = self.cancel.cancelled() => return,
                 asked = requests.recv() => asked,
             };
-            let Some(Asked { vm, what, stream }) = asked else {
+            let Some(GuestRequest { vm, what, stream }) = asked else {
                 return;
             };
             let Ok(vm) = vm.parse::<VmId>() else {
@@ -103,7 +103,7 @@ impl GuestRequests {
             What::Exit(exit) => {
                 let problem = match self.vms.get(vm) {
                     Some(handle) => handle
-                        .ask(|done| Command::Exit {
+                        .ask(|done| VmCommand::Exit {
                             code: exit.code,
                             done,
                         })
@@ -137,7 +137,7 @@ impl GuestRequests {
 
     async fn fork_for(&self, vm: VmId, fork: message::Fork) -> Result<ForkResponse, ForkError> {
         let is_name = |text: &str| {
-            (1..=LONGEST_REQUEST).contains(&text.len())
+            (1..=MAX_REQUEST).contains(&text.len())
                 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
         };
         if !is_name(&fork.request) {
@@ -151,7 +151,7 @@ impl GuestRequests {
             ..ForkRequest::default()
         };
         let now = Instant::now();
-        let deadline = now + FORK_PATIENCE;
+        let deadline = now + FORK_TIMEOUT;
         let up = |state: &Arc<State>| is_known_to_be_up(state.vms.get(&vm)).then_some(());
         // After a timeout, the fork below fails with the right reason.
         let _in_time = self.cluster.wait_for(deadline, up).await;
@@ -161,7 +161,7 @@ impl GuestRequests {
             None => return Err(ForkError::Deleted),
         };
         self.forker
-            .fork_as_asked(&by, request, true, now, deadline)
+            .fork(&by, request, true, now, deadline)
             .await
             .map_err(ForkError::Api)
     }
@@ -173,7 +173,7 @@ impl GuestRequests {
         wanted: &[String],
         stream: &Stream,
     ) -> Result<(), Broken> {
-        let deadline = Instant::now() + FORK_PATIENCE;
+        let deadline = Instant::now() + FORK_TIMEOUT;
         let state = match self.cluster.read(deadline).await {
             Ok(state) => state,
             Err(error) => return refuse(stream, error.to_string()).await,

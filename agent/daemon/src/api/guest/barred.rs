@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tonic::Status;
 use trust::authority::User;
 
-use super::access::{CONTACT_PATIENCE, Guests, guest};
+use super::access::{CONTACT_TIMEOUT, Guests, guest};
 use crate::api::{access::check_certificate, carry::Answers, cluster_access::Found};
 
 /// Ends a program when it is dropped, if its caller may not use the VM any more.
@@ -82,7 +82,7 @@ async fn abort(guests: &Guests, found: &Found, key: Bytes) -> Result<(), Status>
         let _ended = called.into_inner().message().await;
         return Ok(());
     }
-    let guest = guest(guests, found, Instant::now() + CONTACT_PATIENCE).await?;
+    let guest = guest(guests, found, Instant::now() + CONTACT_TIMEOUT).await?;
     let asked = message::Continue {
         key: key.to_vec(),
         abort: true,

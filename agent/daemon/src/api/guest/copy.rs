@@ -7,7 +7,7 @@ use guest::{
         mux::Broken,
     },
     files::{
-        Reply, Said, api,
+        Reply, SenderMessage, api,
         check::{self, Malformed},
         wire,
     },
@@ -144,11 +144,11 @@ where
 type Answer<A> = mpsc::Sender<Result<A, Status>>;
 
 /// Checks a message before it is passed on: neither side may send the other invalid data.
-fn check_said(said: &Said) -> Result<(), Malformed> {
+fn check_said(said: &SenderMessage) -> Result<(), Malformed> {
     match said {
-        Said::Piece(piece) => check::piece(piece).map(drop),
-        Said::Content(content) => check::content(content),
-        Said::End(_) => Ok(()),
+        SenderMessage::Piece(piece) => check::piece(piece).map(drop),
+        SenderMessage::Content(content) => check::content(content),
+        SenderMessage::End(_) => Ok(()),
     }
 }
 
@@ -174,9 +174,9 @@ async fn copy_in(
                 Ok(None) | Err(_) => return Broken::Cancelled,
             };
             let said = match part {
-                In::Piece(piece) => Said::Piece(api::piece(piece)),
-                In::Content(content) => Said::Content(api::content(content)),
-                In::End(end) => Said::End(api::end(end)),
+                In::Piece(piece) => SenderMessage::Piece(api::piece(piece)),
+                In::Content(content) => SenderMessage::Content(api::content(content)),
+                In::End(end) => SenderMessage::End(api::end(end)),
                 In::Failed(why) => {
                     stream.fail(why.clone());
                     return Broken::Failed(why);
@@ -186,7 +186,7 @@ async fn copy_in(
             if let Err(malformed) = check_said(&said) {
                 return failed(malformed);
             }
-            at_end |= matches!(said, Said::End(_));
+            at_end |= matches!(said, SenderMessage::End(_));
             if let Err(broken) = wire::say(stream, said).await {
                 return broken;
             }
@@ -241,7 +241,7 @@ async fn copy_out(
         }
     };
     let outward = async {
-        let mut hearing = wire::Hearing::default();
+        let mut hearing = wire::MessageAssembler::default();
         loop {
             let said = match hearing.next(stream).await {
                 Ok(said) => said,

@@ -10,7 +10,7 @@ use guest::{
         mux::Broken,
     },
     files::{
-        CHUNK, Content, Done, Reply, Said, TreeEnd, Wanted, api,
+        CHUNK, Content, Done, Reply, SenderMessage, TreeEnd, Wanted, api,
         check::{self, is_name},
     },
 };
@@ -24,11 +24,11 @@ use tonic::Streaming;
 use super::access::Guests;
 use crate::{
     api::{carry::Answers, cluster_access::Found},
-    vms::guest::{Qemu, Unheard, shown},
+    vms::guest::{GuestUnreachable, Qemu, shown},
 };
 
 /// Maximum length of a guest program's error message in ours, characters.
-const LONGEST_SHOWN: usize = 300;
+const MAX_SHOWN: usize = 300;
 /// Exit code of `test` for "false".
 const NO: i32 = 1;
 /// Copies a file into a VM.
@@ -46,7 +46,7 @@ pub(super) fn open_in(
         let say = async |reply| {
             let part = Some(api::copy_in_reply(reply));
             let sent = answers.send(Ok(CopyInResponse { part })).await;
-            sent.map_err(|_| Unheard::from(Broken::Cancelled))
+            sent.map_err(|_| GuestUnreachable::from(Broken::Cancelled))
         };
         say(Reply::Wanted(Wanted::default())).await?;
         // Write to a temporary file next to the target, and rename it when it is complete.
@@ -89,9 +89,9 @@ pub(super) fn open_out(
         let say = async |said| {
             let part = Some(api::copy_out(said));
             let sent = answers.send(Ok(CopyOutResponse { part })).await;
-            sent.map_err(|_| Unheard::from(Broken::Cancelled))
+            sent.map_err(|_| GuestUnreachable::from(Broken::Cancelled))
         };
-        say(Said::Piece(piece)).await?;
+        say(SenderMessage::Piece(piece)).await?;
         let wanted = match back(&mut inputs).await? {
             Back::Wanted(wanted) => api::wanted(wanted),
             _ => return Err(failed("the client ended the copy too early")),
@@ -119,14 +119,14 @@ pub(super) fn open_out(
                     gone: false,
                 };
                 offset += content.bytes.len() as u64;
-                say(Said::Content(content)).await?;
+                say(SenderMessage::Content(content)).await?;
                 if last {
                     break;
                 }
             }
             file.close().await?;
         }
-        say(Said::End(TreeEnd::default())).await?;
+        say(SenderMessage::End(TreeEnd::default())).await?;
         match back(&mut inputs).await? {
             Back::Done(_) => Ok(()),
             _ => Err(failed("the client asked for more after the last file")),
@@ -134,18 +134,18 @@ pub(super) fn open_out(
     })
 }
 
-fn failed(why: impl Display) -> Unheard {
+fn failed(why: impl Display) -> GuestUnreachable {
     Broken::Failed(why.to_string()).into()
 }
 
 /// Converts a path for QEMU's agent, which needs absolute paths in UTF-8.
-fn text(path: &[u8]) -> Result<String, Unheard> {
+fn text(path: &[u8]) -> Result<String, GuestUnreachable> {
     match std::str::from_utf8(path) {
         Ok(path) if path.starts_with('/') => Ok(path.to_owned()),
-        Ok(_) => Err(Unheard::Unable(
+        Ok(_) => Err(GuestUnreachable::Unable(
             "it needs absolute paths, which begin with /",
         )),
-        Err(_) => Err(Unheard::Unable("it accepts only paths in UTF-8")),
+        Err(_) => Err(GuestUnreachable::Unable("it accepts only paths in UTF-8")),
     }
 }
 
@@ -153,29 +153,29 @@ fn text(path: &[u8]) -> Result<String, Unheard> {
 async fn try_run(
     qemu: &Qemu,
     argv: &[&str],
-) -> Result<Result<String, (Option<i32>, String)>, Unheard> {
+) -> Result<Result<String, (Option<i32>, String)>, GuestUnreachable> {
     let words: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
     let ran = qemu.exec(&words, &[], &[]).await?;
     if ran.code == Some(0) {
         return Ok(Ok(String::from_utf8_lossy(&ran.out).into_owned()));
     }
-    let said = shown(String::from_utf8_lossy(&ran.err).trim(), LONGEST_SHOWN);
+    let said = shown(String::from_utf8_lossy(&ran.err).trim(), MAX_SHOWN);
     Ok(Err((ran.code, said)))
 }
 
 /// Like [`try_run`], but any exit code other than 0 is an error.
-async fn run(qemu: &Qemu, argv: &[&str]) -> Result<String, Unheard> {
+async fn run(qemu: &Qemu, argv: &[&str]) -> Result<String, GuestUnreachable> {
     let ran = try_run(qemu, argv).await?;
     ran.map_err(|(_, said)| failed(said))
 }
 
 /// Returns the path of the new file: inside `path` if that is a folder, else `path` itself.
-async fn target(qemu: &Qemu, start: &CopyInStart) -> Result<String, Unheard> {
+async fn target(qemu: &Qemu, start: &CopyInStart) -> Result<String, GuestUnreachable> {
     let path = text(&start.path)?;
     match try_run(qemu, &["test", "-d", &path]).await? {
         Ok(_) if is_name(&start.name) => {
             let name = std::str::from_utf8(&start.name)
-                .map_err(|_| Unheard::Unable("it accepts only paths in UTF-8"))?;
+                .map_err(|_| GuestUnreachable::Unable("it accepts only paths in UTF-8"))?;
             Ok(format!("{}/{name}", path.trim_end_matches('/')))
         }
         Ok(_) => Err(failed(format!("{path}: it is a folder"))),
@@ -186,7 +186,7 @@ async fn target(qemu: &Qemu, start: &CopyInStart) -> Result<String, Unheard> {
 }
 
 /// Returns a file's metadata and its size in bytes.
-async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), Unheard> {
+async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), GuestUnreachable> {
     // Follows links (`-L`). Prints the mode in hexadecimal, the size and the time in decimal.
     let said = run(qemu, &["stat", "-L", "-c", "%f %s %Y", "--", path]).await?;
     let mut numbers = said.split_whitespace();
@@ -199,13 +199,13 @@ async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), Unheard> {
         number(),
     );
     let (Some(mode), Some(bytes), Some(seconds)) = (mode, bytes, seconds) else {
-        let said = shown(&said, LONGEST_SHOWN);
-        return Err(Unheard::Unsound(format!(
+        let said = shown(&said, MAX_SHOWN);
+        return Err(GuestUnreachable::Unsound(format!(
             "its stat printed {said:?} for a file"
         )));
     };
     if FileType::from_raw_mode(mode) != FileType::RegularFile {
-        return Err(Unheard::Unable(
+        return Err(GuestUnreachable::Unable(
             "it copies files one at a time, no folders or devices",
         ));
     }
@@ -216,11 +216,11 @@ async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), Unheard> {
         bytes: Some(bytes),
         ..Piece::default()
     };
-    check::piece(&piece).map_err(|malformed| Unheard::Unsound(malformed.to_string()))?;
+    check::piece(&piece).map_err(|malformed| GuestUnreachable::Unsound(malformed.to_string()))?;
     Ok((piece, bytes))
 }
 
-async fn back(inputs: &mut Streaming<CopyOutRequest>) -> Result<Back, Unheard> {
+async fn back(inputs: &mut Streaming<CopyOutRequest>) -> Result<Back, GuestUnreachable> {
     loop {
         match inputs.message().await {
             Ok(Some(CopyOutRequest { part: Some(part) })) => return Ok(part),
@@ -235,7 +235,7 @@ async fn back(inputs: &mut Streaming<CopyOutRequest>) -> Result<Back, Unheard> {
 struct Inputs(Streaming<CopyInRequest>);
 
 impl Inputs {
-    async fn next(&mut self) -> Result<Said, Unheard> {
+    async fn next(&mut self) -> Result<SenderMessage, GuestUnreachable> {
         loop {
             let part = match self.0.message().await {
                 Ok(Some(CopyInRequest { part: Some(part) })) => part,
@@ -244,30 +244,30 @@ impl Inputs {
                 Ok(None) | Err(_) => return Err(Broken::Cancelled.into()),
             };
             return Ok(match part {
-                In::Piece(piece) => Said::Piece(api::piece(piece)),
-                In::Content(content) => Said::Content(api::content(content)),
-                In::End(end) => Said::End(api::end(end)),
+                In::Piece(piece) => SenderMessage::Piece(api::piece(piece)),
+                In::Content(content) => SenderMessage::Content(api::content(content)),
+                In::End(end) => SenderMessage::End(api::end(end)),
                 In::Failed(why) => return Err(failed(why)),
                 In::Start(_) => return Err(failed("a call can start only one copy")),
             });
         }
     }
 
-    async fn only_file(&mut self) -> Result<Piece, Unheard> {
-        let Said::Piece(piece) = self.next().await? else {
+    async fn only_file(&mut self) -> Result<Piece, GuestUnreachable> {
+        let SenderMessage::Piece(piece) = self.next().await? else {
             return Err(failed("the first part must describe a file"));
         };
         match check::piece(&piece).map_err(failed)? {
             PieceKind::File if piece.path.is_empty() => Ok(piece),
-            _ => Err(Unheard::Unable(
+            _ => Err(GuestUnreachable::Unable(
                 "it copies files one at a time, no folders or devices",
             )),
         }
     }
 
     /// Returns the next chunk of the file.
-    async fn content(&mut self) -> Result<Content, Unheard> {
-        let Said::Content(content) = self.next().await? else {
+    async fn content(&mut self) -> Result<Content, GuestUnreachable> {
+        let SenderMessage::Content(content) = self.next().await? else {
             return Err(failed("the file's content is incomplete"));
         };
         check::content(&content).map_err(failed)?;
@@ -277,10 +277,10 @@ impl Inputs {
         }
     }
 
-    async fn end(&mut self) -> Result<(), Unheard> {
+    async fn end(&mut self) -> Result<(), GuestUnreachable> {
         match self.next().await? {
-            Said::End(_) => Ok(()),
-            _ => Err(Unheard::Unable(
+            SenderMessage::End(_) => Ok(()),
+            _ => Err(GuestUnreachable::Unable(
                 "it copies files one at a time, no folders or devices",
             )),
         }

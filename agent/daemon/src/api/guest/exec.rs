@@ -20,13 +20,13 @@ use super::{access::Guests, exec_qemu};
 use crate::{
     api::{carry::Answers, cluster_access::Found},
     errors::ApiError,
-    vms::guest::{AtRest, Contact, Guest, Unheard},
+    vms::guest::{AtRest, Contact, Guest, GuestUnreachable},
 };
 
 /// The reason for the end of a stream whose caller has disconnected.
 const GONE: &str = "the connection to the caller broke";
 /// Maximum size of one input message, bytes.
-const MOST_INPUT: usize = 64 << 10;
+const MAX_INPUT: usize = 64 << 10;
 /// Extra time for a guest to report that a program reached its time limit.
 const LATE: Duration = Duration::from_secs(5);
 /// Input that is read ahead of the program, bytes. Callers with a key send at most 1 MiB that was not reported as taken.
@@ -34,9 +34,9 @@ const AHEAD: usize = 1 << 20;
 /// Minimum length of a program's key, bytes. Whoever knows the key can continue the call.
 const SHORTEST_KEY: usize = 16;
 /// Maximum length of a program's key, bytes.
-const LONGEST_KEY: usize = 64;
+const MAX_KEY: usize = 64;
 /// Maximum length of a user name that is sent to a guest, bytes. Linux's own tools create names of at most 32.
-const LONGEST_USER: usize = 256;
+const MAX_USER: usize = 256;
 
 /// The first message of a call.
 #[derive(Debug, Clone)]
@@ -75,7 +75,7 @@ impl First {
             }
         };
         match key.len() {
-            0 | SHORTEST_KEY..=LONGEST_KEY => Ok(first),
+            0 | SHORTEST_KEY..=MAX_KEY => Ok(first),
             _ => invalid("key", "must have 16 to 64 bytes"),
         }
     }
@@ -122,7 +122,7 @@ fn check(start: &ExecStart) -> Result<(), ApiError> {
     {
         return invalid("argv", "must not contain a zero byte");
     }
-    if start.user.len() > LONGEST_USER || start.user.chars().any(char::is_control) {
+    if start.user.len() > MAX_USER || start.user.chars().any(char::is_control) {
         return invalid("user", "is not a valid user name");
     }
     Ok(())
@@ -142,10 +142,10 @@ pub(super) async fn open(
         (
             First::Continue(_),
             ApiError::Guest {
-                problem: Unheard::Silent | Unheard::AtRest(AtRest::Starting),
+                problem: GuestUnreachable::Silent | GuestUnreachable::AtRest(AtRest::Starting),
                 ..
             },
-        ) => found.unheard(Unheard::NotYet),
+        ) => found.unheard(GuestUnreachable::NotYet),
         (_, error) => error,
     });
     let (what, has_key, limit) = match first {
@@ -177,7 +177,7 @@ pub(super) async fn open(
         |answers| async move {
             let attended = tokio::select! {
                 attended = attend(&call.stream, inputs, &answers) => attended,
-                () = overdue(limit) => return Err(Unheard::Late),
+                () = overdue(limit) => return Err(GuestUnreachable::Late),
             };
             if !matches!(attended, Err(Broken::Lost(_))) {
                 call.is_over();
@@ -253,21 +253,21 @@ async fn attend(
     answers: &Answer,
 ) -> Result<(), Broken> {
     let outputs = async {
-        let ((), (), told) = tokio::try_join!(
+        let ((), (), reported) = tokio::try_join!(
             output(stream, 1, Out::Output, answers),
             output(stream, 2, Out::Errors, answers),
             messages(stream, answers)
         )?;
-        Ok(told)
+        Ok(reported)
     };
-    let told = tokio::select! {
-        told = outputs => told?,
+    let reported = tokio::select! {
+        reported = outputs => reported?,
         // `input` returns only if the caller is gone or sent invalid data.
         broken = input(stream, inputs) => return broken,
     };
     let end = ExecEnd {
-        took_us: told.took_us,
-        how: told.end.map(|end| match end {
+        took_us: reported.took_us,
+        how: reported.end.map(|end| match end {
             program::End::Code(code) => exec_end::How::Code(code),
             program::End::Signal(signal) => exec_end::How::Signal(signal),
             program::End::TimedOut(_) => exec_end::How::TimedOut(true),
@@ -286,11 +286,11 @@ async fn attend(
 /// Forwards the guest's messages. Returns the last one, which reports the end of the program.
 async fn messages(stream: &Stream, answers: &Answer) -> Result<FromProgram, Broken> {
     loop {
-        let told = stream.hear::<FromProgram>().await?.ok_or_else(|| {
+        let reported = stream.hear::<FromProgram>().await?.ok_or_else(|| {
             Broken::Failed("the guest's agent did not report how the program ended".to_owned())
         })?;
-        let Some(taken) = told.input_taken else {
-            return Ok(told);
+        let Some(taken) = reported.input_taken else {
+            return Ok(reported);
         };
         let answer = ExecResponse {
             part: Some(Out::InputTaken(taken)),
@@ -327,7 +327,7 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
     let (mut ahead, mut next, mut ended) = (BytesMut::new(), None, false);
     loop {
         if next.is_none() && !ahead.is_empty() {
-            let piece = ahead.len().min(MOST_INPUT);
+            let piece = ahead.len().min(MAX_INPUT);
             next = Some(ahead.split_to(piece).freeze());
         }
         if ended && next.is_none() {
@@ -353,8 +353,8 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
             }
             Err(_) => return Err(Broken::Lost(GONE.to_owned())),
         };
-        let told = match part {
-            Some(In::Input(bytes)) if bytes.len() > MOST_INPUT => {
+        let reported = match part {
+            Some(In::Input(bytes)) if bytes.len() > MAX_INPUT => {
                 return Err(wrong("an input message is larger than 64 KiB"));
             }
             Some(In::Input(bytes)) => {
@@ -383,6 +383,6 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
             // The part is of a kind that only newer clients know.
             None => continue,
         };
-        drop(stream.tell(&told).await);
+        drop(stream.tell(&reported).await);
     }
 }

@@ -14,7 +14,7 @@ use tonic::Streaming;
 use super::access::Guests;
 use crate::{
     api::{carry::Answers, cluster_access::Found},
-    vms::guest::{self as agents, Qemu, Ran, Unheard},
+    vms::guest::{self as agents, GuestUnreachable, ProgramOutcome, Qemu},
 };
 
 /// Maximum size of the output in one answer, bytes.
@@ -42,7 +42,7 @@ pub(super) fn open(
 }
 
 /// Converts a program's output and end to answers.
-fn parts(ran: &Ran, took_us: u64) -> Vec<Out> {
+fn parts(ran: &ProgramOutcome, took_us: u64) -> Vec<Out> {
     let how = match (ran.code, ran.signal) {
         (None, Some(signal)) => exec_end::How::Signal(signal),
         (code, _) => exec_end::How::Code(code.unwrap_or_default()),
@@ -64,19 +64,21 @@ async fn run(
     qemu: &Qemu,
     start: &ExecStart,
     mut inputs: Streaming<ExecRequest>,
-) -> Result<(Ran, u64), Unheard> {
+) -> Result<(ProgramOutcome, u64), GuestUnreachable> {
     if start.terminal.is_some() {
-        return Err(Unheard::Unable("it has no terminals"));
+        return Err(GuestUnreachable::Unable("it has no terminals"));
     }
     if !start.cwd.is_empty() || !matches!(start.user.as_str(), "" | "root" | "0") {
-        return Err(Unheard::Unable(
+        return Err(GuestUnreachable::Unable(
             "it runs programs only as root and in its own folder",
         ));
     }
     let words = |all: &[Bytes]| {
         let word = |word: &Bytes| String::from_utf8(word.to_vec());
         let words: Result<Vec<String>, _> = all.iter().map(word).collect();
-        words.map_err(|_| Unheard::Unable("it accepts only arguments and variables in UTF-8"))
+        words.map_err(|_| {
+            GuestUnreachable::Unable("it accepts only arguments and variables in UTF-8")
+        })
     };
     let (argv, env) = (words(&start.argv)?, words(&start.env)?);
     let input = match start.input {
@@ -90,7 +92,7 @@ async fn run(
         ms => match timeout(Duration::from_millis(ms), running).await {
             Ok(ran) => ran?,
             Err(_) => {
-                return Err(Unheard::Unable(
+                return Err(GuestUnreachable::Unable(
                     "the time limit has passed, but it cannot end the program, which continues to run",
                 ));
             }
@@ -100,18 +102,18 @@ async fn run(
 }
 
 /// Reads all the input that the caller sends for a program.
-async fn whole_input(inputs: &mut Streaming<ExecRequest>) -> Result<Vec<u8>, Unheard> {
+async fn whole_input(inputs: &mut Streaming<ExecRequest>) -> Result<Vec<u8>, GuestUnreachable> {
     let mut input = Vec::new();
     loop {
         let next = inputs.message().await;
-        let next = next.map_err(|_| Unheard::Broken(Broken::Cancelled))?;
+        let next = next.map_err(|_| GuestUnreachable::Broken(Broken::Cancelled))?;
         match next.map(|next| next.part) {
             Some(Some(In::Input(bytes))) => input.extend_from_slice(&bytes),
             Some(Some(In::InputEnd(_))) | None => return Ok(input),
             Some(_) => {}
         }
-        if input.len() > agents::MOST_INPUT {
-            return Err(Unheard::Unable(
+        if input.len() > agents::MAX_INPUT {
+            return Err(GuestUnreachable::Unable(
                 "it passes at most 1 MiB of input to a program",
             ));
         }

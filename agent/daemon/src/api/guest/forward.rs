@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Maximum size of the data in one message, bytes.
-const MOST_DATA: usize = 64 << 10;
+const MAX_DATA: usize = 64 << 10;
 
 /// Returns the start message, after checking it.
 pub(super) fn start(first: ForwardRequest) -> Result<ForwardStart, ApiError> {
@@ -88,7 +88,7 @@ async fn attend(
                 return Err(Broken::Cancelled);
             };
             match next.part {
-                Some(In::Data(bytes)) if bytes.len() > MOST_DATA => {
+                Some(In::Data(bytes)) if bytes.len() > MAX_DATA => {
                     return Err(Broken::Failed("a message is larger than 64 KiB".to_owned()));
                 }
                 Some(In::Data(bytes)) => stream.send(0, bytes).await?,

@@ -28,13 +28,13 @@ use crate::{
     node::from_node,
     vms::{
         Vms,
-        command::Command,
-        guest::{Contact, Guest, Unheard, shown},
+        command::VmCommand,
+        guest::{Contact, Guest, GuestUnreachable, shown},
     },
 };
 
 /// Maximum length of a guest's error, in characters.
-const LONGEST_PROBLEM: usize = 400;
+const MAX_PROBLEM: usize = 400;
 
 from_node! {
     /// Grows disks.
@@ -120,7 +120,7 @@ impl Resizer {
             Err(error) => error.to_string(),
         };
         Ok(GrowDiskResponse {
-            file_system_problem: shown(&file_system_problem, LONGEST_PROBLEM),
+            file_system_problem: shown(&file_system_problem, MAX_PROBLEM),
         })
     }
 
@@ -141,7 +141,7 @@ impl Resizer {
         let vm = vm.ok_or_else(|| failed("it was reset, moved or deleted meanwhile"))?;
         let disk_bytes = vm.spec.disk_bytes;
         match handle
-            .ask(|done| Command::GrowDisk { disk_bytes, done })
+            .ask(|done| VmCommand::GrowDisk { disk_bytes, done })
             .await
         {
             Ok(Ok(())) => Ok(disk_bytes),
@@ -157,9 +157,9 @@ fn is_running(vm: &Vm) -> bool {
 }
 
 /// Asks the guest's agent to grow the root partition and file system.
-async fn grow_root(guest: &Guest, disk_bytes: u64) -> Result<Answer, Unheard> {
+async fn grow_root(guest: &Guest, disk_bytes: u64) -> Result<Answer, GuestUnreachable> {
     if matches!(guest.contact(), Contact::Qemu(_)) {
-        return Err(Unheard::Unable("growing a file system"));
+        return Err(GuestUnreachable::Unable("growing a file system"));
     }
     let stream = guest.open(What::Grow(Grow { disk_bytes }))?;
     Ok(stream.hear().await?.ok_or(Broken::Closed)?)

@@ -4,7 +4,7 @@ use std::{error::Error, fs::File, io, sync::Arc};
 
 use client::failure::chain;
 use domain::{
-    Actor, Blob, Content, DiskBlob, Image, ImageId, ImportImage, Kind, Owned as _, Problem,
+    Actor, Blob, Content, DiskBlob, Image, ImageId, ImportImage, ObjectKind, Owned as _, Problem,
     Proposal, Rejection, Response as Outcome, Snapshot, State, apply, names,
 };
 use proto::v1::CommitImageRequest;
@@ -15,7 +15,7 @@ use ulid::Ulid;
 use super::upload::Uploads;
 use crate::{
     api::{
-        call::{DEFAULT_PATIENCE, request_key},
+        call::{DEFAULT_TIMEOUT, request_key},
         cluster_access::ClusterAccess,
         disk_space::has_room,
         subjects::made,
@@ -107,7 +107,7 @@ impl Committer {
         names::snapshot(&self.cluster.state(), by, &snapshot.id.to_string())?;
         let command = import(self.uploads.keep(disk).await?);
         // The copy may have taken longer than a request usually may.
-        let deadline = deadline.max(Instant::now() + DEFAULT_PATIENCE);
+        let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
         let proposed = self.cluster.propose_for(by, Some(key), command, deadline);
         let outcome = proposed.await?;
         // Removes the disk of a refused image, and the files of images that were deleted meanwhile.
@@ -173,7 +173,7 @@ fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
         Some(content) => return Ok(content),
     };
     Err(Rejection::WrongState {
-        kind: Kind::Snapshot,
+        kind: ObjectKind::Snapshot,
         name: snapshot.shown_name(),
         problem: Problem::text(problem),
     })

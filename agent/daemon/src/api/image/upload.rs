@@ -34,7 +34,7 @@ const CONVERSION_CHECK: Duration = Duration::from_millis(200);
 
 /// The files of an image that is being imported.
 #[derive(Debug, Default)]
-pub(super) struct Files {
+pub(super) struct UploadedFiles {
     pub(super) kernel: Option<Blob>,
     pub(super) initrd: Option<Blob>,
     pub(super) disk: Option<DiskBlob>,
@@ -61,7 +61,7 @@ fn write_failed(error: io::Error) -> ApiError {
 fn disk_failed(error: DiskError) -> ApiError {
     match error {
         DiskError::NotADisk(_) | DiskError::QemuImg { .. } => ApiError::BadImage(chain(&error)),
-        DiskError::Io { .. } => ApiError::HostUnfit {
+        DiskError::Io { .. } => ApiError::HostIncompatible {
             problem: chain(&error),
             hint: "install qemu-img (package qemu-utils) on this node",
         },
@@ -81,8 +81,8 @@ impl Uploads {
     pub(super) async fn take_files(
         &self,
         parts: &mut Streaming<ImportImageRequest>,
-    ) -> Result<Files, ApiError> {
-        let mut files = Files::default();
+    ) -> Result<UploadedFiles, ApiError> {
+        let mut files = UploadedFiles::default();
         let mut current: Option<(ImageFileKind, Incoming)> = None;
         let mut since_check = 0;
         loop {
@@ -140,7 +140,7 @@ impl Uploads {
 
     async fn finish_file(
         &self,
-        files: &mut Files,
+        files: &mut UploadedFiles,
         current: Option<(ImageFileKind, Incoming)>,
     ) -> Result<(), ApiError> {
         let Some((kind, mut incoming)) = current else {

@@ -107,7 +107,7 @@ async fn restore_if_lost(
     cancel: &CancellationToken,
 ) {
     let Lost { node, term, since } = lost;
-    let is_lost = || cluster.leases.silent_for(node, since) >= LEASE + MARGIN;
+    let is_lost = || cluster.heartbeats.silent_for(node, since) >= LEASE + MARGIN;
     let candidates = candidates();
     if !is_lost() || !cluster.state().would_restore(node, &candidates) {
         return;
@@ -116,7 +116,7 @@ async fn restore_if_lost(
     // Check again after the entry in `given_up`. Renewals are recorded before they are answered, so a renewal that was
     // answered with a grant before that entry is visible here.
     if is_lost() {
-        let silent_for = cluster.leases.unheard_for(node).unwrap_or_default();
+        let silent_for = cluster.heartbeats.unheard_for(node).unwrap_or_default();
         let command = RestoreVms {
             node,
             silent_for: u64::try_from(silent_for.as_millis()).unwrap_or(u64::MAX),

@@ -48,7 +48,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::wire::{Answer, Order, read};
-use super::supervisor::{Beside, is_absence, line};
+use super::supervisor::{HelperProcess, is_absence, line};
 use crate::cluster::Cluster;
 
 pub use self::lead::lead;
@@ -59,13 +59,13 @@ pub const LEASE: Duration = Duration::from_secs(6);
 pub const MARGIN: Duration = Duration::from_millis(600);
 
 /// How long the watchdog may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the start of a VM waits for a grant.
 const GRANTED_WITHIN: Duration = Duration::from_secs(10);
 /// Maximum interval between two checks whether all VMs with HA are watched.
 const TICK: Duration = Duration::from_millis(500);
 /// Time limit for a report before it is repeated.
-const REPORT_PATIENCE: Duration = Duration::from_secs(1);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `CLOCK_BOOTTIME` in nanoseconds. All processes of a host share this clock, and it also counts while the host is
 /// suspended.
@@ -125,7 +125,7 @@ pub enum FenceError {
 /// Fencing on this node: the link to the watchdog and, on the leader, the grants to other nodes.
 #[derive(Debug)]
 pub struct Fence {
-    watchdog: Beside,
+    watchdog: HelperProcess,
     node: NodeId,
     published: watch::Receiver<Published>,
     grant: watch::Sender<Grant>,
@@ -167,7 +167,7 @@ impl Fence {
         tasks: TaskTracker,
     ) -> Self {
         Self {
-            watchdog: Beside::new("watchdog", engine, cancel, tasks),
+            watchdog: HelperProcess::new("watchdog", engine, cancel, tasks),
             node,
             published,
             grant: watch::Sender::default(),
@@ -219,7 +219,7 @@ impl Fence {
             Some(_) => {}
             None => return Err(FenceError::Deleted),
         }
-        self.tell_until().await?;
+        self.send_until().await?;
         let vm = vm.0.clone();
         let known_until = grant.until;
         let watch = Order::Watch {
@@ -247,7 +247,7 @@ impl Fence {
         }
     }
 
-    async fn tell_until(&self) -> Result<(), FenceError> {
+    async fn send_until(&self) -> Result<(), FenceError> {
         let at = self.grant.borrow().until;
         self.order(Order::Until { at }).await
     }
@@ -267,7 +267,7 @@ impl Fence {
                 *link = Some(there);
                 Ok::<_, io::Error>(answer)
             };
-            match timeout(PATIENCE, asked).await {
+            match timeout(TIMEOUT, asked).await {
                 Ok(Ok(answer)) => {
                     self.known.lock().clone_from(&answer.vms);
                     return match answer.problem.as_str() {
@@ -323,7 +323,7 @@ fn connected(stream: UnixStream) -> Link {
 
 /// What the fencing needs to know of a VM on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Sight {
+pub struct FencedVm {
     /// The VM's QEMU process; `None` without a process.
     pub process: Option<ProcessId>,
     /// True if the guest was started.
@@ -337,7 +337,7 @@ pub struct Sight {
 pub async fn run(
     fence: Arc<Fence>,
     cluster: Arc<Cluster>,
-    look: impl Fn(VmId) -> Option<Sight>,
+    look: impl Fn(VmId) -> Option<FencedVm>,
     cancel: CancellationToken,
 ) {
     if let Err(error) = fence.find().await {
@@ -371,7 +371,7 @@ const PACE: Duration = Duration::from_millis(20);
 async fn compare(
     fence: &Fence,
     cluster: &Cluster,
-    look: &impl Fn(VmId) -> Option<Sight>,
+    look: &impl Fn(VmId) -> Option<FencedVm>,
 ) -> Result<(), FenceError> {
     let grant = *fence.grant.borrow();
     let Published { index, view: state } = fence.published.borrow().clone();
@@ -385,10 +385,10 @@ async fn compare(
         *fence.link.lock().await = None;
         return Ok(());
     }
-    fence.tell_until().await?;
+    fence.send_until().await?;
     let known = fence.known.lock().clone();
     for id in &meant {
-        let Some(sight) = look(*id) else {
+        let Some(fenced_vm) = look(*id) else {
             continue;
         };
         let vm = id.to_string();
@@ -397,7 +397,9 @@ async fn compare(
             continue;
         }
         // A VM that is just starting is registered by `admit`.
-        if let (Some(process), true, false) = (sight.process, sight.runs, known.contains_key(&vm)) {
+        if let (Some(process), true, false) =
+            (fenced_vm.process, fenced_vm.runs, known.contains_key(&vm))
+        {
             let watch = Order::Watch {
                 vm,
                 process,
@@ -414,7 +416,7 @@ async fn compare(
                 Order::Forget { vm }
             }
             _ if !is_stopped || !is_current => continue,
-            Some(found) if found.node == fence.node => Order::GoOn { vm, known_until },
+            Some(found) if found.node == fence.node => Order::Resume { vm, known_until },
             // The VM now lives on another node, or was deleted.
             _ => Order::End { vm },
         };
@@ -430,13 +432,13 @@ async fn compare(
 async fn report(
     fence: &Fence,
     cluster: &Cluster,
-    look: &impl Fn(VmId) -> Option<Sight>,
+    look: &impl Fn(VmId) -> Option<FencedVm>,
     state: &State,
 ) {
     let known = fence.known.lock().clone();
     let is_safe = |vm: &VmId| {
         // A VM without a process is safe, too: its next start must pass `admit`.
-        let has_none = look(*vm).is_none_or(|sight| sight.is_over);
+        let has_none = look(*vm).is_none_or(|fenced_vm| fenced_vm.is_over);
         has_none || known.contains_key(&vm.to_string())
     };
     let arming = state.vms.of(fence.node).filter(|vm| vm.ha == Ha::Arming);
@@ -449,7 +451,7 @@ async fn report(
         vms,
     }
     .into();
-    let deadline = Instant::now() + REPORT_PATIENCE;
+    let deadline = Instant::now() + REPORT_TIMEOUT;
     if let Err(error) = cluster.propose(None, command, deadline).await {
         tracing::debug!(%error, "cannot report the watched VMs yet");
     }

@@ -17,7 +17,7 @@ use std::{
 use anyhow::Context as _;
 use client::failure::chain;
 use os::{
-    process::{Held, ProcessId},
+    process::{Pidfd, ProcessId},
     sys::spawn::given_listener,
 };
 use parking_lot::Mutex;
@@ -60,7 +60,7 @@ enum OrderError {
 /// A watched QEMU process. While one process of a VM replaces another, both are watched.
 struct Watched {
     vm: String,
-    process: Held,
+    process: Pidfd,
     is_stopped: bool,
 }
 
@@ -98,7 +98,7 @@ impl Shared {
 
 impl State {
     /// Removes ended processes, and stops all others if the permission to run has expired.
-    fn look(&mut self) {
+    fn inspect(&mut self) {
         self.all.retain(|watched| watched.process.is_alive());
         if boottime() >= self.until {
             self.stop(|_| true);
@@ -123,7 +123,7 @@ impl State {
 
     fn obey(&mut self, order: Order) -> Result<Option<u64>, OrderError> {
         // Enforce the expiry first, so that a late order cannot continue a VM that had to be stopped.
-        self.look();
+        self.inspect();
         match order {
             Order::Until { at } => {
                 self.until = self.until.max(at);
@@ -137,7 +137,7 @@ impl State {
             Order::Forget { vm } => {
                 self.all.retain(|one| one.vm != vm || one.is_stopped);
             }
-            Order::GoOn { vm, known_until } => {
+            Order::Resume { vm, known_until } => {
                 check_time(known_until)?;
                 self.signal(&vm, Signal::CONT)?;
                 let its = self.all.iter_mut().filter(|one| one.vm == vm);
@@ -161,7 +161,7 @@ impl State {
         if self.all.iter().any(is_known) {
             return Ok(());
         }
-        let held = Held::open(process).map_err(OrderError::Open)?;
+        let held = Pidfd::open(process).map_err(OrderError::Open)?;
         let held = held.ok_or(OrderError::Ended)?;
         self.all.push(Watched {
             vm,
@@ -233,7 +233,7 @@ pub fn run() -> anyhow::Result<()> {
         loop {
             // `read` returns when the timer has expired.
             match rustix::io::read(&clock.timer, &mut rings) {
-                Ok(_) => clock.state.lock().look(),
+                Ok(_) => clock.state.lock().inspect(),
                 Err(error) => say(format_args!("cannot read the timer: {error}")),
             }
         }
@@ -241,7 +241,7 @@ pub fn run() -> anyhow::Result<()> {
     loop {
         thread::sleep(PAUSE);
         let mut state = shared.state.lock();
-        state.look();
+        state.inspect();
         if state.all.is_empty() && !state.is_led {
             // An agent that connects now gets no answer, and starts another watchdog.
             state.is_over = true;

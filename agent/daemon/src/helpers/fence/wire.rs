@@ -22,7 +22,8 @@ pub enum Order {
     /// Stops watching a VM.
     Forget { vm: String },
     /// Continues a stopped VM. Refused if `known_until` has passed.
-    GoOn { vm: String, known_until: u64 },
+    #[serde(rename = "go-on")]
+    Resume { vm: String, known_until: u64 },
     /// Kills a stopped VM, which lives on another node now.
     End { vm: String },
 }

@@ -20,7 +20,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     pages::{Pages, Stage, Turn},
-    wire::{Coming, ToAgent},
+    wire::{PartialFile, ToAgent},
 };
 use crate::helpers::log::say;
 
@@ -47,7 +47,7 @@ struct Shown {
 
 /// All files in the folder, and the channel to the agent.
 #[derive(Debug, Default)]
-pub struct Files {
+pub struct FuseFiles {
     shown: BTreeMap<u64, Shown>,
     last: u64,
     agent: Option<Sender<ToAgent>>,
@@ -56,16 +56,16 @@ pub struct Files {
 
 /// The files, shared by the side that answers the kernel and the side that talks to the agent.
 #[derive(Debug, Clone, Default)]
-pub struct Shared(Arc<Mutex<Files>>);
+pub struct Shared(Arc<Mutex<FuseFiles>>);
 
 impl Shared {
     /// Locks the files.
-    pub fn files(&self) -> MutexGuard<'_, Files> {
+    pub fn files(&self) -> MutexGuard<'_, FuseFiles> {
         self.0.lock()
     }
 }
 
-impl Files {
+impl FuseFiles {
     /// Adds a file of which no page has arrived yet. Only `group` may read it, or only root if `group` is `None`.
     pub fn show(&mut self, name: String, part: File, size: u64, group: Option<u32>) {
         let ino = self.last.max(FIRST - 1) + 1;
@@ -118,7 +118,7 @@ impl Files {
         let coming = self.shown.values();
         let coming = coming.filter(|shown| shown.pages.stage() == Stage::Coming);
         let files = coming
-            .map(|shown| Coming {
+            .map(|shown| PartialFile {
                 file: shown.name.clone(),
                 size: shown.attributes.size,
                 lacking: pairs(shown.pages.lacking()),

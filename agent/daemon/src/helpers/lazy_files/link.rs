@@ -27,12 +27,12 @@ use super::{
     detach,
     pages::Here,
     shown, target,
-    wire::{Coming, ToAgent, ToServer},
+    wire::{PartialFile, ToAgent, ToServer},
 };
-use crate::helpers::supervisor::{Beside, is_absence, line};
+use crate::helpers::supervisor::{HelperProcess, is_absence, line};
 
 /// How long the server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before the next attempt to find the server.
 const FIND_PAUSE: Duration = Duration::from_millis(50);
 /// Capacity of the queue of messages to the server.
@@ -42,16 +42,16 @@ const BEHIND: usize = 1024;
 #[derive(Debug)]
 pub struct Arriving {
     engine: Arc<Engine>,
-    server: Beside,
+    server: HelperProcess,
     link: tokio::sync::Mutex<Option<Link>>,
-    files: Arc<Files>,
+    files: Arc<FilesByName>,
     cancel: CancellationToken,
     tasks: TaskTracker,
 }
 
 /// Files by name.
 #[derive(Debug, Default)]
-struct Files(Mutex<BTreeMap<String, Arc<File>>>);
+struct FilesByName(Mutex<BTreeMap<String, Arc<File>>>);
 
 /// A connection to the server.
 #[derive(Debug, Clone)]
@@ -86,7 +86,7 @@ impl File {
     }
 }
 
-impl Files {
+impl FilesByName {
     fn get(&self, name: &str) -> Option<Arc<File>> {
         self.0.lock().get(name).map(Arc::clone)
     }
@@ -111,7 +111,7 @@ impl Files {
     }
 
     /// Restores the state of a file that the server already shows.
-    fn find(&self, coming: Coming) {
+    fn find(&self, coming: PartialFile) {
         let file = File::new(coming.size);
         let mut here = Here::none(coming.size);
         let mut at = 0;
@@ -140,7 +140,7 @@ impl Arriving {
         let server = Arc::clone(&engine);
         Self {
             engine,
-            server: Beside::new("page-server", server, cancel.clone(), tasks.clone()),
+            server: HelperProcess::new("page-server", server, cancel.clone(), tasks.clone()),
             link: tokio::sync::Mutex::default(),
             files: Arc::default(),
             cancel,
@@ -152,7 +152,7 @@ impl Arriving {
     /// files.
     pub async fn find(&self) -> io::Result<Vec<String>> {
         let socket = self.server.socket()?;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let problem = match UnixStream::connect(socket.path()).await {
                 Ok(stream) => match self.talk(stream).await {
@@ -204,7 +204,7 @@ impl Arriving {
             group,
         };
         served.tell(show).await;
-        match timeout(PATIENCE, answer).await {
+        match timeout(TIMEOUT, answer).await {
             Ok(Ok(None)) => {}
             Ok(Ok(Some(problem))) => return Err(ShowError(problem)),
             _ => {
@@ -287,7 +287,7 @@ impl Arriving {
         let gone = CancellationToken::new();
         let (to_server, messages) = mpsc::channel(BEHIND);
         let mut reader = BufReader::new(reader);
-        let first = timeout(PATIENCE, next(&mut reader)).await;
+        let first = timeout(TIMEOUT, next(&mut reader)).await;
         let first = first.map_err(|_| io::Error::other("the server does not answer"))??;
         let first = first.ok_or_else(|| io::Error::other("the server has ended"))?;
         self.files.hear(first);
@@ -324,7 +324,7 @@ async fn next(reader: &mut BufReader<OwnedReadHalf>) -> io::Result<Option<ToAgen
     }
 }
 
-async fn listen(files: &Files, mut reader: BufReader<OwnedReadHalf>) {
+async fn listen(files: &FilesByName, mut reader: BufReader<OwnedReadHalf>) {
     loop {
         match next(&mut reader).await {
             Ok(Some(message)) => files.hear(message),
@@ -352,7 +352,7 @@ async fn send(mut messages: mpsc::Receiver<ToServer>, mut writer: OwnedWriteHalf
 pub struct Served {
     name: String,
     file: Arc<File>,
-    files: Arc<Files>,
+    files: Arc<FilesByName>,
     link: Link,
 }
 

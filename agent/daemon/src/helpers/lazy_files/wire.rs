@@ -45,7 +45,7 @@ pub enum ToAgent {
     /// The state of the server, its first message to a new agent.
     Shows {
         /// All unfinished files.
-        files: Vec<Coming>,
+        files: Vec<PartialFile>,
     },
     /// Answers [`ToServer::Show`].
     Shown {
@@ -68,7 +68,7 @@ pub enum ToAgent {
 /// An unfinished file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub struct Coming {
+pub struct PartialFile {
     /// Name of the file.
     pub file: String,
     /// Size in bytes.

@@ -23,10 +23,10 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::wire::{ToAgent, ToSwitch};
-use crate::helpers::supervisor::{Beside, is_absence, line};
+use crate::helpers::supervisor::{HelperProcess, is_absence, line};
 
 /// How long the switch may take to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A member of a group, as the switch identifies it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct Member {
 /// The agent's link to the switch of this node.
 #[derive(Debug)]
 pub struct Switch {
-    process: Arc<Beside>,
+    process: Arc<HelperProcess>,
     /// User and group id for the switch process; `None` to keep the agent's.
     user: Option<(u32, u32)>,
     link: Arc<tokio::sync::Mutex<Option<Link>>>,
@@ -87,7 +87,7 @@ impl Switch {
         cancel: CancellationToken,
         tasks: TaskTracker,
     ) -> Self {
-        let process = Beside::new("switch", engine, cancel.clone(), tasks.clone());
+        let process = HelperProcess::new("switch", engine, cancel.clone(), tasks.clone());
         Self {
             process: Arc::new(process),
             user,
@@ -234,7 +234,7 @@ impl Link {
                 _ => Ok(serde_json::from_str::<ToAgent>(&answer)?),
             }
         };
-        match timeout(PATIENCE, asked).await {
+        match timeout(TIMEOUT, asked).await {
             Err(_) => Err(io::Error::other("the switch does not answer")),
             Ok(Err(error)) => Err(error),
             Ok(Ok(ToAgent::Done {

@@ -18,7 +18,6 @@ use tokio::{
     runtime::Builder,
     sync::Notify,
     task::{JoinHandle, LocalSet, spawn_local, yield_now},
-    time::timeout,
 };
 
 use super::{
@@ -32,7 +31,7 @@ const BURST: usize = 32;
 /// Maximum length of a frame, as in QEMU.
 const FRAME: usize = 4096 + 65_536;
 /// How long the switch waits for its first member.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the switch runs after the last member has disconnected, because another one may follow.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -91,18 +90,18 @@ async fn serve(listener: std::os::unix::net::UnixListener) -> anyhow::Result<()>
 /// Returns once no member has been connected for a while.
 async fn unused(shared: &Shared) {
     let is_used = || !shared.segments.borrow().is_empty();
-    let mut patience = PATIENCE;
+    let mut timeout = TIMEOUT;
     loop {
         while is_used() {
             shared.changed.notified().await;
-            patience = LINGER;
+            timeout = LINGER;
         }
         let came = async {
             while !is_used() {
                 shared.changed.notified().await;
             }
         };
-        if timeout(patience, came).await.is_err() {
+        if tokio::time::timeout(timeout, came).await.is_err() {
             return;
         }
     }

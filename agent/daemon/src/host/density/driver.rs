@@ -3,7 +3,7 @@
 
 use std::{io, path::PathBuf};
 
-use os::ksm::{Ksm, Lease, Pace, Settings};
+use os::ksm::{Ksm, KsmLock, Pace, Settings};
 
 /// Changes the host's settings, and restores them at the end.
 #[derive(Debug)]
@@ -11,7 +11,7 @@ pub struct Driver {
     ksm: Ksm,
     lease_path: PathBuf,
     host_boot: String,
-    mine: Option<Mine>,
+    mine: Option<Controlling>,
     /// The pace that was set last.
     pace: Option<Pace>,
     /// True if somebody changed the setting that this agent had made. This agent then leaves the settings alone until
@@ -21,8 +21,8 @@ pub struct Driver {
 
 /// The state of the agent that controls the settings.
 #[derive(Debug)]
-struct Mine {
-    lease: Lease,
+struct Controlling {
+    lease: KsmLock,
     found: Settings,
     /// The setting that this agent made. `None` before the first change.
     set: Option<bool>,
@@ -62,7 +62,7 @@ impl Driver {
         let mine = match &mut self.mine {
             Some(mine) => mine,
             None => {
-                let Some(mut lease) = Lease::take(&self.lease_path, &self.host_boot)? else {
+                let Some(mut lease) = KsmLock::take(&self.lease_path, &self.host_boot)? else {
                     return Ok(Outcome::AnotherAgent);
                 };
                 let (found, set) = match lease.found()? {
@@ -70,7 +70,7 @@ impl Driver {
                     Some(found) => (found, Some(running)),
                     None => (self.ksm.settings()?, None),
                 };
-                self.mine.insert(Mine { lease, found, set })
+                self.mine.insert(Controlling { lease, found, set })
             }
         };
         if running != mine.set.unwrap_or(false) {

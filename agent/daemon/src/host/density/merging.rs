@@ -20,7 +20,7 @@ const TRIAL: Duration = Duration::from_secs(60);
 const WORTH: f64 = (4 << 20) as f64;
 /// First and longest pause after a failed trial.
 const FIRST_REST: Duration = Duration::from_secs(60);
-const LONGEST_REST: Duration = Duration::from_secs(16 * 60);
+const MAX_REST: Duration = Duration::from_secs(16 * 60);
 
 /// Sleep time of the kernel between two scans, milliseconds.
 pub const SLEEP_MS: u32 = 20;
@@ -61,7 +61,7 @@ impl Rate {
 
 /// Measurements of the host.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Sight {
+pub struct HostSample {
     /// Time of the measurement, from any fixed start.
     pub at: Duration,
     /// Available memory, bytes.
@@ -88,48 +88,48 @@ pub struct Verdict {
 /// The rule with its memory of earlier trials.
 #[derive(Debug, Default)]
 pub struct Rule {
-    trial: Option<Sight>,
+    trial: Option<HostSample>,
     rest_until: Option<Duration>,
     rests: u32,
 }
 
 impl Rule {
     /// Decides based on the current measurements.
-    pub fn judge(&mut self, sight: Sight) -> Verdict {
-        let percent = |part: u64| u128::from(sight.total) * u128::from(part) / 100;
-        let below = |part| u128::from(sight.available) < percent(part);
-        let many = sight.idle >= MANY;
+    pub fn judge(&mut self, sample: HostSample) -> Verdict {
+        let percent = |part: u64| u128::from(sample.total) * u128::from(part) / 100;
+        let below = |part| u128::from(sample.available) < percent(part);
+        let many = sample.idle >= MANY;
         if !below(LOW) && !many {
             self.trial = None;
             return stop("memory is not low, and few guests are idle".to_owned());
         }
         let urgent = below(VERY_LOW);
         if let Some(until) = self.rest_until {
-            if sight.at < until && !urgent {
-                let left = (until - sight.at).as_secs() + 1;
+            if sample.at < until && !urgent {
+                let left = (until - sample.at).as_secs() + 1;
                 return stop(format!(
                     "it saved less memory than it was worth; next trial in {left} s"
                 ));
             }
             self.rest_until = None;
         }
-        let trial = *self.trial.get_or_insert(sight);
-        let lasted = sight.at.saturating_sub(trial.at);
+        let trial = *self.trial.get_or_insert(sample);
+        let lasted = sample.at.saturating_sub(trial.at);
         if lasted >= TRIAL && !urgent {
             self.trial = None;
             // If the cost is unknown, assume half a processor.
-            let cost = match (trial.scanner_seconds, sight.scanner_seconds) {
+            let cost = match (trial.scanner_seconds, sample.scanner_seconds) {
                 (Some(before), Some(now)) => now - before,
                 _ => lasted.as_secs_f64() / 2.0,
             };
-            if (sight.profit - trial.profit) as f64 >= cost * WORTH {
+            if (sample.profit - trial.profit) as f64 >= cost * WORTH {
                 self.rests = 0;
-                self.trial = Some(sight);
+                self.trial = Some(sample);
             } else {
                 let rest = FIRST_REST * 2u32.pow(self.rests.min(4));
                 self.rests += 1;
-                self.rest_until = Some(sight.at + rest.min(LONGEST_REST));
-                let seconds = rest.min(LONGEST_REST).as_secs();
+                self.rest_until = Some(sample.at + rest.min(MAX_REST));
+                let seconds = rest.min(MAX_REST).as_secs();
                 return stop(format!(
                     "it saved less memory than it was worth; next trial in {seconds} s"
                 ));
@@ -155,8 +155,8 @@ fn stop(reason: String) -> Verdict {
 mod tests {
     use super::*;
 
-    fn sight(at: u64) -> Sight {
-        Sight {
+    fn sample(at: u64) -> HostSample {
+        HostSample {
             at: Duration::from_secs(at),
             available: 80,
             total: 100,
@@ -182,16 +182,16 @@ mod tests {
     #[test]
     fn it_runs_when_memory_is_low_or_many_guests_are_idle() {
         let mut rule = Rule::default();
-        assert!(!rule.judge(sight(0)).run);
-        let low = Sight {
+        assert!(!rule.judge(sample(0)).run);
+        let low = HostSample {
             available: 20,
-            ..sight(1)
+            ..sample(1)
         };
         assert_eq!(rule.judge(low).reason, "memory is low");
-        assert!(!rule.judge(sight(2)).run);
-        let idle = Sight {
+        assert!(!rule.judge(sample(2)).run);
+        let idle = HostSample {
             idle: 8,
-            ..sight(3)
+            ..sample(3)
         };
         let verdict = rule.judge(idle);
         assert_eq!(
@@ -200,9 +200,9 @@ mod tests {
         );
         assert!(
             !rule
-                .judge(Sight {
+                .judge(HostSample {
                     idle: 7,
-                    ..sight(4)
+                    ..sample(4)
                 })
                 .run
         );
@@ -212,11 +212,11 @@ mod tests {
     fn it_goes_on_as_long_as_it_pays_and_rests_longer_each_time_it_does_not() {
         let mut rule = Rule::default();
         let see = |rule: &mut Rule, at: u64, profit_mib: i64, seconds: f64| {
-            rule.judge(Sight {
+            rule.judge(HostSample {
                 idle: 20,
                 profit: profit_mib << 20,
                 scanner_seconds: Some(seconds),
-                ..sight(at)
+                ..sample(at)
             })
             .run
         };
@@ -244,14 +244,14 @@ mod tests {
     #[test]
     fn the_price_does_not_matter_when_there_is_hardly_any_memory() {
         let mut rule = Rule::default();
-        let idle = |at| Sight {
+        let idle = |at| HostSample {
             idle: 20,
             scanner_seconds: None,
-            ..sight(at)
+            ..sample(at)
         };
         assert!(rule.judge(idle(0)).run);
         assert!(!rule.judge(idle(60)).run);
-        let urgent = |at| Sight {
+        let urgent = |at| HostSample {
             available: 9,
             ..idle(at)
         };

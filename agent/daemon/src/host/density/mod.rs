@@ -2,7 +2,7 @@
 //! memory use.
 //!
 //! One task watches and acts ([`run`]). All others only read: admission refuses new work while memory is short, the
-//! pool gives up its preloaded forks, and the status shows the figures.
+//! pool gives up its ready forks, and the status shows the figures.
 
 mod driver;
 mod merging;
@@ -26,15 +26,16 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use self::state::{MergeMemory, Merging, NoMerging};
 use self::{
     driver::{Driver, Outcome},
-    merging::{Rate, Rule, SLEEP_MS, Sight, Verdict},
-    pressure::{Judge, Trigger},
+    merging::{HostSample, Rate, Rule, SLEEP_MS, Verdict},
+    pressure::{LevelTracker, Trigger},
     priority::nice_here,
     usage::{Usage, memory_use},
 };
 use super::Host;
+
+pub use self::state::{MergeMemory, Merging, NoMerging};
 
 pub use self::state::Density;
 
@@ -70,7 +71,7 @@ impl Host {
         let usage = spawn_blocking(move || Usage::of(&pids))
             .await?
             .map_err(MeasureError::Vms)?;
-        let seen = pressure::look().map_err(MeasureError::Host)?;
+        let seen = pressure::inspect().map_err(MeasureError::Host)?;
         let merging = self.density.merging();
         let level = match self.density.pressure.borrow().level {
             Level::None => v1::MemoryPressure::None,
@@ -106,12 +107,12 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
         }
     };
     let begun = Instant::now();
-    let mut judge = Judge::new(host.density.bounds);
+    let mut judge = LevelTracker::new(host.density.bounds);
     let mut merger = Merger::new(&host, begun);
     let mut merge_at = begun;
     let mut was_woken = false;
     loop {
-        look(&host.density, &mut judge, begun);
+        inspect(&host.density, &mut judge, begun);
         let processes = pids();
         let all = processes.iter().copied().collect::<BTreeSet<_>>();
         host.engine.priorities.settle(&all, nice_here(all.len()));
@@ -148,8 +149,8 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
     }
 }
 
-fn look(density: &Density, judge: &mut Judge, begun: Instant) {
-    let seen = match pressure::look() {
+fn inspect(density: &Density, judge: &mut LevelTracker, begun: Instant) {
+    let seen = match pressure::inspect() {
         Ok(seen) => seen,
         Err(error) => {
             tracing::warn!(%error, "the host's free memory cannot be read");
@@ -262,7 +263,7 @@ impl Merger {
         let verdict = match setting {
             MergeMemory::Auto => {
                 let profit = memory_use(&usage.memory, usage.saved_part).merge_profit_bytes;
-                self.rule.judge(Sight {
+                self.rule.judge(HostSample {
                     at: now - self.begun,
                     available: pressure.available,
                     total: pressure.total,

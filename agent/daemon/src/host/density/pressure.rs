@@ -64,18 +64,18 @@ pub struct Bounds {
 }
 
 /// Measurements at one moment: [`Pressure`] with an unset level.
-pub type Sight = Pressure;
+pub type PressureSample = Pressure;
 
 /// Derives the level from successive measurements.
 #[derive(Debug)]
-pub struct Judge {
+pub struct LevelTracker {
     bounds: Bounds,
     level: Level,
     /// Time since which the measurements are better than the current level.
     better_since: Option<Duration>,
 }
 
-impl Judge {
+impl LevelTracker {
     /// Starts at [`Level::None`].
     pub fn new(bounds: Bounds) -> Self {
         Self {
@@ -87,15 +87,15 @@ impl Judge {
 
     /// Returns the pressure for a measurement at time `at`, from any fixed start. The level rises at once, but falls
     /// only after [`CALM`].
-    pub fn judge(&mut self, sight: Sight, at: Duration) -> Pressure {
-        let now = self.level_of(&sight, 0);
+    pub fn judge(&mut self, sample: PressureSample, at: Duration) -> Pressure {
+        let now = self.level_of(&sample, 0);
         if now >= self.level {
             self.level = now;
             self.better_since = None;
-        } else if self.level_of(&sight, BETTER) < self.level {
+        } else if self.level_of(&sample, BETTER) < self.level {
             let since = *self.better_since.get_or_insert(at);
             if at.saturating_sub(since) >= CALM {
-                self.level = self.level_of(&sight, BETTER);
+                self.level = self.level_of(&sample, BETTER);
                 self.better_since = None;
             }
         } else {
@@ -103,20 +103,20 @@ impl Judge {
         }
         Pressure {
             level: self.level,
-            ..sight
+            ..sample
         }
     }
 
     /// Returns the level of a measurement. `stricter` is added to the thresholds, percent.
-    fn level_of(&self, sight: &Sight, stricter: u64) -> Level {
+    fn level_of(&self, sample: &PressureSample, stricter: u64) -> Level {
         let below = |percent: u64| {
-            u128::from(sight.available) * 100
-                < u128::from(sight.total) * u128::from((percent + stricter).min(100))
+            u128::from(sample.available) * 100
+                < u128::from(sample.total) * u128::from((percent + stricter).min(100))
         };
         let waits = |figure: Option<f64>, bound| figure.is_some_and(|figure| figure >= bound);
-        if below(self.bounds.high) || waits(sight.full, ALL_WAIT) {
+        if below(self.bounds.high) || waits(sample.full, ALL_WAIT) {
             Level::High
-        } else if below(self.bounds.some) || waits(sight.some, SOME_WAIT) {
+        } else if below(self.bounds.some) || waits(sample.some, SOME_WAIT) {
             Level::Some
         } else {
             Level::None
@@ -125,7 +125,7 @@ impl Judge {
 }
 
 /// Measures the host's memory.
-pub fn look() -> io::Result<Sight> {
+pub fn inspect() -> io::Result<PressureSample> {
     let psi = match std::fs::read_to_string(PSI) {
         Ok(text) => Some(text),
         // The kernel was built or booted without PSI.
@@ -136,7 +136,7 @@ pub fn look() -> io::Result<Sight> {
         Err(error) => return Err(error),
     };
     let average = |what| psi.as_deref().and_then(|psi| average(psi, what));
-    Ok(Sight {
+    Ok(PressureSample {
         level: Level::None,
         available: qemu::host::available_memory()?,
         total: qemu::host::memory_bytes(),
@@ -181,11 +181,11 @@ mod tests {
 
     const BOUNDS: Bounds = Bounds { some: 15, high: 5 };
 
-    fn sight(percent: u64) -> Sight {
-        Sight {
+    fn sample(percent: u64) -> PressureSample {
+        PressureSample {
             available: percent << 20,
             total: 100 << 20,
-            ..Sight::default()
+            ..PressureSample::default()
         }
     }
 
@@ -195,8 +195,8 @@ mod tests {
 
     #[test]
     fn it_becomes_worse_at_once_and_better_after_a_while() {
-        let mut judge = Judge::new(BOUNDS);
-        let mut see = |percent, second| judge.judge(sight(percent), at(second)).level;
+        let mut judge = LevelTracker::new(BOUNDS);
+        let mut see = |percent, second| judge.judge(sample(percent), at(second)).level;
         assert_eq!(see(50, 0), Level::None);
         assert_eq!(see(14, 1), Level::Some);
         assert_eq!(see(4, 2), Level::High);
@@ -214,11 +214,11 @@ mod tests {
 
     #[test]
     fn waiting_counts_as_well() {
-        let mut judge = Judge::new(BOUNDS);
-        let waiting = |some, full| Sight {
+        let mut judge = LevelTracker::new(BOUNDS);
+        let waiting = |some, full| PressureSample {
             some: Some(some),
             full: Some(full),
-            ..sight(90)
+            ..sample(90)
         };
         assert_eq!(judge.judge(waiting(9.0, 0.0), at(0)).level, Level::None);
         assert_eq!(judge.judge(waiting(12.0, 0.0), at(1)).level, Level::Some);
@@ -227,12 +227,12 @@ mod tests {
 
     #[test]
     fn bounds_of_all_memory_are_always_met() {
-        let mut judge = Judge::new(Bounds {
+        let mut judge = LevelTracker::new(Bounds {
             some: 100,
             high: 100,
         });
-        assert_eq!(judge.judge(sight(99), at(0)).level, Level::High);
-        assert_eq!(judge.judge(sight(99), at(60)).level, Level::High);
+        assert_eq!(judge.judge(sample(99), at(0)).level, Level::High);
+        assert_eq!(judge.judge(sample(99), at(60)).level, Level::High);
     }
 
     #[test]
@@ -247,9 +247,9 @@ mod tests {
 
     #[tokio::test]
     async fn the_host_is_looked_at() {
-        let sight = look().unwrap();
-        assert!(sight.total > 0 && sight.available <= sight.total);
-        if sight.some.is_some() && rustix::process::geteuid().is_root() {
+        let sample = inspect().unwrap();
+        assert!(sample.total > 0 && sample.available <= sample.total);
+        if sample.some.is_some() && rustix::process::geteuid().is_root() {
             Trigger::open(Path::new(PSI)).unwrap();
         }
         assert!(Trigger::open(Path::new("/proc/pressure/nothing")).is_err());

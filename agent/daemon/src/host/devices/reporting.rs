@@ -21,7 +21,7 @@ use super::{
 use crate::{blocking::blocking, cluster::Cluster};
 
 /// Time between two looks for new devices.
-const LOOK: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Runs until it is dropped. `data` is the data directory.
 pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
@@ -48,7 +48,9 @@ pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
             }
         }
         let has_changed = |state: &Arc<State>| (released(state) != before).then_some(());
-        cluster.wait_for(Instant::now() + LOOK, has_changed).await;
+        cluster
+            .wait_for(Instant::now() + POLL_INTERVAL, has_changed)
+            .await;
     }
 }
 

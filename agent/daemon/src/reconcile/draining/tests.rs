@@ -1,6 +1,6 @@
 //! Tests the steps of a drain.
 
-use domain::{CaptureMode, Drain, ImageId, Kind, Problem, Source, Vm, VmSpec};
+use domain::{CaptureMode, Drain, ImageId, ObjectKind, Problem, Vm, VmSource, VmSpec};
 
 use super::*;
 
@@ -26,7 +26,7 @@ fn state(vms: u128) -> State {
             ..VmSpec::default()
         };
         let name = format!("vm{id}");
-        let vm = Vm::new(VmId(id), name, "ann", NODE, spec, Source::Image, 0);
+        let vm = Vm::new(VmId(id), name, "ann", NODE, spec, VmSource::Image, 0);
         state.vms.insert(vm.id, Arc::new(vm));
     }
     state
@@ -177,7 +177,7 @@ fn what_is_refused_is_waited_for_a_while() {
         )
     };
     let busy = Rejection::WrongState {
-        kind: Kind::Vm,
+        kind: ObjectKind::Vm,
         name: "vm1".into(),
         problem: Problem::BeingCapturedByOther,
     };
@@ -186,10 +186,10 @@ fn what_is_refused_is_waited_for_a_while() {
         wanted: 1,
         reasons: vec![Problem::NodeCordoned { node: "n2".into() }],
     };
-    assert_eq!(steps(busy.clone(), PLACE_PATIENCE), moves(&[1]));
-    assert_eq!(steps(full.clone(), PLACE_PATIENCE / 2), moves(&[1]));
-    for (reason, patience) in [(busy, BUSY_PATIENCE), (full, PLACE_PATIENCE)] {
+    assert_eq!(steps(busy.clone(), PLACE_TIMEOUT), moves(&[1]));
+    assert_eq!(steps(full.clone(), PLACE_TIMEOUT / 2), moves(&[1]));
+    for (reason, timeout) in [(busy, BUSY_TIMEOUT), (full, PLACE_TIMEOUT)] {
         let stays = Step::Stay(VmId(1), reason.to_string());
-        assert_eq!(steps(reason, patience), [stays]);
+        assert_eq!(steps(reason, timeout), [stays]);
     }
 }

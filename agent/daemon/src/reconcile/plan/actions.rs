@@ -20,10 +20,10 @@ pub struct Observed {
     pub images: BTreeSet<ImageId>,
     /// Images that are being fetched.
     pub fetching: BTreeSet<ImageId>,
-    /// Snapshots whose files may be open in prepared forks.
+    /// Snapshots whose files may be open in ready forks.
     pub held: BTreeSet<SnapshotId>,
     /// Condition of snapshots' files. Missing for snapshots that were not checked.
-    pub snapshots: BTreeMap<SnapshotId, Files>,
+    pub snapshots: BTreeMap<SnapshotId, FilesStatus>,
     /// True while a snapshot is being synced to disk or verified.
     pub storing: bool,
     /// Snapshots whose files are being fetched, or have arrived but were not reported yet.
@@ -34,7 +34,7 @@ pub struct Observed {
 
 /// Condition of a snapshot's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Files {
+pub enum FilesStatus {
     /// Usable.
     Good,
     /// The host was rebooted since the files were written, so they must be verified with their checksums first.
@@ -51,7 +51,7 @@ impl Observed {
     pub(super) fn is_usable(&self, snapshot: SnapshotId) -> bool {
         !matches!(
             self.snapshots.get(&snapshot),
-            Some(Files::Unverified | Files::Damaged(_))
+            Some(FilesStatus::Unverified | FilesStatus::Damaged(_))
         )
     }
 }
@@ -65,18 +65,15 @@ pub enum Action {
     FetchSnapshot(SnapshotId),
     /// Boot a VM from its disk, for the first time in this boot or after a failure.
     Boot {
-        /// The VM.
         vm: VmId,
         /// Number of the boot.
         boot: u64,
     },
     /// Start a fork that has never run from its snapshot.
     Restore {
-        /// The VM.
         vm: VmId,
         /// Number of the boot.
         boot: u64,
-        /// The snapshot.
         snapshot: SnapshotId,
         /// True if the VM stays paused after the start.
         paused: bool,
@@ -97,9 +94,7 @@ pub enum Action {
     Run(OperationId),
     /// Give up an operation that is running, or that can no longer be started.
     GiveUp {
-        /// The operation.
         operation: OperationId,
-        /// The reason.
         reason: String,
         /// True if a user cancelled the operation.
         cancelled: bool,
@@ -110,9 +105,7 @@ pub enum Action {
     Report(Vec<VmReport>),
     /// Report that this node has lost the files of a snapshot.
     ReportLost {
-        /// The snapshot.
         snapshot: SnapshotId,
-        /// The reason.
         reason: String,
     },
     /// Sync a snapshot's files to disk.

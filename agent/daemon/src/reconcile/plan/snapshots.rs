@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use domain::{ImageId, NodeId, Safety, Snapshot, SnapshotId, State};
 
-use super::{Action, Files, Observed};
+use super::{Action, FilesStatus, Observed};
 
 /// Maximum number of snapshots that a node fetches at once to hold copies. Snapshots that VMs wait for are fetched in
 /// addition.
@@ -66,14 +66,14 @@ pub(super) fn plan_snapshots(
             });
         };
         match (observed.snapshots.get(&id), &content.safety) {
-            (None, _) | (Some(Files::Good), Safety::Disk(_)) => {}
-            (Some(Files::Gone), _) => lost("its files are gone from its node"),
-            (Some(Files::Damaged(reason)), _) => lost(reason),
-            (Some(Files::Unverified), Safety::Memory) => {
+            (None, _) | (Some(FilesStatus::Good), Safety::Disk(_)) => {}
+            (Some(FilesStatus::Gone), _) => lost("its files are gone from its node"),
+            (Some(FilesStatus::Damaged(reason)), _) => lost(reason),
+            (Some(FilesStatus::Unverified), Safety::Memory) => {
                 lost("its node's host was restarted before its files were on disk");
             }
-            (Some(Files::Unverified), Safety::Disk(_)) => verify.push(id),
-            (Some(Files::Good), Safety::Memory) => secure.push(id),
+            (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(id),
+            (Some(FilesStatus::Good), Safety::Memory) => secure.push(id),
         }
     }
     if !observed.storing {

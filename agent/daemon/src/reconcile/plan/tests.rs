@@ -8,10 +8,10 @@ mod vm;
 use std::{collections::BTreeMap, sync::Arc};
 
 use domain::{
-    Accelerator, CaptureMode, Checksums, Operation, OperationKind, Phase, Power, RestartPolicy,
-    Safety, Source, VmSpec,
+    Accelerator, CaptureMode, Checksums, ImageId, Operation, OperationId, OperationKind, Phase,
+    Power, RestartPolicy, Safety, SnapshotId, VmId, VmSource, VmSpec,
 };
-use qemu::past::{Cause, End, Past};
+use qemu::exits::{Cause, End, ExitHistory};
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn idle_node() -> Observed {
 }
 
 /// Returns a VM of this node. `reported` is the boot that the last report was about.
-fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: Source) -> Vm {
+fn vm(id: u128, power: Power, phase: Phase, boot: u64, reported: u64, source: VmSource) -> Vm {
     let spec = VmSpec {
         image: IMAGE,
         disk_bytes: 1 << 30,
@@ -62,7 +62,7 @@ fn carry_out(state: &mut State, observed: &mut Observed, actions: Vec<Action>) {
             Action::FetchSnapshot(snapshot) => {
                 let found = Arc::make_mut(state.snapshots.get_mut(&snapshot).unwrap());
                 found.nodes.insert(NODE);
-                observed.snapshots.insert(snapshot, Files::Good);
+                observed.snapshots.insert(snapshot, FilesStatus::Good);
             }
             Action::Boot { vm, boot } => set_phase(observed, vm, VmPhase::Running { boot }),
             Action::Restore {
@@ -117,7 +117,9 @@ fn carry_out(state: &mut State, observed: &mut Observed, actions: Vec<Action>) {
                     layers: vec![],
                 });
             }
-            Action::Verify(snapshot) => drop(observed.snapshots.insert(snapshot, Files::Good)),
+            Action::Verify(snapshot) => {
+                drop(observed.snapshots.insert(snapshot, FilesStatus::Good))
+            }
             Action::ReportLost { snapshot, .. } => {
                 Arc::make_mut(state.snapshots.get_mut(&snapshot).unwrap())
                     .nodes
@@ -140,7 +142,7 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
             held: false,
             disk_full: false,
             boots_again: None,
-            past: past(&phase),
+            exits: exits(&phase),
             runs_on: None,
             has_group_card: false,
             phase,
@@ -170,12 +172,12 @@ fn end(cause: Cause, at: Millis) -> End {
 }
 
 /// The past of a VM in this condition.
-fn past(phase: &VmPhase) -> Past {
-    let mut past = Past::default();
+fn exits(phase: &VmPhase) -> ExitHistory {
+    let mut exits = ExitHistory::default();
     if let VmPhase::Ended { boot, end } = phase {
-        past.end(*boot, end.clone());
+        exits.end(*boot, end.clone());
     }
-    past
+    exits
 }
 
 /// Changes the condition of a VM that has been started, within the same boot.

@@ -1,7 +1,7 @@
 //! Plans the next step of one VM: compares its desired state with the observed one.
 
-use domain::{Millis, OperationState, Phase, Power, Source, State, Vm, VmReport};
-use qemu::past::{End, Past};
+use domain::{Millis, OperationState, Phase, Power, State, Vm, VmReport, VmSource};
+use qemu::exits::{End, ExitHistory};
 
 use super::Action;
 use crate::{
@@ -45,16 +45,16 @@ impl Step {
         reason: &str,
         next_start: Option<Millis>,
     ) -> Self {
-        let past = &seen.past;
+        let exits = &seen.exits;
         let report = VmReport {
             vm: vm.id,
             boot: vm.boot,
             phase,
             reason: reason.to_owned(),
-            ending: past.last.as_ref().map(convert::ending),
+            ending: exits.last.as_ref().map(convert::ending),
             // The restarts were counted for the last boot that ended.
-            restarts: if past.boot == vm.boot {
-                past.restarts
+            restarts: if exits.boot == vm.boot {
+                exits.restarts
             } else {
                 0
             },
@@ -81,7 +81,7 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
         held: false,
         disk_full: false,
         boots_again: None,
-        past: Past::default(),
+        exits: ExitHistory::default(),
         runs_on: None,
         has_group_card: false,
         phase: VmPhase::Absent,
@@ -131,14 +131,14 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
 /// end.
 fn plan_after_end(vm: &Vm, seen: &VmStatus, end: &End, now: Millis) -> Step {
     // A fork that never ran has no disk to start from, and the user has already been told that it failed.
-    let may_start = seen.has_run || vm.disk.is_some() || vm.source == Source::Image;
-    match verdict(vm.spec.restart, end, seen.past.in_a_row, now) {
+    let may_start = seen.has_run || vm.disk.is_some() || vm.source == VmSource::Image;
+    match verdict(vm.spec.restart, end, seen.exits.in_a_row, now) {
         Verdict::Start if may_start => Step::act(Action::Boot {
             vm: vm.id,
             boot: vm.boot,
         }),
         Verdict::Wait { until, wait } if may_start => {
-            let (detail, times) = (&end.detail, seen.past.restarts + 1);
+            let (detail, times) = (&end.detail, seen.exits.restarts + 1);
             let seconds = wait / 1000;
             let reason =
                 format!("{detail}; starting again {seconds} s after that (restart {times})");
@@ -180,7 +180,7 @@ fn plan_process(vm: &Vm, seen: &VmStatus, boot: u64, power: Power) -> Step {
             None => Step::default(),
         },
         (VmPhase::Booting { .. }, _) => {
-            let why = seen.past.last.as_ref().map_or("", |end| &end.detail);
+            let why = seen.exits.last.as_ref().map_or("", |end| &end.detail);
             Step::report(vm, seen, Phase::Restarting, why)
         }
         (VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }, _) => Step::default(),
@@ -195,7 +195,7 @@ fn plan_start(vm: &Vm, seen: &VmStatus) -> Step {
     }
     match vm.source {
         // A VM that came to this node without a process already has its disk.
-        Source::Snapshot(snapshot) if !seen.has_run && vm.disk.is_none() => {
+        VmSource::Snapshot(snapshot) if !seen.has_run && vm.disk.is_none() => {
             Step::act(Action::Restore {
                 vm: vm.id,
                 boot: vm.boot,
@@ -203,7 +203,7 @@ fn plan_start(vm: &Vm, seen: &VmStatus) -> Step {
                 paused: vm.power == Power::Paused,
             })
         }
-        Source::Image | Source::Snapshot(_) => Step::act(Action::Boot {
+        VmSource::Image | VmSource::Snapshot(_) => Step::act(Action::Boot {
             vm: vm.id,
             boot: vm.boot,
         }),

@@ -17,7 +17,7 @@ use std::{
 use domain::{Content, SnapshotId};
 use parking_lot::Mutex;
 use qemu::{
-    checksum::StreamUnfit,
+    checksum::BadStream,
     layout::{self, Layout, write_whole},
 };
 use serde::{Deserialize, Serialize};
@@ -34,14 +34,14 @@ const KEPT: &str = "unverified.json";
 /// Content of the stored list.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Kept {
+struct StoredList {
     host_boot: String,
     unverified: BTreeSet<String>,
 }
 
 /// Condition of all files of a snapshot together.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Look {
+pub enum Integrity {
     /// All files are usable.
     Good,
     /// Some files must be verified with their checksums first.
@@ -52,7 +52,7 @@ pub enum Look {
 
 /// Maximum time for which operations delay each piece of work on files. Otherwise a node that is always busy would never
 /// write its snapshots to disk.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long forks count as new.
 const NEW_FORKS: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ const NEW_FORKS: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
-    kept: Mutex<Kept>,
+    kept: Mutex<StoredList>,
     damaged: Mutex<BTreeMap<String, String>>,
     /// True while a snapshot is being synced to disk or verified. Only one is processed at a time.
     busy: AtomicBool,
@@ -71,11 +71,11 @@ pub struct Store {
     forked_at: Mutex<Option<Instant>>,
 }
 
-/// A running operation, see [`Store::give_way`].
+/// A running operation, see [`Store::pause_background_io`].
 #[derive(Debug)]
-pub struct Way<'a>(&'a Store);
+pub struct IoPriority<'a>(&'a Store);
 
-impl Drop for Way<'_> {
+impl Drop for IoPriority<'_> {
     fn drop(&mut self) {
         self.0.operations.send_modify(|count| *count -= 1);
     }
@@ -87,8 +87,8 @@ impl Store {
     pub fn open(layout: &Layout, host_boot: &str) -> io::Result<Self> {
         let path = layout.root().join(KEPT);
         let found = match fs::read(&path) {
-            Ok(bytes) => serde_json::from_slice::<Kept>(&bytes).unwrap_or_default(),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Kept::default(),
+            Ok(bytes) => serde_json::from_slice::<StoredList>(&bytes).unwrap_or_default(),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => StoredList::default(),
             Err(error) => return Err(error),
         };
         let kept = if found.host_boot == host_boot {
@@ -99,7 +99,7 @@ impl Store {
                 files = unverified.len(),
                 "the host was restarted: existing files are verified before they are used"
             );
-            Kept {
+            StoredList {
                 host_boot: host_boot.to_owned(),
                 unverified,
             }
@@ -116,34 +116,34 @@ impl Store {
         Ok(store)
     }
 
-    fn save(&self, kept: &Kept) -> io::Result<()> {
+    fn save(&self, kept: &StoredList) -> io::Result<()> {
         write_whole(&self.path, &serde_json::to_vec_pretty(kept)?)
     }
 
     /// Returns the condition of a snapshot's files. Does not check whether the files exist.
-    pub fn look(&self, content: &Content) -> Look {
+    pub fn inspect(&self, content: &Content) -> Integrity {
         let (damaged, kept) = (self.damaged.lock(), self.kept.lock());
         // The reconciler asks for every snapshot in every round, and a snapshot can have hundreds of files.
         if damaged.is_empty() && kept.unverified.is_empty() {
-            return Look::Good;
+            return Integrity::Good;
         }
         let files: Vec<_> = files_of(content).map(FileName::relative).collect();
         if let Some(reason) = files.iter().find_map(|file| damaged.get(file)) {
-            return Look::Damaged(reason.clone());
+            return Integrity::Damaged(reason.clone());
         }
         if files.iter().any(|file| kept.unverified.contains(file)) {
-            Look::Unverified
+            Integrity::Unverified
         } else {
-            Look::Good
+            Integrity::Good
         }
     }
 
     /// Returns an error if a snapshot's files are damaged or not verified yet.
     pub fn check_usable(&self, snapshot: SnapshotId, content: &Content) -> Result<(), Unusable> {
-        match self.look(content) {
-            Look::Good => Ok(()),
-            Look::Unverified => Err(Unusable::UnverifiedSnapshot(snapshot)),
-            Look::Damaged(reason) => Err(Unusable::Damaged(reason)),
+        match self.inspect(content) {
+            Integrity::Good => Ok(()),
+            Integrity::Unverified => Err(Unusable::UnverifiedSnapshot(snapshot)),
+            Integrity::Damaged(reason) => Err(Unusable::Damaged(reason)),
         }
     }
 
@@ -184,9 +184,9 @@ impl Store {
     }
 
     /// Records a stream as damaged, if that was the reason why it could not be loaded.
-    pub fn note_unfit(&self, unfit: &StreamUnfit) {
-        if let StreamUnfit::Damaged { name, .. } = unfit {
-            self.note_damaged(layout::stream(name), unfit.to_string());
+    pub fn note_bad_stream(&self, incompatible: &BadStream) {
+        if let BadStream::Damaged { name, .. } = incompatible {
+            self.note_damaged(layout::stream(name), incompatible.to_string());
         }
     }
 
@@ -196,9 +196,9 @@ impl Store {
     }
 
     /// Pauses work on files, after the current piece, until the result is dropped.
-    pub fn give_way(&self) -> Way<'_> {
+    pub fn pause_background_io(&self) -> IoPriority<'_> {
         self.operations.send_modify(|count| *count += 1);
-        Way(self)
+        IoPriority(self)
     }
 
     /// Records that forks have started now.
@@ -212,11 +212,11 @@ impl Store {
         forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
     }
 
-    /// Waits until no operation is running, or until [`LONGEST_PAUSE`] is over.
-    pub async fn way_is_free(&self) {
+    /// Waits until no operation is running, or until [`MAX_PAUSE`] is over.
+    pub async fn is_io_idle(&self) {
         // The channel cannot close: `self` owns the sender.
         let mut operations = self.operations.subscribe();
-        let _free = timeout(LONGEST_PAUSE, operations.wait_for(|count| *count == 0)).await;
+        let _free = timeout(MAX_PAUSE, operations.wait_for(|count| *count == 0)).await;
     }
 }
 
@@ -276,8 +276,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
         let store = Store::open(&layout, "one").unwrap();
-        let (one, other) = (store.give_way(), store.give_way());
-        let mut waits = Box::pin(store.way_is_free());
+        let (one, other) = (store.pause_background_io(), store.pause_background_io());
+        let mut waits = Box::pin(store.is_io_idle());
         assert!(futures::poll!(&mut waits).is_pending());
         drop(one);
         assert!(futures::poll!(&mut waits).is_pending());

@@ -24,14 +24,14 @@ impl Difference {
     pub fn add(&mut self, run: &DescribeFileResponse, size: u64, own: &File) -> io::Result<()> {
         let mut buffer = vec![0; PAGE];
         let pages = (run.first_page..).zip(run.digests.chunks_exact(size_of::<Digest>()));
-        for (number, told) in pages {
+        for (number, remote) in pages {
             let Some(from) = number.checked_mul(PAGE as u64).filter(|from| *from < size) else {
                 return Err(io::Error::other("a page lies beyond the file's end"));
             };
             let to = size.min(from + PAGE as u64);
             let bytes = &mut buffer[..(to - from) as usize];
             let is_same = match own.read_exact_at(bytes, from) {
-                Ok(()) => digest(bytes).is_some_and(|own| own == told),
+                Ok(()) => digest(bytes).is_some_and(|own| own == remote),
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => false,
                 Err(error) => return Err(error),
             };
@@ -50,7 +50,7 @@ impl Difference {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::send::tell_pages, *};
+    use super::{super::send::send_digests, *};
 
     fn file(pages: &[u8]) -> File {
         let file = tempfile::tempfile_in(env!("CARGO_MANIFEST_DIR")).unwrap();
@@ -71,7 +71,7 @@ mod tests {
         let size = source.metadata().unwrap().len();
         let mut difference = Difference::default();
         let mut runs = 0;
-        tell_pages(&source, size, |run| {
+        send_digests(&source, size, |run| {
             runs += 1;
             difference.add(&run, size, &own).unwrap();
             true

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use domain::{Blob, Image, SnapshotId};
 
 use super::file::{self, Expected, FileName};
-use crate::storage::{Storage, blobs::remove_parts, errors::StorageError, files::Files};
+use crate::storage::{Storage, blobs::remove_parts, errors::StorageError, files::FileSet};
 
 impl Storage {
     /// Waits until a snapshot is deleted from the state.
@@ -32,7 +32,7 @@ impl Storage {
     /// that need these files: they would wait forever, or read wrong data.
     pub(super) async fn give_up(self: &Arc<Self>, files: &[(FileName, Expected)], problem: &str) {
         let wanted = self.transfers.wanted();
-        let mut given_up = Files::default();
+        let mut given_up = FileSet::default();
         for (file, _) in files {
             if wanted.holds(&file.relative())
                 || !self.transfers.arriving.give_up(&file.shown()).await

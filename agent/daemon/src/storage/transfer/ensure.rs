@@ -23,7 +23,7 @@ use super::{
 use crate::storage::{Storage, errors::StorageError, names::base_name};
 
 /// How long to wait for the verification of local files after a reboot of the host.
-const DOUBT_PATIENCE: Duration = Duration::from_secs(30);
+const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two checks whether a file that another task fetches can be used.
 const SHOWN_PAUSE: Duration = Duration::from_millis(10);
 /// Interval between two checks whether a local file has been verified.
@@ -45,7 +45,7 @@ impl Storage {
             never = shown_meanwhile(wanted, &path) => match never {},
         };
         let relative = wanted.file.relative();
-        let deadline = Instant::now() + DOUBT_PATIENCE;
+        let deadline = Instant::now() + DOUBT_TIMEOUT;
         let base = match wanted.file {
             FileName::Base(id) => Some(base_name(id)),
             _ => None,
@@ -111,7 +111,7 @@ impl Storage {
 
     /// Removes this node, and sorts online nodes first.
     pub(super) fn best_first(&self, nodes: &mut Vec<NodeId>) {
-        let online = self.cluster.leases.online().unwrap_or_default();
+        let online = self.cluster.heartbeats.online().unwrap_or_default();
         nodes.retain(|node| *node != self.cluster.here());
         nodes.sort_by_key(|node| !online.contains(node));
     }

@@ -41,7 +41,7 @@ impl From<Status> for FetchError {
 
 /// Reasons why a file could not be fetched.
 #[derive(Debug, thiserror::Error)]
-pub enum Unfetched {
+pub enum FetchFailure {
     /// No node could provide the file.
     #[error("{file} cannot be had: {problem}")]
     NoSource {
@@ -63,7 +63,6 @@ pub enum Unfetched {
     Here {
         /// Path relative to the data directory.
         file: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },

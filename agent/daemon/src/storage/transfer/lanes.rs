@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::{
-    errors::{FetchError, SILENCE, Unfetched},
+    errors::{FetchError, FetchFailure, SILENCE},
     pack,
     part::Part,
     queue::{Queue, Segment},
@@ -31,7 +31,7 @@ use crate::helpers::lazy_files::Served;
 /// Number of concurrent requests to one node: the next request starts while the last answer ends.
 const LANES: usize = 2;
 /// Maximum number of concurrent requests for awaited pages.
-const MOST_WANTED: usize = 16;
+const MAX_WANTED: usize = 16;
 /// Size in bytes of the blocks in which awaited pages are fetched, which is the capacity of one message.
 const BLOCK: u64 = pack::PART as u64;
 
@@ -41,7 +41,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         &self,
         part: &Part,
         queue: &Mutex<Queue>,
-    ) -> Result<(), Unfetched> {
+    ) -> Result<(), FetchFailure> {
         let is_empty = || queue.lock().is_empty();
         while !is_empty() {
             let sources = (self.sources)();
@@ -67,7 +67,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         let mut under_way = BTreeSet::new();
         loop {
             tokio::select! {
-                range = served.wanted(), if fetching.len() < MOST_WANTED => {
+                range = served.wanted(), if fetching.len() < MAX_WANTED => {
                     for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
                         let lacking = served.lacking_of(block * BLOCK..(block + 1) * BLOCK);
                         if lacking.is_empty() || !under_way.insert(block) {
@@ -160,7 +160,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
             let before = |range: &Range<u64>| range.end.min(until).saturating_sub(range.start);
             segment.iter().map(before).sum()
         };
-        while *got != pack::TOLD_ALL {
+        while *got != pack::ALL_SENT {
             let one = next(&mut parts).await?;
             self.note_heard();
             self.note_moved(one.packed.len());

@@ -26,9 +26,9 @@ mod send;
 mod wanted;
 
 pub use self::{
-    errors::Unfetched,
+    errors::FetchFailure,
     file::FileName,
-    moving::{Goods, Stock},
+    moving::{MovedFiles, ReceivedFiles},
     obtain::Until,
     send::{Parts, describe, read},
     wanted::{Progress, Usable},
@@ -39,14 +39,15 @@ use std::{io, sync::Arc};
 use domain::SnapshotId;
 use tokio_util::sync::DropGuard;
 
-use self::registry::Coming;
+use self::registry::Download;
+use super::{Storage, errors::StorageError, files::FileSet};
+
 pub use self::registry::Transfers;
-use super::{Storage, errors::StorageError, files::Files};
 
 /// Protects a snapshot's files on this node, although the state does not refer to them here yet. See
 /// [`Storage::obtain`].
 #[derive(Debug)]
-pub struct Kept {
+pub struct SnapshotPin {
     storage: Arc<Storage>,
     id: SnapshotId,
     progress: Arc<Progress>,
@@ -54,7 +55,7 @@ pub struct Kept {
     coming: Option<DropGuard>,
 }
 
-impl Kept {
+impl SnapshotPin {
     /// Lets the download continue after this is dropped, because VMs use the files now.
     pub fn keep_downloading(mut self) {
         if let Some(coming) = self.coming.take() {
@@ -62,10 +63,10 @@ impl Kept {
         }
     }
 
-    fn begin(storage: &Arc<Storage>, id: SnapshotId, files: &Files) -> Self {
+    fn begin(storage: &Arc<Storage>, id: SnapshotId, files: &FileSet) -> Self {
         let mut snapshots = storage.transfers.snapshots();
-        let coming = snapshots.entry(id).or_insert_with(|| Coming {
-            files: Files::default(),
+        let coming = snapshots.entry(id).or_insert_with(|| Download {
+            files: FileSet::default(),
             progress: Arc::default(),
             wanted_by: 0,
         });
@@ -82,7 +83,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for SnapshotPin {
     fn drop(&mut self) {
         let mut snapshots = self.storage.transfers.snapshots();
         if let Some(coming) = snapshots.get_mut(&self.id) {

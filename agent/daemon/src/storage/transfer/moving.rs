@@ -8,18 +8,18 @@ use domain::{Content, FileId, NodeId, SnapshotId, VmId};
 use os::write_back::sync_folder;
 
 use super::{
-    Kept,
+    SnapshotPin,
     file::{self, Expected, FileName},
     file_error,
 };
 use crate::{
     host::admission::Need,
-    storage::{Storage, errors::StorageError, files::Files, lineages::Reserved},
+    storage::{Storage, errors::StorageError, files::FileSet, lineages::Reserved},
 };
 
 /// The files to receive for a VM.
 #[derive(Debug, Clone, Copy)]
-pub enum Goods<'a> {
+pub enum MovedFiles<'a> {
     /// Memory and disk of a VM that still runs.
     Ahead(&'a Content),
     /// A complete snapshot of a stopped VM.
@@ -28,7 +28,7 @@ pub enum Goods<'a> {
     Disk(&'a [FileId]),
 }
 
-impl Goods<'_> {
+impl MovedFiles<'_> {
     fn files(self) -> Vec<(FileName, Expected)> {
         let is_stream = |file: &FileName| matches!(file, FileName::Stream(_));
         match self {
@@ -61,30 +61,30 @@ impl Goods<'_> {
 
 /// The received files of a VM. They stay on this node while this is held.
 #[derive(Debug, Default)]
-pub struct Stock {
-    kept: Option<(Kept, Reserved)>,
+pub struct ReceivedFiles {
+    kept: Option<(SnapshotPin, Reserved)>,
 }
 
 impl Storage {
     /// Fetches the files of a VM from the node `from`. `id` identifies the move.
-    pub async fn stock_up(
+    pub async fn receive_files(
         self: &Arc<Self>,
-        stock: &mut Stock,
+        received: &mut ReceivedFiles,
         id: SnapshotId,
         lineage: VmId,
-        goods: Goods<'_>,
+        moved: MovedFiles<'_>,
         from: NodeId,
     ) -> Result<(), StorageError> {
-        let mut files = Files::default();
-        match goods.content() {
+        let mut files = FileSet::default();
+        match moved.content() {
             Some(content) => files.add_content(content),
-            None => files.add_layers(goods.layers()),
+            None => files.add_layers(moved.layers()),
         }
-        let kept = Kept::begin(self, id, &files);
+        let kept = SnapshotPin::begin(self, id, &files);
         let state = self.cluster.state();
         let reserved = self.reserve_lineage(&state, lineage)?;
         self.until_collected().await;
-        let similar = match goods.content() {
+        let similar = match moved.content() {
             Some(content) => {
                 self.host.admit(Need {
                     memory: 0,
@@ -95,7 +95,7 @@ impl Storage {
             None => None,
         };
         self.ensure_files(
-            goods.files(),
+            moved.files(),
             &reserved,
             similar,
             || vec![from],
@@ -104,14 +104,14 @@ impl Storage {
         )
         .await?;
         // Replace the earlier files only now, so that they stay until the new ones are here.
-        stock.kept = Some((kept, reserved));
+        received.kept = Some((kept, reserved));
         Ok(())
     }
 
     /// Syncs disk layers to disk, so that the VM survives a crash of this host.
-    pub async fn layers_on_disk(&self, goods: Goods<'_>) -> Result<(), StorageError> {
+    pub async fn layers_on_disk(&self, moved: MovedFiles<'_>) -> Result<(), StorageError> {
         let layout = self.layout.clone();
-        let files = goods.layers().iter().copied().map(FileName::Layer);
+        let files = moved.layers().iter().copied().map(FileName::Layer);
         let files: Vec<_> = files.map(|file| file.path(&layout)).collect();
         let sync = move || {
             for file in files {

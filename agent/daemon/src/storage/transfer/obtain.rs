@@ -18,13 +18,15 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Kept,
+    SnapshotPin,
     file::{self, Expected, FileName},
     wanted::{Readers, Usable, Wanted},
 };
 use crate::{
     host::admission::Need,
-    storage::{Storage, errors::StorageError, files::Files, lineages::Reserved, names::base_name},
+    storage::{
+        Storage, errors::StorageError, files::FileSet, lineages::Reserved, names::base_name,
+    },
 };
 
 /// Interval between two checks whether a collection of unused files is running.
@@ -42,14 +44,14 @@ pub enum Until {
 impl Storage {
     /// Fetches the missing files of a snapshot, and returns when the snapshot can be used. The files stay on this node
     /// while the result is held. Meanwhile, a task syncs them to disk and reports them to the cluster. With
-    /// [`Until::Usable`], the download continues only while the result is held, or after [`Kept::keep_downloading`].
+    /// [`Until::Usable`], the download continues only while the result is held, or after [`SnapshotPin::keep_downloading`].
     /// Returns `None` if the node already holds the snapshot.
     pub async fn obtain(
         self: &Arc<Self>,
         id: SnapshotId,
         content: &Content,
         until: Until,
-    ) -> Result<Option<Kept>, StorageError> {
+    ) -> Result<Option<SnapshotPin>, StorageError> {
         let state = self.cluster.state();
         let is_held = |state: &State| {
             let snapshot = state.snapshots.get(&id);
@@ -58,9 +60,9 @@ impl Storage {
         if is_held(&state) {
             return Ok(self.store.check_usable(id, content).map(|()| None)?);
         }
-        let mut files = Files::default();
+        let mut files = FileSet::default();
         files.add_content(content);
-        let mut kept = Kept::begin(self, id, &files);
+        let mut kept = SnapshotPin::begin(self, id, &files);
         let lineage = state.snapshots.get(&id).map(|snapshot| snapshot.lineage);
         let lineage = lineage.ok_or(StorageError::SnapshotGone)?;
         let reserved = self.reserve_lineage(&state, lineage)?;
@@ -74,7 +76,10 @@ impl Storage {
         let (count, usable) = (wanted.len(), Arc::<Usable>::default());
         let early = (until == Until::Usable).then(|| Arc::clone(&usable));
         let (whole, outcome) = oneshot::channel();
-        let (given_up, fetching) = (CancellationToken::new(), Kept::begin(self, id, &files));
+        let (given_up, fetching) = (
+            CancellationToken::new(),
+            SnapshotPin::begin(self, id, &files),
+        );
         let (storage, cancelled) = (Arc::clone(self), given_up.clone());
         self.tasks.spawn(async move {
             let begun = Instant::now();
@@ -136,10 +141,10 @@ impl Storage {
         self: &Arc<Self>,
         snapshot: &Snapshot,
         content: &Content,
-    ) -> Result<(Kept, Reserved), StorageError> {
-        let mut files = Files::default();
+    ) -> Result<(SnapshotPin, Reserved), StorageError> {
+        let mut files = FileSet::default();
         files.add_layers(&content.layers);
-        let kept = Kept::begin(self, snapshot.id, &files);
+        let kept = SnapshotPin::begin(self, snapshot.id, &files);
         let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
         self.until_collected().await;
         let mut layers = file::of_snapshot(content);
@@ -178,7 +183,7 @@ impl Storage {
         reserved: &Reserved,
         similar: Option<PathBuf>,
         sources: impl Fn() -> Vec<NodeId>,
-        kept: &Kept,
+        kept: &SnapshotPin,
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
         let sources = &sources;
@@ -225,9 +230,9 @@ impl Storage {
             return;
         };
         // Register the snapshot at once, so that no second download starts.
-        let mut files = Files::default();
+        let mut files = FileSet::default();
         files.add_content(&content);
-        let kept = Kept::begin(self, id, &files);
+        let kept = SnapshotPin::begin(self, id, &files);
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
             let _kept = kept;
@@ -244,7 +249,7 @@ impl Storage {
     /// Syncs the fetched files of a snapshot to disk, and reports that this node holds the snapshot.
     async fn hold(
         self: &Arc<Self>,
-        kept: Kept,
+        kept: SnapshotPin,
         files: Vec<(FileName, Expected)>,
         _lineage: Reserved,
     ) {

@@ -11,7 +11,7 @@ use tokio::{
 /// How far sent data may be ahead of the rate limit.
 const BURST: Duration = Duration::from_millis(20);
 /// How long other data waits for urgent data.
-const GIVES_WAY: Duration = Duration::from_secs(1);
+const YIELDS: Duration = Duration::from_secs(1);
 
 /// Schedules the data that this node sends.
 #[derive(Debug)]
@@ -19,14 +19,14 @@ pub struct Pace {
     /// Maximum rate in bytes a second; `None` for no limit.
     rate: Option<u64>,
     /// Times until which the rate limit is used up, in total and by urgent data alone.
-    paid_until: Mutex<Paid>,
+    paid_until: Mutex<BudgetUsed>,
     /// Number of urgent answers in progress.
     urgent: watch::Sender<usize>,
 }
 
 /// Times until which the rate limit is used up.
 #[derive(Debug)]
-struct Paid {
+struct BudgetUsed {
     all: Instant,
     urgent: Instant,
 }
@@ -45,7 +45,7 @@ impl Pace {
     pub fn new(rate: Option<u64>) -> Self {
         Self {
             rate,
-            paid_until: Mutex::new(Paid {
+            paid_until: Mutex::new(BudgetUsed {
                 all: Instant::now(),
                 urgent: Instant::now(),
             }),
@@ -60,7 +60,7 @@ impl Pace {
             let mut urgent = self.urgent.subscribe();
             // The wait is limited, so that a slow receiver of urgent data cannot block all others. The channel cannot
             // close: `self` owns the sender.
-            let _free_or_late = timeout(GIVES_WAY, urgent.wait_for(|count| *count == 0)).await;
+            let _free_or_late = timeout(YIELDS, urgent.wait_for(|count| *count == 0)).await;
         }
         let Some(rate) = self.rate else { return };
         let (now, takes) = (
@@ -83,7 +83,7 @@ impl Pace {
     }
 
     /// Delays all data that is not urgent until the result is dropped.
-    pub fn give_way(&self) -> Urgent<'_> {
+    pub fn prioritize(&self) -> Urgent<'_> {
         self.urgent.send_modify(|count| *count += 1);
         Urgent(self)
     }

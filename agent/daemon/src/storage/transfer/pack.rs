@@ -63,7 +63,7 @@ pub fn next_data(file: &File, at: u64, end: u64) -> io::Result<Option<(u64, Vec<
 }
 
 /// Value of `told_to` in the last part of an answer.
-pub const TOLD_ALL: u64 = u64::MAX;
+pub const ALL_SENT: u64 = u64::MAX;
 
 /// Reads ranges of a file in parts.
 pub struct Reader {
@@ -142,7 +142,7 @@ impl Reader {
         Ok(Some(ReadFileResponse {
             ranges,
             told_to: match self.ended {
-                true => TOLD_ALL,
+                true => ALL_SENT,
                 false => self.now.start,
             },
             checksum: crc32fast::hash(&bytes),

@@ -7,7 +7,7 @@ use std::{collections::VecDeque, ops::Range};
 /// Maximum size of a segment in bytes, including holes.
 const SEGMENT: u64 = 4 << 20;
 /// Maximum number of ranges in a segment.
-const MOST_RANGES: usize = 1024;
+const MAX_RANGES: usize = 1024;
 
 /// Ranges that are requested together, ascending.
 pub type Segment = Vec<Range<u64>>;
@@ -29,7 +29,7 @@ impl Queue {
                 segment.push(from..to);
                 bytes += to - from;
                 from = to;
-                if bytes == SEGMENT || segment.len() == MOST_RANGES {
+                if bytes == SEGMENT || segment.len() == MAX_RANGES {
                     waiting.push_back(std::mem::take(&mut segment));
                     bytes = 0;
                 }
@@ -98,7 +98,7 @@ mod tests {
             let (mut got, mut breaks) = (Vec::new(), breaks.into_iter());
             while let Some(segment) = queue.take() {
                 let bytes: u64 = segment.iter().map(|range| range.end - range.start).sum();
-                prop_assert!(bytes <= SEGMENT && segment.len() <= MOST_RANGES);
+                prop_assert!(bytes <= SEGMENT && segment.len() <= MAX_RANGES);
                 let until = breaks.next().unwrap_or(u64::MAX);
                 queue.give_back(&segment, until);
                 let had = segment.iter().map(|range| range.start..range.end.min(until));
@@ -139,11 +139,11 @@ mod tests {
 
     #[test]
     fn many_small_ranges_are_asked_for_in_turns() {
-        let ranges: Vec<_> = (0..3 * MOST_RANGES as u64)
+        let ranges: Vec<_> = (0..3 * MAX_RANGES as u64)
             .map(|n| 2 * n..2 * n + 1)
             .collect();
         let mut queue = Queue::of(&ranges);
         let segments = std::iter::from_fn(|| queue.take());
-        assert!(segments.map(|segment| segment.len()).eq([MOST_RANGES; 3]));
+        assert!(segments.map(|segment| segment.len()).eq([MAX_RANGES; 3]));
     }
 }

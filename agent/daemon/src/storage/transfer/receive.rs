@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 
 use super::{
-    errors::{FetchError, SILENCE, Unfetched},
+    errors::{FetchError, FetchFailure, SILENCE},
     file::{Expected, FileName},
     part::Part,
     queue::Queue,
@@ -28,7 +28,7 @@ use super::{
 use crate::{blocking::blocking, helpers::lazy_files::Served, metrics, storage::Storage};
 
 /// How long to retry a file while no data arrives.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum size in bytes of a file that is used before it is complete. Smaller files arrive sooner than they could be
 /// shown.
 const EARLY: u64 = 1 << 20;
@@ -54,7 +54,7 @@ pub async fn fetch<S: Fn() -> Vec<NodeId>>(
     wanted: &Wanted,
     sources: S,
     progress: &Progress,
-) -> Result<(), Unfetched> {
+) -> Result<(), FetchFailure> {
     let fetch = Fetch {
         storage,
         wanted,
@@ -68,21 +68,21 @@ pub async fn fetch<S: Fn() -> Vec<NodeId>>(
 
 impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
     /// Describes an error of the local file.
-    pub(super) fn here(&self) -> impl Fn(io::Error) -> Unfetched {
+    pub(super) fn here(&self) -> impl Fn(io::Error) -> FetchFailure {
         let file = self.wanted.file.relative();
-        move |source| Unfetched::Here {
+        move |source| FetchFailure::Here {
             file: file.clone(),
             source,
         }
     }
 
     /// Fetches the file, verifies it, and gives it its final name.
-    async fn run(&self) -> Result<(), Unfetched> {
+    async fn run(&self) -> Result<(), FetchFailure> {
         let layout = &self.storage.layout;
         let path = self.wanted.file.path(layout);
-        let (mut part, told) = self.begin(self.wanted.file.part(layout)).await?;
+        let (mut part, remote) = self.begin(self.wanted.file.part(layout)).await?;
         failpoint::reached("transfer.described");
-        let mut missing = self.missing(&part, told).await?;
+        let mut missing = self.missing(&part, remote).await?;
         // Awaited pages are fetched separately, and may still be missing when all others have arrived.
         while !missing.is_empty() {
             let queue = Mutex::new(Queue::of(&missing));
@@ -119,7 +119,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         let whole = blocking(move || wanted.0.is_whole(&file, wanted.1, &bases)).await;
         if !whole.map_err(self.here())? {
             let file = self.wanted.file.relative();
-            return Err(Unfetched::Damaged { file });
+            return Err(FetchFailure::Damaged { file });
         }
         let kept = match self.wanted.readers {
             Readers::Lineage(group) => layout::share(&part.path, group),
@@ -143,7 +143,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
 
     /// Opens the partial file that an earlier agent left if it is in use, or creates a new one. Shows a new one if it
     /// is to be used early.
-    async fn begin(&self, path: PathBuf) -> Result<(Part, Option<Told>), Unfetched> {
+    async fn begin(&self, path: PathBuf) -> Result<(Part, Option<RemoteDigests>), FetchFailure> {
         let arriving = &self.storage.transfers.arriving;
         let name = self.wanted.file.shown();
         if let Some(served) = arriving.resume(&name).await {
@@ -163,7 +163,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
                 Err(error) => return Err(self.here()(error)),
             }
         }
-        let (size, told) = self.described().await?;
+        let (size, remote) = self.described().await?;
         let mut part = Part::begin(path, size).map_err(self.here())?;
         self.progress.total.fetch_add(size, Ordering::Relaxed);
         if self.wanted.early.is_some() && size >= EARLY {
@@ -190,7 +190,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
                 ),
             }
         }
-        Ok((part, told))
+        Ok((part, remote))
     }
 
     /// Reports that the file can be used.
@@ -211,14 +211,14 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         &self,
         problems: &[(NodeId, FetchError)],
         served: Option<&Served>,
-    ) -> Result<(), Unfetched> {
+    ) -> Result<(), FetchFailure> {
         let said = problems.iter().map(|(source, error)| {
             let name = self.storage.cluster.state().node_name(*source);
             format!("node {name}: {}", chain(error))
         });
         let heard = *self.heard.lock();
         let is_ours = |(_, error): &(NodeId, FetchError)| matches!(error, FetchError::Here(_));
-        if heard.elapsed() > PATIENCE || problems.iter().any(is_ours) {
+        if heard.elapsed() > TIMEOUT || problems.iter().any(is_ours) {
             let said: Vec<String> = said.collect();
             if served.is_some() {
                 tracing::warn!(
@@ -230,7 +230,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
                 sleep(PAUSE).await;
                 return Ok(());
             }
-            return Err(Unfetched::NoSource {
+            return Err(FetchFailure::NoSource {
                 file: self.wanted.file.relative(),
                 problem: match said.is_empty() {
                     true => "no reachable node has it".to_owned(),
@@ -265,7 +265,7 @@ pub(super) async fn next<T>(stream: &mut Streaming<T>) -> Result<T, FetchError> 
 }
 
 /// The page digests that a node sends, and the local file with which they are compared.
-pub(super) struct Told {
+pub(super) struct RemoteDigests {
     pub(super) runs: Streaming<DescribeFileResponse>,
     pub(super) own: Arc<File>,
 }

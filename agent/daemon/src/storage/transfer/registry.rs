@@ -10,7 +10,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 use super::{file::FileName, pace::Pace, quiet::Quiet, wanted::Progress};
-use crate::{helpers::lazy_files::Arriving, storage::files::Files};
+use crate::{helpers::lazy_files::Arriving, storage::files::FileSet};
 
 /// Maximum number of parts that are read for other nodes at once.
 const SENDING: usize = 8;
@@ -29,13 +29,13 @@ pub struct Transfers {
     /// Files that are in use while they are being downloaded.
     pub arriving: Arriving,
     /// Snapshots whose files are being fetched, or have arrived but were not reported yet.
-    snapshots: Mutex<BTreeMap<SnapshotId, Coming>>,
+    snapshots: Mutex<BTreeMap<SnapshotId, Download>>,
 }
 
 /// A snapshot that is being fetched.
 #[derive(Debug)]
-pub(super) struct Coming {
-    pub(super) files: Files,
+pub(super) struct Download {
+    pub(super) files: FileSet,
     pub(super) progress: Arc<Progress>,
     /// Number of tasks that want the snapshot.
     pub(super) wanted_by: usize,
@@ -54,14 +54,14 @@ impl Transfers {
         }
     }
 
-    pub(super) fn snapshots(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Coming>> {
+    pub(super) fn snapshots(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Download>> {
         self.snapshots.lock()
     }
 
     /// Files of snapshots that are being fetched, or have arrived but were not reported yet. The state does not refer
     /// to these files on this node yet, so file collection must spare them.
-    pub fn wanted(&self) -> Files {
-        let mut files = Files::default();
+    pub fn wanted(&self) -> FileSet {
+        let mut files = FileSet::default();
         for coming in self.snapshots().values() {
             files.add(&coming.files);
         }

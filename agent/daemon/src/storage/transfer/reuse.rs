@@ -16,16 +16,16 @@ use tokio::time::timeout;
 
 use super::{
     difference::Difference,
-    errors::{FetchError, SILENCE, Unfetched},
+    errors::{FetchError, FetchFailure, SILENCE},
     pack,
     part::Part,
-    receive::{Fetch, Told, next},
+    receive::{Fetch, RemoteDigests, next},
 };
 use crate::blocking::blocking;
 
 impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
     /// Asks a node for the length of the file and, if there is a similar local file, for page digests.
-    pub(super) async fn described(&self) -> Result<(u64, Option<Told>), Unfetched> {
+    pub(super) async fn described(&self) -> Result<(u64, Option<RemoteDigests>), FetchFailure> {
         let mut problems = Vec::new();
         loop {
             for source in (self.sources)() {
@@ -39,7 +39,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
     }
 
     /// Asks one node, see [`Fetch::described`].
-    async fn describe(&self, source: NodeId) -> Result<(u64, Option<Told>), FetchError> {
+    async fn describe(&self, source: NodeId) -> Result<(u64, Option<RemoteDigests>), FetchError> {
         let similar = match self.wanted.similar.as_ref().map(File::open) {
             // The similar file was removed in the meantime, so all pages are fetched.
             Some(Err(error)) if error.kind() == io::ErrorKind::NotFound => None,
@@ -53,22 +53,22 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         let answer = timeout(SILENCE, client.describe_file(request)).await;
         let mut runs = answer.map_err(|_| FetchError::Silent)??.into_inner();
         let DescribeFileResponse { size, .. } = next(&mut runs).await?;
-        let told = similar.map(|own| Told {
+        let remote = similar.map(|own| RemoteDigests {
             runs,
             own: Arc::new(own),
         });
-        Ok((size, told))
+        Ok((size, remote))
     }
 
     /// Returns the ranges to fetch, after equal pages of a similar local file have been copied into the partial file.
     pub(super) async fn missing(
         &self,
         part: &Part,
-        mut told: Option<Told>,
-    ) -> Result<Vec<Range<u64>>, Unfetched> {
+        mut remote: Option<RemoteDigests>,
+    ) -> Result<Vec<Range<u64>>, FetchFailure> {
         let size = part.file.metadata().map_err(self.here())?.len();
         loop {
-            let Some(comparing) = told else {
+            let Some(comparing) = remote else {
                 let missing = match &part.served {
                     Some(served) => served.lacking(),
                     None => std::iter::once(0..size)
@@ -89,7 +89,7 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
                     "a node stopped sending the page digests of a file"
                 ),
             }
-            (_, told) = self.described().await?;
+            (_, remote) = self.described().await?;
         }
     }
 
@@ -98,9 +98,9 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         &self,
         part: &Part,
         size: u64,
-        told: Told,
+        remote: RemoteDigests,
     ) -> Result<Vec<Range<u64>>, FetchError> {
-        let Told { mut runs, own } = told;
+        let RemoteDigests { mut runs, own } = remote;
         let mut difference = Difference::default();
         loop {
             let run = next(&mut runs).await?;

@@ -17,9 +17,9 @@ use crate::storage::{Storage, names::base_name};
 /// Number of messages that are prepared before the receiver takes them.
 const AHEAD: usize = 2;
 /// Maximum number of ranges in a request.
-const MOST_RANGES: usize = 4096;
+const MAX_RANGES: usize = 4096;
 /// Maximum number of digests in a message: 64 KiB.
-const MOST_DIGESTS: usize = 4096;
+const MAX_DIGESTS: usize = 4096;
 
 /// A stream of messages in an answer.
 pub type Parts<T> = ReceiverStream<Result<T, Status>>;
@@ -46,8 +46,8 @@ pub async fn describe(
         if sender.blocking_send(Ok(first)).is_err() || !digests {
             return;
         }
-        let told = tell_pages(&file, size, |run| sender.blocking_send(Ok(run)).is_ok());
-        let end = told.map_err(failed).map(|()| DescribeFileResponse {
+        let sent = send_digests(&file, size, |run| sender.blocking_send(Ok(run)).is_ok());
+        let end = sent.map_err(failed).map(|()| DescribeFileResponse {
             last: true,
             ..Default::default()
         });
@@ -57,7 +57,7 @@ pub async fn describe(
 }
 
 /// Calls `tell` with runs of page digests, until it returns `false`. Pages of zeros have no digest.
-pub(super) fn tell_pages(
+pub(super) fn send_digests(
     file: &File,
     size: u64,
     mut tell: impl FnMut(DescribeFileResponse) -> bool,
@@ -70,8 +70,8 @@ pub(super) fn tell_pages(
             let Some(digest) = digest(bytes) else {
                 continue;
             };
-            let goes_on = run.first_page + (digests.len() / digest.len()) as u64 == page;
-            if (!goes_on || digests.len() / digest.len() == MOST_DIGESTS) && !digests.is_empty() {
+            let continues = run.first_page + (digests.len() / digest.len()) as u64 == page;
+            if (!continues || digests.len() / digest.len() == MAX_DIGESTS) && !digests.is_empty() {
                 run.digests = std::mem::take(&mut digests).into();
                 if !tell(std::mem::take(&mut run)) {
                     return Ok(());
@@ -97,7 +97,7 @@ pub async fn read(
 ) -> Result<Parts<ReadFileResponse>, Status> {
     let ranges: Vec<Range<u64>> = request.ranges.iter().map(|one| one.from..one.to).collect();
     let ascend = ranges.windows(2).all(|pair| pair[0].end <= pair[1].start);
-    if !ascend || ranges.len() > MOST_RANGES || ranges.iter().any(Range::is_empty) {
+    if !ascend || ranges.len() > MAX_RANGES || ranges.iter().any(Range::is_empty) {
         return Err(Status::invalid_argument(
             "the ranges are empty, too many, or not ascending",
         ));
@@ -108,7 +108,7 @@ pub async fn read(
     let context = Arc::clone(storage);
     let urgent = request.urgent;
     storage.tasks.spawn(async move {
-        let _others_wait = urgent.then(|| context.transfers.pace.give_way());
+        let _others_wait = urgent.then(|| context.transfers.pace.prioritize());
         loop {
             // Each part needs its own turn, so that all receivers make progress.
             let Ok(turn) = context.transfers.sending.acquire().await else {

@@ -6,13 +6,13 @@ use guest::channel::message::{Answer, Devices, request::What};
 use os::failpoint;
 use qemu::spec::port_address;
 
-use super::guest::{LONGEST_PROBLEM, ask};
+use super::guest::{MAX_PROBLEM, ask};
 use crate::{
     cluster::Cluster,
     vms::{
         Gone, VmHandle, Vms,
-        command::{Command, CommandError},
-        guest::{Unheard, shown},
+        command::{CommandError, VmCommand},
+        guest::{GuestUnreachable, shown},
         status::VmPhase,
     },
 };
@@ -25,13 +25,13 @@ pub enum DeviceError {
     Paused,
     /// The host or QEMU has failed.
     #[error(transparent)]
-    Command(#[from] CommandError),
+    VmCommand(#[from] CommandError),
     /// The VM was deleted.
     #[error(transparent)]
     Gone(#[from] Gone),
     /// The guest cannot be asked.
     #[error(transparent)]
-    Unheard(#[from] Unheard),
+    GuestUnreachable(#[from] GuestUnreachable),
     /// The guest's own error.
     #[error("{0}")]
     Guest(String),
@@ -42,16 +42,16 @@ pub async fn detach(state: &State, vm: &Vm, handle: &VmHandle) -> Result<(), Dev
     if !vm.spec.has_devices() {
         return Ok(());
     }
-    let mut told = handle.attached.told.lock().await;
-    if handle.ask(|done| Command::HasDevices { done }).await?? {
+    let mut notified = handle.attached.notified.lock().await;
+    if handle.ask(|done| VmCommand::HasDevices { done }).await?? {
         if !is_running(handle) {
             return Err(DeviceError::Paused);
         }
-        *told = None;
+        *notified = None;
         tell(state, vm, handle, true).await?;
         failpoint::reached("device.given-up");
     }
-    Ok(handle.ask(|done| Command::Unplug { done }).await??)
+    Ok(handle.ask(|done| VmCommand::Unplug { done }).await??)
 }
 
 /// Plugs the devices of a running VM in, and lets its guest run its hooks. Does nothing while an operation other than `own`
@@ -63,7 +63,7 @@ pub async fn attach(
     own: Option<OperationId>,
 ) -> Option<String> {
     let handle = vms.get(id)?;
-    let mut told = handle.attached.told.lock().await;
+    let mut notified = handle.attached.notified.lock().await;
     // Read under the lock, so that the state has the operation of an earlier `detach`.
     let (state, here) = (cluster.state(), cluster.here());
     let vm = state
@@ -78,15 +78,15 @@ pub async fn attach(
         return None;
     }
     let result = match handle
-        .ask(|done| Command::Plug { devices, done })
+        .ask(|done| VmCommand::Plug { devices, done })
         .await
         .ok()?
     {
-        Ok(false) if *told == handle.process() => return None,
+        Ok(false) if *notified == handle.process() => return None,
         Ok(_) => tell(&state, vm, &handle, false).await,
         Err(error) => Err(error.into()),
     };
-    *told = handle
+    *notified = handle
         .process()
         .filter(|_| matches!(result, Ok(()) | Err(DeviceError::Guest(_))));
     let warning = result
@@ -115,6 +115,6 @@ async fn tell(state: &State, vm: &Vm, handle: &VmHandle, detach: bool) -> Result
     let Answer { error } = ask(handle.guest(), What::Devices(Devices { ports, detach })).await?;
     match error.is_empty() {
         true => Ok(()),
-        false => Err(DeviceError::Guest(shown(&error, LONGEST_PROBLEM))),
+        false => Err(DeviceError::Guest(shown(&error, MAX_PROBLEM))),
     }
 }

@@ -1,4 +1,4 @@
-//! Puts the layers of a VM on its shelf, and asks its guest to mount them.
+//! Puts the layers of a VM on its layer disk, and asks its guest to mount them.
 
 use std::sync::Arc;
 
@@ -7,16 +7,16 @@ use guest::channel::{
     message::{Mounted, Mounts, request::What},
     mux::Broken,
 };
-use qemu::shelf::{SLOT_BYTES, SLOTS, Shelf};
+use qemu::layer_disk::{LayerDisk, SLOT_BYTES, SLOTS};
 
-use super::guest::{LONGEST_PROBLEM, ask};
+use super::guest::{MAX_PROBLEM, ask};
 use crate::{
     cluster::Cluster,
     storage::{Storage, errors::StorageError},
     vms::{
         Gone, VmHandle,
-        command::{Command, CommandError},
-        guest::{Unheard, identity, shown},
+        command::{CommandError, VmCommand},
+        guest::{GuestUnreachable, identity, shown},
         launch,
         status::VmPhase,
     },
@@ -35,13 +35,13 @@ pub enum LayerError {
     Storage(#[from] StorageError),
     /// QEMU does not take the files.
     #[error(transparent)]
-    Command(#[from] CommandError),
+    VmCommand(#[from] CommandError),
     /// The VM was deleted.
     #[error(transparent)]
     Gone(#[from] Gone),
     /// The guest cannot be asked.
     #[error("a current `fpguest` in the guest must mount them: {0}")]
-    Unheard(Unheard),
+    GuestUnreachable(GuestUnreachable),
     /// The guest's own error.
     #[error("{0}")]
     Guest(String),
@@ -52,18 +52,18 @@ pub async fn fetch(
     cluster: &Cluster,
     storage: &Arc<Storage>,
     layers: &Layers,
-) -> Result<Shelf, StorageError> {
+) -> Result<LayerDisk, StorageError> {
     for layer in layers.slots.values() {
         storage.fetch_image(*layer).await?;
     }
-    Ok(launch::shelf(&cluster.state(), layers))
+    Ok(launch::layer_disk(&cluster.state(), layers))
 }
 
 /// Fails unless a new fork has mounted the layers in which it differs from its snapshot.
 pub async fn confirm(handle: &VmHandle, id: VmId, layers: &Layers) -> Result<(), LayerError> {
     match mount(handle, (id, 1), layers).await?.error {
         error if error.is_empty() => Ok(()),
-        error => Err(LayerError::Guest(shown(&error, LONGEST_PROBLEM))),
+        error => Err(LayerError::Guest(shown(&error, MAX_PROBLEM))),
     }
 }
 
@@ -79,18 +79,18 @@ async fn mount(
     handle.guest().remember(&mounts);
     ask(handle.guest(), What::Mounts(mounts))
         .await
-        .map_err(LayerError::Unheard)
+        .map_err(LayerError::GuestUnreachable)
 }
 
-async fn set_shelf(
+async fn set_layer_disk(
     cluster: &Cluster,
     storage: &Arc<Storage>,
     handle: &VmHandle,
     layers: &Layers,
 ) -> Result<(), LayerError> {
-    let shelf = fetch(cluster, storage, layers).await?;
+    let layer_disk = fetch(cluster, storage, layers).await?;
     Ok(handle
-        .ask(|done| Command::SetShelf { shelf, done })
+        .ask(|done| VmCommand::SetLayerDisk { layer_disk, done })
         .await??)
 }
 
@@ -102,9 +102,11 @@ pub(super) async fn apply_and_report(
     handle: &VmHandle,
     layers: &Layers,
 ) -> Result<(), LayerError> {
-    set_shelf(cluster, storage, handle, layers).await?;
+    set_layer_disk(cluster, storage, handle, layers).await?;
     let Mounted { error, mut used } = match mount(handle, (vm, boot), layers).await {
-        Err(error @ LayerError::Unheard(Unheard::Broken(Broken::Lost(_)))) => return Err(error),
+        Err(error @ LayerError::GuestUnreachable(GuestUnreachable::Broken(Broken::Lost(_)))) => {
+            return Err(error);
+        }
         Err(error) if layers.is_changing && handle.seen().phase == (VmPhase::Running { boot }) => {
             Mounted {
                 error: error.to_string(),
@@ -114,7 +116,7 @@ pub(super) async fn apply_and_report(
         answered => answered?,
     };
     used.truncate(SLOTS as usize);
-    let problem = shown(&error, LONGEST_PROBLEM);
+    let problem = shown(&error, MAX_PROBLEM);
     let mut after = Layers {
         is_changing: false,
         problem: problem.clone(),
@@ -123,7 +125,7 @@ pub(super) async fn apply_and_report(
     after.free_slots(&used);
     if after != *layers {
         // Closes the files of replaced layers, so that deleting them frees their space.
-        set_shelf(cluster, storage, handle, &after).await?;
+        set_layer_disk(cluster, storage, handle, &after).await?;
         let report = ReportLayers {
             vm,
             boot,

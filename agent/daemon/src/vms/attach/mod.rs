@@ -20,7 +20,7 @@ use crate::{cluster::Cluster, storage::Storage};
 /// Time until a VM is checked again although the state has not changed. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum of that time. A check of layers wakes the guest.
-const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+const MAX_PAUSE: Duration = Duration::from_secs(60);
 
 /// What there is to do for a VM.
 #[derive(Debug, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl Attacher {
                 .await
             {
                 Some(()) => FIRST_PAUSE,
-                None => LONGEST_PAUSE.min(pause * 2),
+                None => MAX_PAUSE.min(pause * 2),
             };
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{fs, process::Command};
 
-use domain::{ImageId, Machine, RestartPolicy, Source, VmId, VmSpec};
+use domain::{ImageId, MachineModel, RestartPolicy, VmId, VmSource, VmSpec};
 
 use super::*;
 
@@ -11,11 +11,19 @@ fn vm() -> Vm {
         image: ImageId(1),
         memory_bytes: 1 << 30,
         disk_bytes: 1 << 30,
-        machine: Machine::Q35,
+        machine: MachineModel::Q35,
         restart: RestartPolicy::Never,
         ..VmSpec::default()
     };
-    Vm::new(VmId(7), "web".to_owned(), "ann", 1, spec, Source::Image, 0)
+    Vm::new(
+        VmId(7),
+        "web".to_owned(),
+        "ann",
+        1,
+        spec,
+        VmSource::Image,
+        0,
+    )
 }
 
 #[test]

@@ -18,10 +18,10 @@ use super::now_ns;
 /// Maximum known offset of a clock that counts as right, in nanoseconds.
 const RIGHT: i64 = 15_000_000;
 /// How long to wait for an answer before the next question.
-const PATIENCE: Duration = Duration::from_secs(1);
+const TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of questions after which callers stop waiting for the clock: the guest may not support the question, may lie,
 /// or the host may be too busy to measure.
-const WAITED_LOOKS: u32 = 60;
+const MAX_POLLS: u32 = 60;
 /// Pause between later questions.
 const PAUSE: Duration = Duration::from_secs(1);
 
@@ -29,25 +29,25 @@ const PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Clock {
     /// How many times the guest was told the time.
-    told: watch::Sender<u64>,
-    /// The value of `told` for which the clock was last set right, or given up.
+    reported: watch::Sender<u64>,
+    /// The value of `reported` for which the clock was last set right, or given up.
     seen: watch::Sender<u64>,
     answer: watch::Sender<message::Clock>,
 }
 
 impl Clock {
     /// Creates the clock of a guest that was just told the time.
-    pub fn just_told() -> Self {
+    pub fn just_notified() -> Self {
         Self {
-            told: watch::Sender::new(1),
+            reported: watch::Sender::new(1),
             seen: watch::Sender::new(0),
             answer: watch::Sender::default(),
         }
     }
 
     /// Records that the guest was told the time again after a stop. Earlier measurements no longer apply.
-    pub fn was_told(&self) {
-        self.told.send_modify(|told| *told += 1);
+    pub fn was_notified(&self) {
+        self.reported.send_modify(|reported| *reported += 1);
     }
 
     /// Handles the guest's answer with its time.
@@ -57,49 +57,49 @@ impl Clock {
 
     /// Waits until the clock has been set right since the guest was last told the time, or until that was given up.
     pub async fn is_right(&self) {
-        let told = *self.told.borrow();
+        let reported = *self.reported.borrow();
         let mut seen = self.seen.subscribe();
         // The channel cannot close: `self` owns the sender.
-        let _there = seen.wait_for(|seen| *seen >= told).await.is_ok();
+        let _there = seen.wait_for(|seen| *seen >= reported).await.is_ok();
     }
 
     /// Keeps the clock right until the session ends.
     pub async fn keep(&self, link: &Link) {
-        let mut told = self.told.subscribe();
+        let mut reported = self.reported.subscribe();
         let mut next = 1;
         loop {
-            let number = *told.borrow_and_update();
+            let number = *reported.borrow_and_update();
             tokio::select! {
                 () = self.set_right(link, number, &mut next) => {
                     self.seen.send_replace(number);
-                    if told.changed().await.is_err() {
+                    if reported.changed().await.is_err() {
                         return;
                     }
                 }
                 // The guest was told the time again: measure from the start.
-                _ = told.changed() => {}
+                _ = reported.changed() => {}
             }
         }
     }
 
-    async fn set_right(&self, link: &Link, told: u64, next: &mut u64) {
+    async fn set_right(&self, link: &Link, reported: u64, next: &mut u64) {
         let mut known = Bounds::default();
         let mut looks = 0;
-        while !self.look(link, next, &mut known).await {
+        while !self.inspect(link, next, &mut known).await {
             looks += 1;
-            if looks < WAITED_LOOKS {
+            if looks < MAX_POLLS {
                 continue;
             }
-            if looks == WAITED_LOOKS {
+            if looks == MAX_POLLS {
                 tracing::debug!(?known, "cannot set a guest's clock right yet");
-                self.seen.send_replace(told);
+                self.seen.send_replace(reported);
             }
             sleep(PAUSE).await;
         }
     }
 
     /// Asks for the guest's time, and sends a correction if needed. Returns `true` if the clock is known to be right.
-    async fn look(&self, link: &Link, next: &mut u64, known: &mut Bounds) -> bool {
+    async fn inspect(&self, link: &Link, next: &mut u64, known: &mut Bounds) -> bool {
         let ask = *next;
         *next += 1;
         let before = now_ns();
@@ -108,7 +108,7 @@ impl Clock {
         });
         let mut answer = self.answer.subscribe();
         let answered = answer.wait_for(|answer| answer.ask == ask);
-        let Ok(Ok(clock)) = timeout(PATIENCE, answered).await.map(|it| it.map(|it| *it)) else {
+        let Ok(Ok(clock)) = timeout(TIMEOUT, answered).await.map(|it| it.map(|it| *it)) else {
             return false;
         };
         known.narrow(clock.ns, before, now_ns());

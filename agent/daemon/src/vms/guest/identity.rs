@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use domain::{self as model, InGroup, Layers, Response, Source, State, Vm, VmId};
+use domain::{self as model, InGroup, Layers, Response, State, Vm, VmId, VmSource};
 use guest::{
     channel::message::{ContainerSettings, FirstBoot, Identity, Mount, Network, Origin},
     group,
@@ -10,7 +10,7 @@ use guest::{
 use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 
-use crate::vms::secrets::Given;
+use crate::vms::secrets::ForkSecrets;
 
 /// Identifies a VM since its last boot, fork or reset.
 pub fn incarnation(vm: VmId, boot: u64) -> String {
@@ -23,11 +23,11 @@ pub fn request_prefix(vm: VmId) -> String {
 }
 
 /// The identity of a VM's guest in this boot, with the secrets of its fork if this node has them.
-pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&Given>) -> Identity {
+pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&ForkSecrets>) -> Identity {
     let origin = match vm.source {
-        Source::Snapshot(_) if boot == 1 => Origin::Fork,
-        Source::Snapshot(_) => Origin::Reset,
-        Source::Image => Origin::Boot,
+        VmSource::Snapshot(_) if boot == 1 => Origin::Fork,
+        VmSource::Snapshot(_) => Origin::Reset,
+        VmSource::Image => Origin::Boot,
     };
     Identity {
         incarnation: incarnation(vm.id, boot),

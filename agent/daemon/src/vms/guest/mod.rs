@@ -1,12 +1,12 @@
 //! The guests' agents, from the host's side. One task for each VM (`session`) greets the guest with its identity
 //! ([`identity`]) and tracks whether the guest's agent answers. All data from guests is treated as hostile.
 
-pub mod becoming;
 mod clock;
 pub mod identity;
+mod inspect;
 mod introductions;
 mod keys;
-mod look;
+pub mod pending_identities;
 pub mod ports;
 mod qemu;
 mod session;
@@ -38,7 +38,7 @@ pub const REQUESTS: usize = 64;
 
 /// A request from a guest.
 #[derive(Debug)]
-pub struct Asked {
+pub struct GuestRequest {
     /// Id of the guest's VM.
     pub vm: String,
     /// The request.
@@ -61,20 +61,19 @@ pub struct Session {
 }
 
 /// Maximum number of failed steps reported for a guest.
-const MOST_STEPS: usize = 32;
+const MAX_STEPS: usize = 32;
 /// Maximum length of the report on a failed step, in characters.
-const LONGEST_STEP: usize = 400;
+const MAX_STEP: usize = 400;
 
 impl Session {
     /// The steps that failed while the guest applied its identity, by name, with the reason. The text comes from the
     /// guest, so it is shortened and cleaned.
     pub fn failed_steps(&self) -> Vec<String> {
-        let one =
-            |failed: &Failed| shown(&format!("{}: {}", failed.step, failed.reason), LONGEST_STEP);
+        let one = |failed: &Failed| shown(&format!("{}: {}", failed.step, failed.reason), MAX_STEP);
         self.welcome
             .failed
             .iter()
-            .take(MOST_STEPS)
+            .take(MAX_STEPS)
             .map(one)
             .collect()
     }
@@ -113,7 +112,6 @@ pub struct Guest {
 /// The identity for a guest, and the kind of its agent.
 #[derive(Debug, Clone)]
 pub struct Introduction {
-    /// The identity.
     pub identity: Identity,
     /// True if the guest runs QEMU's guest agent, which does not apply identities.
     pub is_qemu: bool,
@@ -123,7 +121,7 @@ pub struct Introduction {
 
 /// Reasons why a guest's agent cannot be asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unheard {
+pub enum GuestUnreachable {
     /// The agent does not answer.
     #[error("the guest's agent does not answer")]
     Silent,
@@ -179,12 +177,12 @@ pub struct Ends {
     connections: mpsc::Receiver<Connection>,
     identity: watch::Receiver<Option<Arc<Introduction>>>,
     contact: watch::Sender<Contact>,
-    becoming: Becoming,
+    pending_identities: PendingIdentities,
 }
 
 impl Guest {
     /// Creates a guest without contact, and the channel ends for its task, see [`session::run`].
-    pub fn new(becoming: Becoming) -> (Self, Ends) {
+    pub fn new(pending_identities: PendingIdentities) -> (Self, Ends) {
         let (line, connections) = line();
         let guest = Self {
             line,
@@ -196,7 +194,7 @@ impl Guest {
             connections,
             identity: guest.identity.subscribe(),
             contact: guest.contact.clone(),
-            becoming,
+            pending_identities,
         };
         (guest, ends)
     }
@@ -248,7 +246,7 @@ impl Guest {
 
     /// Waits until the guest answers as `incarnation`. Returns the time of the answer, and the steps that failed.
     /// `None` if the deadline passes first.
-    pub async fn became(
+    pub async fn identity_applied(
         &self,
         incarnation: &str,
         deadline: Instant,
@@ -263,39 +261,39 @@ impl Guest {
             }
             _ => None,
         };
-        let became = contact.wait_for(|contact| is_it(contact).is_some());
-        match timeout_at(deadline, became).await {
+        let identity_applied = contact.wait_for(|contact| is_it(contact).is_some());
+        match timeout_at(deadline, identity_applied).await {
             Ok(Ok(contact)) => is_it(&contact),
             Ok(Err(_)) | Err(_) => None,
         }
     }
 
     /// The current session.
-    pub fn session(&self) -> Result<Arc<Session>, Unheard> {
+    pub fn session(&self) -> Result<Arc<Session>, GuestUnreachable> {
         match &*self.contact.borrow() {
             Contact::Speaking(session) => Ok(Arc::clone(session)),
-            Contact::Silent => Err(Unheard::Silent),
-            Contact::Qemu(_) => Err(Unheard::Unable("it has no streams")),
-            Contact::Unsound(why) => Err(Unheard::Unsound(why.clone())),
+            Contact::Silent => Err(GuestUnreachable::Silent),
+            Contact::Qemu(_) => Err(GuestUnreachable::Unable("it has no streams")),
+            Contact::Unsound(why) => Err(GuestUnreachable::Unsound(why.clone())),
         }
     }
 
     /// Opens a stream for a request.
-    pub fn open(&self, what: request::What) -> Result<Stream, Unheard> {
+    pub fn open(&self, what: request::What) -> Result<Stream, GuestUnreachable> {
         Ok(self.session()?.link.open(&Request::from(what))?)
     }
 
     /// Tells the guest the time after a stop of the VM. Does nothing if the agent does not answer: its next greeting
     /// contains the time.
-    pub fn tell_time(&self) {
+    pub fn send_time(&self) {
         match &*self.contact.borrow() {
             Contact::Speaking(session) => {
                 session.link.note(&Note {
                     what: Some(note::What::ClockNs(now_ns())),
                 });
-                session.clock.was_told();
+                session.clock.was_notified();
             }
-            Contact::Qemu(qemu) => qemu.tell_time(),
+            Contact::Qemu(qemu) => qemu.send_time(),
             Contact::Silent | Contact::Unsound(_) => {}
         }
     }
@@ -329,7 +327,7 @@ impl Guest {
 }
 
 /// Connects to a port of a guest. Returns once the connection is open.
-pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, Unheard> {
+pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, GuestUnreachable> {
     let forward = Forward {
         host: host.to_owned(),
         port,
@@ -338,7 +336,7 @@ pub async fn connect(guest: &Guest, host: &str, port: u32) -> Result<Stream, Unh
     match stream.hear::<Answer>().await? {
         Some(answer) if answer.error.is_empty() => Ok(stream),
         Some(answer) => {
-            let why = shown(&answer.error, LONGEST_STEP);
+            let why = shown(&answer.error, MAX_STEP);
             Err(Broken::Failed(format!("port {port} of the guest: {why}")).into())
         }
         None => Err(Broken::Closed.into()),
@@ -355,9 +353,9 @@ fn now_ns() -> u64 {
 }
 
 pub use self::{
-    becoming::Becoming,
     clock::Clock,
-    look::look,
-    qemu::{MOST_INPUT, Qemu, Ran},
+    inspect::inspect,
+    pending_identities::PendingIdentities,
+    qemu::{MAX_INPUT, ProgramOutcome, Qemu},
     session::run,
 };

@@ -30,7 +30,7 @@ const FILE: &str = "ports.json";
 /// How long a VM waits for its previous port: the last process that listened on it may need a moment to end.
 const FREED_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent connections to one published port.
-const MOST_CONNECTIONS: usize = 128;
+const MAX_CONNECTIONS: usize = 128;
 
 /// The published ports of one VM.
 #[derive(Debug)]
@@ -236,7 +236,7 @@ async fn accept(
     end: &CancellationToken,
     tasks: &TaskTracker,
 ) {
-    let places = Arc::new(Semaphore::new(MOST_CONNECTIONS));
+    let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
         // Further connections wait in the kernel's queue.
         let Ok(place) = Arc::clone(&places).acquire_owned().await else {

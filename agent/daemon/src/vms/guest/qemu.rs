@@ -18,16 +18,16 @@ use tokio::{
 };
 
 pub(super) use self::contact::speak;
-use super::Unheard;
+use super::GuestUnreachable;
 
 /// Maximum input for a program, in bytes.
-pub const MOST_INPUT: usize = 1 << 20;
+pub const MAX_INPUT: usize = 1 << 20;
 /// Interval between two checks whether a program has ended. Grows by half each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(2);
 /// Maximum of that interval.
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum length of displayed text from the agent, in characters.
-const LONGEST_SHOWN: usize = 300;
+const MAX_SHOWN: usize = 300;
 
 /// An agent that answers.
 #[derive(Debug)]
@@ -40,12 +40,12 @@ pub struct Qemu {
     pub version: String,
     /// Steps that failed at the start of the contact.
     pub failed: Vec<String>,
-    asked: mpsc::Sender<Asked>,
+    asked: mpsc::Sender<QueuedCall>,
 }
 
 /// An entry in the queue.
 #[derive(Debug)]
-enum Asked {
+enum QueuedCall {
     Question(Question),
     /// Set the clock.
     Clock,
@@ -56,12 +56,12 @@ enum Asked {
 struct Question {
     command: &'static str,
     arguments: Value,
-    answer: oneshot::Sender<Result<Value, Unheard>>,
+    answer: oneshot::Sender<Result<Value, GuestUnreachable>>,
 }
 
 /// The result of a program.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ran {
+pub struct ProgramOutcome {
     /// Exit code, if the program has exited.
     pub code: Option<i32>,
     /// The signal that ended the program.
@@ -74,7 +74,11 @@ pub struct Ran {
 
 impl Qemu {
     /// Queues a command, and waits for the result.
-    async fn ask(&self, command: &'static str, arguments: Value) -> Result<Value, Unheard> {
+    async fn ask(
+        &self,
+        command: &'static str,
+        arguments: Value,
+    ) -> Result<Value, GuestUnreachable> {
         let (answer, answered) = oneshot::channel();
         let question = Question {
             command,
@@ -82,10 +86,10 @@ impl Qemu {
             answer,
         };
         self.asked
-            .send(Asked::Question(question))
+            .send(QueuedCall::Question(question))
             .await
-            .map_err(|_| Unheard::Silent)?;
-        answered.await.map_err(|_| Unheard::Silent)?
+            .map_err(|_| GuestUnreachable::Silent)?;
+        answered.await.map_err(|_| GuestUnreachable::Silent)?
     }
 
     /// Queues a command without waiting for the result.
@@ -96,14 +100,14 @@ impl Qemu {
             arguments,
             answer,
         };
-        if self.asked.try_send(Asked::Question(question)).is_err() {
+        if self.asked.try_send(QueuedCall::Question(question)).is_err() {
             tracing::debug!(command, "too many commands are waiting for a guest's agent");
         }
     }
 
     /// Queues setting the clock.
-    pub fn tell_time(&self) {
-        if self.asked.try_send(Asked::Clock).is_err() {
+    pub fn send_time(&self) {
+        if self.asked.try_send(QueuedCall::Clock).is_err() {
             tracing::debug!(
                 "too many commands are waiting for a guest's agent; its clock is not set"
             );
@@ -117,10 +121,10 @@ impl Qemu {
         argv: &[String],
         env: &[String],
         input: &[u8],
-    ) -> Result<Ran, Unheard> {
+    ) -> Result<ProgramOutcome, GuestUnreachable> {
         let (path, arguments) = argv
             .split_first()
-            .ok_or(Unheard::Unable("there is no command"))?;
+            .ok_or(GuestUnreachable::Unable("there is no command"))?;
         let started = self
             .ask(
                 "guest-exec",
@@ -141,7 +145,7 @@ impl Qemu {
                 return ran(&status);
             }
             sleep(pause).await;
-            pause = (pause * 3 / 2).min(LONGEST_PAUSE);
+            pause = (pause * 3 / 2).min(MAX_PAUSE);
         }
     }
 }
@@ -156,7 +160,7 @@ pub struct OpenFile<'a> {
 
 impl Qemu {
     /// Opens a file as fopen(3) does. `mode` is for example "r" or "w".
-    pub async fn open(&self, path: &str, mode: &str) -> Result<OpenFile<'_>, Unheard> {
+    pub async fn open(&self, path: &str, mode: &str) -> Result<OpenFile<'_>, GuestUnreachable> {
         let open = json!({ "path": path, "mode": mode });
         let handle = self.ask("guest-file-open", open).await?;
         Ok(OpenFile { qemu: self, handle })
@@ -165,12 +169,12 @@ impl Qemu {
 
 impl OpenFile<'_> {
     /// Reads the next bytes, at most `most`. Returns no bytes at the end of the file.
-    pub async fn read(&self, most: usize) -> Result<Vec<u8>, Unheard> {
+    pub async fn read(&self, most: usize) -> Result<Vec<u8>, GuestUnreachable> {
         let read = json!({ "handle": self.handle, "count": most });
         let answer = self.qemu.ask("guest-file-read", read).await?;
         let bytes = decoded(&answer, "buf-b64")?;
         if bytes.len() > most || (bytes.is_empty() && answer["eof"] != true) {
-            return Err(Unheard::Unsound(
+            return Err(GuestUnreachable::Unsound(
                 "it read more of a file than it was asked for, or nothing".to_owned(),
             ));
         }
@@ -178,7 +182,7 @@ impl OpenFile<'_> {
     }
 
     /// Writes `bytes` at the current position.
-    pub async fn write(&self, mut bytes: &[u8]) -> Result<(), Unheard> {
+    pub async fn write(&self, mut bytes: &[u8]) -> Result<(), GuestUnreachable> {
         while !bytes.is_empty() {
             let write = json!({ "handle": self.handle, "buf-b64": STANDARD.encode(bytes) });
             let answer = self.qemu.ask("guest-file-write", write).await?;
@@ -188,7 +192,7 @@ impl OpenFile<'_> {
             bytes = match count.and_then(|count| bytes.get(count..)) {
                 Some(rest) if rest.len() < bytes.len() => rest,
                 _ => {
-                    return Err(Unheard::Unsound(
+                    return Err(GuestUnreachable::Unsound(
                         "it reported a wrong number of written bytes".to_owned(),
                     ));
                 }
@@ -198,7 +202,7 @@ impl OpenFile<'_> {
     }
 
     /// Closes the file. All written data is then in the file.
-    pub async fn close(mut self) -> Result<(), Unheard> {
+    pub async fn close(mut self) -> Result<(), GuestUnreachable> {
         let close = json!({ "handle": self.handle.take() });
         self.qemu.ask("guest-file-close", close).await.map(drop)
     }
@@ -214,26 +218,26 @@ impl Drop for OpenFile<'_> {
 }
 
 /// Decodes a field with base64.
-fn decoded(answer: &Value, field: &str) -> Result<Vec<u8>, Unheard> {
+fn decoded(answer: &Value, field: &str) -> Result<Vec<u8>, GuestUnreachable> {
     let text = answer[field].as_str().unwrap_or_default();
     STANDARD
         .decode(text)
-        .map_err(|_| Unheard::Unsound(format!("{field} is not base64")))
+        .map_err(|_| GuestUnreachable::Unsound(format!("{field} is not base64")))
 }
 
 /// Reads the result of a program that has ended.
-fn ran(status: &Value) -> Result<Ran, Unheard> {
+fn ran(status: &Value) -> Result<ProgramOutcome, GuestUnreachable> {
     let number = |field: &str| {
         status[field]
             .as_i64()
             .and_then(|number| i32::try_from(number).ok())
     };
     if status["out-truncated"] == true || status["err-truncated"] == true {
-        return Err(Unheard::Unable(
+        return Err(GuestUnreachable::Unable(
             "it keeps no more than 16 MiB of a program's output",
         ));
     }
-    Ok(Ran {
+    Ok(ProgramOutcome {
         code: number("exitcode"),
         signal: number("signal"),
         out: decoded(status, "out-data")?,

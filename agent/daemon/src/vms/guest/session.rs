@@ -6,10 +6,10 @@ use std::{sync::Arc, time::Duration};
 use ::qemu::port::Connection;
 use guest::channel::{
     check,
-    frame::{Frame, Kind, Malformed},
+    frame::{Frame, FrameKind, Malformed},
     link::{Link, Wire},
     message::{Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled, Welcome, note},
-    mux::{Broken, Came, Side, Violation},
+    mux::{Broken, FrameOutcome, Side, Violation},
 };
 use prost::Message as _;
 use ring::{
@@ -22,14 +22,14 @@ use tokio::{
 };
 
 use super::{
-    Asked, Becoming, Clock, Contact, Ends, Introduction, Session, introductions::Identities, keys,
-    now_ns, qemu,
+    Clock, Contact, Ends, GuestRequest, Introduction, PendingIdentities, Session,
+    introductions::Identities, keys, now_ns, qemu,
 };
 
 /// How long a greeting waits for its answer before it is repeated. Doubles each time.
-const FIRST_PATIENCE: Duration = Duration::from_millis(50);
+const FIRST_TIMEOUT: Duration = Duration::from_millis(50);
 /// Maximum of that time.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(1);
+const MAX_TIMEOUT: Duration = Duration::from_secs(1);
 /// If the answer to the greeting takes longer than this, the time in the greeting is outdated, and the guest is told
 /// the time again.
 const STALE_CLOCK: Duration = Duration::from_millis(5);
@@ -41,18 +41,18 @@ const ENTROPY: usize = 64;
 const STALE_FRAMES: u32 = 4096;
 /// Maximum number of frames in a [`PERIOD`]; further frames wait for the next period. For comparison, one GiB takes
 /// 30,000 frames.
-const MOST_FRAMES: u32 = 20_000;
-/// Period for [`MOST_FRAMES`].
+const MAX_FRAMES: u32 = 20_000;
+/// Period for [`MAX_FRAMES`].
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// Talks to a guest's agent until all copies of its [`super::Guest`] are dropped.
-pub async fn run(mut ends: Ends, asked: mpsc::Sender<Asked>) {
+pub async fn run(mut ends: Ends, asked: mpsc::Sender<GuestRequest>) {
     let mut next = ends.connections.recv().await;
     while let Some(connection) = next.take() {
         let speaking = speak(
             &mut ends.identity,
             &ends.contact,
-            &ends.becoming,
+            &ends.pending_identities,
             &asked,
             connection,
         );
@@ -84,8 +84,8 @@ enum End {
 async fn speak(
     identities: &mut Identities,
     contact: &tokio::sync::watch::Sender<Contact>,
-    becoming: &Becoming,
-    asked: &mpsc::Sender<Asked>,
+    pending_identities: &PendingIdentities,
+    asked: &mpsc::Sender<GuestRequest>,
     connection: Connection,
 ) {
     let mut wire = Wire::new(connection);
@@ -102,7 +102,15 @@ async fn speak(
         }
         let end = match Greeting::new(known) {
             Ok(greeting) => {
-                session(identities, contact, becoming, asked, &mut wire, greeting).await
+                session(
+                    identities,
+                    contact,
+                    pending_identities,
+                    asked,
+                    &mut wire,
+                    greeting,
+                )
+                .await
             }
             Err(Unspecified) => End::Unsound("the host has no random numbers".to_owned()),
         };
@@ -160,7 +168,7 @@ impl Greeting {
         Frame {
             session: self.session,
             stream: 0,
-            kind: Kind::Hello,
+            kind: FrameKind::Hello,
             lane: 0,
             payload: hello.encode_to_vec().into(),
         }
@@ -170,8 +178,8 @@ impl Greeting {
 async fn session(
     identities: &mut Identities,
     contact: &tokio::sync::watch::Sender<Contact>,
-    becoming: &Becoming,
-    asked: &mpsc::Sender<Asked>,
+    pending_identities: &PendingIdentities,
+    asked: &mpsc::Sender<GuestRequest>,
     wire: &mut Wire<Connection>,
     greeting: Greeting,
 ) -> End {
@@ -192,7 +200,7 @@ async fn session(
     }
     let (settled, wants_keys) = (welcome.settled, welcome.wants_host_keys);
     tracing::debug!(vm = greeting.known.identity.fork_id, took_us = welcome.took_us, failed = ?welcome.failed, settled, "a guest's agent answers");
-    let clock = Arc::new(Clock::just_told());
+    let clock = Arc::new(Clock::just_notified());
     let session = Session {
         link: link.clone(),
         welcome,
@@ -207,7 +215,7 @@ async fn session(
         () = async {
             tokio::join!(clock.keep(&link), async {
                 if !settled {
-                    becoming.is_over().await;
+                    pending_identities.is_over().await;
                     have_settle(&link, wants_keys, &greeting.known);
                 }
             });
@@ -224,7 +232,7 @@ async fn session(
 
 /// Repeats the greeting until the guest answers.
 async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welcome, End> {
-    let mut patience = FIRST_PATIENCE;
+    let mut timeout = FIRST_TIMEOUT;
     let mut stale = 0;
     wire.begin_anew();
     let mut greeted = false;
@@ -236,8 +244,8 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
                 .map_err(|_| End::Unsound("its identity is too long for a message".to_owned()))?;
             greeted = true;
         }
-        let again = Instant::now() + patience;
-        patience = (patience * 2).min(LONGEST_PATIENCE);
+        let again = Instant::now() + timeout;
+        timeout = (timeout * 2).min(MAX_TIMEOUT);
         loop {
             let next = tokio::select! {
                 next = wire.next(None) => next,
@@ -252,7 +260,9 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
                 }
             };
             match frame {
-                Ok(frame) if frame.session == greeting.session && frame.kind == Kind::Welcome => {
+                Ok(frame)
+                    if frame.session == greeting.session && frame.kind == FrameKind::Welcome =>
+                {
                     return check(greeting, frame);
                 }
                 Err(Malformed::Nothing) => return Err(unsound(Malformed::Nothing)),
@@ -270,7 +280,7 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
 
 fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
     check::welcome(frame.payload, &greeting.known.identity.incarnation)
-        .map_err(|unfit| End::Unsound(unfit.to_string()))
+        .map_err(|incompatible| End::Unsound(incompatible.to_string()))
 }
 
 /// Tells a guest to perform the steps after it has applied its identity.
@@ -296,7 +306,7 @@ async fn serve(
     wire: &mut Wire<Connection>,
     link: &Link,
     contact: &tokio::sync::watch::Sender<Contact>,
-    asked: &mpsc::Sender<Asked>,
+    asked: &mpsc::Sender<GuestRequest>,
     identity: &Identity,
 ) -> End {
     let mut pace = Pace::new();
@@ -319,8 +329,8 @@ async fn serve(
         }
         match frame.kind {
             // Another answer to a repeated greeting.
-            Kind::Welcome => continue,
-            Kind::Note => {
+            FrameKind::Welcome => continue,
+            FrameKind::Note => {
                 if let Err(end) = hear(&frame, contact, identity) {
                     return end;
                 }
@@ -329,8 +339,8 @@ async fn serve(
             _ => {}
         }
         match link.receive(frame) {
-            Ok(Came::Handled) => {}
-            Ok(Came::Opened { stream, request }) => {
+            Ok(FrameOutcome::Handled) => {}
+            Ok(FrameOutcome::Opened { stream, request }) => {
                 let stream = link.stream(stream);
                 let what = Request::decode(request)
                     .ok()
@@ -340,7 +350,7 @@ async fn serve(
                     continue;
                 };
                 let vm = identity.fork_id.clone();
-                if let Err(refused) = asked.try_send(Asked { vm, what, stream }) {
+                if let Err(refused) = asked.try_send(GuestRequest { vm, what, stream }) {
                     refused
                         .into_inner()
                         .stream
@@ -412,7 +422,7 @@ impl Pace {
 
     async fn another(&mut self) {
         self.frames += 1;
-        if self.frames < MOST_FRAMES {
+        if self.frames < MAX_FRAMES {
             return;
         }
         let until = self.begun + PERIOD;

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use guest::channel::mux::Broken;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Contact, Guest, Unheard, connect};
+use super::{Contact, Guest, GuestUnreachable, connect};
 
 /// Pause between two attempts to connect to a port. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 /// Maximum of that pause.
-const LONGEST_PAUSE: Duration = Duration::from_millis(200);
+const MAX_PAUSE: Duration = Duration::from_millis(200);
 
 /// Result of a wait.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,22 +54,24 @@ pub async fn listens(guest: &Guest, port: u32, deadline: Instant) -> Waited {
         match timeout_at(deadline, connect(guest, "", port)).await {
             // The test connection is closed at once.
             Ok(Ok(_)) => return Waited::Met,
-            Ok(Err(Unheard::Unsound(why))) => return Waited::Never(why),
-            Ok(Err(error @ Unheard::Unable(_))) => return Waited::Never(error.to_string()),
+            Ok(Err(GuestUnreachable::Unsound(why))) => return Waited::Never(why),
+            Ok(Err(error @ GuestUnreachable::Unable(_))) => {
+                return Waited::Never(error.to_string());
+            }
             Ok(Err(
-                Unheard::Silent
-                | Unheard::Absent
-                | Unheard::NotYet
-                | Unheard::AtRest(_)
-                | Unheard::Late
-                | Unheard::Broken(Broken::Failed(_) | Broken::Lost(_)),
+                GuestUnreachable::Silent
+                | GuestUnreachable::Absent
+                | GuestUnreachable::NotYet
+                | GuestUnreachable::AtRest(_)
+                | GuestUnreachable::Late
+                | GuestUnreachable::Broken(Broken::Failed(_) | Broken::Lost(_)),
             )) => {}
-            Ok(Err(Unheard::Broken(other))) => return Waited::Never(other.to_string()),
+            Ok(Err(GuestUnreachable::Broken(other))) => return Waited::Never(other.to_string()),
             Err(_) => return Waited::Open,
         }
         if timeout_at(deadline, sleep(pause)).await.is_err() {
             return Waited::Open;
         }
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        pause = (pause * 2).min(MAX_PAUSE);
     }
 }

@@ -8,7 +8,7 @@ use qemu::{kvm::KvmProblem, program::QemuProblem};
 
 /// Reasons why a VM cannot be started on this host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum Incompatible {
     /// QEMU cannot be used.
     #[error(transparent)]
     Qemu(QemuProblem),
@@ -74,10 +74,10 @@ pub enum Unfit {
 }
 
 /// The image to which a spec refers.
-pub fn image<'a>(state: &'a State, spec: &VmSpec) -> Result<&'a Image, Unfit> {
+pub fn image<'a>(state: &'a State, spec: &VmSpec) -> Result<&'a Image, Incompatible> {
     state
         .images
         .get(&spec.image)
         .map(|image| &**image)
-        .ok_or(Unfit::NoImage(spec.image))
+        .ok_or(Incompatible::NoImage(spec.image))
 }

@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use domain::{
-    Accelerator, Content, Firmware, GuestAgent, Machine, Network, State, Vm, VmSpec, compatible,
+    Accelerator, Content, Firmware, GuestAgent, MachineModel, Network, State, Vm, VmSpec,
+    compatible,
     features::{DISPLAY_CARD, MEMORY_LAYERS},
 };
 use qemu::{
@@ -11,11 +12,11 @@ use qemu::{
     program::{Program, Wanted},
 };
 
-use super::{Unfit, image};
+use super::{Incompatible, image};
 use crate::host::fitness::Fitness;
 
 /// The machine for a spec on this host.
-pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Unfit> {
+pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardware, Incompatible> {
     let image = image(state, spec)?;
     let mut hardware = hardware_with(spec, image.guest_agent, fitness)?;
     if image.firmware.is_some() {
@@ -23,7 +24,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
     }
     if image.firmware == Some(Firmware::Uefi) {
         if !Path::new(UEFI_FIRMWARE).exists() {
-            return Err(Unfit::NoUefi);
+            return Err(Incompatible::NoUefi);
         }
         hardware.devices.push(Device::Uefi);
     }
@@ -32,7 +33,7 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
         .iter()
         .all(|needed| hardware.devices.contains(needed))
     {
-        hardware.devices.push(Device::Shelf);
+        hardware.devices.push(Device::LayerDisk);
     }
     if state.has_feature(MEMORY_LAYERS) {
         hardware.devices.push(Device::Balloon);
@@ -44,22 +45,28 @@ pub fn hardware(state: &State, spec: &VmSpec, fitness: &Fitness) -> Result<Hardw
 }
 
 /// The machine for the next boot of a VM on this host.
-pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Unfit> {
+pub fn hardware_of(state: &State, vm: &Vm, fitness: &Fitness) -> Result<Hardware, Incompatible> {
     let mut hardware = hardware(state, &vm.spec, fitness)?;
     if vm.group.is_some() {
-        let before_shelf = hardware.devices.partition_point(|device| {
-            ![Device::Shelf, Device::Balloon, Device::Display].contains(device)
+        let before_layer_disk = hardware.devices.partition_point(|device| {
+            ![Device::LayerDisk, Device::Balloon, Device::Display].contains(device)
         });
-        hardware.devices.insert(before_shelf, Device::GroupNetwork);
+        hardware
+            .devices
+            .insert(before_layer_disk, Device::GroupNetwork);
     }
     Ok(hardware)
 }
 
 /// As [`hardware`], for a known guest agent.
-fn hardware_with(spec: &VmSpec, agent: GuestAgent, fitness: &Fitness) -> Result<Hardware, Unfit> {
+fn hardware_with(
+    spec: &VmSpec,
+    agent: GuestAgent,
+    fitness: &Fitness,
+) -> Result<Hardware, Incompatible> {
     let program = program(fitness)?;
     let accelerator = match (spec.accelerator, &fitness.kvm) {
-        (Accelerator::Kvm, Err(problem)) => return Err(Unfit::Kvm(problem.clone())),
+        (Accelerator::Kvm, Err(problem)) => return Err(Incompatible::Kvm(problem.clone())),
         (Accelerator::Kvm | Accelerator::Auto, Ok(())) => hardware::Accelerator::Kvm,
         (Accelerator::Tcg, _) | (Accelerator::Auto, Err(_)) => hardware::Accelerator::Tcg,
     };
@@ -77,8 +84,8 @@ fn hardware_with(spec: &VmSpec, agent: GuestAgent, fitness: &Fitness) -> Result<
         devices.push(Device::Network);
     }
     let machine = program.machine(match spec.machine {
-        Machine::Microvm => Wanted::Microvm,
-        Machine::Q35 => Wanted::Q35,
+        MachineModel::Microvm => Wanted::Microvm,
+        MachineModel::Q35 => Wanted::Q35,
     });
     let cpu_model = spec
         .cpu_model
@@ -108,20 +115,20 @@ pub fn snapshot_hardware(
     spec: &VmSpec,
     content: &Content,
     fitness: &Fitness,
-) -> Result<Hardware, Unfit> {
+) -> Result<Hardware, Incompatible> {
     let program = program(fitness)?;
     let made_by = &content.qemu_version;
     if !compatible::loads(&program.version, made_by, &content.machine) {
-        return Err(Unfit::QemuVersion {
+        return Err(Incompatible::QemuVersion {
             made_by: made_by.clone(),
             here: program.version.clone(),
         });
     }
     let accelerator = match content.accelerator {
         Accelerator::Kvm => {
-            fitness.kvm.clone().map_err(Unfit::Kvm)?;
+            fitness.kvm.clone().map_err(Incompatible::Kvm)?;
             if !compatible::is_same_processor(&content.processor, &fitness.processor) {
-                return Err(Unfit::Processor {
+                return Err(Incompatible::Processor {
                     made_on: content.processor.clone(),
                     here: fitness.processor.to_string(),
                 });
@@ -129,7 +136,7 @@ pub fn snapshot_hardware(
             hardware::Accelerator::Kvm
         }
         Accelerator::Tcg => hardware::Accelerator::Tcg,
-        Accelerator::Auto => return Err(Unfit::Unknown("auto".to_owned())),
+        Accelerator::Auto => return Err(Incompatible::Unknown("auto".to_owned())),
     };
     let machine = machine_type(&content.machine, program)?;
     let known = [
@@ -144,7 +151,7 @@ pub fn snapshot_hardware(
         Device::Rtc,
         Device::Uefi,
         Device::Generation,
-        Device::Shelf,
+        Device::LayerDisk,
         Device::Balloon,
         Device::Display,
     ];
@@ -156,7 +163,7 @@ pub fn snapshot_hardware(
                 .iter()
                 .copied()
                 .find(|device| device.name() == name)
-                .ok_or_else(|| Unfit::Unknown(name.clone()))
+                .ok_or_else(|| Incompatible::Unknown(name.clone()))
         })
         .collect::<Result<_, _>>()?;
     Ok(Hardware {
@@ -170,15 +177,15 @@ pub fn snapshot_hardware(
 }
 
 /// This host's QEMU.
-fn program(fitness: &Fitness) -> Result<&Program, Unfit> {
+fn program(fitness: &Fitness) -> Result<&Program, Incompatible> {
     let program = fitness.qemu.as_deref();
-    program.map_err(|problem| Unfit::Qemu(problem.clone()))
+    program.map_err(|problem| Incompatible::Qemu(problem.clone()))
 }
 
 /// Looks up a snapshot's machine type. Fails if this host's QEMU does not have it.
-fn machine_type(name: &str, program: &Program) -> Result<MachineType, Unfit> {
+fn machine_type(name: &str, program: &Program) -> Result<MachineType, Incompatible> {
     let machine = MachineType::named(name).filter(|machine| program.has(machine));
-    machine.ok_or_else(|| Unfit::Machine {
+    machine.ok_or_else(|| Incompatible::Machine {
         made_on: name.to_owned(),
         here: program.version.clone(),
     })
@@ -229,17 +236,27 @@ mod tests {
             devices.contains(&Device::Pit)
         };
         let known = Some(2_000_000);
-        assert!(!has_pit(Machine::Microvm, None, Accelerator::Tcg, known));
-        assert!(has_pit(Machine::Microvm, None, Accelerator::Tcg, None));
-        assert!(!has_pit(Machine::Microvm, None, Accelerator::Kvm, None));
+        assert!(!has_pit(
+            MachineModel::Microvm,
+            None,
+            Accelerator::Tcg,
+            known
+        ));
+        assert!(has_pit(MachineModel::Microvm, None, Accelerator::Tcg, None));
+        assert!(!has_pit(
+            MachineModel::Microvm,
+            None,
+            Accelerator::Kvm,
+            None
+        ));
         assert!(has_pit(
-            Machine::Microvm,
+            MachineModel::Microvm,
             Some("qemu64"),
             Accelerator::Kvm,
             known
         ));
         assert!(!has_pit(
-            Machine::Q35,
+            MachineModel::Q35,
             Some("qemu64"),
             Accelerator::Tcg,
             None

@@ -1,7 +1,7 @@
-//! The pool of prepared forks: complete children of a snapshot that are started, loaded and paused. A fork takes one,
+//! The pool of ready forks: complete children of a snapshot that are started, loaded and paused. A fork takes one,
 //! gives it its name, and starts the guest.
 //!
-//! Until then, a pool member belongs to no VM. It has an id, a folder, a user id and an overlay of its own. Its record
+//! Until then, a ready fork belongs to no VM. It has an id, a folder, a user id and an overlay of its own. Its record
 //! says that its guest never ran, so a later agent that finds it after a crash deletes it.
 
 mod plan;
@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::{VmHandle, waiting::Blank};
+use super::{VmHandle, waiting::WaitingProcess};
 
 pub use self::refill::Refill;
 
@@ -33,9 +33,9 @@ const TICK: Duration = Duration::from_secs(1);
 /// How long no forks of a snapshot are prepared after one failed or ended unexpectedly.
 const AFTER_FAILURE: Duration = Duration::from_secs(5);
 
-/// A prepared fork that belongs to no VM.
+/// A ready fork that belongs to no VM.
 #[derive(Debug)]
-pub struct Member {
+pub struct ReadyFork {
     /// Its temporary id.
     pub id: VmId,
     /// Its task.
@@ -43,7 +43,7 @@ pub struct Member {
     _hold: Hold,
 }
 
-impl Member {
+impl ReadyFork {
     fn is_alive(&self) -> bool {
         self.handle.pid() != 0
     }
@@ -56,8 +56,8 @@ struct Leaving {
     _hold: Option<Hold>,
 }
 
-impl From<Member> for Leaving {
-    fn from(member: Member) -> Self {
+impl From<ReadyFork> for Leaving {
+    fn from(member: ReadyFork) -> Self {
         Self {
             handle: member.handle,
             _hold: Some(member._hold),
@@ -65,8 +65,8 @@ impl From<Member> for Leaving {
     }
 }
 
-impl From<Blank> for Leaving {
-    fn from(blank: Blank) -> Self {
+impl From<WaitingProcess> for Leaving {
+    fn from(blank: WaitingProcess) -> Self {
         Self {
             handle: blank.handle,
             _hold: None,
@@ -86,11 +86,11 @@ pub struct Bounds {
     pub reserve: u64,
 }
 
-/// All prepared forks of a node.
+/// All ready forks of a node.
 #[derive(Debug)]
 pub struct Pool {
     bounds: Bounds,
-    members: Mutex<BTreeMap<SnapshotId, Vec<Member>>>,
+    members: Mutex<BTreeMap<SnapshotId, Vec<ReadyFork>>>,
     /// Processes that are being killed.
     leaving: Mutex<Vec<Leaving>>,
     holds: Mutex<BTreeMap<SnapshotId, Hold>>,
@@ -125,15 +125,16 @@ impl Pool {
         Arc::clone(self.holds.lock().entry(snapshot).or_default())
     }
 
-    /// Number of prepared forks for each snapshot.
+    /// Number of ready forks for each snapshot.
     pub fn ready(&self) -> Vec<(SnapshotId, u32)> {
         let members = self.members.lock();
-        let alive = |of: &Vec<Member>| of.iter().filter(|member| member.is_alive()).count() as u32;
+        let alive =
+            |of: &Vec<ReadyFork>| of.iter().filter(|member| member.is_alive()).count() as u32;
         members.iter().map(|(id, of)| (*id, alive(of))).collect()
     }
 
-    /// Takes up to `count` prepared forks of a snapshot. The caller must return unused ones with [`Pool::give_back`].
-    pub fn take(&self, snapshot: SnapshotId, count: u32) -> Vec<Member> {
+    /// Takes up to `count` ready forks of a snapshot. The caller must return unused ones with [`Pool::give_back`].
+    pub fn take(&self, snapshot: SnapshotId, count: u32) -> Vec<ReadyFork> {
         self.forked
             .lock()
             .entry(snapshot)
@@ -143,7 +144,7 @@ impl Pool {
         let Some(of) = members.get_mut(&snapshot) else {
             return Vec::new();
         };
-        let (alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(Member::is_alive);
+        let (alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(ReadyFork::is_alive);
         let mut alive = alive;
         let rest = alive.split_off(alive.len().min(count as usize));
         *of = rest.into_iter().chain(dead).collect();
@@ -151,7 +152,7 @@ impl Pool {
     }
 
     /// Returns unused forks to the pool.
-    pub fn give_back(&self, snapshot: SnapshotId, taken: Vec<Member>) {
+    pub fn give_back(&self, snapshot: SnapshotId, taken: Vec<ReadyFork>) {
         if !taken.is_empty() {
             self.members
                 .lock()
@@ -159,11 +160,11 @@ impl Pool {
                 .or_default()
                 .extend(taken);
         }
-        self.look_again();
+        self.wake();
     }
 
     /// Wakes the pool's task, because forks were taken or an operation has ended.
-    pub fn look_again(&self) {
+    pub fn wake(&self) {
         self.changed.notify_one();
     }
 
@@ -179,7 +180,7 @@ impl Pool {
             .collect()
     }
 
-    /// Number of pool members for which there is memory, including the existing ones.
+    /// Number of ready forks for which there is memory, including the existing ones.
     fn room(&self, there: usize) -> u32 {
         match qemu::host::available_memory() {
             Ok(free) => plan::room(free, self.bounds.reserve, there as u32),
@@ -208,7 +209,7 @@ impl Pool {
         let mut members = self.members.lock();
         for (snapshot, of) in members.iter_mut() {
             let keep = wanted.get(snapshot).copied().unwrap_or_default() as usize;
-            let (mut alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(Member::is_alive);
+            let (mut alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(ReadyFork::is_alive);
             if !dead.is_empty() {
                 self.note_failure(*snapshot, "its process ended by itself");
             }
@@ -246,7 +247,7 @@ impl Pool {
             handle.gone().await;
         });
         if timeout(TICK, join_all(ending)).await.is_err() {
-            tracing::warn!("prepared forks do not end; trying again");
+            tracing::warn!("ready forks do not end; trying again");
         }
         let mut leaving = self.leaving.lock();
         let before = leaving.len();
@@ -259,7 +260,7 @@ impl Pool {
     }
 
     /// Kills all processes of the pool and the `waiting` ones, so that none of them outlives an orderly end of the agent.
-    pub async fn close(&self, waiting: Vec<Blank>) {
+    pub async fn close(&self, waiting: Vec<WaitingProcess>) {
         let all = std::mem::take(&mut *self.members.lock());
         let members = all.into_values().flatten().map(Leaving::from);
         self.leaving

@@ -9,14 +9,14 @@ use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
 
-use super::{Leaving, Member, Pool, TICK, plan};
+use super::{Leaving, Pool, ReadyFork, TICK, plan};
 use crate::{
     cluster::Cluster,
     host::Host,
     storage::Storage,
     vms::{
         Vms,
-        command::Command,
+        command::VmCommand,
         errors::OperationError,
         launch::{self, Child},
         launcher::Launcher,
@@ -29,7 +29,6 @@ const PACE: Duration = Duration::from_millis(20);
 /// The task that fills the pool.
 #[derive(Debug)]
 pub struct Refill {
-    /// The pool.
     pub pool: Arc<Pool>,
     /// Starts the processes.
     pub launcher: Arc<Launcher>,
@@ -132,7 +131,7 @@ impl Refill {
     }
 
     /// Starts and loads a fork of the snapshot.
-    async fn make(&self, state: &State, id: SnapshotId) -> Result<Member, OperationError> {
+    async fn make(&self, state: &State, id: SnapshotId) -> Result<ReadyFork, OperationError> {
         let hold = self.pool.hold(id);
         let gone = "its snapshot is gone";
         let snapshot = state.snapshots.get(&id).ok_or(gone)?;
@@ -153,10 +152,12 @@ impl Refill {
                 self.launcher.start_new(&child, hardware, &backing),
             )?;
             let handle = self.vms.get(child.id).ok_or(gone)?;
-            handle.ask(|done| Command::Load { stream, done }).await??;
+            handle
+                .ask(|done| VmCommand::Load { stream, done })
+                .await??;
             Ok(handle)
         };
-        let member = |handle| Member {
+        let member = |handle| ReadyFork {
             id: child.id,
             handle,
             _hold: hold,

@@ -2,7 +2,7 @@
 
 use client::failure::chain;
 use qemu::{
-    machine::capture::{Afterwards, CaptureError, Captured, Mode, Ticket},
+    machine::capture::{AfterCapture, CaptureError, Captured, Mode, Ticket},
     names::{LayerName, StreamName},
 };
 use ulid::Ulid;
@@ -30,24 +30,32 @@ impl VmTask {
         layer: LayerName,
         disk_bytes: u64,
         mode: Mode,
-        afterwards: Afterwards,
+        after_capture: AfterCapture,
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
         let running = matches!(self.seen.borrow().phase, VmPhase::Running { .. });
         let machine = self.machine.as_mut().ok_or_else(no_process)?;
         machine.kernel_runs().await?;
         machine.detach_seed().await?;
-        if afterwards == Afterwards::Hold {
+        if after_capture == AfterCapture::Hold {
             self.seen.send_modify(|seen| seen.held = true);
         }
         let result = machine
-            .capture(&stream, &layer, disk_bytes, mode, running, afterwards, with)
+            .capture(
+                &stream,
+                &layer,
+                disk_bytes,
+                mode,
+                running,
+                after_capture,
+                with,
+            )
             .await;
         let boot = machine.record().boot;
-        if running && afterwards == Afterwards::GoOn {
-            self.guest.tell_time();
+        if running && after_capture == AfterCapture::Resume {
+            self.guest.send_time();
         }
-        if afterwards == Afterwards::Hold && result.is_ok() {
+        if after_capture == AfterCapture::Hold && result.is_ok() {
             self.publish(VmPhase::Paused { boot });
         }
         if let Err(CaptureError::Machine(error)) = &result {
@@ -71,7 +79,7 @@ impl VmTask {
             return;
         };
         let name = names::layer_name(Ulid::new().0);
-        if let Err(error) = machine.go_on_merging(name).await {
+        if let Err(error) = machine.continue_merge(name).await {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot merge layers of a VM's disk; \
              its chain is unchanged");
             self.lost_touch(&error);

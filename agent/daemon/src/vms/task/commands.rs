@@ -2,65 +2,65 @@
 
 use client::failure::chain;
 use qemu::{
+    exits::Cause,
     machine::{MachineError, freeze_disk},
-    past::Cause,
 };
 use tokio::time::Instant;
 
 use super::{Next, STOP_GRACE, VmTask, answer, devices, no_process};
 use crate::vms::{
-    command::{Command, CommandError},
+    command::{CommandError, VmCommand},
     status::VmPhase,
 };
 
 impl VmTask {
     /// Carries out a command, and sends the answer if the caller expects one.
-    pub(super) async fn carry_out(&mut self, command: Command) -> Next {
+    pub(super) async fn carry_out(&mut self, command: VmCommand) -> Next {
         let result = match command {
-            Command::Boot {
+            VmCommand::Boot {
                 launch,
-                patience,
+                timeout,
                 equipment,
             } => {
                 let launch = self.begin(*launch);
-                self.begin_boot(launch, equipment, patience, 1).await;
+                self.begin_boot(launch, equipment, timeout, 1).await;
                 Ok(())
             }
-            Command::CannotStart { boot, problem } => {
-                self.seen.send_modify(|seen| seen.past.begin(boot));
+            VmCommand::CannotStart { boot, problem } => {
+                self.seen.send_modify(|seen| seen.exits.begin(boot));
                 self.has_ended(boot, Cause::StartFailed, problem);
                 Ok(())
             }
-            Command::Restore {
+            VmCommand::Restore {
                 launch,
                 stream,
-                shelf,
+                layer_disk,
                 paused,
             } => {
                 let launch = self.begin(*launch);
-                self.restore(launch, stream, &shelf, paused).await;
+                self.restore(launch, stream, &layer_disk, paused).await;
                 Ok(())
             }
-            Command::Pause => self.pause().await,
-            Command::Resume => self.resume().await,
-            Command::Stop => self.stop().await,
-            Command::Kill => {
+            VmCommand::Pause => self.pause().await,
+            VmCommand::Resume => self.resume().await,
+            VmCommand::Stop => self.stop().await,
+            VmCommand::Kill => {
                 self.kill("it was stopped").await;
                 Ok(())
             }
-            Command::Exit { code, done } => {
+            VmCommand::Exit { code, done } => {
                 self.exit(code).await;
                 answer(done, ());
                 return Next::Stay;
             }
-            Command::Destroy => return self.destroy().await,
-            Command::MakeWay { done } => return self.make_way(done).await,
-            Command::PutAway { done } => {
+            VmCommand::Destroy => return self.destroy().await,
+            VmCommand::Replace { done } => return self.replace(done).await,
+            VmCommand::EndSuspended { done } => {
                 self.kill("it is suspended").await;
                 answer(done, ());
                 return Next::Stay;
             }
-            Command::FreezeDisk {
+            VmCommand::FreezeDisk {
                 layer,
                 disk_bytes,
                 done,
@@ -74,16 +74,17 @@ impl VmTask {
                 answer(done, frozen);
                 return Next::Stay;
             }
-            Command::GrowDisk { disk_bytes, done } => {
+            VmCommand::GrowDisk { disk_bytes, done } => {
                 answer(done, self.grow_disk(disk_bytes).await);
                 return Next::Stay;
             }
-            Command::SetShelf { shelf, done } => {
-                let result = self.with_machine(async |machine| machine.set_shelf(&shelf).await);
+            VmCommand::SetLayerDisk { layer_disk, done } => {
+                let result =
+                    self.with_machine(async |machine| machine.set_layer_disk(&layer_disk).await);
                 answer(done, result.await);
                 return Next::Stay;
             }
-            Command::Plug { devices, done } => {
+            VmCommand::Plug { devices, done } => {
                 let result = match &mut self.machine {
                     Some(machine) => devices::plug(&self.engine, machine, &devices).await,
                     None => Err(CommandError::NoProcess),
@@ -94,12 +95,12 @@ impl VmTask {
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::HasDevices { done } => {
+            VmCommand::HasDevices { done } => {
                 let result = self.with_machine(async |machine| machine.plugged().await);
                 answer(done, result.await.map(|all| !all.is_empty()));
                 return Next::Stay;
             }
-            Command::Unplug { done } => {
+            VmCommand::Unplug { done } => {
                 answer(
                     done,
                     self.with_machine(async |machine| machine.unplug().await)
@@ -107,50 +108,50 @@ impl VmTask {
                 );
                 return Next::Stay;
             }
-            Command::Prestart { launch, done } => {
+            VmCommand::Prestart { launch, done } => {
                 answer(done, self.prestart(*launch).await);
                 return Next::Stay;
             }
-            Command::Shape { shape, done } => {
+            VmCommand::Shape { shape, done } => {
                 let result = self
                     .with_machine(async |machine| machine.shape(*shape).await)
                     .await;
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::Load { stream, done } => {
+            VmCommand::Load { stream, done } => {
                 let result = self
                     .with_machine(async |machine| machine.load(&stream).await)
                     .await;
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::Go {
+            VmCommand::Go {
                 name,
                 boot,
                 then,
-                shelf,
+                layer_disk,
                 done,
             } => {
-                answer(done, self.go(name, boot, &shelf, then).await);
+                answer(done, self.go(name, boot, &layer_disk, then).await);
                 return Next::Stay;
             }
-            Command::GroupEnd { done } => {
+            VmCommand::GroupEnd { done } => {
                 let result = self
                     .with_machine(async |machine| Ok((machine.group_end()?, machine.process().pid)))
                     .await;
                 answer(done, result);
                 return Next::Stay;
             }
-            Command::Expect { done } => {
+            VmCommand::Expect { done } => {
                 let machine = self.machine.as_mut().ok_or_else(no_process);
                 answer(
                     done,
-                    machine.and_then(|machine| Ok((machine.expect()?, machine.come_first()))),
+                    machine.and_then(|machine| Ok((machine.expect()?, machine.raise_priority()))),
                 );
                 return Next::Stay;
             }
-            Command::Prepare {
+            VmCommand::Prepare {
                 stream,
                 layer,
                 mode,
@@ -161,7 +162,7 @@ impl VmTask {
                 }
                 return Next::Stay;
             }
-            Command::Unprepare(stream) => {
+            VmCommand::Unprepare(stream) => {
                 let released = self
                     .machine
                     .as_mut()
@@ -171,16 +172,16 @@ impl VmTask {
                 }
                 return Next::Stay;
             }
-            Command::Capture {
+            VmCommand::Capture {
                 stream,
                 layer,
                 disk_bytes,
                 mode,
-                afterwards,
+                after_capture,
                 with,
                 done,
             } => {
-                let captured = self.capture(stream, layer, disk_bytes, mode, afterwards, with);
+                let captured = self.capture(stream, layer, disk_bytes, mode, after_capture, with);
                 answer(done, captured.await);
                 return Next::Stay;
             }
@@ -224,12 +225,12 @@ impl VmTask {
             return Ok(());
         }
         machine.resume().await?;
-        self.guest.tell_time();
+        self.guest.send_time();
         self.seen.send_modify(|seen| seen.held = false);
         match &mut self.boot {
             // The guest had stopped for lack of disk space during its boot.
             Some(under_way) => {
-                under_way.deadline = Instant::now() + under_way.patience;
+                under_way.deadline = Instant::now() + under_way.timeout;
                 let boot = under_way.launch.boot;
                 self.publish(VmPhase::Booting { boot });
             }

@@ -4,9 +4,9 @@ use client::failure::chain;
 use os::failpoint;
 use qemu::{
     console,
+    exits::{Cause, End},
     machine::{Ending, Machine, MachineError},
     names::LayerName,
-    past::{Cause, End},
     record::{Stage, VmRecord},
 };
 use tokio::sync::oneshot;
@@ -121,7 +121,7 @@ impl VmTask {
         }
     }
 
-    pub(super) async fn make_way(
+    pub(super) async fn replace(
         &mut self,
         done: oneshot::Sender<Result<(), CommandError>>,
     ) -> Next {
@@ -179,13 +179,13 @@ impl VmTask {
     }
 
     fn has_ended_with(&self, boot: u64, end: End) {
-        let mut past = self.seen.borrow().past.clone();
-        past.end(boot, end.clone());
+        let mut exits = self.seen.borrow().exits.clone();
+        exits.end(boot, end.clone());
         self.keep(|record| {
             record.stage = Stage::Ended;
-            record.past = past.clone();
+            record.exits = exits.clone();
         });
-        self.seen.send_modify(|seen| seen.past = past);
+        self.seen.send_modify(|seen| seen.exits = exits);
         self.publish(VmPhase::Ended { boot, end });
     }
 

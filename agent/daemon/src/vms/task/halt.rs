@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use client::failure::chain;
-use qemu::{host, machine::GuestState, past::Cause};
+use qemu::{exits::Cause, host, machine::GuestState};
 use tokio::time::Instant;
 
 use super::VmTask;
 use crate::vms::status::VmPhase;
 
 /// Interval between two checks of the free space while a guest waits for it.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Free bytes that a guest needs to continue, or a twentieth of the file system if that is less. With less space, the
 /// guest would soon stop again.
 const ENOUGH: u64 = 64 << 20;
@@ -23,7 +23,7 @@ impl VmTask {
         match machine.state().await {
             Ok(GuestState::DiskFull) => {
                 tracing::warn!(vm = %self.name, "a VM is stopped: its host's disk is full");
-                self.waits_for_disk = Some(Instant::now() + LOOK);
+                self.waits_for_disk = Some(Instant::now() + POLL_INTERVAL);
                 self.seen.send_modify(|seen| seen.disk_full = true);
                 self.publish(VmPhase::Paused { boot });
             }
@@ -39,7 +39,7 @@ impl VmTask {
         let root = self.engine.layout.root();
         let has_space =
             host::disk_space(root).is_ok_and(|space| space.free >= ENOUGH.min(space.total / 20));
-        self.waits_for_disk = (!has_space).then(|| Instant::now() + LOOK);
+        self.waits_for_disk = (!has_space).then(|| Instant::now() + POLL_INTERVAL);
         if has_space {
             self.seen.send_modify(|seen| seen.disk_full = false);
         }

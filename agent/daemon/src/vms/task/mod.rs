@@ -1,4 +1,4 @@
-//! The task that owns one VM's machine. Other tasks never access the machine: they send a [`Command`], and read the
+//! The task that owns one VM's machine. Other tasks never access the machine: they send a [`VmCommand`], and read the
 //! VM's condition from [`VmStatus`].
 
 mod capture;
@@ -13,7 +13,7 @@ use std::{future::pending, sync::Arc, time::Duration};
 use os::process::ProcessId;
 use qemu::{
     console::{self, Wire},
-    machine::{Engine, Launch, Machine, MachineError, capture::CaptureError, merge::Happened},
+    machine::{Engine, Launch, Machine, MachineError, capture::CaptureError, merge::MachineEvent},
     names::VmName,
 };
 use tokio::{
@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    command::{Command, CommandError, Equipment},
+    command::{BootAttachments, CommandError, VmCommand},
     guest::{Contact, Guest},
     status::{VmPhase, VmStatus},
 };
@@ -91,7 +91,7 @@ impl VmTask {
     }
 
     /// Runs the task until the VM is destroyed or all handles are dropped. The VM's process outlives the task.
-    pub async fn run(mut self, mut commands: mpsc::Receiver<Command>) {
+    pub async fn run(mut self, mut commands: mpsc::Receiver<VmCommand>) {
         loop {
             let (stopping, silent, waits_for_disk) =
                 (self.stopping, self.silent, self.waits_for_disk);
@@ -108,11 +108,11 @@ impl VmTask {
                 },
                 what = happened(self.machine.as_mut()) => {
                     match what {
-                        Happened::Ended(ending) => self.ended(ending).await,
-                        Happened::Merge => self.merge().await,
-                        Happened::CopyEarly => self.copy_early().await,
-                        Happened::FreeSealed => self.free_sealed_pages().await,
-                        Happened::StoodStill => self.stood_still().await,
+                        MachineEvent::Ended(ending) => self.ended(ending).await,
+                        MachineEvent::Merge => self.merge().await,
+                        MachineEvent::CopyEarly => self.copy_early().await,
+                        MachineEvent::FreeSealed => self.free_sealed_pages().await,
+                        MachineEvent::StoodStill => self.stood_still().await,
                     }
                     Next::Stay
                 }
@@ -218,7 +218,7 @@ impl VmTask {
             seen.has_run |= has_run;
             if has_run {
                 // The machine writes the same to the VM's record.
-                seen.past.running_since.get_or_insert_with(clock::of_host);
+                seen.exits.running_since.get_or_insert_with(clock::of_host);
             }
         });
     }
@@ -238,7 +238,7 @@ fn answer<T>(done: oneshot::Sender<T>, result: T) {
 }
 
 /// Waits for the next event of the machine.
-async fn happened(machine: Option<&mut Machine>) -> Happened {
+async fn happened(machine: Option<&mut Machine>) -> MachineEvent {
     match machine {
         Some(machine) => machine.happened().await,
         None => pending().await,
@@ -265,8 +265,8 @@ async fn at(deadline: Option<Instant>) {
 #[derive(Debug)]
 pub(super) struct Boot {
     pub(super) launch: Launch,
-    equipment: Equipment,
-    pub(super) patience: Duration,
+    equipment: BootAttachments,
+    pub(super) timeout: Duration,
     pub(super) attempt: u32,
     pub(super) deadline: Instant,
     pub(super) ready: watch::Receiver<bool>,

@@ -6,11 +6,11 @@ use client::failure::chain;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
     console,
+    exits::{Cause, End},
+    layer_disk::LayerDisk,
     machine::{GuestState, Launch, Machine, MachineError},
     names::VmName,
-    past::{Cause, End},
     record::{Stage, VmRecord},
-    shelf::Shelf,
     spec::Start,
 };
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::{
     cluster::clock,
     helpers::fence::FenceError,
     vms::{
-        command::{CommandError, Equipment, Then},
+        command::{AfterLoad, BootAttachments, CommandError},
         status::VmPhase,
     },
 };
@@ -36,7 +36,7 @@ enum CannotRun {
     Machine(#[from] MachineError),
     /// The guest cannot get its disk, layers or devices.
     #[error(transparent)]
-    Equipment(#[from] CommandError),
+    BootAttachments(#[from] CommandError),
     /// The fencing does not allow the VM to run.
     #[error("it is not allowed to run here now")]
     Fenced(#[source] FenceError),
@@ -46,8 +46,8 @@ impl VmTask {
     /// Records that a process is about to start. Copies the VM's past into the new process's record.
     pub(super) fn begin(&self, mut launch: Launch) -> Launch {
         self.seen.send_modify(|seen| {
-            seen.past.begin(launch.boot);
-            launch.past = seen.past.clone();
+            seen.exits.begin(launch.boot);
+            launch.exits = seen.exits.clone();
         });
         launch
     }
@@ -65,8 +65,8 @@ impl VmTask {
     pub(super) async fn begin_boot(
         &mut self,
         mut launch: Launch,
-        mut equipment: Equipment,
-        patience: Duration,
+        mut equipment: BootAttachments,
+        timeout: Duration,
         attempt: u32,
     ) {
         let boot = launch.boot;
@@ -82,7 +82,7 @@ impl VmTask {
             let equipped = async {
                 // The VM may have been resized while it was stopped.
                 machine.ensure_disk_size(launch.disk_bytes).await?;
-                machine.set_shelf(&equipment.shelf).await?;
+                machine.set_layer_disk(&equipment.layer_disk).await?;
                 devices::plug(&self.engine, &mut machine, &equipment.devices).await
             };
             if let Err(error) = equipped.await {
@@ -97,11 +97,11 @@ impl VmTask {
                 let ready = machine.ready();
                 let contact = (launch.start == Start::Firmware).then(|| self.guest.watch());
                 self.take_machine(machine);
-                let deadline = Instant::now() + patience;
+                let deadline = Instant::now() + timeout;
                 self.boot = Some(Boot {
                     launch,
                     equipment,
-                    patience,
+                    timeout,
                     attempt,
                     deadline,
                     ready,
@@ -114,7 +114,7 @@ impl VmTask {
 
     pub(super) async fn boot_timed_out(&mut self) {
         let Some(boot) = self.boot.take() else { return };
-        let waited = boot.patience.as_secs_f64();
+        let waited = boot.timeout.as_secs_f64();
         if boot.launch.start == Start::Firmware && self.asks_for_login() {
             tracing::warn!(vm = %self.name, "the guest has booted, but its agent does not answer");
             self.guest.expect_agent(false);
@@ -143,7 +143,7 @@ impl VmTask {
             launch.new_layer = false;
             launch.has_run = true;
             return self
-                .begin_boot(launch, boot.equipment, boot.patience, boot.attempt + 1)
+                .begin_boot(launch, boot.equipment, boot.timeout, boot.attempt + 1)
                 .await;
         }
         let (number, times) = (boot.launch.boot, boot.attempt);
@@ -158,7 +158,7 @@ impl VmTask {
         &mut self,
         launch: Launch,
         stream: StreamRef,
-        shelf: &Shelf,
+        layer_disk: &LayerDisk,
         paused: bool,
     ) {
         let boot = launch.boot;
@@ -170,10 +170,10 @@ impl VmTask {
             let mut machine = launched?;
             let loaded = match &checked {
                 Ok(stream) => match machine.load(stream).await {
-                    Ok(()) => machine.set_shelf(shelf).await,
+                    Ok(()) => machine.set_layer_disk(layer_disk).await,
                     failed => failed,
                 },
-                Err(unfit) => Err(MachineError::Load(chain(unfit))),
+                Err(incompatible) => Err(MachineError::Load(chain(incompatible))),
             };
             if let Err(error) = loaded {
                 machine.kill().await?;
@@ -220,15 +220,15 @@ impl VmTask {
         &mut self,
         name: VmName,
         boot: u64,
-        shelf: &Shelf,
-        then: Then,
+        layer_disk: &LayerDisk,
+        then: AfterLoad,
     ) -> Result<Instant, CommandError> {
         if name != self.name {
             self.with_machine(async |machine| machine.rename(&name))
                 .await?;
             self.name = name;
         }
-        if then != Then::Pause
+        if then != AfterLoad::Pause
             && let Some(machine) = &self.machine
         {
             self.fence.admit(&self.name, machine.process()).await?;
@@ -236,17 +236,17 @@ impl VmTask {
         let since = self
             .with_machine(async |machine| {
                 machine.set_boot(boot);
-                machine.set_shelf(shelf).await?;
+                machine.set_layer_disk(layer_disk).await?;
                 match then {
-                    Then::Pause => machine.claim().map(|()| Instant::now()),
-                    Then::Run => machine.resume().await,
-                    Then::Arrive => machine.arrive().await,
+                    AfterLoad::Pause => machine.claim().map(|()| Instant::now()),
+                    AfterLoad::Run => machine.resume().await,
+                    AfterLoad::Arrive => machine.arrive().await,
                 }
             })
             .await?;
         self.publish(match then {
-            Then::Pause => VmPhase::Paused { boot },
-            Then::Run | Then::Arrive => VmPhase::Running { boot },
+            AfterLoad::Pause => VmPhase::Paused { boot },
+            AfterLoad::Run | AfterLoad::Arrive => VmPhase::Running { boot },
         });
         Ok(since)
     }
@@ -270,17 +270,17 @@ impl VmTask {
         self.seen.send_modify(|seen| {
             seen.has_run = record.has_run;
             seen.held = record.held;
-            seen.past = record.past.clone();
+            seen.exits = record.exits.clone();
         });
         if record.stage == Stage::Ended {
-            let end = record.past.last.unwrap_or_else(|| End {
+            let end = record.exits.last.unwrap_or_else(|| End {
                 cause: Cause::Unseen,
                 detail: "it ended".to_owned(),
                 at: clock::of_host(),
                 exit_code: None,
             });
             // If the last start failed, the record still describes the process before it, so take the later boot.
-            let boot = record.boot.max(record.past.boot);
+            let boot = record.boot.max(record.exits.boot);
             return self.stay(VmPhase::Ended { boot, end });
         }
         let (boot, has_run) = (record.boot, record.has_run);

@@ -25,7 +25,7 @@ const DETACH_HOOKS: &str = "/etc/forkypig/detach.d";
 /// Exists from the hooks for attaching until those for detaching, so that a repeated request runs no hook again.
 const ATTACHED: &str = "/run/forkypig/attached";
 /// Time limit for the kernel to find the devices.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ pub async fn answer(stream: Stream, devices: Devices, identity: &Identity) {
 }
 
 async fn attach(ports: &[PathBuf], identity: &Identity) -> Result<(), DeviceError> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while addresses(ports)?.len() < ports.len() {
         if Instant::now() > deadline {
             return Err(DeviceError::NotFound);

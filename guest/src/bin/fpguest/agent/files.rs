@@ -68,7 +68,7 @@ pub async fn receive(stream: Stream, request: Receive) {
     let inward = tokio::spawn({
         let stream = stream.clone();
         async move {
-            let mut hearing = wire::Hearing::default();
+            let mut hearing = wire::MessageAssembler::default();
             loop {
                 let next = hearing.next(&stream).await;
                 let is_broken = next.is_err();

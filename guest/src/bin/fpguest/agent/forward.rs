@@ -17,7 +17,7 @@ use tokio::{net::TcpStream, time::timeout};
 use super::tcp;
 
 /// Timeout for establishing a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the port and forwards data until both directions have ended.
 pub async fn run(stream: Stream, request: Forward) {
@@ -53,7 +53,7 @@ async fn connect(request: &Forward) -> io::Result<TcpStream> {
             }
         }
     };
-    match timeout(CONNECT_PATIENCE, connecting).await {
+    match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(connection) => connection,
         Err(_) => Err(io::ErrorKind::TimedOut.into()),
     }

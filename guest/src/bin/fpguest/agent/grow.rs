@@ -23,7 +23,7 @@ use self::partition::{SECTOR, number, unsupported};
 use super::kernel::{resize_btrfs, resize_ext4, resize_xfs};
 
 /// Time limit for the kernel to notice the new size of a disk.
-const SIZE_PATIENCE: Duration = Duration::from_secs(10);
+const SIZE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two checks of a disk's size.
 const SIZE_PAUSE: Duration = Duration::from_millis(20);
 
@@ -119,7 +119,7 @@ fn block_device(id: u64) -> io::Result<PathBuf> {
 }
 
 fn wait_for_size(disk: &Path, bytes: u64) -> io::Result<()> {
-    let deadline = Instant::now() + SIZE_PATIENCE;
+    let deadline = Instant::now() + SIZE_TIMEOUT;
     while number(disk, "size")? * SECTOR < bytes {
         if Instant::now() > deadline {
             return Err(io::Error::other(

@@ -20,7 +20,7 @@ use fp_guest::{
 };
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 
-use self::network::{CARD_PATIENCE, CARDS, all_cards, configure, first_card, wait_for_card};
+use self::network::{CARD_TIMEOUT, CARDS, all_cards, configure, first_card, wait_for_card};
 pub use self::{
     follow_up::{keep_hostname, set_host_keys, wants_host_keys},
     root::Root,
@@ -135,11 +135,11 @@ impl Tools {
         let card = match &self.card {
             Some(card) => card,
             None => {
-                let patience = match self.has_no_card {
+                let timeout = match self.has_no_card {
                     true => Duration::ZERO,
-                    false => CARD_PATIENCE,
+                    false => CARD_TIMEOUT,
                 };
-                let first = wait_for_card(patience, || first_card(cards))?;
+                let first = wait_for_card(timeout, || first_card(cards))?;
                 self.has_no_card = first.is_none();
                 let first = first.ok_or_else(|| invalid("there is no network card"))?;
                 self.card.insert(Card::named(&first.name)?)
@@ -165,7 +165,7 @@ impl Tools {
         if self.group.as_ref() == Some(network) {
             return Ok(());
         }
-        let card = wait_for_card(CARD_PATIENCE, || {
+        let card = wait_for_card(CARD_TIMEOUT, || {
             let mut all = all_cards(cards)?.into_iter();
             Ok(all.find(|card| card.mac.is_some_and(|mac| mac[..] == network.mac[..])))
         })?;

@@ -30,25 +30,25 @@ const RESIZE_XFS: libc::c_ulong = 0x4010_586e;
 /// `BTRFS_IOC_RESIZE`.
 const RESIZE_BTRFS: libc::c_ulong = 0x5000_9403;
 /// Maximum number of bytes that [`add_entropy`] accepts.
-pub const MOST_ENTROPY: usize = 256;
+pub const MAX_ENTROPY: usize = 256;
 
 #[repr(C)]
 struct PoolInfo {
     entropy_count: libc::c_int,
     size: libc::c_int,
-    bytes: [u8; MOST_ENTROPY],
+    bytes: [u8; MAX_ENTROPY],
 }
 
 /// Adds random bytes to the kernel's entropy pool, credits them as entropy, and reseeds the
 /// kernel's random number generator. `random` is the open device `/dev/urandom`.
 ///
 /// # Errors
-/// Fails if there are more than [`MOST_ENTROPY`] bytes or the kernel refuses them.
+/// Fails if there are more than [`MAX_ENTROPY`] bytes or the kernel refuses them.
 pub fn add_entropy(random: &File, bytes: &[u8]) -> io::Result<()> {
     let mut info = PoolInfo {
         entropy_count: 8 * bytes.len() as libc::c_int,
         size: bytes.len() as libc::c_int,
-        bytes: [0; MOST_ENTROPY],
+        bytes: [0; MAX_ENTROPY],
     };
     info.bytes
         .get_mut(..bytes.len())

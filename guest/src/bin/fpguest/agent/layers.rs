@@ -1,6 +1,6 @@
 //! Keeps the guest's application layers as the host wants them.
 
-mod shelf;
+mod layer_disk;
 mod stack;
 
 use std::{fs, io};
@@ -8,7 +8,7 @@ use std::{fs, io};
 use fp_guest::channel::message::{Mount, Mounted, Mounts};
 use prost::Message as _;
 
-use self::shelf::Shelf;
+use self::layer_disk::LayerDisk;
 
 /// Lists the mounts for an agent that is restarted.
 const RECORD: &str = "/run/forkypig/mounts";
@@ -17,7 +17,7 @@ const RECORD: &str = "/run/forkypig/mounts";
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
     #[error("the guest was booted without a disk for layers: restart it")]
-    NoShelf,
+    NoLayerDisk,
     #[error("{0}: {1}")]
     At(String, io::Error),
     #[error(transparent)]
@@ -29,7 +29,7 @@ pub enum LayerError {
 pub struct Layers {
     mounted: Mounts,
     /// Opened for the first layer.
-    shelf: Option<Shelf>,
+    layer_disk: Option<LayerDisk>,
 }
 
 impl Layers {
@@ -38,7 +38,7 @@ impl Layers {
         let record = fs::read(RECORD).unwrap_or_default();
         Self {
             mounted: Mounts::decode(&*record).unwrap_or_default(),
-            shelf: None,
+            layer_disk: None,
         }
     }
 
@@ -59,9 +59,9 @@ impl Layers {
     /// Applies the host's request, and finds the slots that are still in use.
     pub fn answer(&mut self, wanted: &[Mount]) -> Result<Mounted, LayerError> {
         let error = self.apply(wanted).err();
-        let used = match self.shelf() {
-            Err(LayerError::NoShelf) => Vec::new(),
-            shelf => shelf?.close_unused()?,
+        let used = match self.layer_disk() {
+            Err(LayerError::NoLayerDisk) => Vec::new(),
+            layer_disk => layer_disk?.close_unused()?,
         };
         Ok(Mounted {
             error: error.map(|error| error.to_string()).unwrap_or_default(),
@@ -72,7 +72,7 @@ impl Layers {
     fn change(&mut self, path: &str, to: Option<&Mount>) -> Result<(), LayerError> {
         let replaces = self.mounted.all.iter().any(|old| old.path == path);
         let changed = match to {
-            Some(mount) => stack::mount(self.shelf()?, mount, replaces),
+            Some(mount) => stack::mount(self.layer_disk()?, mount, replaces),
             None => stack::unmount(path),
         };
         changed.map_err(|error| LayerError::At(path.to_owned(), error))?;
@@ -81,11 +81,11 @@ impl Layers {
         Ok(fs::write(RECORD, self.mounted.encode_to_vec())?)
     }
 
-    fn shelf(&mut self) -> Result<&Shelf, LayerError> {
-        if self.shelf.is_none() {
+    fn layer_disk(&mut self) -> Result<&LayerDisk, LayerError> {
+        if self.layer_disk.is_none() {
             stack::load_modules()?;
-            self.shelf = Shelf::find()?;
+            self.layer_disk = LayerDisk::find()?;
         }
-        self.shelf.as_ref().ok_or(LayerError::NoShelf)
+        self.layer_disk.as_ref().ok_or(LayerError::NoLayerDisk)
     }
 }

@@ -252,13 +252,13 @@ async fn wait(agent: &Agent, children: Vec<String>, writer: &mut OwnedWriteHalf)
     loop {
         match stream.hear::<Ended>().await {
             Ok(Some(ended)) if ended.error.is_empty() => {
-                let told = json!({
+                let reported = json!({
                     "name": ended.name,
                     "id": ended.id,
                     "code": ended.code,
                     "how": ended.how,
                 });
-                say(writer, &told).await?;
+                say(writer, &reported).await?;
             }
             Ok(Some(ended)) => return refuse(writer, &ended.error).await,
             Ok(None) => return say(writer, &json!({ "done": true })).await,
@@ -288,9 +288,9 @@ async fn fork(agent: &Agent, count: u32, name: String) -> Value {
             biased;
             identity = &mut child => break match identity {
                 Ok(identity) => {
-                    let mut told = describe(&identity);
-                    told["role"] = json!("child");
-                    told
+                    let mut reported = describe(&identity);
+                    reported["role"] = json!("child");
+                    reported
                 }
                 Err(_) => json!({ "error": FORKED_BY_OTHERS }),
             },

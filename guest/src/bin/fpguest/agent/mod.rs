@@ -1,5 +1,5 @@
 //! `fpguest agent`: the guest's end of the channel. Applies the identity that the host sends.
-//! Serves requests of the host ([`exec`], [`files`], [`forward`], [`look`]) and of programs in the
+//! Serves requests of the host ([`exec`], [`files`], [`forward`], [`inspect`]) and of programs in the
 //! guest ([`local`]).
 
 mod connections;
@@ -10,10 +10,10 @@ mod first_boot;
 mod forward;
 mod grow;
 mod identity;
+mod inspect;
 pub mod kernel;
 mod layers;
 pub mod local;
-mod look;
 mod oom;
 mod port;
 mod sandbox;
@@ -32,13 +32,13 @@ use std::{
 use bytes::Bytes;
 use fp_guest::channel::{
     PORT,
-    frame::{Frame, Kind},
+    frame::{Frame, FrameKind},
     link::{Link, Stream, Wire},
     message::{
         Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle, Settled,
         Welcome, note, request,
     },
-    mux::{Broken, Came, Side},
+    mux::{Broken, FrameOutcome, Side},
 };
 use prost::Message as _;
 use tokio::{sync::oneshot, time::sleep};
@@ -118,20 +118,20 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
                 continue;
             }
         };
-        if frame.kind == Kind::Hello {
+        if frame.kind == FrameKind::Hello {
             greet(agent, &mut wire, &mut link, &frame);
             continue;
         }
         let Some(current) = link.as_ref().filter(|link| link.session() == frame.session) else {
             continue;
         };
-        if frame.kind == Kind::Note {
+        if frame.kind == FrameKind::Note {
             hear(agent, current, frame.payload);
             continue;
         }
         match current.receive(frame) {
-            Ok(Came::Handled) => {}
-            Ok(Came::Opened { stream, request }) => {
+            Ok(FrameOutcome::Handled) => {}
+            Ok(FrameOutcome::Opened { stream, request }) => {
                 let stream = current.stream(stream);
                 tokio::spawn(answer(Arc::clone(agent), stream, request));
             }
@@ -183,7 +183,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         tokio::spawn(end_lost_connections());
     }
     let me = agent.me();
-    let (incarnation, failed) = me.became.clone().unwrap_or_default();
+    let (incarnation, failed) = me.identity_applied.clone().unwrap_or_default();
     let welcome = Welcome {
         version: if speaks { version } else { 0 },
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -198,7 +198,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     let answer = Frame {
         session: frame.session,
         stream: 0,
-        kind: Kind::Welcome,
+        kind: FrameKind::Welcome,
         lane: 0,
         payload: welcome.encode_to_vec().into(),
     };
@@ -229,7 +229,7 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
     let identity = Arc::new(identity.clone());
     let before = agent
         .me()
-        .became
+        .identity_applied
         .clone()
         .map(|(incarnation, _)| incarnation);
     // A restarted agent knows only the stored incarnation.
@@ -244,10 +244,10 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
                 reason: error.to_string(),
             }));
             failed.extend(me.failed_growth.take().filter(|_| before.is_none()));
-            me.became = Some((identity.incarnation.clone(), failed));
+            me.identity_applied = Some((identity.incarnation.clone(), failed));
             me.settled = false;
-        } else if me.became.is_none() {
-            me.became = Some((identity.incarnation.clone(), Vec::new()));
+        } else if me.identity_applied.is_none() {
+            me.identity_applied = Some((identity.incarnation.clone(), Vec::new()));
             me.settled = identity::was_settled(&agent.root, &identity.incarnation);
         }
         if is_news && let Some(waiting) = me.forks.remove(&identity.asked_for) {
@@ -297,7 +297,7 @@ async fn settle(agent: Arc<Agent>, identity: Arc<Identity>, word: oneshot::Recei
     }
     {
         let mut me = agent.me();
-        match &mut me.became {
+        match &mut me.identity_applied {
             Some((incarnation, all)) if *incarnation == identity.incarnation => {
                 all.extend(failed.clone());
                 me.settled = true;
@@ -357,13 +357,13 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
     let identity = agent.identity.borrow().clone().unwrap_or_default();
     match what {
         Some(request::What::Exec(exec)) => exec::run(agent, stream, exec).await,
-        Some(request::What::Continue(asked)) => agent.calls.go_on(stream, &asked),
+        Some(request::What::Continue(asked)) => agent.calls.resume(stream, &asked),
         Some(request::What::Send(send)) => files::send(stream, send).await,
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
         Some(request::What::Sandbox(_)) => agent.sandbox.answer(stream).await,
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
-        Some(request::What::Look(_)) => reply(stream, look::look()).await,
+        Some(request::What::Look(_)) => reply(stream, inspect::inspect()).await,
         Some(request::What::Mounts(mounts)) if mounts.incarnation == identity.incarnation => {
             let mounted = agent.me().layers.answer(&mounts.all);
             reply(stream, mounted).await;

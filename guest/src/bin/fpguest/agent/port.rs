@@ -11,11 +11,11 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use fp_guest::ports;
 use rustix::event::epoll;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd};
 
 use super::kernel;
-use crate::ports;
 
 /// An open port.
 #[derive(Debug)]

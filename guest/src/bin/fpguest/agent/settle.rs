@@ -22,9 +22,9 @@ use super::{
 /// The folder with the hooks that run in each fork, in the order of their names.
 const HOOKS: &str = "etc/forkypig/fork.d";
 /// Timeout for one hook.
-const HOOK_PATIENCE: Duration = Duration::from_secs(30);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of characters of a hook's error output that are reported.
-const MOST_ERRORS: usize = 400;
+const MAX_ERRORS: usize = 400;
 
 /// Why a step failed.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum StepError {
     NoKeys,
     #[error("sshd cannot reload its keys: {0}")]
     Reload(io::Error),
-    #[error("the hook ran longer than {} s and was ended", HOOK_PATIENCE.as_secs())]
+    #[error("the hook ran longer than {} s and was ended", HOOK_TIMEOUT.as_secs())]
     HookTimeout,
     #[error("{status}: {said}")]
     Hook { status: ExitStatus, said: String },
@@ -159,13 +159,13 @@ pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Resu
         .process_group(0)
         .kill_on_drop(true)
         .spawn()?;
-    let output = timeout(HOOK_PATIENCE, child.wait_with_output()).await;
+    let output = timeout(HOOK_TIMEOUT, child.wait_with_output()).await;
     let output = output.map_err(|_| StepError::HookTimeout)??;
     if output.status.success() {
         return Ok(());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    let said: String = said.trim().chars().take(MOST_ERRORS).collect();
+    let said: String = said.trim().chars().take(MAX_ERRORS).collect();
     Err(StepError::Hook {
         status: output.status,
         said,

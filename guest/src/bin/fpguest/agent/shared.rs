@@ -28,7 +28,7 @@ pub(super) const PORT_PAUSE: Duration = Duration::from_millis(200);
 pub(super) struct Agent {
     pub(super) root: Root,
     pub(super) image: Image,
-    me: Mutex<Me>,
+    me: Mutex<IdentityState>,
     /// The current session.
     pub(super) link: watch::Sender<Option<Link>>,
     /// The guest's identity. Subscribers are notified when it changes.
@@ -51,7 +51,7 @@ impl Agent {
         }
     }
 
-    pub(super) fn me(&self) -> MutexGuard<'_, Me> {
+    pub(super) fn me(&self) -> MutexGuard<'_, IdentityState> {
         self.me.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -80,12 +80,12 @@ impl Image {
 
 /// The state of the guest's identity.
 #[derive(Debug, Default)]
-pub(super) struct Me {
+pub(super) struct IdentityState {
     /// Open files for applying an identity.
     pub(super) tools: Tools,
     pub(super) layers: layers::Layers,
     /// The applied incarnation and its failed steps.
-    pub(super) became: Option<(String, Vec<Failed>)>,
+    pub(super) identity_applied: Option<(String, Vec<Failed>)>,
     /// Set if the root file system could not grow at boot. Reported with the first identity only.
     pub(super) failed_growth: Option<Failed>,
     /// Whether the follow-up steps of the identity are complete.

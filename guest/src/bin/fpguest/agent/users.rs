@@ -21,7 +21,6 @@ pub struct UnknownUser(String);
 /// A user to run programs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// The name.
     pub name: String,
     /// The home directory.
     pub home: String,

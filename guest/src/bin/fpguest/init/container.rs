@@ -19,7 +19,7 @@ use rustix::{
 
 use super::{
     plan::{Ending, Process},
-    start::{self, or_tell},
+    start::{self, or_log},
     sys,
 };
 use crate::agent;
@@ -48,7 +48,7 @@ impl Container {
     /// signal to process 1 unless that handles it.
     pub fn stop(&self) -> bool {
         let runs = fs::read_link("/proc/1/exe").is_ok_and(|file| file.as_os_str() != PROGRAM);
-        let config = or_tell("cannot read the stop signal", Config::load()).flatten();
+        let config = or_log("cannot read the stop signal", Config::load()).flatten();
         let signal = config.and_then(|config| config.stop_signal());
         let signal = signal.unwrap_or(libc::SIGTERM);
         let status = fs::read_to_string("/proc/1/status").unwrap_or_default();
@@ -76,7 +76,7 @@ impl Container {
         let kind = Some(LinkNameSpaceType::ProcessID);
         let left = move_into_link_name_space(self.outside.as_fd(), kind)
             .and_then(|()| unmount("/proc", UnmountFlags::DETACH));
-        or_tell("cannot leave the container", left);
+        or_log("cannot leave the container", left);
     }
 
     /// Handles the end of the entry point. Returns how to shut the machine down, unless the host does that.
@@ -89,10 +89,10 @@ impl Container {
             Some(signal) => BY_SIGNAL + signal,
             None => status.exit_status().unwrap_or_default(),
         };
-        or_tell("cannot skip the hooks", agent::skip_follow_up());
+        or_log("cannot skip the hooks", agent::skip_follow_up());
         let mut command = Command::new("/dev/.forkypig/exit");
         command.arg(code.to_string()).stdin(Stdio::null());
-        or_tell(
+        or_log(
             "cannot drain the console",
             rustix::termios::tcdrain(io::stdout()),
         );

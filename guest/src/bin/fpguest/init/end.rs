@@ -16,19 +16,19 @@ use rustix::{
 
 use super::{
     container::Container,
-    plan::{self, Ending, Process},
-    start::{or_tell, script},
+    plan::{Ending, Process},
+    start::{or_log, script},
     sys::Signals,
 };
 
 /// The optional script of the tiny image that runs before the machine is shut down.
 const STOP: &str = "/etc/init.d/stop";
 /// Timeout for that script, and for an entry point.
-const STOP_PATIENCE: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long processes may take to end after SIGTERM.
 const GRACE: Duration = Duration::from_secs(2);
 /// How long processes may take to end after SIGKILL. A process may be waiting for a disk.
-const KILL_PATIENCE: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Lets the entry point of a container end, or runs [`STOP`] if it exists. Then shuts the machine down.
 /// The shell gets SIGHUP in addition, because an interactive shell ignores SIGTERM.
@@ -44,7 +44,7 @@ pub fn machine(
     };
     if let Some(stopping) = stopping {
         let mut runs = true;
-        wait_until(STOP_PATIENCE, signals, || {
+        wait_until(STOP_TIMEOUT, signals, || {
             reap(|ended, _| runs &= ended != stopping);
             !runs
         });
@@ -65,17 +65,17 @@ pub fn machine(
     let _none = shell.map(|shell| kill_process(shell, Signal::HUP));
     wait_until(GRACE, signals, || !reap(|_, _| ()));
     let _none = kill_process_group(Pid::INIT, Signal::KILL);
-    wait_until(KILL_PATIENCE, signals, || !reap(|_, _| ()));
+    wait_until(KILL_TIMEOUT, signals, || !reap(|_, _| ()));
 
     sync();
     let clean = mount_remount("/", MountFlags::RDONLY, "");
-    or_tell("cannot remount the disk read-only", clean);
+    or_log("cannot remount the disk read-only", clean);
     let command = match ending {
         Ending::PowerOff => RebootCommand::PowerOff,
         Ending::Halt => RebootCommand::Halt,
         Ending::Reboot => RebootCommand::Restart,
     };
-    let switch = move || or_tell("cannot shut the machine down", reboot(command));
+    let switch = move || or_log("cannot shut the machine down", reboot(command));
     // If the machine cannot be switched off, the kernel ends the thread that made the request. That
     // must not be the only thread of the first process.
     if thread::Builder::new().spawn(switch).is_err() {
@@ -86,11 +86,11 @@ pub fn machine(
     }
 }
 
-/// Waits until `reached` returns true, but at most for `patience`. Checks again after each signal.
-fn wait_until(patience: Duration, signals: &Signals, mut reached: impl FnMut() -> bool) {
+/// Waits until `reached` returns true, but at most for `timeout`. Checks again after each signal.
+fn wait_until(timeout: Duration, signals: &Signals, mut reached: impl FnMut() -> bool) {
     let begun = Instant::now();
     while !reached() {
-        let Some(left) = patience.checked_sub(begun.elapsed()) else {
+        let Some(left) = timeout.checked_sub(begun.elapsed()) else {
             return;
         };
         signals.wait(Some(left));

@@ -4,7 +4,7 @@ use std::{ffi::CStr, fs, os::unix::fs::MetadataExt as _, path::Path};
 
 use rustix::mount::{MountFlags, mount};
 
-use super::{start::or_tell, sys::DATA};
+use super::{start::or_log, sys::DATA};
 
 struct Mount {
     folder: &'static str,
@@ -73,7 +73,7 @@ pub fn all(run: &'static str, is_container: bool) {
         if !is_mounted(Path::new(folder)) {
             // The folder may exist. If it cannot be created, mounting fails and reports the reason.
             let _there = fs::create_dir(folder);
-            or_tell(folder, mount(kind, folder, kind, flags, options));
+            or_log(folder, mount(kind, folder, kind, flags, options));
         }
     }
 }

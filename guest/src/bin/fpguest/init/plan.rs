@@ -9,7 +9,7 @@ pub type Process = rustix::process::Pid;
 /// Pause before a service is restarted for the first time.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// The longest pause before a restart.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 /// After a run of at least this length, the next pause is [`FIRST_PAUSE`] again.
 const LONG_RUN: Duration = Duration::from_secs(10);
 
@@ -184,7 +184,7 @@ impl Respawn {
     fn wait(&mut self, now: Duration) {
         let at = now.saturating_add(self.pause);
         self.state = State::Due { at };
-        self.pause = self.pause.saturating_mul(2).min(LONGEST_PAUSE);
+        self.pause = self.pause.saturating_mul(2).min(MAX_PAUSE);
     }
 }
 

@@ -37,7 +37,7 @@ pub fn take_console() {
         dup2_stdout(&console)?;
         Ok(dup2_stderr(&console)?)
     });
-    or_tell("cannot open the console", opened);
+    or_log("cannot open the console", opened);
 }
 
 /// Starts a script with its output on the console. Returns `None` if the script could not be
@@ -63,7 +63,7 @@ pub fn service(service: Service, fpguest: &str) -> Option<Process> {
         Service::Shell => {
             let mut command = Command::new(SHELL);
             command.arg0("-/bin/sh");
-            or_tell(TERMINAL, attach(&mut command))?;
+            or_log(TERMINAL, attach(&mut command))?;
             spawn(&mut command)
         }
     }
@@ -96,7 +96,7 @@ fn attach(command: &mut Command) -> io::Result<()> {
 pub fn spawn(command: &mut Command) -> Option<Process> {
     command.env_clear().envs(ENVIRONMENT).current_dir("/");
     let started = lead_session(command).spawn();
-    let child = or_tell(&command.get_program().to_string_lossy(), started)?;
+    let child = or_log(&command.get_program().to_string_lossy(), started)?;
     // The main loop reaps this process.
     Process::from_raw(i32::try_from(child.id()).ok()?)
 }
@@ -110,7 +110,7 @@ pub fn open(terminal: &str) -> io::Result<File> {
 }
 
 /// Returns the value of `result`, or writes the error to the kernel log and returns `None`.
-pub fn or_tell<T, E: Display>(what: &str, result: Result<T, E>) -> Option<T> {
+pub fn or_log<T, E: Display>(what: &str, result: Result<T, E>) -> Option<T> {
     result.map_err(|error| tell(what, &error)).ok()
 }
 
@@ -133,6 +133,6 @@ pub fn raise_limits() {
             current: limit,
             maximum: limit,
         };
-        or_tell("cannot raise a limit", setrlimit(resource, both));
+        or_log("cannot raise a limit", setrlimit(resource, both));
     }
 }

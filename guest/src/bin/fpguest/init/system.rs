@@ -6,7 +6,6 @@ use fp_guest::container;
 
 /// The paths of a system.
 pub struct System {
-    /// This program.
     pub program: &'static str,
     /// The start script.
     pub rc: &'static str,

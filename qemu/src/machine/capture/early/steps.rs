@@ -62,7 +62,7 @@ impl Machine {
             self.early.interval = (self.early.interval * 2).min(LONGEST);
             return Ok(false);
         }
-        self.early.interval = settings.look;
+        self.early.interval = settings.inspect;
         let busy = cpu.saturating_sub(before).as_secs_f64() / (now - since).as_secs_f64();
         Ok(busy <= settings.quiet
             && self.record.stage == Stage::Running
@@ -88,7 +88,7 @@ impl Machine {
             self.engine.bases.clone(),
             self.record.lineage(),
         );
-        let step = blocking(move || copying.go_on(&mut lock(&guest), &bases, lineage)).await?;
+        let step = blocking(move || copying.resume(&mut lock(&guest), &bases, lineage)).await?;
         match step {
             Step::More(copying) => self.early.phase = Phase::Copying(copying),
             Step::Done { file, since } => self.use_early_base(name, &file, since)?,

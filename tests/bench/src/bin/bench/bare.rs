@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use harness::cluster::PATIENCE;
+use harness::cluster::TIMEOUT;
 use serde_json::{Value, json};
 
 use crate::qmp::Session;
@@ -33,7 +33,7 @@ pub struct Qemu {
 /// Returns the path of the base of the child with the process id `pid`. Its snapshot must have no memory layers.
 fn base_of(pid: u64, data: &Path) -> anyhow::Result<PathBuf> {
     for vm in fs::read_dir(data.join("vms"))? {
-        // The folder of a prepared fork may be renamed meanwhile.
+        // The folder of a ready fork may be renamed meanwhile.
         let Ok(record) = fs::read(vm?.path().join("vm.json")) else {
             continue;
         };
@@ -165,7 +165,7 @@ impl Bare {
         let stream = loop {
             match UnixStream::connect(&self.socket) {
                 Ok(stream) => break stream,
-                Err(error) if begun.elapsed() > PATIENCE || process.try_wait()?.is_some() => {
+                Err(error) if begun.elapsed() > TIMEOUT || process.try_wait()?.is_some() => {
                     let log = fs::read_to_string(self.socket.with_extension("log"))?;
                     return Err(error).context(format!("QEMU does not answer: {log}"));
                 }
@@ -201,7 +201,7 @@ impl Qemu {
                 Some("completed") => return Ok(()),
                 Some("failed" | "cancelled") => anyhow::bail!("{status}"),
                 _ => anyhow::ensure!(
-                    begun.elapsed() < PATIENCE,
+                    begun.elapsed() < TIMEOUT,
                     "the migration did not end in time"
                 ),
             }

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Upper limit for the median duration of a write with one writer, as a multiple of etcd's.
-const MOST_LATENCY: f64 = 1.1;
+const MAX_LATENCY: f64 = 1.1;
 /// Lower limit for the writes per second with many writers, as a multiple of etcd's.
 const LEAST_THROUGHPUT: f64 = 1.5;
 /// Number of writers in the measurement with many writers.
@@ -114,7 +114,7 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         "raft",
         "one writer: the median, as a part of etcd's",
         one.ms.median / theirs.ms.median,
-        MOST_LATENCY,
+        MAX_LATENCY,
         "",
     );
     let (many, theirs) = (find("fpagent", MANY)?, find("etcd", MANY)?);

@@ -25,7 +25,7 @@ use tonic::{
 use tonic_prost::ProstCodec;
 
 /// Time limit for electing a leader, and for a member to end.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// Server name in the certificate of all members.
 const NAME: &str = "localhost";
 
@@ -35,7 +35,6 @@ pub struct PutRequest {
     /// The key.
     #[prost(bytes = "vec", tag = "1")]
     pub key: Vec<u8>,
-    /// The value.
     #[prost(bytes = "vec", tag = "2")]
     pub value: Vec<u8>,
 }
@@ -210,7 +209,7 @@ impl Etcd {
 
     /// Waits until all members know a leader. Returns the leader's number and its version.
     pub fn leader(&self, runtime: &tokio::runtime::Runtime) -> anyhow::Result<(usize, String)> {
-        wait_for("a leader of etcd", PATIENCE, || {
+        wait_for("a leader of etcd", TIMEOUT, || {
             let mut found = None;
             for member in 0..self.ports.len() {
                 let asked = runtime.block_on(async { self.connect(member)?.status().await });
@@ -232,7 +231,7 @@ impl Drop for Etcd {
     fn drop(&mut self) {
         for member in &mut self.members {
             let ended = signal(member.id(), Signal::TERM)
-                .and_then(|()| wait_for("etcd to end", PATIENCE, || Ok(member.try_wait()?)));
+                .and_then(|()| wait_for("etcd to end", TIMEOUT, || Ok(member.try_wait()?)));
             if let Err(error) = ended {
                 eprintln!("{error:#}; killing the member");
                 // An error means that the process has already ended.

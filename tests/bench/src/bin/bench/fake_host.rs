@@ -29,12 +29,12 @@ use trust::{
     },
 };
 
-use self::calls::{Calls, renew_leases};
+use self::calls::{Calls, send_heartbeats};
 
 pub use self::vms::{content, line_name};
 
 /// Time limit for a proposal.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running simulated host.
 pub struct FakeHost {
@@ -86,7 +86,7 @@ impl FakeHost {
                 eprintln!("the server of the simulated host failed: {error}");
             }
         });
-        let renewing = tokio::spawn(renew_leases(calls, peers, stop.clone()));
+        let renewing = tokio::spawn(send_heartbeats(calls, peers, stop.clone()));
         let host = Self {
             id,
             raft,
@@ -131,7 +131,7 @@ impl FakeHost {
         };
         Ok(self
             .raft
-            .propose(&proposal, Instant::now() + PATIENCE)
+            .propose(&proposal, Instant::now() + TIMEOUT)
             .await?)
     }
 

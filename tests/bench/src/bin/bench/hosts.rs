@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, anyhow};
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 
@@ -28,7 +28,7 @@ struct Link {
     rate: u64,
     /// Upper limits for a fork onto a host without data of the VM, in milliseconds: until the child runs, and until the
     /// first answer of `exec`. Without them, the limit is the time that the link needs for all bytes of the fork, plus
-    /// [`MOST_BEYOND_LINK_MS`].
+    /// [`MAX_BEYOND_LINK_MS`].
     most: Option<(f64, f64)>,
 }
 
@@ -45,9 +45,9 @@ const LINKS: [Link; 2] = [
     },
 ];
 // Upper limits in milliseconds and MiB.
-const MOST_BEYOND_LINK_MS: f64 = 100.0;
-const MOST_KNOWN_MS: f64 = 60.0;
-const MOST_KNOWN_MIB: f64 = 2.5;
+const MAX_BEYOND_LINK_MS: f64 = 100.0;
+const MAX_KNOWN_MS: f64 = 60.0;
+const MAX_KNOWN_MIB: f64 = 2.5;
 // Incompressible data in the guest's memory, in MiB, and data that the guest writes between two forks, in KiB.
 const NOISE_MIB: u32 = 80;
 const WRITTEN_KIB: u32 = 1_300;
@@ -118,7 +118,7 @@ impl Early {
                 held("first answer of exec", &self.answer, answer, "")?,
             ],
             None => {
-                let most = on_link + MOST_BEYOND_LINK_MS;
+                let most = on_link + MAX_BEYOND_LINK_MS;
                 vec![held("running", &self.running, most, &come)?]
             }
         })
@@ -207,7 +207,7 @@ impl Hosts {
 
     /// Waits until the second host has received all files that it uses.
     fn until_whole(&self) -> anyhow::Result<()> {
-        wait_for("all files of the fork to arrive", PATIENCE, || {
+        wait_for("all files of the fork to arrive", TIMEOUT, || {
             Ok((!is_coming(&self.cluster.node(2).data)?).then_some(()))
         })
     }
@@ -216,12 +216,13 @@ impl Hosts {
     fn bytes_of_last(&self) -> anyhow::Result<f64> {
         wait_for(
             "the size of the fetched snapshot in the log",
-            PATIENCE,
+            TIMEOUT,
             || {
                 let log = self.cluster.node(2).log_text();
                 let mut lines = log.lines().rev();
-                let told = lines.find(|line| line.contains("a snapshot was fetched"));
-                let bytes = told.and_then(|line| line.split("bytes=").nth(1)?.split(' ').next());
+                let reported = lines.find(|line| line.contains("a snapshot was fetched"));
+                let bytes =
+                    reported.and_then(|line| line.split("bytes=").nth(1)?.split(' ').next());
                 Ok(bytes.and_then(|bytes| bytes.parse().ok()))
             },
         )
@@ -289,7 +290,7 @@ impl Hosts {
                 "hosts",
                 &format!("{what}: running, median"),
                 far.median,
-                MOST_KNOWN_MS,
+                MAX_KNOWN_MS,
                 "ms",
             )
             .noted(format!(
@@ -300,7 +301,7 @@ impl Hosts {
                 "hosts",
                 &format!("{what}: come for {WRITTEN_KIB} KiB written, most"),
                 bytes.max,
-                MOST_KNOWN_MIB,
+                MAX_KNOWN_MIB,
                 "MiB",
             ),
         ])
@@ -321,7 +322,7 @@ fn wait_printed(data: &Path) -> anyhow::Result<()> {
                 return Ok(());
             }
         }
-        anyhow::ensure!(begun.elapsed() < PATIENCE, "no guest prints anything");
+        anyhow::ensure!(begun.elapsed() < TIMEOUT, "no guest prints anything");
         sleep(Duration::from_millis(1));
     }
 }

@@ -36,14 +36,14 @@ impl Bench {
         self.boot("p", IDLE)?;
         self.fp(&["vm", "wait", "p", "--for", "ready"])?;
         self.fp(&["snapshot", "create", "p", "warm"])?;
-        let (mut running, mut becoming, mut last) = (Vec::new(), Vec::new(), None);
+        let (mut running, mut pending_identities, mut last) = (Vec::new(), Vec::new(), None);
         for round in 1..=rounds {
             let (fork, names) = self.fork(self.other, &["@warm"])?;
             let child = &fork["children"][0];
             let ms = |field: &str| child[field].as_f64().context("no time");
             anyhow::ensure!(child["failedSteps"] == Value::Array(vec![]), "{child}");
             running.push(ms("runningMs")?);
-            becoming.push(ms("readyMs")? - ms("runningMs")?);
+            pending_identities.push(ms("readyMs")? - ms("runningMs")?);
             match round {
                 _ if round < rounds => self.remove(&names)?,
                 _ => last = names.into_iter().next(),
@@ -86,7 +86,7 @@ impl Bench {
             series("a fork of a snapshot: running", running, String::new()),
             series(
                 "a fork of a snapshot: from running to ready",
-                becoming,
+                pending_identities,
                 String::new(),
             ),
             series(

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// Time limit for the request, and for the answers of all guests.
-const PATIENCE: Duration = Duration::from_secs(600);
+const TIMEOUT: Duration = Duration::from_secs(600);
 /// Time until a booted guest has written its file cache to disk. Without this wait, all forks would write at the same
 /// moment.
 const SETTLED: Duration = Duration::from_secs(45);
@@ -116,7 +116,7 @@ impl Bench {
         let removed = begun.elapsed();
         let after = wait_for(
             "the forks' files and processes to be deleted",
-            PATIENCE,
+            TIMEOUT,
             || {
                 let after = Traces::of(self)?;
                 Ok((after == before).then_some(()))
@@ -133,8 +133,8 @@ impl Bench {
         let back = free as i64 - host::available()? as i64;
         let holder = self.cluster.node_mut(2);
         holder.terminate()?;
-        let put_back = ksm.settings()?;
-        if put_back != settings {
+        let restore_backup = ksm.settings()?;
+        if restore_backup != settings {
             eprintln!("{}", holder.log_tail());
         }
 
@@ -183,10 +183,10 @@ impl Bench {
             ),
             row(
                 "the host's settings for merging",
-                if put_back == settings {
+                if restore_backup == settings {
                     "put back".to_owned()
                 } else {
-                    format!("not put back: {put_back:?}, before {settings:?}")
+                    format!("not put back: {restore_backup:?}, before {settings:?}")
                 },
             ),
             row(
@@ -225,7 +225,7 @@ impl Bench {
         anyhow::ensure!(running == forks, "{running} of {forks} run");
         let holder = self.cluster.node_mut(2);
         holder.start()?;
-        wait_for("the agent to find its VMs again", PATIENCE, || {
+        wait_for("the agent to find its VMs again", TIMEOUT, || {
             let listed = self.json(&["vm", "ls"])?;
             let items = listed["items"].as_array().context("no items")?;
             let there = items
@@ -312,7 +312,7 @@ async fn all_answer(
         part.iter().map(move |name| {
             let service = service.clone();
             async move {
-                let answer = tokio::time::timeout(PATIENCE, answer(service, name)).await;
+                let answer = tokio::time::timeout(TIMEOUT, answer(service, name)).await;
                 answer
                     .with_context(|| format!("{name} does not answer"))?
                     .with_context(|| format!("{name} cannot be asked"))

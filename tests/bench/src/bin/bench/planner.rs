@@ -17,7 +17,7 @@ const VMS_EACH: u32 = 100;
 const ZONES: u64 = 10;
 const MIB: u64 = 1 << 20;
 /// Upper limit for a decision, in milliseconds.
-const MOST_MS: f64 = 50.0;
+const MAX_MS: f64 = 50.0;
 
 /// Runs the measurement and adds the results to `report`.
 pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
@@ -57,7 +57,7 @@ fn held(placing: &str, step: &str, ms: Vec<f64>) -> anyhow::Result<Held> {
             ms.n,
             NODES * u64::from(VMS_EACH)
         ),
-        ..Held::at_most("planner", &what, ms.median, MOST_MS, "ms")
+        ..Held::at_most("planner", &what, ms.median, MAX_MS, "ms")
     })
 }
 
@@ -244,7 +244,7 @@ impl World {
             running_us: 60_000,
             ready_us: 90_000,
             error: String::new(),
-            gave_way: false,
+            lost_process: false,
             failed_steps: Vec::new(),
         };
         self.change(

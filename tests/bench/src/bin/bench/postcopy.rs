@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use harness::cluster::PATIENCE;
+use harness::cluster::TIMEOUT;
 use serde_json::json;
 
 use crate::bare::{Bare, Qemu};
@@ -81,7 +81,7 @@ fn until(side: &mut Qemu, question: &str, statuses: &[&str]) -> anyhow::Result<(
             return Ok(());
         }
         anyhow::ensure!(
-            status != "failed" && begun.elapsed() < PATIENCE,
+            status != "failed" && begun.elapsed() < TIMEOUT,
             "{question}: {answer}"
         );
         sleep(Duration::from_micros(300));
@@ -96,7 +96,7 @@ pub fn printed(console: &Path) -> bool {
 fn wait_printed(console: &Path) -> anyhow::Result<()> {
     let begun = Instant::now();
     while !printed(console) {
-        anyhow::ensure!(begun.elapsed() < PATIENCE, "the guest prints nothing");
+        anyhow::ensure!(begun.elapsed() < TIMEOUT, "the guest prints nothing");
         sleep(Duration::from_micros(500));
     }
     Ok(())

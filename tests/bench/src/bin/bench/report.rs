@@ -10,7 +10,6 @@ use serde::{Deserialize, Serialize};
 pub struct Series {
     /// Number of measurements.
     pub n: usize,
-    /// The median.
     pub median: f64,
     /// The 99th percentile; the maximum if there are fewer than 100 measurements.
     pub p99: f64,

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::{Cluster, PATIENCE},
+    cluster::{Cluster, TIMEOUT},
     wait_for,
 };
 use serde_json::Value;
@@ -178,7 +178,7 @@ impl Bench {
             "--wait",
         ])?;
         if guest.fill_mib > 0 {
-            wait_for("the guest's memory to be filled", 10 * PATIENCE, || {
+            wait_for("the guest's memory to be filled", 10 * TIMEOUT, || {
                 let log = self.cluster.node(1).fp(&["logs", name])?;
                 Ok(log.out.contains("fp.fill done").then_some(()))
             })?;
@@ -371,7 +371,7 @@ impl Bench {
     }
 
     fn wait_warm(&self, snapshot: &str, count: u32) -> anyhow::Result<()> {
-        wait_for("preloaded children", 5 * PATIENCE, || {
+        wait_for("preloaded children", 5 * TIMEOUT, || {
             let shown = self.json(&["snapshot", "show", snapshot])?;
             Ok((shown["ready"].as_u64().unwrap_or_default() == u64::from(count)).then_some(()))
         })

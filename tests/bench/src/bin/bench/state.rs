@@ -11,7 +11,7 @@ use std::{
 use anyhow::Context as _;
 use futures::future::try_join_all;
 use harness::{
-    cluster::{Agent, Cluster, PATIENCE},
+    cluster::{Agent, Cluster, TIMEOUT},
     wait_for,
 };
 use proto::v1::{
@@ -32,12 +32,12 @@ use crate::{
 const MANY: u32 = 10_000;
 const FEW: u32 = 10;
 // Upper limits in milliseconds, MiB and seconds.
-const MOST_LS_MS: f64 = 100.0;
-const MOST_MEMORY_MIB: f64 = 200.0;
-const MOST_SYNC_S: f64 = 5.0;
-const MOST_RESTART_S: f64 = 3.0;
+const MAX_LS_MS: f64 = 100.0;
+const MAX_MEMORY_MIB: f64 = 200.0;
+const MAX_SYNC_S: f64 = 5.0;
+const MAX_RESTART_S: f64 = 3.0;
 /// Upper limit for the ratio of two medians that should be equal. Allows for other load on the machine.
-const MOST_RATIO: f64 = 1.1;
+const MAX_RATIO: f64 = 1.1;
 /// Number of forks that run at the same time if every write should be a log entry of its own.
 const SIDE_BY_SIDE: u32 = 2;
 
@@ -141,7 +141,7 @@ fn list(runtime: &Runtime, cluster: &Cluster) -> anyhow::Result<[Held; 2]> {
     let held = |what: &str, ms: Vec<f64>| -> anyhow::Result<Held> {
         let ms = Series::of(ms).context("nothing was measured")?;
         let what = format!("{MANY} VMs: {what}, median");
-        let held = Held::at_most("state", &what, ms.median, MOST_LS_MS, "ms");
+        let held = Held::at_most("state", &what, ms.median, MAX_LS_MS, "ms");
         Ok(held.noted(format!("the slowest of {} {:.1}", ms.n, ms.max)))
     };
     Ok([
@@ -171,7 +171,7 @@ fn decide(runtime: &Runtime, few: &Claimed, many: &Claimed, rounds: u32) -> anyh
         "state",
         &format!("a fork's commit with {MANY} VMs, as a part of that with {FEW}"),
         many.median / few.median,
-        MOST_RATIO,
+        MAX_RATIO,
         "",
     );
     Ok(held.noted(format!(
@@ -187,7 +187,7 @@ fn memory(cluster: &Cluster) -> anyhow::Result<Held> {
     }
     let what = format!("{MANY} VMs: an agent's memory, the largest");
     let mib = most as f64 / f64::from(1 << 20);
-    Ok(Held::at_most("state", &what, mib, MOST_MEMORY_MIB, "MiB"))
+    Ok(Held::at_most("state", &what, mib, MAX_MEMORY_MIB, "MiB"))
 }
 
 /// Measures the time from the start of `fpagent join` until the new agent has the whole state.
@@ -204,7 +204,7 @@ fn join(runtime: &Runtime, many: &Claimed) -> anyhow::Result<Held> {
         "state",
         &format!("{MANY} VMs: a new node in sync"),
         took.as_secs_f64(),
-        MOST_SYNC_S,
+        MAX_SYNC_S,
         "s",
     );
     Ok(held.noted(format!(
@@ -231,14 +231,14 @@ fn restart(runtime: &Runtime, many: &mut Claimed) -> anyhow::Result<Held> {
         "state",
         &format!("{MANY} VMs: an agent started again, the slowest of three"),
         slowest.as_secs_f64(),
-        MOST_RESTART_S,
+        MAX_RESTART_S,
         "s",
     ))
 }
 
 fn until_in_sync(runtime: &Runtime, agent: &Agent, index: u64) -> anyhow::Result<()> {
     let mut service = ClusterServiceClient::new(connect(agent)?);
-    wait_for("an agent in sync", PATIENCE, || {
+    wait_for("an agent in sync", TIMEOUT, || {
         // The agent may not answer yet.
         let status: Option<GetStatusResponse> = runtime
             .block_on(service.get_status(GetStatusRequest::default()))

@@ -26,12 +26,12 @@ const VMS: u32 = 1_000;
 /// Number of forks that run at the same time. With more, one log entry would contain several writes.
 const SIDE_BY_SIDE: u32 = 2;
 /// Number of times that the disk space is measured.
-const LOOKS: u32 = 40;
+const SAMPLES: u32 = 40;
 /// Upper limit for the ratio of the largest size in the second half of the day to that in the first half. The size
 /// varies, because old log entries are deleted from time to time.
-const MOST_GROWTH: f64 = 1.1;
+const MAX_GROWTH: f64 = 1.1;
 /// Upper limit for the size, in MiB.
-const MOST_MIB: f64 = 64.0;
+const MAX_MIB: f64 = 64.0;
 
 /// Runs the measurement and adds the results to `report`.
 pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
@@ -43,8 +43,8 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     let begun = Instant::now();
     let first = claimed.host.applied();
     let mut sizes = Vec::new();
-    for look in 1..=LOOKS {
-        let left = AtomicU32::new(forks / LOOKS);
+    for look in 1..=SAMPLES {
+        let left = AtomicU32::new(forks / SAMPLES);
         let take = || {
             let taken = left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                 left.checked_sub(1)
@@ -62,27 +62,27 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         for agent in &claimed.cluster.agents {
             largest = largest.max(size(&agent.data.join("raft"))?);
         }
-        eprintln!("    {look} of {LOOKS}: {:.1} MiB", mib(largest));
+        eprintln!("    {look} of {SAMPLES}: {:.1} MiB", mib(largest));
         sizes.push(mib(largest));
     }
     let entries = claimed.host.applied() - first;
     let took = begun.elapsed().as_secs_f64();
     let (early, late) = sizes.split_at(sizes.len() / 2);
     let most = |sizes: &[f64]| sizes.iter().copied().fold(0.0, f64::max);
-    let writes = forks / LOOKS * LOOKS * WRITES;
+    let writes = forks / SAMPLES * SAMPLES * WRITES;
     let note = format!("{writes} writes in {entries} entries, in {took:.0} s");
     let growth = Held::at_most(
         "store",
         "the largest in the day's second half, as a part of the first's",
         most(late) / most(early),
-        MOST_GROWTH,
+        MAX_GROWTH,
         "",
     );
     let largest = Held::at_most(
         "store",
         "DATA/raft, the largest",
         most(&sizes),
-        MOST_MIB,
+        MAX_MIB,
         "MiB",
     );
     report.held.extend([growth.noted(note), largest]);

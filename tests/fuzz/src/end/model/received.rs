@@ -1,7 +1,7 @@
 //! Which received frames are violations, and what the others mean.
 
 use guest::channel::{
-    frame::{Frame, Kind},
+    frame::{Frame, FrameKind},
     mux::{LANES, MESSAGES, Violation},
 };
 
@@ -12,21 +12,25 @@ use super::{
 
 /// Expected result of a received frame.
 #[derive(Debug)]
-pub enum Came {
+pub enum FrameOutcome {
     Handled,
     Opened(u32),
 }
 
 impl Model {
     /// Applies a received frame and returns the expected result.
-    pub fn expect(&mut self, frame: &Frame) -> Result<Came, Violation> {
+    pub fn expect(&mut self, frame: &Frame) -> Result<FrameOutcome, Violation> {
         let (id, lane, length) = (frame.stream, frame.lane, frame.payload.len());
-        if frame.kind == Kind::Open {
+        if frame.kind == FrameKind::Open {
             return self.expect_open(id);
         }
         let belongs_to_stream = matches!(
             frame.kind,
-            Kind::Data | Kind::Credit | Kind::End | Kind::Close | Kind::Reset
+            FrameKind::Data
+                | FrameKind::Credit
+                | FrameKind::End
+                | FrameKind::Close
+                | FrameKind::Reset
         );
         if !belongs_to_stream || usize::from(lane) >= LANES {
             return Err(Violation::Sense);
@@ -36,12 +40,12 @@ impl Model {
             return Err(Violation::Stream);
         }
         let Some(stream) = self.streams.get_mut(&id) else {
-            return Ok(Came::Handled);
+            return Ok(FrameOutcome::Handled);
         };
         let incoming = &mut stream.incoming[usize::from(lane)];
         match frame.kind {
-            Kind::Data if stream.broken.is_some() => {}
-            Kind::Data => {
+            FrameKind::Data if stream.broken.is_some() => {}
+            FrameKind::Data => {
                 if incoming.ended || (length == 0 && lane != MESSAGES) {
                     return Err(Violation::Sense);
                 }
@@ -56,15 +60,15 @@ impl Model {
                     stream.discard_received();
                 }
             }
-            Kind::Credit => {
+            FrameKind::Credit => {
                 let more = frame.payload.first_chunk().ok_or(Violation::Sense)?;
                 let out = &mut stream.outgoing[usize::from(lane)];
                 let window = out.window as u64 + u64::from(u32::from_le_bytes(*more));
                 out.window = u32::try_from(window).map_err(|_| Violation::Window)? as usize;
             }
-            Kind::End => incoming.ended = true,
+            FrameKind::End => incoming.ended = true,
             _ => {
-                let closed = frame.kind == Kind::Close || frame.payload.first() == Some(&0);
+                let closed = frame.kind == FrameKind::Close || frame.payload.first() == Some(&0);
                 let how = if closed {
                     Break::Closed
                 } else {
@@ -79,10 +83,10 @@ impl Model {
                 }
             }
         }
-        Ok(Came::Handled)
+        Ok(FrameOutcome::Handled)
     }
 
-    fn expect_open(&mut self, id: u32) -> Result<Came, Violation> {
+    fn expect_open(&mut self, id: u32) -> Result<FrameOutcome, Violation> {
         if id == 0 || opener(id) == self.side || id <= self.last_of_peer {
             return Err(Violation::Stream);
         }
@@ -92,9 +96,9 @@ impl Model {
         self.last_of_peer = id;
         if self.count_opened_by(opener(id)) >= max_streams(opener(id)) {
             self.answers.push_back(Answer::Reset(id));
-            return Ok(Came::Handled);
+            return Ok(FrameOutcome::Handled);
         }
         self.add_stream(id);
-        Ok(Came::Opened(id))
+        Ok(FrameOutcome::Opened(id))
     }
 }

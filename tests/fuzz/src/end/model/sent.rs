@@ -1,7 +1,7 @@
 //! Which frames this end may send, and which it must send.
 
 use guest::channel::{
-    frame::{Frame, Kind},
+    frame::{Frame, FrameKind},
     mux::MESSAGES,
 };
 
@@ -16,9 +16,9 @@ impl Model {
     pub fn sent(&mut self, frame: &Frame) {
         let (id, lane, length) = (frame.stream, frame.lane, frame.payload.len());
         let answer = match frame.kind {
-            Kind::Open => Some(Answer::Open(id, length)),
-            Kind::Reset => Some(Answer::Reset(id)),
-            Kind::Note => Some(Answer::Note(length)),
+            FrameKind::Open => Some(Answer::Open(id, length)),
+            FrameKind::Reset => Some(Answer::Reset(id)),
+            FrameKind::Note => Some(Answer::Note(length)),
             _ => None,
         };
         if answer.is_some() {
@@ -36,7 +36,7 @@ impl Model {
             &mut stream.incoming[usize::from(lane)],
         );
         match frame.kind {
-            Kind::Credit => {
+            FrameKind::Credit => {
                 let more = frame
                     .payload
                     .first_chunk()
@@ -54,7 +54,7 @@ impl Model {
                 };
                 assert!(more > 0 && incoming.window + kept <= windows(id)[usize::from(lane)]);
             }
-            Kind::Data => {
+            FrameKind::Data => {
                 assert!(stream.broken.is_none() && length <= PIECE);
                 let key = pattern::key(0, id, lane);
                 assert!(
@@ -78,12 +78,12 @@ impl Model {
                     assert_ne!(lane, MESSAGES, "a message was split");
                 }
             }
-            Kind::End => {
+            FrameKind::End => {
                 assert!(stream.broken.is_none() && out.queue.is_empty());
                 assert!(out.ending && !out.ended);
                 out.ended = true;
             }
-            Kind::Close => {
+            FrameKind::Close => {
                 assert!(stream.broken.is_none() && stream.closing);
                 assert!(stream.outgoing.iter().all(|out| out.queue.is_empty()));
                 self.streams.remove(&id);

@@ -8,7 +8,7 @@ use super::*;
 fn vm_being_moved() -> (State, Observed, OperationId) {
     let id = OperationId(1 << 20);
     let (mut state, mut observed) = (State::new(), idle_node());
-    let one = vm(1, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let one = vm(1, Power::Running, Phase::Running, 1, 1, VmSource::Image);
     state.vms.insert(one.id, Arc::new(one));
     let mut under_way = operation(id, 100);
     (under_way.kind, under_way.to) = (OperationKind::Move, Some(NODE + 1));
@@ -90,7 +90,7 @@ fn the_old_node_deletes_a_moved_vm_after_the_move() {
 
 #[test]
 fn a_vm_that_moved_while_stopped_boots_from_its_disk() {
-    let source = Source::Snapshot(SnapshotId(9));
+    let source = VmSource::Snapshot(SnapshotId(9));
     let (mut state, mut observed) = (State::new(), idle_node());
     let mut came = vm(1, Power::Running, Phase::Pending, 2, 1, source);
     came.disk = Some(vec![7]);

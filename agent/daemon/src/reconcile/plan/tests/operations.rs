@@ -44,7 +44,7 @@ fn only_its_own_node_gives_up_an_operation() {
     state.operations.insert(id, Arc::new(far.clone()));
     assert_eq!(plan(&state, NODE, 50, &observed), [], "no child lives here");
     let child = id.child(0);
-    let moment = Source::Snapshot(id.snapshot());
+    let moment = VmSource::Snapshot(id.snapshot());
     let mut here = vm(child.0, Power::Running, Phase::Pending, 1, 0, moment);
     here.operation = Some(id);
     state.vms.insert(child, Arc::new(here));
@@ -80,7 +80,7 @@ fn a_child_belongs_to_its_fork_while_the_fork_is_open() {
         Phase::Pending,
         1,
         0,
-        Source::Snapshot(id.snapshot()),
+        VmSource::Snapshot(id.snapshot()),
     );
     child.operation = Some(id);
     state.vms.insert(child.id, Arc::new(child));

@@ -46,7 +46,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         safety,
         report,
     };
-    let owner = vm(1, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let owner = vm(1, Power::Running, Phase::Running, 1, 1, VmSource::Image);
     Snapshot {
         id: SnapshotId(id),
         name: None,
@@ -108,12 +108,12 @@ fn on_disk() -> Safety {
     })
 }
 
-fn any_files() -> impl Strategy<Value = Option<Files>> {
+fn any_files() -> impl Strategy<Value = Option<FilesStatus>> {
     prop_oneof![
-        3 => Just(Some(Files::Good)),
-        2 => Just(Some(Files::Unverified)),
-        1 => Just(Some(Files::Damaged("a bit".into()))),
-        1 => Just(Some(Files::Gone)),
+        3 => Just(Some(FilesStatus::Good)),
+        2 => Just(Some(FilesStatus::Unverified)),
+        1 => Just(Some(FilesStatus::Damaged("a bit".into()))),
+        1 => Just(Some(FilesStatus::Gone)),
         1 => Just(None),
     ]
 }
@@ -140,10 +140,10 @@ proptest! {
             let found = &state.snapshots[&SnapshotId(id)];
             let safe = found.content.as_ref().unwrap().safety != Safety::Memory;
             match files {
-                Some(Files::Good) => prop_assert!(safe && !found.nodes.is_empty()),
+                Some(FilesStatus::Good) => prop_assert!(safe && !found.nodes.is_empty()),
                 // A snapshot that was only in memory when the host went down is lost, even if its files look intact.
-                Some(Files::Unverified) => prop_assert_eq!(found.nodes.is_empty(), !secured),
-                Some(Files::Damaged(_) | Files::Gone) => prop_assert!(found.nodes.is_empty()),
+                Some(FilesStatus::Unverified) => prop_assert_eq!(found.nodes.is_empty(), !secured),
+                Some(FilesStatus::Damaged(_) | FilesStatus::Gone) => prop_assert!(found.nodes.is_empty()),
                 None => prop_assert_eq!(safe, secured, "unchecked snapshots stay as they are"),
             }
         }
@@ -156,9 +156,11 @@ fn nothing_starts_from_a_snapshot_before_it_is_verified() {
     for id in [5, 6] {
         let files = (SnapshotId(id), Arc::new(snapshot(id, on_disk())));
         state.snapshots.insert(files.0, files.1);
-        observed.snapshots.insert(SnapshotId(id), Files::Unverified);
+        observed
+            .snapshots
+            .insert(SnapshotId(id), FilesStatus::Unverified);
     }
-    let source = Source::Snapshot(SnapshotId(6));
+    let source = VmSource::Snapshot(SnapshotId(6));
     let fork = vm(3, Power::Running, Phase::Pending, 1, 0, source);
     state.vms.insert(fork.id, Arc::new(fork));
     observed.images.insert(IMAGE);
@@ -173,7 +175,7 @@ fn nothing_starts_from_a_snapshot_before_it_is_verified() {
     assert_eq!(plan(&state, NODE, 0, &observed), [verify]);
     observed.storing = true;
     assert_eq!(plan(&state, NODE, 0, &observed), []);
-    observed.snapshots.insert(SnapshotId(6), Files::Good);
+    observed.snapshots.insert(SnapshotId(6), FilesStatus::Good);
     let actions = plan(&state, NODE, 0, &observed);
     assert!(actions.contains(&Action::Run(under_way.id)), "{actions:?}");
     assert!(matches!(actions[0], Action::Restore { .. }), "{actions:?}");
@@ -190,7 +192,7 @@ fn a_remote_snapshot_is_fetched_before_a_fork_starts() {
         Phase::Pending,
         1,
         0,
-        Source::Snapshot(far.id),
+        VmSource::Snapshot(far.id),
     );
     observed.images.insert(fork.spec.image);
     state.snapshots.insert(far.id, Arc::new(far.clone()));
@@ -268,7 +270,7 @@ fn a_node_trims_only_files_of_which_it_knows_all_uses() {
         "a flat snapshot"
     );
 
-    let mut writer = vm(1, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let mut writer = vm(1, Power::Running, Phase::Running, 1, 1, VmSource::Image);
     let files = second.content.clone().unwrap().files;
     writer.last_capture = Some(Arc::new(LastCapture {
         boot: 1,

@@ -89,9 +89,9 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
     {
         let id = i as u128 + 1;
         let source = if fork {
-            Source::Snapshot(SnapshotId(99))
+            VmSource::Snapshot(SnapshotId(99))
         } else {
-            Source::Image
+            VmSource::Image
         };
         let reported = if settled { boot } else { boot - 1 };
         if known {
@@ -107,7 +107,7 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
             state.tombstones.insert(ObjectId::Vm(VmId(id)), tombstone);
         }
         if let Some((phase, busy, has_run)) = seen {
-            let past = past(&phase);
+            let exits = exits(&phase);
             observed.vms.insert(
                 VmId(id),
                 VmStatus {
@@ -118,7 +118,7 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
                     held: false,
                     disk_full: false,
                     boots_again: None,
-                    past,
+                    exits,
                     phase,
                 },
             );
@@ -184,7 +184,7 @@ proptest! {
 }
 
 /// Returns a state with a VM that crashed at time 1,000 and must be restarted.
-fn crashed_vm(source: Source, has_run: bool) -> (State, Observed) {
+fn crashed_vm(source: VmSource, has_run: bool) -> (State, Observed) {
     let (mut state, mut observed) = (State::new(), idle_node());
     let mut vm = vm(1, Power::Running, Phase::Running, 1, 1, source);
     vm.spec.restart = RestartPolicy::OnFailure;
@@ -199,7 +199,7 @@ fn crashed_vm(source: Source, has_run: bool) -> (State, Observed) {
         held: false,
         disk_full: false,
         boots_again: None,
-        past: past(&phase),
+        exits: exits(&phase),
         runs_on: None,
         has_group_card: false,
         phase,
@@ -219,7 +219,7 @@ fn reported(actions: &[Action]) -> (Phase, Option<Millis>, &str) {
 
 #[test]
 fn a_crashed_vm_restarts_after_a_reported_wait() {
-    let (mut state, mut observed) = crashed_vm(Source::Image, true);
+    let (mut state, mut observed) = crashed_vm(VmSource::Image, true);
     let waits = plan(&state, NODE, 1_500, &observed);
     assert_eq!(
         reported(&waits),
@@ -254,7 +254,7 @@ fn a_crashed_vm_restarts_after_a_reported_wait() {
 #[test]
 fn the_exit_code_decides_between_stopped_and_failed() {
     let exited = |code, policy| {
-        let (mut state, mut observed) = crashed_vm(Source::Image, true);
+        let (mut state, mut observed) = crashed_vm(VmSource::Image, true);
         let set = state.vms.change(&VmId(1), |vm| vm.spec.restart = policy);
         set.unwrap();
         let seen = observed.vms.get_mut(&VmId(1)).unwrap();
@@ -263,7 +263,7 @@ fn the_exit_code_decides_between_stopped_and_failed() {
             ..end(Cause::Exited, 1_000)
         };
         seen.phase = VmPhase::Ended { boot: 1, end };
-        seen.past = past(&seen.phase);
+        seen.exits = exits(&seen.phase);
         plan(&state, NODE, 1_500, &observed)
     };
     for (code, policy, phase) in [
@@ -279,14 +279,17 @@ fn the_exit_code_decides_between_stopped_and_failed() {
         let [Action::Report(reports)] = &actions[..] else {
             panic!("{actions:?}")
         };
-        let told = reports[0].ending.as_ref().unwrap();
-        assert_eq!((told.cause, told.exit_code), (EndCause::Exited, Some(code)));
+        let reported = reports[0].ending.as_ref().unwrap();
+        assert_eq!(
+            (reported.cause, reported.exit_code),
+            (EndCause::Exited, Some(code))
+        );
     }
 }
 
 #[test]
 fn a_fork_that_failed_to_start_is_not_restarted() {
-    let (state, observed) = crashed_vm(Source::Snapshot(SnapshotId(9)), false);
+    let (state, observed) = crashed_vm(VmSource::Snapshot(SnapshotId(9)), false);
     for now in [1_500, LATER] {
         let actions = plan(&state, NODE, now, &observed);
         assert_eq!(reported(&actions), (Phase::Failed, None, "why"));
@@ -296,7 +299,7 @@ fn a_fork_that_failed_to_start_is_not_restarted() {
 #[test]
 fn only_a_repeated_first_boot_is_reported() {
     let (mut state, mut observed) = (State::new(), idle_node());
-    let vm = vm(1, Power::Running, Phase::Pending, 1, 0, Source::Image);
+    let vm = vm(1, Power::Running, Phase::Pending, 1, 0, VmSource::Image);
     state.vms.insert(vm.id, Arc::new(vm));
     set_phase(&mut observed, VmId(1), VmPhase::Booting { boot: 1 });
     assert_eq!(plan(&state, NODE, LATER, &observed), []);
@@ -319,7 +322,7 @@ fn a_vm_that_lost_its_files_is_not_booted_from_its_image() {
         (Phase::Pending, 0, false),
     ] {
         let (mut state, mut observed) = (State::new(), idle_node());
-        let lost = vm(1, Power::Running, phase, 1, reported, Source::Image);
+        let lost = vm(1, Power::Running, phase, 1, reported, VmSource::Image);
         state.vms.insert(lost.id, Arc::new(lost));
         observed.images.insert(IMAGE);
         let actions = plan(&state, NODE, LATER, &observed);
@@ -344,13 +347,13 @@ fn a_vm_that_lost_its_files_is_not_booted_from_its_image() {
 #[test]
 fn running_group_members_are_connected_to_their_network() {
     let mut state = State::new();
-    let mut member = vm(1, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let mut member = vm(1, Power::Running, Phase::Running, 1, 1, VmSource::Image);
     member.group = Some(domain::InGroup {
         id: VmId(1),
         name: "app".into(),
         number: 1,
     });
-    let alone = vm(2, Power::Running, Phase::Running, 1, 1, Source::Image);
+    let alone = vm(2, Power::Running, Phase::Running, 1, 1, VmSource::Image);
     for vm in [member, alone] {
         state.vms.insert(vm.id, Arc::new(vm));
     }

@@ -6,22 +6,22 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::{
-    LONGEST_SHOWN,
-    wire::{PATIENCE, Refusal, Wire, question, synchronize},
+    MAX_SHOWN,
+    wire::{Refusal, TIMEOUT, Wire, question, synchronize},
 };
 use crate::vms::guest::{clock::Bounds, now_ns, shown};
 
 /// Maximum number of attempts to set the clock, and of checks after each attempt. The host may be too busy to measure
 /// the clock, or the agent may lie.
 pub(super) const CLOCK_SETTINGS: usize = 8;
-const CLOCK_LOOKS: usize = 8;
+const CLOCK_SAMPLES: usize = 8;
 
 /// Sets the clock of a guest after a stop of the VM. Problems are only logged.
 pub(super) async fn set_clock_again(wire: &mut Wire) -> io::Result<()> {
-    match timeout(PATIENCE, set_clock(wire)).await {
+    match timeout(TIMEOUT, set_clock(wire)).await {
         Ok(set) => {
             if let Err(problem) = set? {
-                let problem = shown(&problem.to_string(), LONGEST_SHOWN);
+                let problem = shown(&problem.to_string(), MAX_SHOWN);
                 tracing::warn!(problem, "cannot set a guest's clock");
             }
         }
@@ -54,7 +54,7 @@ pub(super) async fn set_clock(wire: &mut Wire) -> io::Result<Result<(), ClockErr
             return Ok(Err(problem.into()));
         }
         let mut known = Bounds::default();
-        for _ in 0..CLOCK_LOOKS {
+        for _ in 0..CLOCK_SAMPLES {
             let before = now_ns();
             let shown = match question(wire, "guest-get-time", &json!({})).await? {
                 Ok(shown) => shown,

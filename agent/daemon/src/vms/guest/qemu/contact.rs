@@ -12,11 +12,13 @@ use tokio::{
 };
 
 use super::{
-    Asked, LONGEST_SHOWN, Qemu, Question,
+    MAX_SHOWN, Qemu, Question, QueuedCall,
     clock::{set_clock, set_clock_again},
-    wire::{PATIENCE, Wire, question, synchronize},
+    wire::{TIMEOUT, Wire, question, synchronize},
 };
-use crate::vms::guest::{Contact, Introduction, Unheard, introductions::Identities, shown};
+use crate::vms::guest::{
+    Contact, GuestUnreachable, Introduction, introductions::Identities, shown,
+};
 
 /// Capacity of the queue of questions.
 const WAITING: usize = 64;
@@ -56,7 +58,7 @@ async fn serve(
     let (version, failed) = loop {
         synchronize(wire).await?;
         // An agent that restarts in the meantime never answers.
-        if let Ok(greeted) = timeout(PATIENCE, greet(wire)).await {
+        if let Ok(greeted) = timeout(TIMEOUT, greet(wire)).await {
             break greeted?;
         }
     };
@@ -64,14 +66,14 @@ async fn serve(
     contact.send_replace(Contact::Qemu(Arc::new(Qemu {
         incarnation: known.identity.incarnation.clone(),
         since: Instant::now(),
-        version: shown(&version.unwrap_or_default(), LONGEST_SHOWN),
+        version: shown(&version.unwrap_or_default(), MAX_SHOWN),
         failed,
         asked: ask,
     })));
     while let Some(asked) = asked.recv().await {
         match asked {
-            Asked::Question(question) => answer(wire, question).await?,
-            Asked::Clock => set_clock_again(wire).await?,
+            QueuedCall::Question(question) => answer(wire, question).await?,
+            QueuedCall::Clock => set_clock_again(wire).await?,
         }
     }
     Ok(())
@@ -81,7 +83,7 @@ async fn serve(
 async fn greet(wire: &mut Wire) -> io::Result<(Option<String>, Vec<String>)> {
     let mut failed = Vec::new();
     if let Err(problem) = set_clock(wire).await? {
-        failed.push(shown(&format!("clock: {problem}"), LONGEST_SHOWN));
+        failed.push(shown(&format!("clock: {problem}"), MAX_SHOWN));
     }
     let info = question(wire, "guest-info", &json!({})).await?;
     let version = info
@@ -93,15 +95,15 @@ async fn greet(wire: &mut Wire) -> io::Result<(Option<String>, Vec<String>)> {
 /// Asks the agent a queued question, and passes on the answer.
 async fn answer(wire: &mut Wire, asked: Question) -> io::Result<()> {
     let asking = question(wire, asked.command, &asked.arguments);
-    let answered = match timeout(PATIENCE, asking).await {
+    let answered = match timeout(TIMEOUT, asking).await {
         Ok(answered) => answered?.map_err(|problem| {
-            Unheard::Broken(Broken::Failed(shown(&problem.to_string(), LONGEST_SHOWN)))
+            GuestUnreachable::Broken(Broken::Failed(shown(&problem.to_string(), MAX_SHOWN)))
         }),
         Err(_) => {
             synchronize(wire).await?;
-            Err(Unheard::Broken(Broken::Failed(format!(
+            Err(GuestUnreachable::Broken(Broken::Failed(format!(
                 "the guest's agent did not answer within {} s",
-                PATIENCE.as_secs()
+                TIMEOUT.as_secs()
             ))))
         }
     };

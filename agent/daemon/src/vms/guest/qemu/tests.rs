@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     clock::{CLOCK_SETTINGS, set_clock},
-    wire::{DELIMITER, PATIENCE, synchronize},
+    wire::{DELIMITER, TIMEOUT, synchronize},
     *,
 };
 use crate::vms::guest::{Contact, Introduction, now_ns};
@@ -69,7 +69,7 @@ async fn exec_returns_the_exit_code_and_the_output() {
         ("7.2", &["clock: no clock".to_owned()][..])
     );
     let ran = qemu.exec(&["sh".to_owned()], &[], b"in").await.unwrap();
-    let expected = Ran {
+    let expected = ProgramOutcome {
         code: Some(3),
         signal: None,
         out: b"out".to_vec(),
@@ -126,7 +126,10 @@ async fn files_are_copied_in_pieces_and_wrong_counts_are_errors() {
     assert_eq!(file.read(4).await.unwrap(), b"x");
     assert_eq!(file.read(4).await.unwrap(), b"");
     for unsound in [file.read(4).await.map(drop), file.write(b"abc").await] {
-        assert!(matches!(unsound, Err(Unheard::Unsound(_))), "{unsound:?}");
+        assert!(
+            matches!(unsound, Err(GuestUnreachable::Unsound(_))),
+            "{unsound:?}"
+        );
     }
     file.close().await.unwrap();
     let refused = qemu.open("/b", "r").await.unwrap_err();
@@ -226,7 +229,7 @@ async fn connect(near: UnixStream) -> (Arc<Qemu>, JoinSet<()>) {
         speak(&mut identities, &contact, near.into(), known).await;
     });
     let heard = seen.wait_for(|contact| matches!(contact, Contact::Qemu(_)));
-    let heard = timeout(PATIENCE, heard).await.unwrap().unwrap().clone();
+    let heard = timeout(TIMEOUT, heard).await.unwrap().unwrap().clone();
     match heard {
         Contact::Qemu(qemu) => (qemu, speaking),
         other => panic!("it is {other:?}"),

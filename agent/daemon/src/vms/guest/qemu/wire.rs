@@ -4,20 +4,17 @@ use std::{io, time::Duration};
 
 use ::qemu::port::Connection;
 use serde_json::{Value, json};
-use tokio::{
-    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
-    time::timeout,
-};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use ulid::Ulid;
 
 /// Time limit for an answer.
-pub(super) const PATIENCE: Duration = Duration::from_secs(20);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for the first answer before the question is repeated. Doubles with each attempt.
-const FIRST_PATIENCE: Duration = Duration::from_millis(200);
+const FIRST_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum of that time limit.
-const LONGEST_PATIENCE: Duration = Duration::from_secs(5);
+const MAX_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum length of an answer in bytes: more than two encoded outputs of a program at the agent's limit.
-const LONGEST_ANSWER: u64 = 48 << 20;
+const MAX_ANSWER: u64 = 48 << 20;
 /// The byte before the answer to `guest-sync-delimited`, see the agent's documentation.
 pub(super) const DELIMITER: u8 = 0xff;
 
@@ -26,7 +23,7 @@ pub(super) type Wire = BufReader<Connection>;
 
 /// Asks until the agent answers the latest question. This discards answers to earlier questions.
 pub(super) async fn synchronize(wire: &mut Wire) -> io::Result<()> {
-    let mut patience = FIRST_PATIENCE;
+    let mut timeout = FIRST_TIMEOUT;
     loop {
         let id = (Ulid::new().0 as u32) >> 1;
         let ask = json!({"execute": "guest-sync-delimited", "arguments": {"id": id}});
@@ -42,9 +39,9 @@ pub(super) async fn synchronize(wire: &mut Wire) -> io::Result<()> {
                 }
             }
         };
-        match timeout(patience, answered).await {
+        match tokio::time::timeout(timeout, answered).await {
             Ok(answered) => return answered,
-            Err(_) => patience = (patience * 2).min(LONGEST_PATIENCE),
+            Err(_) => timeout = (timeout * 2).min(MAX_TIMEOUT),
         }
     }
 }
@@ -68,14 +65,11 @@ async fn pass_delimiter(wire: &mut Wire) -> io::Result<()> {
 /// Reads one line. The end of the connection is an error.
 async fn line(wire: &mut Wire) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    let count = wire
-        .take(LONGEST_ANSWER)
-        .read_until(b'\n', &mut line)
-        .await?;
+    let count = wire.take(MAX_ANSWER).read_until(b'\n', &mut line).await?;
     if count == 0 {
         return Err(io::ErrorKind::UnexpectedEof.into());
     }
-    if count as u64 == LONGEST_ANSWER {
+    if count as u64 == MAX_ANSWER {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "an answer of the guest's agent is too long",

@@ -10,11 +10,11 @@ use tokio::{
 };
 
 use super::{
-    super::{Guest, Unheard},
+    super::{Guest, GuestUnreachable},
     *,
 };
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A guest's end of the connection, driven by the test.
 struct Fake {
@@ -44,7 +44,7 @@ impl Fake {
     /// Receives the greeting and answers it.
     async fn welcome(&mut self, change: impl FnOnce(&mut Welcome)) -> Hello {
         let frame = self.frame().await;
-        assert_eq!(frame.kind, Kind::Hello);
+        assert_eq!(frame.kind, FrameKind::Hello);
         let hello = Hello::decode(frame.payload.clone()).unwrap();
         let mut welcome = Welcome {
             version: 1,
@@ -53,7 +53,7 @@ impl Fake {
         };
         change(&mut welcome);
         let answer = Frame {
-            kind: Kind::Welcome,
+            kind: FrameKind::Welcome,
             payload: welcome.encode_to_vec().into(),
             ..frame
         };
@@ -77,7 +77,7 @@ fn identity(incarnation: &str) -> Introduction {
 
 struct Host {
     guest: Guest,
-    asked: mpsc::Receiver<Asked>,
+    asked: mpsc::Receiver<GuestRequest>,
     _task: JoinHandle<()>,
 }
 
@@ -94,7 +94,7 @@ async fn connect(guest: &Guest) -> Fake {
 }
 
 async fn host() -> (Host, Fake) {
-    let (guest, ends) = Guest::new(Becoming::default());
+    let (guest, ends) = Guest::new(PendingIdentities::default());
     let (sender, asked) = mpsc::channel(4);
     let task = tokio::spawn(run(ends, sender));
     let fake = connect(&guest).await;
@@ -109,7 +109,7 @@ async fn host() -> (Host, Fake) {
 async fn unsound(guest: &Guest) -> String {
     let mut contact = guest.watch();
     let found = contact.wait_for(|contact| matches!(contact, Contact::Unsound(_)));
-    let found = timeout(PATIENCE, found).await.unwrap().unwrap();
+    let found = timeout(TIMEOUT, found).await.unwrap().unwrap();
     match &*found {
         Contact::Unsound(why) => why.clone(),
         other => panic!("{other:?}"),
@@ -117,8 +117,8 @@ async fn unsound(guest: &Guest) -> String {
 }
 
 async fn speaking(guest: &Guest, incarnation: &str) -> Arc<Session> {
-    let became = guest.became(incarnation, Instant::now() + PATIENCE);
-    became.await.expect("the guest did not answer");
+    let identity_applied = guest.identity_applied(incarnation, Instant::now() + TIMEOUT);
+    identity_applied.await.expect("the guest did not answer");
     guest.session().unwrap()
 }
 
@@ -131,13 +131,13 @@ async fn a_guest_is_greeted_again_until_it_answers_and_is_told_the_time() {
     assert_eq!(first.session, second.session);
     let hello = fake.welcome(|_| ()).await;
     assert_eq!(hello.entropy.len(), ENTROPY);
-    assert!(now_ns().abs_diff(hello.clock_ns) < PATIENCE.as_nanos() as u64);
+    assert!(now_ns().abs_diff(hello.clock_ns) < TIMEOUT.as_nanos() as u64);
     speaking(&host.guest, "vm.1").await;
-    host.guest.tell_time();
+    host.guest.send_time();
     loop {
         // Repeated greetings may arrive first.
         let frame = fake.frame().await;
-        if frame.kind == Kind::Note {
+        if frame.kind == FrameKind::Note {
             match Note::decode(frame.payload).unwrap().what {
                 Some(note::What::ClockNs(_)) => break,
                 // The host also asks for the guest's time.
@@ -157,7 +157,7 @@ async fn what_is_left_of_a_parents_session_is_passed_over() {
     let stale = Frame {
         session: 1,
         stream: 3,
-        kind: Kind::Data,
+        kind: FrameKind::Data,
         lane: 1,
         payload: "old".into(),
     };
@@ -177,7 +177,7 @@ async fn a_guest_that_becomes_somebody_else_is_greeted_anew_and_streams_end() {
     assert!(matches!(stream.take(0).await, Err(Broken::Lost(_))));
     loop {
         let frame = fake.frame().await;
-        if frame.kind == Kind::Hello && frame.session != session.link.session() {
+        if frame.kind == FrameKind::Hello && frame.session != session.link.session() {
             let hello = Hello::decode(frame.payload).unwrap();
             assert_eq!(hello.identity.unwrap().incarnation, "vm.2");
             break;
@@ -198,7 +198,7 @@ async fn a_guests_agent_that_is_started_anew_is_greeted_anew_and_streams_end() {
     assert!(matches!(stream.take(0).await, Err(Broken::Lost(_))));
     loop {
         let frame = fake.frame().await;
-        if frame.kind == Kind::Hello && frame.session != session.link.session() {
+        if frame.kind == FrameKind::Hello && frame.session != session.link.session() {
             break;
         }
     }
@@ -215,7 +215,10 @@ async fn guests_that_speak_another_version_or_lie_about_who_they_are_are_not_spo
     fake.welcome(|welcome| welcome.incarnation = "vm.7".to_owned())
         .await;
     assert!(unsound(&other.guest).await.contains("another VM"));
-    assert!(matches!(other.guest.session(), Err(Unheard::Unsound(_))));
+    assert!(matches!(
+        other.guest.session(),
+        Err(GuestUnreachable::Unsound(_))
+    ));
 }
 
 #[tokio::test]
@@ -246,7 +249,7 @@ async fn a_guest_that_floods_is_held_to_a_pace() {
     let note = Frame {
         session: session.link.session(),
         stream: 0,
-        kind: Kind::Note,
+        kind: FrameKind::Note,
         lane: 0,
         payload: Note::default().encode_to_vec().into(),
     };
@@ -266,7 +269,7 @@ async fn a_guest_that_floods_is_held_to_a_pace() {
     // Frames in the socket's buffers have not been counted by the host yet.
     let unseen = 20_000;
     assert!(
-        frames <= u128::from(MOST_FRAMES) * periods + unseen,
+        frames <= u128::from(MAX_FRAMES) * periods + unseen,
         "{frames} in {periods}"
     );
     assert!(matches!(host.guest.contact(), Contact::Speaking(_)));
@@ -285,23 +288,23 @@ async fn what_a_guest_asks_for_is_passed_on_and_too_much_is_refused() {
         let open = Frame {
             session: session.link.session(),
             stream: 2 * number,
-            kind: Kind::Open,
+            kind: FrameKind::Open,
             lane: 0,
             payload: request.encode_to_vec().into(),
         };
         fake.send(&open).await;
     }
-    let asked = timeout(PATIENCE, host.asked.recv()).await.unwrap().unwrap();
+    let asked = timeout(TIMEOUT, host.asked.recv()).await.unwrap().unwrap();
     assert_eq!(asked.vm, "vm");
     // The queue holds four requests, so two of six are refused.
     for _ in 0..2 {
         let frame = loop {
             let frame = fake.frame().await;
-            if !matches!(frame.kind, Kind::Hello | Kind::Note) {
+            if !matches!(frame.kind, FrameKind::Hello | FrameKind::Note) {
                 break frame;
             }
         };
-        assert_eq!(frame.kind, Kind::Reset);
+        assert_eq!(frame.kind, FrameKind::Reset);
     }
 }
 
@@ -320,7 +323,7 @@ impl FakeClock {
         let Ok(frame) = timeout(Duration::from_millis(20), fake.frame()).await else {
             return false;
         };
-        if frame.kind != Kind::Note {
+        if frame.kind != FrameKind::Note {
             return false;
         }
         match Note::decode(frame.payload.clone()).unwrap().what {
@@ -365,7 +368,7 @@ async fn a_guests_clock_is_set_right_however_late_it_is_told() {
         .is_err()
     {
         if clock.answer(&mut fake, Duration::ZERO).await && clock.looks == 2 {
-            host.guest.tell_time();
+            host.guest.send_time();
             clock.off -= 200_000_000;
         }
     }
@@ -395,7 +398,7 @@ async fn a_clock_of_which_too_little_is_known_for_long_is_set_right_later() {
         clock.answer(&mut fake, Duration::from_millis(20)).await;
     }
     assert_eq!(clock.off, -25_000_000);
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while clock.off.abs() > 20_000_000 {
         assert!(Instant::now() < end, "{} ns off", clock.off);
         clock.answer(&mut fake, Duration::ZERO).await;

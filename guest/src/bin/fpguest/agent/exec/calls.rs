@@ -14,7 +14,6 @@ use tokio::sync::mpsc;
 /// A stream that continues an earlier one.
 #[derive(Debug)]
 pub struct Next {
-    /// The stream.
     pub stream: Stream,
     /// The output that the host has.
     pub received: Received,
@@ -52,7 +51,7 @@ impl Calls {
     }
 
     /// Gives a stream to the program that it continues.
-    pub fn go_on(&self, stream: Stream, asked: &Continue) {
+    pub fn resume(&self, stream: Stream, asked: &Continue) {
         let program = self.by_key().get(&asked.key).cloned();
         let Some(program) = program else {
             return stream.fail("the program has ended");

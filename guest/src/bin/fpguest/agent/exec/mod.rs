@@ -23,12 +23,7 @@ use fp_guest::channel::{
     mux::Broken,
 };
 use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{
-    process::Child,
-    sync::watch,
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
+use tokio::{process::Child, sync::watch, task::JoinHandle, time::sleep};
 
 use self::{
     calls::{Next, Registered},
@@ -70,17 +65,17 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
             key: request.key,
             ..Continue::default()
         };
-        return agent.calls.go_on(stream, &from_start);
+        return agent.calls.resume(stream, &from_start);
     }
     let begun = Instant::now();
     let program = match start(&request) {
         Ok(program) => program,
         Err(error) => {
-            let told = FromProgram {
+            let reported = FromProgram {
                 end: Some(End::NotStarted(error.to_string())),
                 ..FromProgram::default()
             };
-            if stream.tell(&told).await.is_ok() {
+            if stream.tell(&reported).await.is_ok() {
                 stream.close();
             }
             return;
@@ -162,7 +157,7 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
         input_taken: None,
     }));
     // The task cannot panic or be cancelled, and the reason for its end does not matter any more.
-    let _told = serving.await;
+    let _sent = serving.await;
     stop_reading();
 }
 
@@ -224,7 +219,7 @@ async fn given_up(agent: &Agent) -> Broken {
     };
     let before = incarnation(&identity.borrow_and_update());
     loop {
-        let patience = match *link.borrow_and_update() {
+        let timeout = match *link.borrow_and_update() {
             Some(_) => RETURN,
             None => RESTART,
         };
@@ -235,7 +230,7 @@ async fn given_up(agent: &Agent) -> Broken {
                     return Broken::Forked;
                 }
             }
-            () = sleep(patience) => return Broken::Cancelled,
+            () = sleep(timeout) => return Broken::Cancelled,
         }
     }
 }
@@ -259,15 +254,15 @@ impl Call {
         if self.has_key {
             stream.tell(&self.input.report()).await?;
         }
-        let (told, ()) = tokio::join!(
-            self.tell_output(stream),
+        let (reported, ()) = tokio::join!(
+            self.send_output(stream),
             self.input.feed(stream, self.has_key)
         );
-        told
+        reported
     }
 
     /// Sends the program's output, and how it ended. The host then closes the stream.
-    async fn tell_output(&self, stream: &Stream) -> Result<(), Broken> {
+    async fn send_output(&self, stream: &Stream) -> Result<(), Broken> {
         let send = async |lane: u8, output: &Output| {
             while let Some(bytes) = output.next(PIECE).await {
                 stream.send(lane, bytes).await?;
@@ -332,7 +327,7 @@ fn end_of(status: ExitStatus) -> End {
 async fn terminate(child: &mut Child, group: Pid) -> io::Result<ExitStatus> {
     // The signal fails if the whole group has already ended.
     let _ended = kill_process_group(group, Signal::TERM);
-    if let Ok(status) = timeout(GRACE, child.wait()).await {
+    if let Ok(status) = tokio::time::timeout(GRACE, child.wait()).await {
         let _ended = kill_process_group(group, Signal::KILL);
         return status;
     }

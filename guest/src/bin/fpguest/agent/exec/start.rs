@@ -49,7 +49,6 @@ pub struct Program {
     pub output: Option<Output>,
     /// Its standard error; none with a terminal, which combines both.
     pub errors: Option<Output>,
-    /// Its terminal.
     pub terminal: Option<Terminal>,
 }
 

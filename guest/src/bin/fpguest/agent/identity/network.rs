@@ -18,7 +18,7 @@ pub(super) const CARDS: &str = "/sys/class/net";
 
 /// How long to wait for a network card. While a guest boots, the card's driver may be loaded after
 /// the channel's driver. The agent waits for the first card only once.
-pub(super) const CARD_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const CARD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Pause between two checks for a network card.
 const CARD_PAUSE: Duration = Duration::from_millis(20);
@@ -58,15 +58,15 @@ pub(super) struct Found {
     pub(super) mac: Option<[u8; 6]>,
 }
 
-/// Calls `look` until it finds a network card or `patience` is over.
+/// Calls `look` until it finds a network card or `timeout` is over.
 pub(super) fn wait_for_card(
-    patience: Duration,
+    timeout: Duration,
     look: impl Fn() -> io::Result<Option<Found>>,
 ) -> io::Result<Option<Found>> {
     let begun = Instant::now();
     loop {
         let found = look()?;
-        if found.is_some() || begun.elapsed() >= patience {
+        if found.is_some() || begun.elapsed() >= timeout {
             return Ok(found);
         }
         thread::sleep(CARD_PAUSE);
@@ -131,8 +131,8 @@ mod tests {
     fn a_card_with_a_late_driver_is_found() {
         let folder = tempfile::tempdir().unwrap();
         let cards = folder.path().to_owned();
-        let first = |patience, cards: &Path| {
-            let found = wait_for_card(patience, || first_card(cards)).unwrap();
+        let first = |timeout, cards: &Path| {
+            let found = wait_for_card(timeout, || first_card(cards)).unwrap();
             found.map(|card| card.name)
         };
         assert_eq!(first(CARD_PAUSE, &cards), None);
@@ -140,7 +140,7 @@ mod tests {
             thread::sleep(CARD_PAUSE * 5);
             fs::create_dir_all(cards.join("eth0/device")).unwrap();
         });
-        let found = first(CARD_PATIENCE, folder.path());
+        let found = first(CARD_TIMEOUT, folder.path());
         assert_eq!(found.as_deref(), Some("eth0"));
         driver.join().unwrap();
     }

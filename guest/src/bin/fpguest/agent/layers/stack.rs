@@ -14,7 +14,7 @@ use rustix::{
     mount::{self, MountFlags, UnmountFlags},
 };
 
-use super::shelf::Shelf;
+use super::layer_disk::LayerDisk;
 
 /// Layers are mounted here until they are in their place.
 const STAGE: &str = "/run/forkypig/layers";
@@ -69,11 +69,11 @@ pub fn load_modules() -> io::Result<()> {
 }
 
 /// Mounts layers. With `replaces`, the earlier mount at the path is removed once the new one is ready.
-pub fn mount(shelf: &Shelf, wanted: &Mount, replaces: bool) -> io::Result<()> {
+pub fn mount(layer_disk: &LayerDisk, wanted: &Mount, replaces: bool) -> io::Result<()> {
     let stage = |slot: &u32| {
         Staged::new(
             &slot.to_string(),
-            &shelf.open(*slot)?,
+            &layer_disk.open(*slot)?,
             "erofs",
             MountFlags::RDONLY,
             "",

@@ -11,7 +11,7 @@ use std::{
 
 use fp_guest::{
     channel::message::{Exec, Size},
-    sandbox::{Failure, Frame, Kind, Pty, Selector, Start},
+    sandbox::{Failure, Frame, PayloadKind, Pty, Selector, Start},
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ use crate::agent::{
 
 /// The running commands, by process id.
 #[derive(Clone, Default)]
-pub struct Commands(Arc<Mutex<BTreeMap<u32, Arc<Command>>>>);
+pub struct Commands(Arc<Mutex<BTreeMap<u32, Arc<RunningCommand>>>>);
 
 impl fmt::Debug for Commands {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -43,8 +43,7 @@ impl fmt::Debug for Commands {
     }
 }
 
-/// A running command.
-pub struct Command {
+pub struct RunningCommand {
     asked: Start,
     group: Pid,
     input: sync::Mutex<Option<Input>>,
@@ -54,10 +53,10 @@ pub struct Command {
 
 impl Commands {
     /// Starts a command. Its output is not read before the caller's next `await`, so the caller can follow all of it.
-    pub fn start(&self, account: &Account, asked: Start) -> io::Result<Arc<Command>> {
+    pub fn start(&self, account: &Account, asked: Start) -> io::Result<Arc<RunningCommand>> {
         let mut program =
             start::start(&as_exec(account, &asked)?).map_err(|error| invalid(error.to_string()))?;
-        let command = Arc::new(Command {
+        let command = Arc::new(RunningCommand {
             asked,
             group: program.group,
             input: program.input.take().into(),
@@ -69,7 +68,7 @@ impl Commands {
         Ok(command)
     }
 
-    async fn attend(self, command: Arc<Command>, mut program: Program) {
+    async fn attend(self, command: Arc<RunningCommand>, mut program: Program) {
         let ended = watch::Sender::new(false);
         let waiting = async {
             let limit = command
@@ -85,9 +84,9 @@ impl Commands {
             status
         };
         let kind = if command.terminal.is_some() {
-            Kind::Terminal
+            PayloadKind::Terminal
         } else {
-            Kind::Data
+            PayloadKind::Data
         };
         let (status, (), ()) = tokio::join!(
             waiting,
@@ -96,20 +95,23 @@ impl Commands {
                 .pass(program.output, kind, ended.subscribe()),
             command
                 .followers
-                .pass(program.errors, Kind::Errors, ended.subscribe()),
+                .pass(program.errors, PayloadKind::Errors, ended.subscribe()),
         );
         let last = match status {
-            Ok(Ok(status)) => Frame::json(Kind::Message, &json!({"event": {"end": end(status)}})),
-            Ok(Err(error)) => Frame::json(Kind::Failed, &Failure::from(error)),
+            Ok(Ok(status)) => Frame::json(
+                PayloadKind::Message,
+                &json!({"event": {"end": end(status)}}),
+            ),
+            Ok(Err(error)) => Frame::json(PayloadKind::Failed, &Failure::from(error)),
             Err(_) => Frame::json(
-                Kind::Failed,
+                PayloadKind::Failed,
                 &Failure::TimedOut("the command was killed at its time limit".to_owned()),
             ),
         };
         command.followers.end(last.ok()).await;
     }
 
-    pub fn find(&self, wanted: &Selector) -> io::Result<Arc<Command>> {
+    pub fn find(&self, wanted: &Selector) -> io::Result<Arc<RunningCommand>> {
         let all = self.all();
         let found = match wanted {
             Selector::Pid(pid) => all.get(pid),
@@ -124,16 +126,16 @@ impl Commands {
     }
 
     pub fn list(&self) -> Value {
-        let describe = |one: &Arc<Command>| json!({"pid": one.pid(), "tag": one.asked.tag, "config": one.asked.process});
+        let describe = |one: &Arc<RunningCommand>| json!({"pid": one.pid(), "tag": one.asked.tag, "config": one.asked.process});
         json!({"processes": self.all().values().map(describe).collect::<Value>()})
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<Command>>> {
+    fn all(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<RunningCommand>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Command {
+impl RunningCommand {
     fn pid(&self) -> u32 {
         self.group.as_raw_nonzero().get().unsigned_abs()
     }

@@ -3,7 +3,7 @@
 use std::{fs, io, path::Path};
 
 use bytes::BytesMut;
-use fp_guest::sandbox::{Frame, Kind, Pairs};
+use fp_guest::sandbox::{Frame, Pairs, PayloadKind};
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use serde_json::{Value, json};
 use tokio::{
@@ -26,7 +26,7 @@ pub async fn read(path: &Path, talk: &Talk) -> io::Result<()> {
     let mut file = File::open(path).await.map_err(at(path))?;
     let mut buffer = BytesMut::with_capacity(PIECE);
     while file.read_buf(&mut buffer).await.map_err(at(path))? > 0 {
-        talk.send(&Frame(Kind::Data, buffer.split().freeze()))
+        talk.send(&Frame(PayloadKind::Data, buffer.split().freeze()))
             .await?;
         buffer.reserve(PIECE);
     }

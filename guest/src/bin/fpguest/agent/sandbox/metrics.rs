@@ -5,7 +5,7 @@ use std::{fs, io, time::Duration};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::agent::look::field;
+use crate::agent::inspect::field;
 
 /// How long the processors are observed.
 const SAMPLE: Duration = Duration::from_millis(200);

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fp_guest::sandbox::{Frame, Kind};
+use fp_guest::sandbox::{Frame, PayloadKind};
 use tokio::{
     io::{self, AsyncReadExt as _},
     sync::{mpsc, watch},
@@ -38,7 +38,12 @@ impl Followers {
     }
 
     /// Passes on one output, until it is closed, or empty after the command has `ended`.
-    pub async fn pass(&self, output: Option<Output>, kind: Kind, mut ended: watch::Receiver<bool>) {
+    pub async fn pass(
+        &self,
+        output: Option<Output>,
+        kind: PayloadKind,
+        mut ended: watch::Receiver<bool>,
+    ) {
         let Some(mut output) = output else { return };
         let (mut buffer, mut last_reads) = (vec![0; READ], 0);
         while last_reads < LAST_READS {

@@ -5,7 +5,7 @@ use std::io;
 use bytes::{Bytes, BytesMut};
 use fp_guest::{
     channel::link::Stream,
-    sandbox::{Failure, Frame, Kind},
+    sandbox::{Failure, Frame, PayloadKind},
 };
 use serde_json::Value;
 
@@ -41,7 +41,7 @@ impl Talk {
     /// Receives the next part of an upload. `None` at its end.
     pub async fn data(&mut self) -> io::Result<Option<Bytes>> {
         let Frame(kind, bytes) = self.next().await?;
-        Ok((kind != Kind::Done).then_some(bytes))
+        Ok((kind != PayloadKind::Done).then_some(bytes))
     }
 
     pub async fn send(&self, frame: &Frame) -> io::Result<()> {
@@ -54,7 +54,8 @@ impl Talk {
     }
 
     pub async fn tell(&self, message: &Value) -> io::Result<()> {
-        self.send(&Frame::json(Kind::Message, message)?).await
+        self.send(&Frame::json(PayloadKind::Message, message)?)
+            .await
     }
 
     /// Discards all input until the caller has left.
@@ -65,7 +66,7 @@ impl Talk {
     /// Sends the last frame. The caller ends the stream: if this side did, an upload would break before its error arrives.
     pub async fn finish(self, outcome: Result<(), Failure>) {
         let last = outcome.map_or_else(
-            |failure| Frame::json(Kind::Failed, &failure),
+            |failure| Frame::json(PayloadKind::Failed, &failure),
             |()| Ok(Frame::DONE),
         );
         if let Ok(last) = last

@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc};
 
 use agent::cluster::{
     clock,
-    leases::{Leases, RENEWAL},
+    heartbeats::{HeartbeatLog, RENEWAL},
     peers::Peers,
 };
 use domain::NodeId;
@@ -27,7 +27,7 @@ pub(super) struct Calls {
     id: NodeId,
     address: String,
     raft: Handle,
-    leases: Arc<Leases>,
+    leases: Arc<HeartbeatLog>,
 }
 
 impl Calls {
@@ -47,7 +47,7 @@ impl Calls {
 }
 
 /// Renews the node's lease as an agent does, so that the cluster considers the node online.
-pub(super) async fn renew_leases(calls: Calls, peers: Arc<Peers>, stop: CancellationToken) {
+pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: CancellationToken) {
     loop {
         let request = RenewLeaseRequest {
             node: calls.id,
@@ -89,7 +89,7 @@ impl PeerService for Calls {
                 "the simulated host is not the leader",
             ));
         }
-        let renewals = self.leases.renew(request.into_inner().node, None);
+        let renewals = self.heartbeats.renew(request.into_inner().node, None);
         let ages = renewals.into_iter().map(|(node, (age, _))| NodeAge {
             node,
             age_ms: Some(age.as_millis() as u64),

@@ -150,7 +150,7 @@ impl FakeHost {
             running_us: 60_000,
             ready_us: 90_000,
             error: String::new(),
-            gave_way: false,
+            lost_process: false,
             failed_steps: Vec::new(),
         };
         self.commit(

@@ -2,22 +2,22 @@
 
 use std::time::Duration;
 
-use guest::channel::message::{Look, Looks, OOM_VICTIMS, request};
+use guest::channel::message::{GuestReport, Look, OOM_VICTIMS, request};
 use proto::v1::{GuestAgent, GuestInfo};
 use tokio::time::timeout;
 
 use super::{Contact, Guest, shown};
 
 /// How long a guest may take to answer.
-const PATIENCE: Duration = Duration::from_millis(400);
+const TIMEOUT: Duration = Duration::from_millis(400);
 /// Maximum length of a displayed name or version, in characters.
 const LONGEST: usize = 200;
 /// Maximum number of displayed addresses.
-const MOST_ADDRESSES: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// Asks a guest for information. `None` if its agent does not answer. Partly empty if the guest is paused or takes
 /// too long to describe itself.
-pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
+pub async fn inspect(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
     if let Contact::Qemu(qemu) = guest.contact() {
         return Some(GuestInfo {
             agent: GuestAgent::Qemu.into(),
@@ -28,7 +28,7 @@ pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
     let session = guest.session().ok()?;
     let looks = match is_paused {
         true => None,
-        false => timeout(PATIENCE, ask(guest)).await.ok().flatten(),
+        false => timeout(TIMEOUT, ask(guest)).await.ok().flatten(),
     };
     let looks = looks.unwrap_or_default();
     let welcome = &session.welcome;
@@ -41,7 +41,7 @@ pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
         addresses: looks
             .addresses
             .iter()
-            .take(MOST_ADDRESSES)
+            .take(MAX_ADDRESSES)
             .map(|address| shown(address, LONGEST))
             .collect(),
         memory_bytes: looks.memory_total,
@@ -56,7 +56,7 @@ pub async fn look(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
     })
 }
 
-async fn ask(guest: &Guest) -> Option<Looks> {
+async fn ask(guest: &Guest) -> Option<GuestReport> {
     let stream = guest.open(request::What::Look(Look {})).ok()?;
-    stream.hear::<Looks>().await.ok().flatten()
+    stream.hear::<GuestReport>().await.ok().flatten()
 }

@@ -1,22 +1,27 @@
-//! `fpguest hostile`: replaces the agent with one that violates the protocol, for tests of the
+//! `fptest hostile`: replaces the agent with one that violates the protocol, for tests of the
 //! host. The violation starts after the host's greeting and continues as long as the host reads.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::Command;
-use std::thread;
-use std::time::Duration;
+use std::{
+    fs::{File, OpenOptions},
+    io::{self, Read as _, Write as _},
+    os::unix::process::CommandExt as _,
+    path::Path,
+    process::Command,
+    thread,
+    time::Duration,
+};
 
 use bytes::{Bytes, BytesMut};
-use fp_guest::channel::PORT;
-use fp_guest::channel::frame::{DELIMITER, Decoder, Frame, Kind, stuffed};
-use fp_guest::channel::message::{Hello, Identity, NEWEST, Welcome};
-use fp_guest::channel::mux::WINDOW;
+use guest::{
+    channel::{
+        PORT,
+        frame::{DELIMITER, Decoder, Frame, FrameKind, stuffed},
+        message::{Hello, Identity, NEWEST, Welcome},
+        mux::WINDOW,
+    },
+    ports,
+};
 use prost::Message as _;
-
-use crate::ports;
 
 /// Pause between two reads while no host is connected. Reads then return immediately without data.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
@@ -78,7 +83,7 @@ impl Guest {
     fn next_stream(&mut self) -> io::Result<u32> {
         loop {
             let frame = self.next()?;
-            if frame.kind == Kind::Open {
+            if frame.kind == FrameKind::Open {
                 return Ok(frame.stream);
             }
         }
@@ -94,7 +99,7 @@ impl Guest {
         match kind {
             // Runs the real agent. The host repeats its greeting, which the real agent then
             // answers.
-            "honest" => return Err(Command::new("/proc/self/exe").arg("agent").exec()),
+            "honest" => return Err(Command::new("fpguest").arg("agent").exec()),
             "rubbish" => return self.rubbish(),
             "zeros" => return self.write_forever(&[DELIMITER; PIECE]),
             "version" => {
@@ -123,16 +128,16 @@ impl Guest {
                 // Lane 0 carries the program's standard input, which only the host sends. The host
                 // never reads this lane, so the data exceeds the window.
                 for _ in 0..=WINDOW as usize / PIECE {
-                    self.send(stream, Kind::Data, 0, &[7; PIECE])?;
+                    self.send(stream, FrameKind::Data, 0, &[7; PIECE])?;
                 }
                 Ok(())
             }
             "opens" => self.opens(),
             "credits" => {
                 let stream = self.next_stream()?;
-                self.send(stream, Kind::Credit, 0, &u32::MAX.to_le_bytes())
+                self.send(stream, FrameKind::Credit, 0, &u32::MAX.to_le_bytes())
             }
-            "foreign" => self.send(7777, Kind::Data, 1, b"of nobody"),
+            "foreign" => self.send(7777, FrameKind::Data, 1, b"of nobody"),
             // The kind `deaf` stops reading.
             _ => loop {
                 thread::park();
@@ -140,7 +145,13 @@ impl Guest {
         }
     }
 
-    fn frame(&self, stream: u32, kind: Kind, lane: u8, payload: &[u8]) -> io::Result<BytesMut> {
+    fn frame(
+        &self,
+        stream: u32,
+        kind: FrameKind,
+        lane: u8,
+        payload: &[u8],
+    ) -> io::Result<BytesMut> {
         let frame = Frame {
             session: self.session,
             stream,
@@ -153,13 +164,13 @@ impl Guest {
         Ok(out)
     }
 
-    fn send(&mut self, stream: u32, kind: Kind, lane: u8, payload: &[u8]) -> io::Result<()> {
+    fn send(&mut self, stream: u32, kind: FrameKind, lane: u8, payload: &[u8]) -> io::Result<()> {
         let frame = self.frame(stream, kind, lane, payload)?;
         self.port.write_all(&frame)
     }
 
     fn welcome(&mut self, welcome: Welcome) -> io::Result<()> {
-        self.send(0, Kind::Welcome, 0, &welcome.encode_to_vec())
+        self.send(0, FrameKind::Welcome, 0, &welcome.encode_to_vec())
     }
 
     fn write_forever(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -189,14 +200,14 @@ impl Guest {
         let mut body = self.session.to_le_bytes().to_vec();
         body.extend_from_slice(&1u32.to_le_bytes());
         body.extend_from_slice(&u32::MAX.to_le_bytes());
-        body.extend_from_slice(&[Kind::Data as u8, 1]);
+        body.extend_from_slice(&[FrameKind::Data as u8, 1]);
         let mut frame = stuffed(&body).to_vec();
         frame.push(DELIMITER);
         self.write_forever(&frame.repeat(100))
     }
 
     fn tiny(&mut self) -> io::Result<()> {
-        let note = self.frame(0, Kind::Note, 0, b"")?;
+        let note = self.frame(0, FrameKind::Note, 0, b"")?;
         let many = note.repeat(TINY_AT_ONCE as usize);
         for _ in 0..TINY_FRAMES / TINY_AT_ONCE {
             self.port.write_all(&many)?;
@@ -207,7 +218,7 @@ impl Guest {
     /// Opens streams without limit and reads no answers.
     fn opens(&mut self) -> io::Result<()> {
         for stream in (2..u32::MAX).step_by(2) {
-            self.send(stream, Kind::Open, 0, b"")?;
+            self.send(stream, FrameKind::Open, 0, b"")?;
         }
         Ok(())
     }

@@ -33,11 +33,11 @@ fn a_state_that_was_put_back_lets_nobody_in_by_what_it_may_have_forgotten() {
     });
     let (numbers, before) = (world.state.next_node, world.now);
     let mut kept = world.state.clone();
-    kept.put_back(2 * HOUR, Users::Keep);
+    kept.restore_backup(2 * HOUR, Users::Keep);
     assert!(kept.tokens.is_empty(), "the tokens may have been used");
     assert_eq!(kept.certificates, world.state.certificates);
 
-    world.state.put_back(2 * HOUR, Users::Revoke);
+    world.state.restore_backup(2 * HOUR, Users::Revoke);
     check(&world.state).unwrap();
     let revoked = |id| world.state.certificates[&CertificateId(id)].revoked_at;
     assert_eq!((revoked(1), revoked(2)), (Some(2 * HOUR), Some(before)));
@@ -61,7 +61,7 @@ fn what_was_made_since_is_known_by_its_id() {
     world.now = 5 * HOUR;
     world.running("a");
     assert_eq!(world.state.newest(), 5 * HOUR);
-    world.state.put_back(7 * HOUR, Users::Keep);
+    world.state.restore_backup(7 * HOUR, Users::Keep);
     let forgotten = world.state.forgotten.clone().unwrap();
     for (at, since, older) in [
         (4 * HOUR, false, true),
@@ -79,7 +79,7 @@ fn what_was_made_since_is_known_by_its_id() {
     // After a second restore, the first lost period is still recorded.
     world.now = 8 * HOUR;
     world.running("b");
-    world.state.put_back(9 * HOUR, Users::Keep);
+    world.state.restore_backup(9 * HOUR, Users::Keep);
     let both = world.state.forgotten.clone().unwrap();
     assert!(both.holds(made(6 * HOUR)) && both.holds(made(9 * HOUR)));
 }
@@ -92,7 +92,7 @@ fn a_fork_that_was_under_way_is_not_given_up_before_its_node_is_back() {
     let capture = world.capture("a", Some("s"));
     let expiry = |world: &World, id| world.state.operations[&id].expires_at;
     let before = expiry(&world, capture);
-    world.state.put_back(2 * HOUR, Users::Keep);
+    world.state.restore_backup(2 * HOUR, Users::Keep);
     check(&world.state).unwrap();
     assert!(
         expiry(&world, fork) > 10 * HOUR,

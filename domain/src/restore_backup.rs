@@ -7,7 +7,7 @@ use crate::{
     apply::{add_node, revoke},
     authority::Replacement,
     ids::{NodeId, OperationId},
-    kind::Kind,
+    kind::ObjectKind,
     model::{Forgotten, Millis, Operation, OperationKind, OperationState, State},
     names,
     response::Rejection,
@@ -75,7 +75,7 @@ impl State {
     }
 
     /// Prepares an older state for further use. Deletes all join tokens, since they may have been used in the meantime.
-    pub fn put_back(&mut self, now: Millis, users: Users) {
+    pub fn restore_backup(&mut self, now: Millis, users: Users) {
         let from = self.newest().saturating_sub(SKEW);
         let before = self.forgotten.as_ref();
         self.forgotten = Some(Forgotten {
@@ -131,7 +131,7 @@ impl State {
         names::check_name("name", name)?;
         if self.nodes.values().any(|node| node.name == name) {
             return Err(Rejection::NameTaken {
-                kind: Kind::Node,
+                kind: ObjectKind::Node,
                 name: name.to_owned(),
             });
         }

@@ -2,18 +2,18 @@
 
 use std::{fs, io, net::Ipv4Addr};
 
-use fp_guest::channel::message::Looks;
+use fp_guest::channel::message::GuestReport;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the guest's memory, addresses, host name and clocks.
 ///
 /// # Errors
 /// Fails if `/proc/meminfo` cannot be read.
-pub fn look() -> io::Result<Looks> {
+pub fn inspect() -> io::Result<GuestReport> {
     let memory = fs::read_to_string("/proc/meminfo")?;
     let now = clock_gettime(ClockId::Realtime);
     let (oom_kills, oom_victims) = super::oom::kills();
-    Ok(Looks {
+    Ok(GuestReport {
         oom_kills,
         oom_victims,
         memory_total: field(&memory, "MemTotal:"),
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_state_of_this_host_can_be_read() {
-        let looks = look().unwrap();
+        let looks = inspect().unwrap();
         assert!(looks.memory_total > looks.memory_available && looks.memory_available > 0);
     }
 }

@@ -1,4 +1,4 @@
-//! `fpguest echo`: sends everything that arrives at a virtio-serial port back immediately. An
+//! `fptest echo`: sends everything that arrives at a virtio-serial port back immediately. An
 //! observer outside of the guest can measure from the answers how long the guest was paused.
 
 use std::fs::{File, OpenOptions};
@@ -7,7 +7,7 @@ use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
-use crate::ports;
+use guest::ports;
 
 /// Pause between two reads while no host is connected. Reads then return immediately without data.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);

@@ -1,4 +1,4 @@
-//! Boots the tiny image in QEMU and compares the records that `fpguest pulse` wrote to memory, disk
+//! Boots the tiny image in QEMU and compares the records that `fptest pulse` wrote to memory, disk
 //! and console. `FP_TEST_IMAGE` must be a folder created by `deploy/build-image.sh tiny`.
 
 #![allow(
@@ -12,14 +12,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use fp_guest::history::{common_prefix, parse_console, parse_disk, verify};
-use fp_guest::pages::{MAGIC, Scan};
-use fp_guest::record::Record;
+use test_guest::history::{common_prefix, parse_console, parse_disk, verify};
+use test_guest::pages::{MAGIC, Scan};
+use test_guest::record::Record;
 
 const READY: &str = "forkypig-guest ready";
 /// Timeout for one step of a guest. Covers software emulation on a busy host: four guest processors
 /// under full load on two host processors.
-const PATIENCE: Duration = Duration::from_secs(240);
+const TIMEOUT: Duration = Duration::from_secs(240);
 
 /// Returns the QEMU accelerator: KVM if the host supports it. The file `/dev/kvm` alone is not
 /// enough; a vendor module must be loaded.
@@ -151,7 +151,7 @@ impl Guest {
         while !reached(&self.console()) {
             let ended = self.qemu.try_wait().unwrap();
             assert!(
-                ended.is_none() && start.elapsed() < PATIENCE,
+                ended.is_none() && start.elapsed() < TIMEOUT,
                 "no {what}, QEMU {ended:?}, console: {}",
                 self.console()
             );
@@ -205,7 +205,7 @@ fn records_are_the_same_in_all_three_places(cpus: u32, words: &str) {
     guest.qemu.wait().unwrap();
 
     let console = guest.console();
-    assert!(!console.contains("fpguest churn:"), "{console}");
+    assert!(!console.contains("fptest churn:"), "{console}");
     let printed = parse_console(&console);
     verify(&printed).unwrap();
     let stored = parse_disk(&guest.disk_file("/var/lib/pulse")).unwrap();
@@ -239,7 +239,7 @@ fn the_program_does_not_contain_the_magic_of_record_pages() {
     // The initrd is not compressed, so it contains the program's bytes as they are in memory.
     let initrd = std::fs::read(image().join("initrd")).unwrap();
     let has = |bytes: &[u8]| initrd.windows(bytes.len()).any(|there| there == bytes);
-    assert!(has(b"fpguest pulse --disk FILE"));
+    assert!(has(b"fptest pulse --disk FILE"));
     assert!(!has(&MAGIC));
 }
 
@@ -286,7 +286,7 @@ fn without_a_disk_the_guest_stays_in_its_initrd_and_a_reboot_ends_qemu() {
             std::io::Write::write_all(qemu.stdin.as_mut().unwrap(), b"reboot\n").unwrap();
             asked = true;
         }
-        if start.elapsed() > PATIENCE {
+        if start.elapsed() > TIMEOUT {
             qemu.kill().unwrap();
             qemu.wait().unwrap();
             panic!("the guest did not boot and reboot: {text}");

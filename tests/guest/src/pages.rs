@@ -1,5 +1,5 @@
 //! Memory pages that hold records: their layout, and how to find them in a guest's RAM.
-//! `fpguest pulse` writes the pages in place; the host's tests scan for them.
+//! `fptest pulse` writes the pages in place; the host's tests scan for them.
 //!
 //! A page is 4096 bytes, aligned, little-endian:
 //!

@@ -14,7 +14,7 @@ fn altered(
 }
 
 /// A fork of `a` with these settings.
-fn told(world: &mut World, given: Labels) -> Fork {
+fn fork_with(world: &mut World, given: Labels) -> Fork {
     let mut command = world.fork_command(ForkSource::Vm("a".into()), 2, None);
     command.settings = given;
     command
@@ -81,7 +81,7 @@ fn settings_have_keys_and_limits() {
         // With keys of 4 bytes each, the total is 16 bytes above the limit.
         many(4, 4096),
     ] {
-        let command = told(&mut world, bad);
+        let command = fork_with(&mut world, bad);
         assert_eq!(world.invalid(command), "settings");
     }
     for good in [
@@ -89,7 +89,7 @@ fn settings_have_keys_and_limits() {
         one("k", &"v".repeat(4096)),
         many(64, 252),
     ] {
-        let command = told(&mut world, good);
+        let command = fork_with(&mut world, good);
         world.ok(command);
     }
 }
@@ -99,7 +99,7 @@ fn a_fork_is_told_its_settings_and_its_place_and_passes_neither_on() {
     let mut world = World::new();
     world.running("a");
     let given = Labels::from([("role".to_owned(), "worker".to_owned())]);
-    let command = told(&mut world, given.clone());
+    let command = fork_with(&mut world, given.clone());
     let operation = world.begun(command);
     world.ready(operation);
     world.children(operation, &[(0, ""), (1, "")]);

@@ -21,7 +21,7 @@ const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 
 /// What this node knows of all nodes' leases.
 #[derive(Debug, Default)]
-pub struct Leases {
+pub struct HeartbeatLog {
     inner: Mutex<Inner>,
 }
 
@@ -36,12 +36,12 @@ struct Inner {
 }
 
 /// The leader's report on a node: time since its last renewal, and its free resources then.
-pub type Told = (Duration, Option<Room>);
+pub type HeartbeatReport = (Duration, Option<Room>);
 
-impl Leases {
+impl HeartbeatLog {
     /// On the leader: records a renewal by `node`. Returns the latest known renewal of every node, including renewals
     /// that an earlier leader received.
-    pub fn renew(&self, node: NodeId, room: Option<Room>) -> BTreeMap<NodeId, Told> {
+    pub fn renew(&self, node: NodeId, room: Option<Room>) -> BTreeMap<NodeId, HeartbeatReport> {
         let mut inner = self.inner.lock();
         inner.renewed.insert(node, (Instant::now(), room));
         let mut newest = inner.heard.clone();
@@ -70,13 +70,13 @@ impl Leases {
 
     /// Applies the leader's answer. Keeps newer entries: a leader that was just elected may know less than the leader
     /// before it.
-    pub fn learn(&self, told: BTreeMap<NodeId, Told>) {
+    pub fn learn(&self, reported: BTreeMap<NodeId, HeartbeatReport>) {
         let now = Instant::now();
         let mut inner = self.inner.lock();
-        let told = told.into_iter();
-        let told =
-            told.filter_map(|(node, (age, room))| Some((node, (now.checked_sub(age)?, room))));
-        hear(&mut inner.heard, told);
+        let reported = reported.into_iter();
+        let reported =
+            reported.filter_map(|(node, (age, room))| Some((node, (now.checked_sub(age)?, room))));
+        hear(&mut inner.heard, reported);
         inner
             .heard
             .retain(|_, (at, _)| now.duration_since(*at) < FORGOTTEN);
@@ -89,7 +89,7 @@ impl Leases {
         Some(candidates.map(|candidate| candidate.node).collect())
     }
 
-    /// The nodes that are online, with their free resources at the last renewal. `None` as for [`Leases::online`].
+    /// The nodes that are online, with their free resources at the last renewal. `None` as for [`HeartbeatLog::online`].
     ///
     /// A node's silence is measured up to the leader's last answer, not up to now: between two answers this node cannot
     /// know of renewals, least of all after it was itself suspended.
@@ -127,7 +127,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silence_counts_from_when_it_could_be_heard() {
-        let leader = Leases::default();
+        let leader = HeartbeatLog::default();
         leader.renew(1, None);
         tokio::time::advance(Duration::from_secs(60)).await;
         let since = Instant::now();
@@ -142,7 +142,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_does_not_renew_goes_offline() {
-        let (leader, follower) = (Leases::default(), Leases::default());
+        let (leader, follower) = (HeartbeatLog::default(), HeartbeatLog::default());
         let room = Some(Room {
             memory_mib: 7,
             disk_mib: 8,
@@ -164,7 +164,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_makes_nobody_offline() {
-        let (first, second, follower) = (Leases::default(), Leases::default(), Leases::default());
+        let (first, second, follower) = (
+            HeartbeatLog::default(),
+            HeartbeatLog::default(),
+            HeartbeatLog::default(),
+        );
         for node in [1, 2, 3] {
             second.learn(first.renew(node, None));
             follower.learn(first.renew(node, None));
@@ -173,7 +177,7 @@ mod tests {
         // The new leader has received no renewals from the other nodes yet.
         follower.learn(second.renew(3, None));
         assert_eq!(follower.online(), Some([1, 2, 3].into()));
-        let newcomer = Leases::default();
+        let newcomer = HeartbeatLog::default();
         newcomer.learn(second.renew(4, None));
         assert_eq!(newcomer.online(), Some([1, 2, 3, 4].into()));
         tokio::time::advance(Duration::from_secs(2)).await;
@@ -183,7 +187,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_stood_still_takes_nobody_for_offline() {
-        let (leader, follower) = (Leases::default(), Leases::default());
+        let (leader, follower) = (HeartbeatLog::default(), HeartbeatLog::default());
         leader.renew(1, None);
         tokio::time::advance(Duration::from_secs(1)).await;
         follower.learn(leader.renew(2, None));

@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// The counters of requests.
-pub struct Door {
+pub struct Admission {
     pub agent: Arc<dyn Agent>,
     by_key: DefaultKeyedRateLimiter<CertificateId>,
     unknown: DefaultKeyedRateLimiter<IpAddr>,
 }
 
-impl Door {
+impl Admission {
     pub fn new(agent: Arc<dyn Agent>, rate: NonZeroU32) -> Self {
         Self {
             agent,
@@ -53,7 +53,7 @@ pub fn key_in(headers: &HeaderMap) -> Option<&str> {
 /// A request whose credentials are not checked yet.
 #[derive(Clone, Copy)]
 pub struct Visit<'a> {
-    pub door: &'a Door,
+    pub admission: &'a Admission,
     pub from: SocketAddr,
 }
 
@@ -85,7 +85,7 @@ impl Visit<'_> {
         self,
         identify: impl Fn(&State) -> Option<CertificateId>,
     ) -> Result<Caller, Status> {
-        let agent = &self.door.agent;
+        let agent = &self.admission.agent;
         let key = self
             .find(identify)
             .await?
@@ -102,15 +102,15 @@ impl Visit<'_> {
 
     /// Searches the state for a stranger. A miss costs a round trip to the leader, so misses are limited.
     pub async fn find<T>(self, search: impl Fn(&State) -> Option<T>) -> Result<Option<T>, Status> {
-        if search(&self.door.agent.state()).is_none() {
+        if search(&self.admission.agent.state()).is_none() {
             self.count_unknown()?;
         }
-        self.door.agent.find(search).await
+        self.admission.agent.find(search).await
     }
 
     /// Counts a request against the rate of its key.
     pub fn count(self, caller: Caller) -> Result<Caller, Status> {
-        match self.door.by_key.check_key(&caller.user.certificate) {
+        match self.admission.by_key.check_key(&caller.user.certificate) {
             Ok(()) => Ok(caller),
             Err(_) => Err(Status::resource_exhausted(
                 "too many requests with this key: slow down, or raise --http-rate",
@@ -120,7 +120,7 @@ impl Visit<'_> {
 
     /// Counts a request against the rate of its address.
     pub fn count_unknown(self) -> Result<(), Status> {
-        let counted = self.door.unknown.check_key(&self.from.ip());
+        let counted = self.admission.unknown.check_key(&self.from.ip());
         counted.map_err(|_| {
             Status::resource_exhausted("too many requests without a known key from this address")
         })
@@ -128,7 +128,9 @@ impl Visit<'_> {
 
     /// Refuses the credentials, and records this.
     pub fn refuse(self, why: &str) -> Status {
-        self.door.agent.refused(self.from, &format!("HTTP: {why}"));
+        self.admission
+            .agent
+            .refused(self.from, &format!("HTTP: {why}"));
         Status::unauthenticated(why)
     }
 }

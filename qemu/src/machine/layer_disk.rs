@@ -5,25 +5,25 @@ use serde_json::json;
 use super::{Machine, MachineError, block_nodes, system};
 use crate::{
     hardware::Device,
-    layout::{SHELF, share, write_whole},
+    layer_disk::{self, EMPTY, ID, LayerDisk},
+    layout::{LAYER_DISK, share, write_whole},
     qmp::{BlockdevAdd, BlockdevDel, QomSet},
-    shelf::{self, EMPTY, ID, Shelf},
 };
 
 /// Names of the block node that the device uses, and of the next one, by turns.
 const NODES: [&str; 2] = ["shelf-a", "shelf-b"];
 
 impl Machine {
-    /// Puts files on the shelf. A guest that has mounted layers needs them before it continues.
+    /// Puts files on the layer disk. A guest that has mounted layers needs them before it continues.
     ///
-    /// Does nothing in a machine from an older agent, which has no shelf. Its guest reports that.
-    pub async fn set_shelf(&mut self, wanted: &Shelf) -> Result<(), MachineError> {
-        if self.shelf.as_ref() == Some(wanted)
-            || !self.record.hardware.devices.contains(&Device::Shelf)
+    /// Does nothing in a machine from an older agent, which has no layer disk. Its guest reports that.
+    pub async fn set_layer_disk(&mut self, wanted: &LayerDisk) -> Result<(), MachineError> {
+        if self.layer_disk.as_ref() == Some(wanted)
+            || !self.record.hardware.devices.contains(&Device::LayerDisk)
         {
             return Ok(());
         }
-        let is_empty = self.shelf.take().is_some_and(|known| known.is_empty());
+        let is_empty = self.layer_disk.take().is_some_and(|known| known.is_empty());
         let old = match is_empty {
             true => None,
             false => self.remove_unused_nodes().await?,
@@ -46,7 +46,7 @@ impl Machine {
         if let Some(node_name) = old.map(str::to_owned) {
             self.qmp.run(BlockdevDel { node_name }).await?;
         }
-        self.shelf = Some(wanted.clone());
+        self.layer_disk = Some(wanted.clone());
         Ok(())
     }
 
@@ -73,15 +73,18 @@ impl Machine {
     async fn open_node(
         &self,
         name: &'static str,
-        wanted: &Shelf,
+        wanted: &LayerDisk,
     ) -> Result<&'static str, MachineError> {
-        for (file, content) in [(EMPTY, String::new()), (SHELF, shelf::descriptor(wanted))] {
+        for (file, content) in [
+            (EMPTY, String::new()),
+            (LAYER_DISK, layer_disk::descriptor(wanted)),
+        ] {
             let path = self.dir.path().join(file);
             write_whole(&path, content.as_bytes())
                 .and_then(|()| share(&path, self.record.lineage()))
                 .map_err(system("cannot describe the disk for layers"))?;
         }
-        let file = json!({"driver": "file", "filename": self.dir.shelf_for_qemu()});
+        let file = json!({"driver": "file", "filename": self.dir.layer_disk_for_qemu()});
         let node = json!({"driver": "vmdk", "node-name": name, "read-only": true, "file": file});
         self.qmp.run(BlockdevAdd(node)).await?;
         Ok(name)

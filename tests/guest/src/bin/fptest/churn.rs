@@ -1,6 +1,6 @@
-//! `fpguest churn`: rewrites and zeroes memory as fast as possible on every processor, and rewrites
+//! `fptest churn`: rewrites and zeroes memory as fast as possible on every processor, and rewrites
 //! and syncs the blocks of a file. The previous content is checked before it is overwritten. If a
-//! fork's memory or disk differs from its parent's, the program ends with `fpguest churn: …` on the
+//! fork's memory or disk differs from its parent's, the program ends with `fptest churn: …` on the
 //! console.
 
 use std::fs::{File, OpenOptions};
@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::thread;
 
-use fp_guest::crc::crc32;
-use fp_guest::pages::PAGE_SIZE;
+use test_guest::crc::crc32;
+use test_guest::pages::PAGE_SIZE;
 
 use crate::sys::{LockedPages, tsc_low};
 

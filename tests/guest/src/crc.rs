@@ -1,4 +1,4 @@
-//! CRC-32 (IEEE 802.3, as in zlib). Called by [`crate::record`] and by `fpguest churn`.
+//! CRC-32 (IEEE 802.3, as in zlib). Called by [`crate::record`] and by `fptest churn`.
 
 const TABLE: [u32; 256] = table();
 

@@ -1,4 +1,4 @@
-//! The shelf: a read-only disk on which a guest finds its application layers, each in a slot of fixed size. Pure.
+//! The layer disk: a read-only disk on which a guest finds its application layers, each in a slot of fixed size. Pure.
 //!
 //! A `microvm` cannot get further disks while it runs, and a fork must have the devices of its snapshot. So the device is
 //! always there, and only the files behind it change. A VMDK descriptor joins them without a copy.
@@ -21,7 +21,7 @@ pub const SLOTS: u32 = 32;
 pub(crate) const EMPTY: &str = "shelf.empty";
 
 /// SHA-256 of the file in each used slot.
-pub type Shelf = BTreeMap<u32, String>;
+pub type LayerDisk = BTreeMap<u32, String>;
 
 /// Options of the block node with which every process starts.
 pub(crate) fn empty_node() -> Value {
@@ -30,10 +30,10 @@ pub(crate) fn empty_node() -> Value {
 }
 
 /// Returns the descriptor for a file in a VM's folder. Extents of the type `FLAT` are raw: QEMU does not interpret them.
-pub(crate) fn descriptor(shelf: &Shelf) -> String {
+pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
     let mut text =
         "version=1\nCID=0\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n".to_owned();
-    let slots: Vec<_> = (0..SLOTS).map(|slot| shelf.get(&slot)).collect();
+    let slots: Vec<_> = (0..SLOTS).map(|slot| layer_disk.get(&slot)).collect();
     for run in slots.chunk_by(|one, next| one.is_none() && next.is_none()) {
         let file = run[0].map_or(EMPTY.to_owned(), |hash| {
             format!("../../{}", layout::image(hash))

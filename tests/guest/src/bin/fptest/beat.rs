@@ -1,4 +1,4 @@
-//! `fpguest beat`: prints a mark at a fixed interval. An observer outside of the guest can measure
+//! `fptest beat`: prints a mark at a fixed interval. An observer outside of the guest can measure
 //! from the marks how long the guest was paused. The program uses almost no processor time, so that
 //! even with many guests on one processor a gap means a pause, not waiting for the processor.
 

@@ -38,7 +38,6 @@ pub enum Cause {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct End {
-    /// The cause.
     pub cause: Cause,
     /// Description of the cause for the user.
     pub detail: String,
@@ -71,7 +70,7 @@ impl End {
 /// History of a VM's processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-pub struct Past {
+pub struct ExitHistory {
     /// How the last process ended.
     pub last: Option<End>,
     /// Boot number that `last` and the counters refer to. Every start by a user has a new boot number.
@@ -84,7 +83,7 @@ pub struct Past {
     pub running_since: Option<u64>,
 }
 
-impl Past {
+impl ExitHistory {
     /// Records the start of a process. If an earlier process of the same boot has ended, this counts as a restart.
     pub fn begin(&mut self, boot: u64) {
         if boot == self.boot {
@@ -125,40 +124,40 @@ mod tests {
 
     #[test]
     fn what_is_started_again_is_counted_until_somebody_starts_it() {
-        let mut past = Past::default();
-        let counts = |past: &Past| (past.restarts, past.in_a_row);
-        past.begin(1);
-        past.end(1, end(5));
-        assert_eq!(counts(&past), (0, 0));
+        let mut exits = ExitHistory::default();
+        let counts = |exits: &ExitHistory| (exits.restarts, exits.in_a_row);
+        exits.begin(1);
+        exits.end(1, end(5));
+        assert_eq!(counts(&exits), (0, 0));
         for again in 1..4 {
-            past.begin(1);
-            past.running_since = Some(10);
-            past.end(1, end(20));
-            assert_eq!(counts(&past), (again, again));
+            exits.begin(1);
+            exits.running_since = Some(10);
+            exits.end(1, end(20));
+            assert_eq!(counts(&exits), (again, again));
         }
-        past.begin(1);
-        past.running_since = Some(10);
-        past.end(1, end(10 + RAN_WELL));
-        assert_eq!(counts(&past), (4, 0), "the guest was stable");
-        past.begin(1);
-        assert_eq!(counts(&past), (5, 1));
-        past.begin(2);
-        assert_eq!(counts(&past), (0, 0), "a user started the VM");
+        exits.begin(1);
+        exits.running_since = Some(10);
+        exits.end(1, end(10 + RAN_WELL));
+        assert_eq!(counts(&exits), (4, 0), "the guest was stable");
+        exits.begin(1);
+        assert_eq!(counts(&exits), (5, 1));
+        exits.begin(2);
+        assert_eq!(counts(&exits), (0, 0), "a user started the VM");
     }
 
     #[test]
     fn a_fork_that_ended_is_started_again() {
         // The first process of a fork is not started through `begin`.
-        let mut past = Past::default();
-        past.end(1, end(5));
-        past.begin(1);
-        assert_eq!(past.restarts, 1);
+        let mut exits = ExitHistory::default();
+        exits.end(1, end(5));
+        exits.begin(1);
+        assert_eq!(exits.restarts, 1);
     }
 
     #[test]
     fn a_record_without_a_past_is_read() {
-        let past: Past = serde_json::from_str("{}").unwrap();
-        assert_eq!(past, Past::default());
+        let exits: ExitHistory = serde_json::from_str("{}").unwrap();
+        assert_eq!(exits, ExitHistory::default());
         // A record from before exit codes were introduced.
         let end: End = serde_json::from_str(r#"{"cause":"panic","detail":"","at":5}"#).unwrap();
         assert_eq!((end.cause, end.exit_code), (Cause::Panic, None));

@@ -1,4 +1,4 @@
-//! `fpguest pulse`: writes records at a fixed interval to memory, a raw disk, a file and the
+//! `fptest pulse`: writes records at a fixed interval to memory, a raw disk, a file and the
 //! console. The formats are described in [`fp_guest`].
 
 use std::fs::{File, OpenOptions};
@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use fp_guest::pages::{HEADER_SIZE, PAGE_SIZE, RING_PAGES, header, place};
-use fp_guest::record::{RECORD_SIZE, Record, seed};
+use test_guest::pages::{HEADER_SIZE, PAGE_SIZE, RING_PAGES, header, place};
+use test_guest::record::{RECORD_SIZE, Record, seed};
 
 use crate::sys::{LockedPages, publish_u64, since_boot_ns, tsc_low};
 
@@ -27,7 +27,6 @@ pub struct Pulse {
 /// A place for [`RING_PAGES`] pages on a block device.
 #[derive(Debug, PartialEq)]
 pub struct Raw {
-    /// The device.
     pub device: PathBuf,
     /// The offset of the first page in bytes, a multiple of the page size.
     pub offset: u64,

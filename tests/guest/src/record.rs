@@ -1,4 +1,4 @@
-//! A pulse record: its 32-byte form, its line of text and its checksum. `fpguest pulse` writes
+//! A pulse record: its 32-byte form, its line of text and its checksum. `fptest pulse` writes
 //! records; [`crate::history`] and [`crate::pages`] read them.
 //!
 //! Little-endian:
@@ -22,7 +22,7 @@ use crate::crc::crc32;
 /// The size of an encoded record in bytes.
 pub const RECORD_SIZE: usize = 32;
 
-/// A pulse record. `fpguest pulse` writes ten of them a second.
+/// A pulse record. `fptest pulse` writes ten of them a second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Record {
     /// The record's number in its run, from 1.

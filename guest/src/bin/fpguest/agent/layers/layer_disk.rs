@@ -34,12 +34,12 @@ struct Change<'a> {
 
 /// The open disk.
 #[derive(Debug)]
-pub struct Shelf {
+pub struct LayerDisk {
     name: String,
     disk: File,
 }
 
-impl Shelf {
+impl LayerDisk {
     /// Returns `None` if the VM has no such disk.
     pub fn find() -> io::Result<Option<Self>> {
         for entry in fs::read_dir("/sys/block")? {

@@ -1,11 +1,11 @@
-//! `fpguest fill`: fills memory and rewrites it at a steady rate, as a load for measuring captures.
-//! The content is not checked; `fpguest churn` does that.
+//! `fptest fill`: fills memory and rewrites it at a steady rate, as a load for measuring captures.
+//! The content is not checked; `fptest churn` does that.
 
 use std::io;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use fp_guest::pages::PAGE_SIZE;
+use test_guest::pages::PAGE_SIZE;
 
 use crate::sys::{LockedPages, tsc_low};
 

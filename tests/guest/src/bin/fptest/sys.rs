@@ -4,9 +4,9 @@ use std::arch::x86_64::_rdtsc;
 use std::io;
 use std::ptr::{self, NonNull};
 
-use fp_guest::pages::PAGE_SIZE;
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mlock, mmap_anonymous};
 use rustix::time::{ClockId, clock_gettime};
+use test_guest::pages::PAGE_SIZE;
 
 /// Locked, page-aligned pages of anonymous memory. They are zeroed at first and stay mapped until
 /// the process ends.
