@@ -9,7 +9,6 @@ pub type Fingerprint = [u8; 32];
 /// The certificate of an authority.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AuthorityCertificate {
-    /// The certificate's fingerprint.
     pub fingerprint: Fingerprint,
     /// The certificate in DER form.
     pub der: Vec<u8>,
@@ -37,7 +36,6 @@ pub struct Replacement {
     pub phase: ReplacementPhase,
     /// The authority that is replaced.
     pub old: AuthorityCertificate,
-    /// The new authority.
     pub new: AuthorityCertificate,
     /// A certificate for the new authority's key, signed by the old authority (DER). With it, peers that trust only the
     /// old authority accept certificates signed by the new one.

@@ -28,7 +28,6 @@ pub const PROPOSAL_LIMIT: u64 = 4 << 20;
 /// A record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum CodecError {
-    /// The record is empty.
     #[error("the record is empty")]
     Empty,
     /// A newer agent wrote the record.

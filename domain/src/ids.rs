@@ -77,7 +77,6 @@ impl OperationId {
         Self(ulid & !(DERIVED_IDS - 1))
     }
 
-    /// Id of the snapshot that this operation creates.
     pub fn snapshot(self) -> SnapshotId {
         SnapshotId(self.0 + 1)
     }

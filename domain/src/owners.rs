@@ -117,7 +117,6 @@ pub trait Owned {
 /// A captured VM, as it was at the capture. It may have been deleted since.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Captured {
-    /// The VM's id.
     pub vm: VmId,
     /// The VM's name at the capture.
     pub name: String,

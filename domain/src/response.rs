@@ -70,7 +70,6 @@ pub enum Rejection {
         name: String,
         matches: Vec<String>,
     },
-    /// The name is already taken.
     #[error("{kind} {name:?} already exists")]
     NameTaken { kind: ObjectKind, name: String },
     /// The user may see the object, but it belongs to another owner.

@@ -14,7 +14,6 @@ pub enum InUse {
     /// A disk has a mounted file system, is swap space, or belongs to a volume.
     #[error("{} is mounted, or part of a volume", .0.display())]
     Disk(PathBuf),
-    /// A network interface is up.
     #[error("the network interface {0} is up")]
     Interface(String),
     /// A process has a device file open.

@@ -351,7 +351,6 @@ pub fn ran_out_of_memory(group: &Path) -> bool {
 pub struct NewGroup {
     /// The group's `cgroup.procs`. The new process writes itself into it.
     pub procs: OwnedFd,
-    /// Path of the group.
     pub path: PathBuf,
 }
 

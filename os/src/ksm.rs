@@ -2,7 +2,7 @@
 //! reads what it costs and saves. Whether KSM should run is decided by the caller.
 //!
 //! The settings apply to the whole host. Several agents may run on one host; only the one that holds the [`KsmLock`]
-//! changes the settings. It stores the original settings in the lease's file, so that the next agent can restore them
+//! changes the settings. It stores the original settings in the lock file, so that the next agent can restore them
 //! if this one is killed.
 
 use std::{
@@ -23,7 +23,7 @@ use crate::PAGE;
 /// Directory of the KSM settings.
 pub const SETTINGS: &str = "/sys/kernel/mm/ksm";
 /// File that agents on a host lock to decide which of them controls KSM.
-pub const LEASE: &str = "/run/fpagent/ksm.lease";
+pub const LOCK_FILE: &str = "/run/fpagent/ksm.lease";
 
 /// The settings that are changed, besides `run` and `advisor_mode`.
 const CHANGED: [&str; 4] = [
@@ -221,7 +221,7 @@ impl Ksm {
     }
 }
 
-/// Content of the lease's file.
+/// Content of the lock file.
 #[derive(Debug, Serialize, Deserialize)]
 struct SavedSettings {
     /// Boot id of the host. The settings in the file are valid only for this boot.
@@ -229,7 +229,7 @@ struct SavedSettings {
     found: Settings,
 }
 
-/// The right to change the host's KSM settings, held until dropped. If the agent is killed, the lease becomes free and
+/// The right to change the host's KSM settings, held until dropped. If the agent is killed, the lock becomes free and
 /// the original settings stay in its file.
 #[derive(Debug)]
 pub struct KsmLock {
@@ -238,7 +238,7 @@ pub struct KsmLock {
 }
 
 impl KsmLock {
-    /// Acquires the lease. Returns `None` while another process holds it.
+    /// Acquires the lock. Returns `None` while another process holds it.
     pub fn take(path: &Path, host_boot: &str) -> io::Result<Option<Self>> {
         if let Some(folder) = path.parent() {
             fs::create_dir_all(folder)?;

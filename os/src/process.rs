@@ -21,7 +21,6 @@ use crate::sys::{
 /// Identifies a process uniquely. The kernel reuses process ids, but never with the same start time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessId {
-    /// Process id.
     pub pid: u32,
     /// Start time: clock ticks since the host's boot, field 22 of `/proc/PID/stat`.
     pub started: u64,
@@ -56,7 +55,6 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts a process.
     pub fn start(what: Spawn) -> io::Result<Self> {
         let child = spawn(what)?;
         let pid = child.id();

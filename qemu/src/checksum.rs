@@ -33,7 +33,6 @@ pub type Checksum = u32;
 /// A stream and its expected checksum.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamRef {
-    /// Name of the stream.
     pub name: StreamName,
     /// Expected checksum.
     pub checksum: Checksum,
@@ -223,17 +222,14 @@ pub enum BadStream {
         "the snapshot's file streams/{name} is damaged: its checksum is {found:08x} and was {written:08x} when it was written"
     )]
     Damaged {
-        /// Name of the stream.
         name: StreamName,
         /// Checksum when the stream was written.
         written: Checksum,
         /// Checksum of the file now.
         found: Checksum,
     },
-    /// The stream cannot be read.
     #[error("the snapshot's file streams/{name} cannot be read")]
     Read {
-        /// Name of the stream.
         name: StreamName,
         #[source]
         source: io::Error,
@@ -269,7 +265,6 @@ impl CheckedStream {
         }
     }
 
-    /// Name of the stream.
     pub fn name(&self) -> &StreamName {
         &self.name
     }

@@ -196,7 +196,6 @@ impl Device {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Hardware {
-    /// The machine type.
     pub machine: MachineType,
     /// How guest code is executed.
     pub accelerator: Accelerator,

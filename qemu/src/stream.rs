@@ -59,7 +59,6 @@ pub fn map_length(footer: &[u8; FOOTER]) -> Option<u32> {
 /// A RAM block of QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
-    /// Name of the block.
     pub name: String,
     /// Used length, bytes.
     pub used: u64,

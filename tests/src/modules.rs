@@ -62,7 +62,7 @@ impl Module {
                     match (previous.as_str(), self.used.last_mut()) {
                         ("::", Some(path)) => path.push(word.to_string()),
                         (keyword, _) if DEFINING.contains(&keyword) => {
-                            drop(self.defined.insert(word.to_string()))
+                            self.defined.insert(word.to_string());
                         }
                         _ => self.used.push(vec![word.to_string()]),
                     }

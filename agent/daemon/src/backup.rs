@@ -95,7 +95,6 @@ pub enum BackupError {
     /// The content cannot be decoded, although the checksum matches.
     #[error("its content cannot be read")]
     Content(#[from] CodecError),
-    /// The state is inconsistent.
     #[error("its state is inconsistent: {0}")]
     Impossible(#[from] Violation),
 }

@@ -50,10 +50,8 @@ pub enum ApiError {
     /// The guest did not become ready in time.
     #[error("{0}")]
     BootTimeout(String),
-    /// The operation was cancelled.
     #[error("the operation was cancelled")]
     Cancelled,
-    /// The disk is full.
     #[error("{0}")]
     DiskFull(String),
     /// The host has too little free memory.

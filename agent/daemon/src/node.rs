@@ -35,7 +35,6 @@ pub struct Node {
     pub host: Arc<Host>,
     /// The files of images and snapshots.
     pub storage: Arc<Storage>,
-    /// The VMs of this node.
     pub vms: Arc<Vms>,
     /// Starts and loads processes for children.
     pub launcher: Arc<Launcher>,
@@ -85,7 +84,7 @@ pub struct Settings {
 }
 
 impl Node {
-    /// The nodes that can be given work: those with a valid lease. For this node, the free resources are current.
+    /// The nodes that can be given work: those that are online. For this node, the free resources are current.
     pub fn candidates(&self) -> Vec<Candidate> {
         self.cluster.candidates(self.host.room())
     }

@@ -14,7 +14,6 @@ pub enum Error {
     /// The gateway cannot be reached.
     #[error("cannot reach the gateway")]
     Unreachable(#[from] reqwest::Error),
-    /// The answer is not JSON.
     #[error("the answer is not from a gateway of Forky Pig")]
     Garbled(#[from] serde_json::Error),
     /// The gateway or the guest refused, with this explanation.

@@ -49,13 +49,10 @@ const LEAF_DAYS: i64 = 365;
 pub struct UserCertificate<'a> {
     /// The serial number.
     pub id: Ulid,
-    /// The user's name.
     pub name: &'a str,
     /// The owner of the objects that the user can access.
     pub owner: &'a str,
-    /// The user's role.
     pub role: Role,
-    /// The time at which the certificate expires.
     pub expires_at: SystemTime,
 }
 

@@ -47,7 +47,6 @@ const LOCK_PAUSE: Duration = Duration::from_millis(5);
 pub struct Member {
     /// The member's number.
     pub id: u64,
-    /// The member's name.
     pub name: String,
     /// HOST:PORT.
     pub address: String,
@@ -135,7 +134,6 @@ struct StoredIdentity {
 /// A prepared node, as loaded from its data directory.
 #[derive(Debug)]
 pub struct LocalNode {
-    /// The node's identity.
     pub identity: Identity,
     /// The cluster's authority.
     pub authority: Authority,

@@ -6,7 +6,6 @@ use crate::{ids::CertificateId, layout::layouts, model::Certificate};
 /// Records an API key. `RevokeCertificate` revokes it. Answered with `Response::Certificate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CreateKey {
-    /// The key's id.
     pub id: CertificateId,
     /// Its name, owner, role and lifetime.
     pub record: Certificate,

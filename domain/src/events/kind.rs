@@ -13,10 +13,8 @@ macro_rules! kinds {
         }
 
         impl EventKind {
-            /// All kinds.
             pub const ALL: &[Self] = &[$(Self::$name,)*];
 
-            /// The kind's word.
             pub fn word(self) -> &'static str {
                 match self {
                     $(Self::$name => $word,)*
@@ -99,7 +97,6 @@ kinds! {
     VmStarting = "vm.starting",
     /// A VM runs.
     VmRunning = "vm.running",
-    /// A VM is paused.
     VmPaused = "vm.paused",
     /// A VM has no process, because this was requested or because its guest powered off.
     VmStopped = "vm.stopped",

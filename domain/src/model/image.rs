@@ -12,7 +12,6 @@ use crate::{
 /// An image: kernel, initrd and disk that VMs boot from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
-    /// The image's id.
     pub id: ImageId,
     /// Name, unique among the owner's images.
     pub name: String,
@@ -66,7 +65,6 @@ pub enum Firmware {
 pub struct Blob {
     /// SHA-256 of the content.
     pub sha256: [u8; 32],
-    /// Size in bytes.
     pub size_bytes: u64,
 }
 

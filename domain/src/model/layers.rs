@@ -33,7 +33,6 @@ pub struct Mount {
 }
 
 impl Layers {
-    /// Returns the slot of a layer.
     pub fn slot_of(&self, layer: ImageId) -> Option<u32> {
         let mut slots = self.slots.iter();
         slots.find_map(|(slot, there)| (*there == layer).then_some(*slot))

@@ -21,7 +21,6 @@ pub enum Life {
 /// A lease that a client renews while it is connected. Objects bound to the lease are deleted when the lease ends.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lease {
-    /// The lease's owner.
     pub owner: String,
     /// How long the lease lasts after a renewal, in milliseconds.
     pub ttl: Millis,

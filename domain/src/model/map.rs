@@ -15,7 +15,6 @@ use crate::{
 /// the map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Map {
-    /// The map's id.
     pub id: MapId,
     /// Name, unique among the owner's maps.
     pub name: Option<String>,

@@ -101,7 +101,6 @@ pub const ZONE: &str = "zone";
 /// A removed node, and the names of the objects that were lost with it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RemovedNode {
-    /// The node's name.
     pub name: String,
     /// Removal time.
     pub removed_at: Millis,
@@ -116,9 +115,7 @@ pub struct RemovedNode {
 /// A VM that was lost with its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostVm {
-    /// The VM's name.
     pub name: String,
-    /// The VM's owner.
     pub owner: String,
 }
 
@@ -127,7 +124,6 @@ pub struct LostVm {
 pub struct Capacity {
     /// Number of processors.
     pub cpus: u32,
-    /// Memory in bytes.
     pub memory_bytes: u64,
     /// QEMU's version. Empty if there is no usable QEMU.
     pub qemu_version: String,

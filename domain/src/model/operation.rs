@@ -41,7 +41,6 @@ pub enum OperationState {
 /// A long-running piece of work.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
-    /// The operation's id.
     pub id: OperationId,
     /// The owner of the operation and of everything that it creates.
     pub owner: String,

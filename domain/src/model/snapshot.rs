@@ -12,14 +12,12 @@ use crate::{
 /// A snapshot: the memory, devices and disk of a VM at one instant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The snapshot's id.
     pub id: SnapshotId,
     /// Name, unique among the owner's snapshots. `None` for a snapshot that a fork made for itself; such a snapshot is
     /// deleted with the last child.
     pub name: Option<String>,
     /// The owner, who requested the snapshot, and the owners that it is shared with.
     pub ownership: Ownership,
-    /// The captured VM.
     pub vm: Captured,
     /// The snapshot that the captured VM was made from.
     pub parent: Option<SnapshotId>,
@@ -33,7 +31,6 @@ pub struct Snapshot {
     pub member: Option<u32>,
     /// The VM's lineage: see [`crate::Vm::lineage`].
     pub lineage: VmId,
-    /// The operation that creates the snapshot.
     pub operation: OperationId,
     /// The content. `None` during the capture.
     pub content: Option<Content>,

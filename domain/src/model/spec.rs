@@ -48,7 +48,6 @@ pub struct VmSpec {
     pub limits: Limits,
     /// Whether the VM is restarted after an unrequested end.
     pub restart: RestartPolicy,
-    /// The VM's network.
     pub network: Network,
     /// Guest TCP ports that the node forwards to. Sorted, without duplicates, never 0.
     pub publish: Vec<u16>,

@@ -96,7 +96,6 @@ pub struct Ending {
 /// A virtual machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Vm {
-    /// The VM's id.
     pub id: VmId,
     /// Name, unique among the owner's VMs.
     pub name: String,

@@ -14,7 +14,6 @@ pub const MAX_FAILED: usize = 64;
 /// Reason why the host rejects a guest's `Welcome`. No session begins.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BadWelcome {
-    /// The answer cannot be decoded.
     #[error("the answer of the guest's agent cannot be decoded: {0}")]
     Unreadable(#[from] prost::DecodeError),
     /// The guest's agent supports no protocol version that this agent supports.

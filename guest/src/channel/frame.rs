@@ -165,10 +165,8 @@ pub enum Malformed {
     /// The frame is longer than the longest valid frame.
     #[error("a frame is longer than {MAX_PAYLOAD} bytes")]
     TooLong,
-    /// The frame is shorter than its header.
     #[error("a frame is shorter than its header")]
     Short,
-    /// The length in the header does not match the frame.
     #[error("the length in a frame's header does not match the frame")]
     Length,
     /// The bytes are not valid Consistent Overhead Byte Stuffing.
@@ -178,7 +176,6 @@ pub enum Malformed {
     /// long.
     #[error("many bytes arrived without a frame")]
     Nothing,
-    /// The frame's kind is unknown.
     #[error("a frame has the unknown kind {0}")]
     Kind(u8),
 }

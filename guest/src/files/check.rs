@@ -24,7 +24,6 @@ pub enum Malformed {
     /// The path is too long.
     #[error("a path is longer than {MAX_PATH} bytes")]
     Path,
-    /// A component of the path is not a valid name.
     #[error("a component of a path is not a valid name")]
     Name,
     /// The permission bits are invalid.
@@ -36,7 +35,6 @@ pub enum Malformed {
     /// A link has no valid target, or an entry other than a link has a target.
     #[error("the target of a link is invalid")]
     Target,
-    /// The tree's root is a link.
     #[error("the tree's root is a link")]
     Root,
     /// A message contains more content than [`CHUNK`].

@@ -162,10 +162,8 @@ pub enum CopyError {
         path: String,
         problem: String,
     },
-    /// The reader of the output has gone.
     #[error("the reader of the output has gone")]
     NoReader,
-    /// The other side violated the protocol.
     #[error("the other side violated the copy protocol: {0}")]
     Unsound(String),
 }

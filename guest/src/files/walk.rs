@@ -29,7 +29,6 @@ const GENERATED: [u32; 6] = [
 
 /// A file that was found.
 pub(super) enum FoundFile {
-    /// An open file.
     Open(File),
     /// A file to open: its folder and its name.
     In(Rc<OwnedFd>, Vec<u8>),

@@ -7,10 +7,8 @@ use os::compression::Compression;
 /// The reason why a file cannot become the disk of an image.
 #[derive(Debug, thiserror::Error)]
 pub enum NotADisk {
-    /// The file cannot be read.
     #[error("the file cannot be read")]
     Io(#[from] io::Error),
-    /// A compressed file.
     #[error("the file is compressed with {0}; decompress it first, as `fpagent image import` does")]
     Compressed(Compression),
     /// A CD or DVD.
@@ -37,7 +35,6 @@ pub enum NotADisk {
         .0.as_ref().map(|name| format!(" ({name:?})")).unwrap_or_default()
     )]
     Backed(Option<String>),
-    /// An encrypted disk.
     #[error("the disk is encrypted; decrypt it with `qemu-img convert` first")]
     Encrypted,
     /// The disk's own format says that it is damaged.

@@ -58,7 +58,6 @@ pub enum MachineError {
     /// A disk could not be created.
     #[error(transparent)]
     Disk(#[from] DiskError),
-    /// The layers of the disk could not be merged.
     #[error("layers of the disk could not be merged: {0}")]
     Merge(String),
     /// The VM's record could not be read or written.

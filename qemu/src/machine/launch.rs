@@ -16,7 +16,6 @@ use crate::{
 /// Parameters for starting a machine.
 #[derive(Debug, Clone)]
 pub struct Launch {
-    /// Name of the VM.
     pub vm: VmName,
     /// Boot number of the VM.
     pub boot: u64,

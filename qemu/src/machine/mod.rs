@@ -109,7 +109,6 @@ pub struct Engine {
     pub memory_layers: AtomicBool,
     /// Provides the memory of booted guests. `None` if they get anonymous memory.
     pub tmpfs: Option<Tmpfs>,
-    /// Creates overlays.
     pub overlays: Overlays,
     /// The QEMU binary.
     pub qemu: Qemu,
@@ -234,11 +233,6 @@ impl Machine {
     pub async fn press_power_button(&self) -> Result<(), MachineError> {
         self.qmp.run(SystemPowerdown).await?;
         Ok(())
-    }
-
-    /// True while the QMP session is open. After it has ended, the machine must be adopted again.
-    pub fn is_connected(&self) -> bool {
-        !self.events.is_closed()
     }
 
     /// Opens the guest's main memory for reading.

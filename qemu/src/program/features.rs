@@ -24,7 +24,6 @@ pub enum QemuProblem {
     Lacks {
         /// Path of the binary.
         path: PathBuf,
-        /// Version of QEMU.
         version: String,
         /// The missing feature.
         lacks: &'static str,

@@ -93,7 +93,6 @@ pub struct Status {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum RunState {
-    /// It runs.
     Running,
     /// QEMU stopped it because of an error while reading or writing a disk.
     IoError,
@@ -296,7 +295,6 @@ pub struct QomSet {
     /// Path of the object.
     pub path: String,
     pub property: String,
-    /// Its new value.
     pub value: Value,
 }
 

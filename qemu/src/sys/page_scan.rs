@@ -299,7 +299,7 @@ mod tests {
 
     use super::*;
     use crate::record::{self, HOST_BOOT};
-    use os::ksm::{Ksm, KsmLock, LEASE, Pace};
+    use os::ksm::{Ksm, KsmLock, LOCK_FILE, Pace};
 
     const MIB: usize = 1 << 20;
 
@@ -396,14 +396,14 @@ mod tests {
         assert_eq!(result, 0);
         let ksm = Ksm::of_host().unwrap();
         let host_boot = record::host_boot(Path::new(HOST_BOOT)).unwrap();
-        let (mut lease, found) = loop {
-            if let Some(mut lease) = KsmLock::take(Path::new(LEASE), &host_boot).unwrap() {
-                let found = lease.found().unwrap();
-                break (lease, found.unwrap_or_else(|| ksm.settings().unwrap()));
+        let (mut lock, found) = loop {
+            if let Some(mut lock) = KsmLock::take(Path::new(LOCK_FILE), &host_boot).unwrap() {
+                let found = lock.found().unwrap();
+                break (lock, found.unwrap_or_else(|| ksm.settings().unwrap()));
             }
             thread::sleep(Duration::from_millis(20));
         };
-        lease.keep(&found).unwrap();
+        lock.keep(&found).unwrap();
         ksm.set_pace(Pace::Steady {
             pages: 10_000,
             sleep_ms: 0,
@@ -422,7 +422,7 @@ mod tests {
         }
         let enough = shared() >= zeroed.len();
         ksm.restore(&found).unwrap();
-        lease.clear().unwrap();
+        lock.clear().unwrap();
         assert!(enough, "the kernel shared {} pages", shared());
         let found: BTreeSet<u32> = tracked.scan().into_iter().flatten().collect();
         let missed: Vec<_> = zeroed.difference(&found).collect();

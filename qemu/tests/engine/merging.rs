@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use os::ksm::{Ksm, KsmLock, LEASE, Pace, SETTINGS, Settings};
+use os::ksm::{Ksm, KsmLock, LOCK_FILE, Pace, SETTINGS, Settings};
 use qemu::{
     footprint,
     machine::{
@@ -27,17 +27,18 @@ use crate::support::{Host, memory::compare};
 struct Hardest {
     ksm: Ksm,
     found: Settings,
-    lease: KsmLock,
+    lock: KsmLock,
 }
 
 impl Hardest {
     async fn begin(zero_pages: bool) -> anyhow::Result<Self> {
         let ksm = Ksm::of_host().context("this kernel cannot merge memory")?;
         let deadline = Instant::now() + Duration::from_secs(120);
-        let mut lease = loop {
-            if let Some(lease) = KsmLock::take(Path::new(LEASE), &host_boot(Path::new(HOST_BOOT))?)?
+        let mut lock = loop {
+            if let Some(lock) =
+                KsmLock::take(Path::new(LOCK_FILE), &host_boot(Path::new(HOST_BOOT))?)?
             {
-                break lease;
+                break lock;
             }
             anyhow::ensure!(
                 Instant::now() < deadline,
@@ -45,12 +46,12 @@ impl Hardest {
             );
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
-        let found = match lease.found()? {
+        let found = match lock.found()? {
             Some(found) => found,
             None => ksm.settings()?,
         };
-        lease.keep(&found)?;
-        let hardest = Self { ksm, found, lease };
+        lock.keep(&found)?;
+        let hardest = Self { ksm, found, lock };
         hardest.ksm.set_pace(Pace::Steady {
             pages: 200_000,
             sleep_ms: 0,
@@ -76,7 +77,7 @@ impl Hardest {
 impl Drop for Hardest {
     fn drop(&mut self) {
         let restored = self.ksm.restore(&self.found);
-        if let Err(error) = restored.and_then(|()| self.lease.clear()) {
+        if let Err(error) = restored.and_then(|()| self.lock.clear()) {
             eprintln!("cannot restore the KSM settings: {error}");
         }
     }

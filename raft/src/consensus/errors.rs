@@ -29,7 +29,6 @@ pub enum StartError {
     /// The configured timeouts contradict each other.
     #[error("the configuration of the consensus is invalid")]
     Config(#[source] Box<openraft::ConfigError>),
-    /// openraft did not start.
     #[error("the consensus did not start")]
     Raft(#[source] Box<openraft::error::Fatal<u64>>),
     /// A task panicked during the start.

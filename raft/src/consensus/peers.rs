@@ -59,7 +59,6 @@ pub(super) enum CallError {
     /// The node or the connection refused the call.
     #[error("node {node} answered {}: {}", status.code(), status.message())]
     Status { node: u64, status: Box<Status> },
-    /// The response cannot be decoded.
     #[error("node {node}'s response cannot be decoded: {source}")]
     Answer {
         node: u64,

@@ -80,7 +80,6 @@ pub enum LogError {
     /// Another process has the log open.
     #[error("the log in {path} is in use: is another agent running on the same data folder?")]
     Locked {
-        /// Path of the log.
         path: PathBuf,
         /// Error of the storage engine.
         #[source]
@@ -92,7 +91,6 @@ pub enum LogError {
          the cluster, empty its data folder, and join again"
     )]
     Open {
-        /// Path of the log.
         path: PathBuf,
         /// Error of the storage engine or the operating system.
         #[source]
@@ -105,7 +103,6 @@ pub enum LogError {
          the folder and restore a backup into it (`fpagent restore`): this keeps the VMs' disks"
     )]
     Damaged(String),
-    /// The log belongs to another node.
     #[error("the log belongs to {found}, not to {expected}: this is another node's data folder")]
     Foreign {
         /// Owner of the log that was found.
@@ -125,7 +122,6 @@ pub enum LogError {
     /// An earlier write failed. Later writes could be lost, so the log refuses them.
     #[error("an earlier write to the log failed ({0}): the agent must be restarted")]
     Poisoned(String),
-    /// The log is closed.
     #[error("the log is closed")]
     Closed,
 }

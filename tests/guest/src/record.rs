@@ -74,7 +74,6 @@ impl Record {
         self.sealed(before).crc == self.crc
     }
 
-    /// Encodes the record.
     pub fn encode(&self) -> [u8; RECORD_SIZE] {
         let mut bytes = [0; RECORD_SIZE];
         bytes[0..8].copy_from_slice(&self.n.to_le_bytes());

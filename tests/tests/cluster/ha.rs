@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use agent::helpers::fence::LEASE;
+use agent::helpers::fence::GRANT_TTL;
 use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT, signal},
@@ -202,7 +202,7 @@ fn cut_off(cluster: &Cluster, number: usize, vm: &Value) -> anyhow::Result<Durat
     let folder = cluster.node(number).data.clone();
     let witness = Witness::of(id, vec![folder.clone()]);
     cluster.network()?.unplug(number)?;
-    thread::sleep(LEASE + 2 * STILL);
+    thread::sleep(GRANT_TTL + 2 * STILL);
     let last = witness
         .end()?
         .get(&folder)

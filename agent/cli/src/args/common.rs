@@ -13,7 +13,7 @@ pub struct Change {
     /// Id of this request, which makes the command safe to repeat: requests with the same id are
     /// carried out once [default: a new id].
     #[arg(long, value_name = "ID", value_parser = request_id)]
-    request_id: Option<String>,
+    pub(super) request_id: Option<String>,
 }
 
 impl Change {

@@ -28,13 +28,11 @@ use std::{path::PathBuf, time::Duration};
 use agent::daemon::options::RunOptions;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::reach::Address;
-use ulid::Ulid;
 
 pub use self::common::Change;
 use self::{
     cluster::{AuthorityCommand, CertCommand, InitArgs, JoinArgs, NodeCommand, TokenCommand},
-    common::{label, request_id, timeout},
-    error::ValueError,
+    common::timeout,
     event::EventsArgs,
     fork::ForkArgs,
     group::GroupCommand,

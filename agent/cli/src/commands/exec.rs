@@ -16,11 +16,7 @@ use ulid::Ulid;
 
 use self::talk::{Talk, size};
 use super::detached;
-use crate::{
-    args::work::ExecArgs,
-    context::Context,
-    terminal::{self, Raw},
-};
+use crate::{args::work::ExecArgs, context::Context, terminal::Raw};
 
 pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure> {
     if args.detach {

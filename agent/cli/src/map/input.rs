@@ -2,8 +2,7 @@
 
 use std::{
     fs::File,
-    io::{self, Read as _, Write as _},
-    os::unix::ffi::OsStrExt as _,
+    io::{self, Read as _},
 };
 
 use client::failure::Failure;

@@ -10,7 +10,7 @@ mod input;
 pub(crate) mod shown;
 
 use std::{
-    io::{self, Read as _, Write as _},
+    io::{self, Write as _},
     os::unix::ffi::OsStrExt as _,
 };
 

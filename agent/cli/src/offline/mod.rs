@@ -48,7 +48,6 @@ pub enum RecoveryError {
         #[source]
         source: StartError,
     },
-    /// The node was removed from the cluster.
     #[error("node {0} was removed from its cluster")]
     Removed(String),
     /// The node is the only voter: it can already run alone.
@@ -64,9 +63,7 @@ pub enum RecoveryError {
     /// The backup belongs to another cluster.
     #[error("the backup is of the cluster {backup}, but the data directory belongs to {directory}")]
     OtherCluster {
-        /// The backup's cluster.
         backup: ClusterId,
-        /// The directory's cluster.
         directory: ClusterId,
     },
     /// The authority is not the one that signs for the cluster.
@@ -74,7 +71,6 @@ pub enum RecoveryError {
         "this authority does not sign for the cluster: use the backup's authority, or its successor if it was replaced"
     )]
     OtherAuthority,
-    /// The backup's state does not accept the node.
     #[error("the backup's state does not accept the node")]
     Refused(#[source] Rejection),
     /// The new log cannot be written.
@@ -89,7 +85,6 @@ pub enum RecoveryError {
 #[derive(Debug)]
 pub struct StoppedNode {
     data: DataDir,
-    /// The node's identity.
     pub identity: Identity,
     _lock: DataLock,
 }
@@ -282,7 +277,6 @@ impl From<RecoveryError> for Failure {
 /// The new node for a restored backup.
 #[derive(Debug, Clone)]
 pub struct NewNode {
-    /// The node's name.
     pub name: String,
     /// HOST:PORT on which the node listens.
     pub listen: String,

@@ -142,7 +142,6 @@ pub struct BackupView {
     pub incarnation: String,
     /// Name of the node that wrote the backup.
     pub node: String,
-    /// Time of the backup.
     pub taken_at: Option<TimeView>,
     /// Term of the log at that time.
     pub term: u64,
@@ -152,7 +151,6 @@ pub struct BackupView {
     pub agent_version: String,
     /// True if the backup has the private key of the authority.
     pub with_authority: bool,
-    /// Nodes in the backup.
     pub nodes: Vec<MemberView>,
     /// Number of VMs in the backup.
     pub vms: usize,

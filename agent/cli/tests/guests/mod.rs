@@ -8,8 +8,8 @@ use tokio::io::AsyncWriteExt as _;
 use tonic::Code;
 
 use crate::{
-    cli::{Ran, command, fpagent},
     fake::{Fake, Reply, status},
+    program::{Ran, command, fpagent},
 };
 
 /// Runs the program with `input` on its standard input.

@@ -49,12 +49,10 @@ impl<'a> Lease<'a> {
         }
     }
 
-    /// Returns the id of the lease.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// Returns the owner of the lease.
     pub fn owner(&self) -> &str {
         &self.owner
     }

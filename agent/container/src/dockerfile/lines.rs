@@ -7,7 +7,6 @@ use super::{Problem, SyntaxError};
 pub(super) struct Line {
     /// The number of its first line.
     pub number: usize,
-    /// Its first line.
     pub first: String,
     /// Its first word, in capitals.
     pub keyword: String,

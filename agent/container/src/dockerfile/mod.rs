@@ -121,7 +121,6 @@ pub enum TransferSource {
 /// Why a Dockerfile cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SyntaxError {
-    /// A problem in this line.
     #[error("line {0}: {1}")]
     Line(usize, Problem),
 }

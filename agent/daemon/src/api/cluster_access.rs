@@ -131,7 +131,6 @@ fn offline(state: &State, node: NodeId, problem: String) -> ApiError {
 /// The VM that a call is about.
 #[derive(Debug, Clone)]
 pub(super) struct Found {
-    /// The VM's id.
     pub vm: VmId,
     /// The VM's name.
     pub name: String,

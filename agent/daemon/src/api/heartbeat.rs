@@ -1,7 +1,7 @@
-//! The lease that each node renews with the leader. A node with a lease counts as online. This file contains both
-//! sides: the task that renews this node's lease, and the leader's answer.
+//! The heartbeats that each node sends to the leader, by which it counts as online. This file contains both sides: the
+//! task that sends them, and the leader's answer. The call is named `RenewLease`.
 //!
-//! A renewal also carries the node's address, clock and free resources. The answer carries those of the cluster.
+//! A heartbeat also carries the node's address, clock and free resources. The answer carries those of the cluster.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use trust::tls::server::PeerRole;
 
 use super::{call::role, cluster_access::ClusterAccess};
 use crate::{
-    cluster::{clock, heartbeats::RENEWAL},
+    cluster::{clock, heartbeats::HEARTBEAT_INTERVAL},
     convert,
     errors::ApiError,
     helpers::fence::{self, Answered},
@@ -28,7 +28,7 @@ use crate::{
 /// Time limit for the leader's answer to a renewal.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of renewals until the cluster's time is known. Proposals wait for this time.
-const RENEWAL_AT_FIRST: Duration = Duration::from_millis(50);
+const FIRST_INTERVAL: Duration = Duration::from_millis(50);
 
 from_node! {
     /// Sends and answers heartbeats.
@@ -82,7 +82,7 @@ impl Heartbeats {
             age_ms: Some(age.as_millis() as u64),
             room: room.map(convert::room_message),
         });
-        // Grant this only after the renewal was recorded in `leases`: see `fence`.
+        // Grant this only after the heartbeat was recorded: see `fence`.
         let term = self.cluster.raft.status().term;
         let granted = self.vms.fence().answer(node, term);
         Ok(RenewLeaseResponse {
@@ -110,7 +110,7 @@ impl Heartbeats {
         }
     }
 
-    /// Renews this node's lease with the leader until the node stops.
+    /// Sends heartbeats to the leader until the node stops.
     pub async fn send_heartbeats(self) {
         loop {
             match self.cluster.raft.status().leader {
@@ -126,12 +126,12 @@ impl Heartbeats {
                         self.vms.fence().granted(sent, granted);
                     }
                 }
-                Some(leader) => self.renew_with(leader).await,
+                Some(leader) => self.send_to(leader).await,
                 // Without a known leader, ask all nodes. The leader may not have this node's current address, or this node
                 // may have been removed: any node can report that.
                 None => {
                     let others = self.cluster.peers.others(self.cluster.here());
-                    join_all(others.into_iter().map(|other| self.renew_with(other))).await;
+                    join_all(others.into_iter().map(|other| self.send_to(other))).await;
                 }
             }
             // Contact nodes that have moved and whose new address is not in the state yet. They may be unable to reach any
@@ -141,11 +141,11 @@ impl Heartbeats {
                 let moved = self.cluster.peers.unnoted().into_iter();
                 let moved =
                     moved.filter(|other| Some(*other) != leader && *other != self.cluster.here());
-                join_all(moved.map(|other| self.renew_with(other))).await;
+                join_all(moved.map(|other| self.send_to(other))).await;
             }
             let pause = match self.cluster.clock.is_known() {
-                true => self.cluster.interval(RENEWAL),
-                false => RENEWAL_AT_FIRST,
+                true => self.cluster.interval(HEARTBEAT_INTERVAL),
+                false => FIRST_INTERVAL,
             };
             tokio::select! {
                 () = self.cancel.cancelled() => return,
@@ -155,7 +155,7 @@ impl Heartbeats {
     }
 
     /// Sends a renewal to `other`, and applies the answer.
-    async fn renew_with(&self, other: NodeId) {
+    async fn send_to(&self, other: NodeId) {
         let Ok(mut client) = self.cluster.peers.client(other).await else {
             return;
         };
@@ -188,9 +188,9 @@ impl Heartbeats {
             }
             Ok(Err(status)) => {
                 self.cluster.peers.note_refusal(other, &status);
-                tracing::debug!(%status, other, "the lease was not renewed");
+                tracing::debug!(%status, other, "the heartbeat was not answered");
             }
-            Err(_) => tracing::debug!(other, "the lease was not renewed in time"),
+            Err(_) => tracing::debug!(other, "the heartbeat was not answered in time"),
         }
     }
 }

@@ -19,7 +19,7 @@ use super::{
     call::{asked, request_key, unexpected},
     cluster_access::ClusterAccess,
 };
-use crate::{cluster::heartbeats::LEASE, convert, errors::ApiError, node::from_node};
+use crate::{cluster::heartbeats::OFFLINE_AFTER, convert, errors::ApiError, node::from_node};
 
 /// Interval at which the online nodes and the voters are checked again.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -156,9 +156,9 @@ impl NodeService for NodeApi {
 
 impl NodeApi {
     /// Refuses to remove a node if no majority of the other voters would be online. Right after an election no node
-    /// counts as online yet: waits for up to one lease.
+    /// counts as online yet: waits for up to [`OFFLINE_AFTER`].
     async fn check_majority_without(&self, node: &str, deadline: Instant) -> Result<(), ApiError> {
-        let timeout = deadline.min(Instant::now() + LEASE);
+        let timeout = deadline.min(Instant::now() + OFFLINE_AFTER);
         loop {
             let state = self.cluster.read(deadline).await?;
             let node = names::node(&state, node)?;
@@ -189,13 +189,13 @@ impl NodeApi {
     }
 
     /// Returns the voters, and those of them that are offline. Right after an election no node counts as online yet: if
-    /// only that would cause a refusal of the drain, waits for up to one lease.
+    /// only that would cause a refusal of the drain, waits for up to [`OFFLINE_AFTER`].
     async fn voters_for_drain(
         &self,
         request: &DrainNodeRequest,
         deadline: Instant,
     ) -> Result<(Vec<NodeId>, Vec<NodeId>), ApiError> {
-        let timeout = deadline.min(Instant::now() + LEASE);
+        let timeout = deadline.min(Instant::now() + OFFLINE_AFTER);
         loop {
             let state = self.cluster.read(deadline).await?;
             let node = names::node(&state, &request.node)?;

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Time limit for a node to report the current state of its VMs. It includes the node's own wait for a guest. While a
-/// lost node's lease is still valid, each answer about its VMs takes this long.
+/// lost node still counts as online, each answer about its VMs takes this long.
 const OBSERVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 from_node! {

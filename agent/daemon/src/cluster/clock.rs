@@ -2,7 +2,7 @@
 //! times in the replicated state use cluster time: expiry of tokens and certificates, deadlines of operations and of
 //! new nodes. So one host's clock that is wrong or jumps cannot expire or delete anything early.
 //!
-//! Each node reports its clock to the leader when it renews its lease (see [`crate::cluster::leases`]). Once the leader has
+//! Each node reports its clock to the leader in its [heartbeats](super::heartbeats). Once the leader has
 //! heard a majority of voters, it answers with the median. For its own clock, the leader takes the current value.
 //! Between two answers, the time advances by `CLOCK_BOOTTIME`, which nobody can set and which also counts while a host
 //! is suspended.
@@ -19,7 +19,7 @@ use rustix::time::{ClockId, clock_gettime};
 use rustls::{pki_types::UnixTime, time_provider::TimeProvider};
 use tokio::sync::watch;
 
-use super::heartbeats::LEASE;
+use super::heartbeats::OFFLINE_AFTER;
 
 /// Maximum offset of a host's clock. A host with a larger offset logs a warning and signs no certificates.
 const TOLERANCE: Duration = Duration::from_secs(5);
@@ -56,7 +56,7 @@ impl Readings {
         now: Duration,
         before: Option<Base>,
     ) -> Option<Base> {
-        let is_fresh = |at: &Duration| now.saturating_sub(*at) < LEASE;
+        let is_fresh = |at: &Duration| now.saturating_sub(*at) < OFFLINE_AFTER;
         self.0
             .retain(|node, (at, _)| voters.contains(node) && is_fresh(at));
         let mut bases: Vec<Base> = self.0.values().map(|(_, base)| *base).collect();
@@ -268,7 +268,7 @@ mod tests {
         assert_eq!(median(&[10, 10], 4, Some(5)), None);
         assert_eq!(median(&[], 1, None), None);
         let mut old = Readings([(1, (Duration::ZERO, 10))].into());
-        assert_eq!(old.median(&[1].into(), LEASE, None), None);
+        assert_eq!(old.median(&[1].into(), OFFLINE_AFTER, None), None);
         // Readings of nodes without a vote are ignored.
         let mut learner = Readings([(7, (Duration::ZERO, 10))].into());
         assert_eq!(learner.median(&[1].into(), Duration::ZERO, None), None);

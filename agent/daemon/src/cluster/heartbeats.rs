@@ -1,4 +1,4 @@
-//! Leases show which nodes are online. Every agent renews its lease with the leader, and reports its free resources.
+//! Heartbeats show which nodes are online. Every agent sends them to the leader, with its free resources.
 //! The leader answers with the time since each node's last renewal, and the free resources reported then.
 
 use std::{
@@ -11,15 +11,15 @@ use os::failpoint;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Interval between two renewals of a lease.
-pub const RENEWAL: Duration = Duration::from_millis(500);
+/// Interval between two heartbeats.
+pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node without a renewal for this long counts as offline.
-pub const LEASE: Duration = Duration::from_secs(3);
+pub const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 
 /// Entries of nodes that have been silent for this long are deleted: such a node has been removed, or is away for long.
 const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 
-/// What this node knows of all nodes' leases.
+/// What this node knows of all nodes' heartbeats.
 #[derive(Debug, Default)]
 pub struct HeartbeatLog {
     inner: Mutex<Inner>,
@@ -52,7 +52,7 @@ impl HeartbeatLog {
             .collect()
     }
 
-    /// Time since `node` last renewed its lease with this node, which has been the leader since `since`.
+    /// Time since `node` last sent a heartbeat to this node, which has been the leader since `since`.
     pub fn silent_for(&self, node: NodeId, since: Instant) -> Duration {
         let renewed = self.inner.lock().renewed.get(&node).copied();
         renewed
@@ -83,7 +83,7 @@ impl HeartbeatLog {
         inner.answered = Some(now);
     }
 
-    /// The nodes that are online. `None` if no leader has answered within [`LEASE`], so that nothing is known.
+    /// The nodes that are online. `None` if no leader has answered within [`OFFLINE_AFTER`], so that nothing is known.
     pub fn online(&self) -> Option<BTreeSet<NodeId>> {
         let candidates = self.candidates()?.into_iter();
         Some(candidates.map(|candidate| candidate.node).collect())
@@ -95,7 +95,7 @@ impl HeartbeatLog {
     /// know of renewals, least of all after it was itself suspended.
     pub fn candidates(&self) -> Option<Vec<Candidate>> {
         // In tests that are not about failures, a stalled host must not take a node offline.
-        let is_fresh = |age: Duration| age < LEASE || failpoint::is_undisturbed();
+        let is_fresh = |age: Duration| age < OFFLINE_AFTER || failpoint::is_undisturbed();
         let inner = self.inner.lock();
         let answered = inner.answered.filter(|at| is_fresh(at.elapsed()))?;
         let heard = inner.heard.iter();
@@ -158,7 +158,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(2)).await;
         follower.learn(leader.renew(2, room));
         assert_eq!(follower.online(), Some([2].into()));
-        tokio::time::advance(LEASE).await;
+        tokio::time::advance(OFFLINE_AFTER).await;
         assert_eq!(follower.online(), None);
     }
 
@@ -191,7 +191,7 @@ mod tests {
         leader.renew(1, None);
         tokio::time::advance(Duration::from_secs(1)).await;
         follower.learn(leader.renew(2, None));
-        tokio::time::advance(LEASE - Duration::from_millis(500)).await;
+        tokio::time::advance(OFFLINE_AFTER - Duration::from_millis(500)).await;
         assert_eq!(follower.online(), Some([1, 2].into()));
         tokio::time::advance(Duration::from_millis(500)).await;
         assert_eq!(follower.online(), None);

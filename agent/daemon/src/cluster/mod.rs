@@ -46,7 +46,7 @@ pub struct Cluster {
     pub raft: Handle,
     /// The cluster time.
     pub clock: Arc<Clock>,
-    /// The leases of all nodes.
+    /// Which nodes are online.
     pub heartbeats: HeartbeatLog,
     /// The connections to the other nodes.
     pub peers: Arc<Peers>,
@@ -87,7 +87,6 @@ impl Cluster {
         }
     }
 
-    /// The cluster's id.
     pub fn id(&self) -> ClusterId {
         ClusterId(self.identity.cluster.0)
     }

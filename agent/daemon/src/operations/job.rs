@@ -31,21 +31,15 @@ use crate::{
 /// The parts of the node that operations use.
 #[derive(Debug)]
 pub struct Services {
-    /// The membership in the cluster.
     pub cluster: Arc<Cluster>,
-    /// The machine that this agent runs on.
     pub host: Arc<Host>,
     /// The files of images and snapshots.
     pub storage: Arc<Storage>,
-    /// The VMs of this node.
     pub vms: Arc<Vms>,
     /// Starts and loads processes.
     pub launcher: Arc<Launcher>,
-    /// Ready forks.
     pub pool: Arc<Pool>,
-    /// The networks of groups.
     pub networks: Arc<Networks>,
-    /// All tasks of the agent.
     pub tasks: TaskTracker,
 }
 

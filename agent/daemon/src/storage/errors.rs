@@ -25,16 +25,13 @@ pub enum Unusable {
 /// The reason why files are not on this node.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
-    /// The snapshot was deleted.
     #[error("the snapshot was deleted meanwhile")]
     SnapshotGone,
-    /// The image was deleted.
     #[error("the image {0:?} was deleted meanwhile")]
     ImageGone(String),
     /// The state has no such image.
     #[error("the image {0} is not known")]
     UnknownImage(ImageId),
-    /// The agent ends.
     #[error("the agent ends")]
     AgentEnds,
     /// Nothing waits for the files any more.

@@ -15,7 +15,6 @@ pub struct FileSet {
     pub streams: BTreeSet<String>,
     /// Disk layers.
     pub layers: BTreeSet<String>,
-    /// Files of images.
     pub images: BTreeSet<String>,
 }
 

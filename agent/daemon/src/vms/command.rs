@@ -192,7 +192,6 @@ pub enum VmCommand {
     },
     /// Turn a loaded process into the VM `name`, and start its guest unless it must stay paused.
     Go {
-        /// Name of the VM.
         name: VmName,
         /// Number of the VM's boot.
         boot: u64,
@@ -223,7 +222,6 @@ pub enum VmCommand {
     },
     /// Discard the preparations for this snapshot.
     Unprepare(StreamName),
-    /// Capture the VM.
     Capture {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.

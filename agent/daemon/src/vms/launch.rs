@@ -46,7 +46,6 @@ pub struct Child {
     pub id: VmId,
     /// Number of the boot.
     pub boot: u64,
-    /// The VM's spec.
     pub spec: VmSpec,
 }
 

@@ -17,13 +17,11 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct Networks {
     /// Forwards the frames between the members.
     pub switch: Switch,
-    /// The VMs of this node.
     pub vms: Arc<Vms>,
     /// Wakes the reconciler.
     pub wake: Arc<Notify>,
     /// Cancelled when the agent ends.
     pub cancel: CancellationToken,
-    /// All tasks of the agent.
     pub tasks: TaskTracker,
 }
 

@@ -59,11 +59,9 @@ pub fn subject_of(certificate: &X509Certificate<'_>) -> Option<Subject> {
 /// A user, as described by their certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// The user's name.
     pub name: String,
     /// The owner of the objects that the user can access.
     pub owner: String,
-    /// The user's role.
     pub role: Role,
     /// The certificate's serial number.
     pub certificate: CertificateId,

@@ -42,7 +42,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The peer of the connection on which a request arrived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// The peer's role.
     pub role: PeerRole,
     /// The authority and key of the peer's certificate. `None` for a join token, the Unix socket and connections within
     /// the agent.

@@ -68,10 +68,8 @@ pub enum Violation {
     /// The data received on a lane exceeds its window.
     #[error("the data exceeds the flow control window")]
     Window,
-    /// The frame belongs to a stream that was never opened.
     #[error("a frame belongs to a stream that was never opened")]
     Stream,
-    /// The frame is not valid in this state.
     #[error("a frame is not valid in this state")]
     Sense,
     /// The other side causes answers without reading them.

@@ -3,7 +3,6 @@
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
-    os::unix::ffi::OsStringExt as _,
     time::Duration,
 };
 

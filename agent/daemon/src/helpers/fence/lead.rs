@@ -1,4 +1,4 @@
-//! The leader's side of fencing: grants run time to nodes that renew their leases, and restores the VMs of nodes that
+//! The leader's side of fencing: grants run time to nodes that send heartbeats, and restores the VMs of nodes that
 //! do not.
 
 use std::{sync::Arc, time::Duration};
@@ -9,7 +9,7 @@ use raft::node::Leading;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::{Answered, Fence, LEASE, MARGIN};
+use super::{Answered, Fence, GRANT_TTL, MARGIN};
 use crate::cluster::Cluster;
 
 /// Interval between two rounds. Each round confirms the leadership with a majority.
@@ -21,7 +21,7 @@ const AGAIN: Duration = Duration::from_millis(100);
 
 impl Fence {
     /// Returns the grant for `node`, whose renewal has just been recorded. `None` if this node is not the leader in
-    /// `term`, if no majority has confirmed its leadership within [`LEASE`], or if the VMs of `node` are being restored
+    /// `term`, if no majority has confirmed its leadership within [`GRANT_TTL`], or if the VMs of `node` are being restored
     /// elsewhere.
     pub fn answer(&self, node: NodeId, term: u64) -> Option<Answered> {
         let leading = (*self.leading.lock()).filter(|leading| leading.term == term)?;
@@ -30,7 +30,7 @@ impl Fence {
         }
         let age = leading.since.elapsed();
         let index = self.published.borrow().index.max(leading.index);
-        (age < LEASE).then_some(Answered { age, index })
+        (age < GRANT_TTL).then_some(Answered { age, index })
     }
 
     fn set_leading(&self, leading: Option<Leading>) {
@@ -107,7 +107,7 @@ async fn restore_if_lost(
     cancel: &CancellationToken,
 ) {
     let Lost { node, term, since } = lost;
-    let is_lost = || cluster.heartbeats.silent_for(node, since) >= LEASE + MARGIN;
+    let is_lost = || cluster.heartbeats.silent_for(node, since) >= GRANT_TTL + MARGIN;
     let candidates = candidates();
     if !is_lost() || !cluster.state().would_restore(node, &candidates) {
         return;

@@ -5,9 +5,9 @@
 //!
 //! Why a VM cannot run on two hosts:
 //!
-//! - A node sends a renewal of its lease at `s`, by its own clock. The leader answers how long ago (`age`) a majority
-//!   confirmed its leadership, which was at `s - age` or later. The node's VMs may run until `s - age + LEASE`.
-//! - The leader gives up a node that has been silent for [`LEASE`] and [`MARGIN`]. By then, its last grant to that node
+//! - A node sends a heartbeat at `s`, by its own clock. The leader answers how long ago (`age`) a majority
+//!   confirmed its leadership, which was at `s - age` or later. The node's VMs may run until `s - age + GRANT_TTL`.
+//! - The leader gives up a node that has been silent for [`GRANT_TTL`] and [`MARGIN`]. By then, its last grant to that node
 //!   has expired. From then on it grants that node nothing until its proposal to restore the VMs has been applied.
 //! - A new leader was elected after every `s - age` of earlier leaders, and waits for the same time before it gives up
 //!   a node.
@@ -54,7 +54,7 @@ use crate::cluster::Cluster;
 pub use self::lead::lead;
 
 /// How long a host's VMs may run after a leader has heard of the host.
-pub const LEASE: Duration = Duration::from_secs(6);
+pub const GRANT_TTL: Duration = Duration::from_secs(6);
 /// Additional time before a leader gives up a node. Covers the difference in clock speed and the delivery of a signal.
 pub const MARGIN: Duration = Duration::from_millis(600);
 
@@ -188,7 +188,7 @@ impl Fence {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let until = sent
             .saturating_sub(nanos(answered.age))
-            .saturating_add(nanos(LEASE));
+            .saturating_add(nanos(GRANT_TTL));
         let is_news = self.grant.send_if_modified(|grant| {
             let is_news = until > grant.until;
             if is_news {

@@ -9,7 +9,7 @@ use os::ksm::{Ksm, KsmLock, Pace, Settings};
 #[derive(Debug)]
 pub struct Driver {
     ksm: Ksm,
-    lease_path: PathBuf,
+    lock_path: PathBuf,
     host_boot: String,
     mine: Option<Controlling>,
     /// The pace that was set last.
@@ -22,7 +22,7 @@ pub struct Driver {
 /// The state of the agent that controls the settings.
 #[derive(Debug)]
 struct Controlling {
-    lease: KsmLock,
+    lock: KsmLock,
     found: Settings,
     /// The setting that this agent made. `None` before the first change.
     set: Option<bool>,
@@ -41,10 +41,10 @@ pub enum Outcome {
 
 impl Driver {
     /// Creates a driver. Changes nothing yet.
-    pub fn new(ksm: Ksm, lease_path: PathBuf, host_boot: String) -> Self {
+    pub fn new(ksm: Ksm, lock_path: PathBuf, host_boot: String) -> Self {
         Self {
             ksm,
-            lease_path,
+            lock_path,
             host_boot,
             mine: None,
             pace: None,
@@ -62,21 +62,21 @@ impl Driver {
         let mine = match &mut self.mine {
             Some(mine) => mine,
             None => {
-                let Some(mut lease) = KsmLock::take(&self.lease_path, &self.host_boot)? else {
+                let Some(mut lock) = KsmLock::take(&self.lock_path, &self.host_boot)? else {
                     return Ok(Outcome::AnotherAgent);
                 };
-                let (found, set) = match lease.found()? {
+                let (found, set) = match lock.found()? {
                     // An agent was killed before it could restore the original settings. Its last setting is unknown.
                     Some(found) => (found, Some(running)),
                     None => (self.ksm.settings()?, None),
                 };
-                self.mine.insert(Controlling { lease, found, set })
+                self.mine.insert(Controlling { lock, found, set })
             }
         };
         if running != mine.set.unwrap_or(false) {
             if mine.set.take().is_some() {
                 // Restore nothing: the current settings are somebody's choice.
-                mine.lease.clear()?;
+                mine.lock.clear()?;
                 self.yielded = true;
             }
             return Ok(Outcome::SomebodyElse);
@@ -85,7 +85,7 @@ impl Driver {
             if mine.set.is_none() {
                 mine.found = self.ksm.settings()?;
             }
-            mine.lease.keep(&mine.found)?;
+            mine.lock.keep(&mine.found)?;
             mine.set = Some(run);
         }
         if (run || running) && self.pace != Some(pace) {
@@ -101,7 +101,7 @@ impl Driver {
             && mine.set.is_some()
         {
             self.ksm.restore(&mine.found)?;
-            mine.lease.clear()?;
+            mine.lock.clear()?;
         }
         Ok(())
     }

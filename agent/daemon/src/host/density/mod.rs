@@ -187,7 +187,7 @@ impl Merger {
         let ksm = Ksm::of_host().filter(|_| wanted);
         let host_boot = host.engine.host_boot.clone();
         Self {
-            driver: ksm.map(|ksm| Driver::new(ksm, ksm::LEASE.into(), host_boot)),
+            driver: ksm.map(|ksm| Driver::new(ksm, ksm::LOCK_FILE.into(), host_boot)),
             rule: Rule::default(),
             rate: Rate::default(),
             cpu: usage::Idle::default(),

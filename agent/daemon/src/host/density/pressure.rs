@@ -41,7 +41,6 @@ pub enum Level {
 /// The host's memory at one moment.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Pressure {
-    /// The level of pressure.
     pub level: Level,
     /// Available memory, bytes.
     pub available: u64,

@@ -58,7 +58,6 @@ pub enum FetchFailure {
         /// Path relative to the data directory.
         file: String,
     },
-    /// The file cannot be written.
     #[error("{file} cannot be written")]
     Here {
         /// Path relative to the data directory.

@@ -40,7 +40,6 @@ pub enum Expected {
     Pages {
         /// The stream, which has the memory map.
         stream: FileId,
-        /// The checksum.
         sum: Checksum,
     },
     /// Checksum of all bytes.
@@ -108,7 +107,6 @@ impl FileName {
         }
     }
 
-    /// The file's path.
     pub fn path(self, layout: &Layout) -> PathBuf {
         layout.root().join(self.relative())
     }

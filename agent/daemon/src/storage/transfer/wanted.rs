@@ -13,7 +13,6 @@ use super::file::{Expected, FileName};
 /// A file to be fetched.
 #[derive(Debug)]
 pub struct Wanted {
-    /// The name of the file.
     pub file: FileName,
     /// How the complete file is verified.
     pub expected: Expected,

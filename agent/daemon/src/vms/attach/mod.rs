@@ -58,15 +58,12 @@ fn runs(handle: &VmHandle, boot: u64) -> bool {
 /// Attaches layers and devices in the background.
 #[derive(Debug, Clone)]
 pub struct Attacher {
-    /// The membership in the cluster.
     pub cluster: Arc<Cluster>,
     /// The files of layers.
     pub storage: Arc<Storage>,
-    /// The VMs of this node.
     pub vms: Arc<Vms>,
     /// Cancelled when the agent ends.
     pub cancel: CancellationToken,
-    /// All tasks of the agent.
     pub tasks: TaskTracker,
 }
 

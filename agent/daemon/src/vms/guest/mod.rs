@@ -41,7 +41,6 @@ pub const REQUESTS: usize = 64;
 pub struct GuestRequest {
     /// Id of the guest's VM.
     pub vm: String,
-    /// The request.
     pub what: request::What,
     /// The stream for the answer.
     pub stream: Stream,
@@ -122,7 +121,6 @@ pub struct Introduction {
 /// Reasons why a guest's agent cannot be asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GuestUnreachable {
-    /// The agent does not answer.
     #[error("the guest's agent does not answer")]
     Silent,
     /// The guest has started without an agent.
@@ -131,7 +129,6 @@ pub enum GuestUnreachable {
     /// The agent did not answer in time, after a restart of the VM or of this agent.
     #[error("the guest's agent does not answer yet")]
     NotYet,
-    /// The agent violates the protocol.
     #[error("the guest's agent violates the protocol: {0}")]
     Unsound(String),
     /// QEMU's guest agent does not support the request.

@@ -53,7 +53,6 @@ pub enum Incompatible {
     /// The image is not in the state.
     #[error("its image {0} is not known")]
     NoImage(ImageId),
-    /// The image has no kernel.
     #[error("its image {0:?} has no kernel")]
     NoKernel(String),
     /// The image's disk boots only with UEFI.

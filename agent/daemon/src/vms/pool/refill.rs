@@ -32,13 +32,10 @@ pub struct Refill {
     pub pool: Arc<Pool>,
     /// Starts the processes.
     pub launcher: Arc<Launcher>,
-    /// The membership in the cluster.
     pub cluster: Arc<Cluster>,
-    /// The machine that this agent runs on.
     pub host: Arc<Host>,
     /// The files of snapshots.
     pub storage: Arc<Storage>,
-    /// The VMs of this node.
     pub vms: Arc<Vms>,
     /// Wakes the reconciler.
     pub wake: Arc<Notify>,

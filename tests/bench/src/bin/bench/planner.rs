@@ -122,7 +122,7 @@ impl World {
                     key_hash,
                     name: format!("n{node}"),
                     address: format!("h{node}:1"),
-                    newest_version: domain::version::NEWEST,
+                    newest_version: version::NEWEST,
                     start_by: 1_000,
                     features: Default::default(),
                 }
@@ -141,9 +141,9 @@ impl World {
                     accelerators: vec![Accelerator::Kvm, Accelerator::Tcg],
                     processor: "a processor, stepping 4, features 01234567".to_owned(),
                     agent_version: "0.1.0".to_owned(),
-                    newest_version: domain::version::NEWEST,
+                    newest_version: version::NEWEST,
                     problems: Vec::new(),
-                    features: domain::features::supported().clone(),
+                    features: features::supported().clone(),
                 },
             }
             .into(),

@@ -4,7 +4,7 @@ use std::{pin::Pin, sync::Arc};
 
 use agent::cluster::{
     clock,
-    heartbeats::{HeartbeatLog, RENEWAL},
+    heartbeats::{HEARTBEAT_INTERVAL, HeartbeatLog},
     peers::Peers,
 };
 use domain::NodeId;
@@ -27,7 +27,7 @@ pub(super) struct Calls {
     id: NodeId,
     address: String,
     raft: Handle,
-    leases: Arc<HeartbeatLog>,
+    heartbeats: Arc<HeartbeatLog>,
 }
 
 impl Calls {
@@ -37,7 +37,7 @@ impl Calls {
             id,
             address,
             raft,
-            leases: Arc::default(),
+            heartbeats: Arc::default(),
         }
     }
 
@@ -57,7 +57,7 @@ pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: Cance
         };
         if let Some(leader) = calls.raft.status().leader {
             if calls.is_leader() {
-                calls.leases.renew(calls.id, None);
+                calls.heartbeats.renew(calls.id, None);
             } else if let Ok(mut client) = peers.client(leader).await
                 && let Err(status) = client.renew_lease(request).await
             {
@@ -66,7 +66,7 @@ pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: Cance
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = sleep(RENEWAL) => {}
+            () = sleep(HEARTBEAT_INTERVAL) => {}
         }
     }
 }
