@@ -152,17 +152,19 @@ impl Crate {
             "super" => next(from.split_last()?.1, rest),
             _ if !rest.is_empty() && self.0.contains_key(&child) => next(&child, rest),
             _ if module.defined.contains(first) => Some(from.to_vec()),
-            _ => module
-                .imports
-                .iter()
-                .find_map(|(name, import)| match import.split_last()? {
-                    _ if name == first && import.len() > 1 => next(from, &[import, rest].concat()),
-                    // Only a re-export with `*` from a child is followed.
-                    (_, [of]) if name == "*" && of != "super" => {
-                        next(from, &[&import[..1], path].concat())
-                    }
-                    _ => None,
-                }),
+            _ => match module.imports.iter().find(|(name, _)| name == first) {
+                Some((_, import)) => next(from, &[import, rest].concat()),
+                // Only a re-export with `*` from a child is followed.
+                None => module
+                    .imports
+                    .iter()
+                    .find_map(|(_, import)| match &import[..] {
+                        [of, all] if all == "*" => {
+                            next(&[from, std::slice::from_ref(of)].concat(), path)
+                        }
+                        _ => None,
+                    }),
+            },
         }
     }
 

@@ -45,8 +45,7 @@ impl OwnCertificate {
 
     /// Replaces the certificate with another one of the same authority. Open connections are not affected.
     pub fn set(&self, credentials: &Credentials) -> Result<(), TrustError> {
-        let authority = self.authority.read();
-        let authority = authority.clone();
+        let authority = self.authority.read().clone();
         self.set_under(credentials, authority)
     }
 
