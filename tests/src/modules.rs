@@ -150,7 +150,7 @@ impl Crate {
             "crate" => next(&[], rest),
             "self" => next(from, rest),
             "super" => next(from.split_last()?.1, rest),
-            _ if !rest.is_empty() && self.0.contains_key(&child) => next(&child, rest),
+            _ if self.0.contains_key(&child) => next(&child, rest),
             _ if module.defined.contains(first) => Some(from.to_vec()),
             _ => match module.imports.iter().find(|(name, _)| name == first) {
                 Some((_, import)) => next(from, &[import, rest].concat()),
@@ -210,16 +210,16 @@ fn crates() -> Vec<PathBuf> {
 #[test]
 fn no_files_import_each_other() {
     let sources = crates().into_iter().map(|folder| folder.join("src"));
-    for folder in sources.chain([repository().join("guest/src/bin/fpguest")]) {
-        let mut files = Crate::default();
-        files.read(&folder, &[]);
-        assert!(!files.0.is_empty(), "{folder:?}");
-        let cycles = files.cycles();
-        assert!(
-            cycles.is_empty(),
-            "{folder:?} has an import cycle: {cycles:#?}"
-        );
-    }
+    let cycles = sources
+        .chain([repository().join("guest/src/bin/fpguest")])
+        .map(|folder| {
+            let mut files = Crate::default();
+            files.read(&folder, &[]);
+            assert!(!files.0.is_empty(), "{folder:?}");
+            (folder, files.cycles())
+        });
+    let cycles: BTreeMap<_, _> = cycles.filter(|(_, cycles)| !cycles.is_empty()).collect();
+    assert!(cycles.is_empty(), "there are import cycles: {cycles:#?}");
 }
 
 #[test]
