@@ -142,7 +142,7 @@ fn forks_of_a_busy_guest_are_identical_on_every_host() -> anyhow::Result<()> {
         cluster.node(1).fp(&["vm", "resume", name])?.success()?;
         cluster.wait_pulses(name, 2)?;
         // A `churn` process exits when it does not read back what it wrote.
-        let churns = shell(&cluster, 2, name, "ps | grep -c '[f]pguest churn'")?;
+        let churns = shell(&cluster, 2, name, "ps | grep -c '[f]ptest churn'")?;
         assert_eq!(churns.trim(), "2", "{name}");
         ids.insert(shell(&cluster, 3, name, "hostname; cat /etc/machine-id")?);
         written.extend(histories(&cluster, std::slice::from_ref(name))?);
