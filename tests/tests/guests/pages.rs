@@ -48,7 +48,7 @@ fn forking() -> anyhow::Result<()> {
         .before("fpagent fork", WEB)?
         .before("fpagent node label", "fpagent fork far --name db")?
         .before(
-            "fpagent snapshot warm",
+            "fpagent snapshot ready",
             "clear_vms web; fpagent snapshot create web warm",
         )?
         .replace(&[
