@@ -1,8 +1,8 @@
 //! Features: the units in which a cluster takes up new fields, commands and rules.
 //!
 //! Each agent reports the features that it supports. The leader enables a feature once all nodes have reported it, and
-//! it stays enabled. Until then no proposal may use it, and `apply` must not act on
-//! it ([`crate::State::has_feature`]).
+//! it stays enabled. Until then no proposal may use it, and `apply` must not act on it
+//! ([`crate::State::has_feature`]).
 //!
 //! A feature that adds a field or a variant is declared by its name in the layout of the type. A feature that only
 //! changes a rule of `apply` is declared here. The name of a released feature never changes.

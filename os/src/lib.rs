@@ -1,4 +1,5 @@
-//! Interfaces of the host system that know nothing of QEMU or of the cluster: processes, cgroups, KSM, files and timers.
+//! Interfaces of the host system that depend on neither the fork engine nor the cluster: processes, cgroups, KSM, files
+//! and timers.
 
 pub mod cgroups;
 pub mod compression;

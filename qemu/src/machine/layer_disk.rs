@@ -1,4 +1,4 @@
-//! Changes the files behind a machine's [shelf](crate::shelf).
+//! Changes the files behind a machine's [layer disk](crate::layer_disk).
 
 use serde_json::json;
 

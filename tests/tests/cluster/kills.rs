@@ -75,9 +75,9 @@ enum Trigger {
     ForkReady,
     /// `fork @SNAPSHOT` with waiting processes.
     ForkWaiting,
-    /// `snapshot warm -n 1`.
+    /// `snapshot ready -n 1`.
     Warm,
-    /// `snapshot warm -n 0` when one fork is ready.
+    /// `snapshot ready -n 0` when one fork is ready.
     Cool,
     /// Captures until the disk's chain is too long and layers are merged.
     Merge,
