@@ -10,6 +10,7 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh work [--only SCENARIO] [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
+       deploy/bench.sh egress --beside PROGRAM [--out DIR]
 
 Measures what forks and the replicated state cost on this machine. First installs missing packages
 (deploy/deps.sh) and builds the optimized agent. Nothing else should run on the machine meanwhile.
@@ -47,6 +48,8 @@ Commands:
                      about four minutes. Only prints the results
   http               measures the HTTP gateway: E2B's client beside fpagent, transfers of 1 GiB, requests to
                      a guest, waking, and tests with PostgreSQL; about ten minutes. Only prints the results
+  egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
+                     and a guest's throughput with another fpagent; about five minutes. Only prints the results
 
 The other commands add their results to DIR/bench.json and keep what it already contains.
 
@@ -83,9 +86,9 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | work | failover | http) what=$1; shift ;;
+    raft | state | store | planner | hosts | kvm | work | failover | http | egress) what=$1; shift ;;
 esac
-out='' prototypes='' arguments=() products=()
+beside='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
@@ -94,6 +97,7 @@ while [ $# -gt 0 ]; do
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only | work--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
+        egress--beside) beside=${2:?--beside needs a program}; shift ;;
         kvm--only) select_products "${2:?--only needs products}"; shift ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
         *) usage >&2; exit 2 ;;
@@ -129,6 +133,15 @@ if [ "$what" = work ]; then
     done
     find_fpagent "${FP_PROFILE:-dist}"
     PYTHONPATH=$repo/tests/bench exec python3 -Bu -m work "$fpagent" "$out/images" "$out" "${arguments[@]}"
+fi
+
+if [ "$what" = egress ]; then
+    [ -n "$beside" ] || die "name the fpagent to compare with: --beside PROGRAM"
+    mkdir -p "$out"
+    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
+    find_fpagent "${FP_PROFILE:-dist}"
+    PYTHONPATH=$repo/tests/bench exec unshare --net sh -c 'ip link set lo up && exec python3 -Bu -m work.egress "$@"' - \
+        "$fpagent" "$beside" "$repo/.local/image/tiny" "$out"
 fi
 
 if [ "$what" = http ]; then

@@ -4,9 +4,11 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 17] = [
+const FILES: [&str; 19] = [
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
+    "forkypig/v1/egress.proto",
+    "forkypig/v1/egress_policy.proto",
     "forkypig/v1/errors.proto",
     "forkypig/v1/event.proto",
     "forkypig/v1/gateway.proto",
@@ -36,6 +38,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .btree_map(".")
         .skip_debug([
+            ".forkypig.v1.CreateSecretRequest",
             ".forkypig.v1.ForkRequest",
             ".forkypig.v1.JoinResponse",
             ".forkypig.peer.v1.FetchAuthorityResponse",

@@ -4,7 +4,11 @@
 use std::{env, error::Error, path::PathBuf};
 
 fn main() -> Result<(), Box<dyn Error>> {
-    const SOURCES: [&str; 2] = ["preload/write_tracking.c", "preload/guest_memory.c"];
+    const SOURCES: [&str; 3] = [
+        "preload/egress.c",
+        "preload/write_tracking.c",
+        "preload/guest_memory.c",
+    ];
     for source in SOURCES {
         println!("cargo:rerun-if-changed={source}");
     }

@@ -4,6 +4,7 @@
 //! Strings that refer to objects may hold a name, an id or an unambiguous prefix of an id; `apply` resolves them.
 //! Fields are named like the fields of the objects that they fill; exceptions are documented at the field or command.
 
+mod egress;
 mod fields;
 mod gateway;
 mod image;
@@ -15,12 +16,13 @@ mod snapshot;
 mod vm;
 
 pub use self::{
-    fields::*, gateway::*, image::*, life::*, map::*, membership::*, owner::*, snapshot::*, vm::*,
+    egress::*, fields::*, gateway::*, image::*, life::*, map::*, membership::*, owner::*,
+    snapshot::*, vm::*,
 };
 use crate::layout::layouts;
 
 /// Defines [`Command`] with one variant for each struct, by its stored number. A new command names its feature, as in
-/// `83: Rename in "rename"`.
+/// `99: Rename in "rename"`.
 macro_rules! commands {
     ($($number:literal: $name:ident $(in $feature:literal)?,)+) => {
         /// A change of the replicated state.
@@ -126,4 +128,9 @@ commands! {
     80: CreateKey,
     81: SetServing,
     82: EnableFeatures,
+    83: SetEgress in "egress",
+    84: SetEgressLimit in "egress",
+    85: CreateVault in "egress",
+    86: PutSecret in "egress",
+    87: DeleteSecret in "egress",
 }

@@ -20,6 +20,10 @@ pub const MEMORY_LAYERS: &str = "memory-layers";
 pub const DISPLAY_CARD: &str = "display-card";
 inventory::submit!(Feature(DISPLAY_CARD));
 
+/// Egress policies and secrets. A sandbox reaches only public addresses, and a VM keeps its policy when it is reset or
+/// restored.
+pub const EGRESS: &str = "egress";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

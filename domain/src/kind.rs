@@ -29,6 +29,10 @@ pub enum ObjectKind {
     Layer,
     /// A device of a host.
     Device,
+    /// A secret for header rules.
+    Secret,
+    /// An owner's egress limit.
+    EgressLimit,
 }
 
 impl fmt::Display for ObjectKind {
@@ -48,6 +52,8 @@ impl fmt::Display for ObjectKind {
             Self::Map => "map",
             Self::Layer => "layer",
             Self::Device => "device",
+            Self::Secret => "secret",
+            Self::EgressLimit => "egress limit of owner",
         })
     }
 }
@@ -55,6 +61,6 @@ impl fmt::Display for ObjectKind {
 layouts! {
     enum ObjectKind {
         0: Node, 1: Token, 2: Image, 3: Vm, 4: Snapshot, 5: Operation, 6: Certificate, 7: Quota, 8: Authority, 9: Lease,
-        10: Group, 11: Map, 12: Layer, 13: Device,
+        10: Group, 11: Map, 12: Layer, 13: Device, 14: Secret, 15: EgressLimit,
     }
 }

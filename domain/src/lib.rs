@@ -11,6 +11,7 @@ pub mod codec;
 mod command;
 pub mod compatible;
 mod devices;
+pub mod egress;
 mod estimates;
 mod events;
 pub mod features;
@@ -108,6 +109,9 @@ impl Default for State {
             forgotten: None,
             replacement: None,
             features: Default::default(),
+            egress_limits: Default::default(),
+            vault: None,
+            secrets: Default::default(),
         }
     }
 }

@@ -138,6 +138,19 @@ problems! {
     69: BadServingTime => "must be 1 s to 100 years";
     70: NotASandbox => "is not a sandbox";
 
+    // Egress policies and secrets.
+    198: NoNetworkCard => "needs a network card: create the VM without --network none";
+    199: BeyondEgressLimit { asked: String, owner: String, limit: String } =>
+        "{asked} is wider than the limit of owner {owner}, which is {limit}: ask for less, or ask an administrator";
+    200: PolicyTooLarge { rules: usize, bytes: usize } => "a policy has at most {rules} rules and {bytes} bytes of headers";
+    201: HeaderNeedsName => "needs a host name, such as api.example.org: the server's certificate is checked for it";
+    202: BadHeader { shown: String } =>
+        "the header {shown} cannot be set: it has a control character, an invalid name, or is part of HTTP's framing";
+    203: NoSuchSecret { name: String } => "there is no secret {name}: store it with `fpagent secret create {name}`";
+    204: VaultDuringReplacement =>
+        "the first secret or header rule cannot be stored while the authority is replaced: repeat the request afterwards";
+    205: GuestSetsEgress => "a guest cannot change the policy of its forks";
+
     // Layers
     71: BadLayerPath { max: usize } => "needs an absolute path of at most {max} bytes, such as /srv/app";
     72: ReservedLayerPath { path: String, reserved: String } =>

@@ -34,6 +34,7 @@ impl Command {
             | Self::ReportNode(_)
             | Self::SignWithNewAuthority(_)
             | Self::ReportTrust(_)
+            | Self::CreateVault(_)
             | Self::RaiseVersion(_)
             | Self::EnableFeatures(_)
             | Self::MoveNode(_)
@@ -111,6 +112,10 @@ impl Command {
             | Self::Share(_)
             | Self::CreateKey(_)
             | Self::SetServing(_)
+            | Self::SetEgress(_)
+            | Self::SetEgressLimit(_)
+            | Self::PutSecret(_)
+            | Self::DeleteSecret(_)
             | Self::SetQuota(_)
             | Self::DeleteQuota(_) => false,
         }

@@ -279,6 +279,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.push(("enable-features".to_owned(), enable));
     all.extend(samples::memory_layers::proposals());
     all.extend(container_proposal());
+    all.extend(samples::egress::proposals());
     all
 }
 
@@ -287,7 +288,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 2] {
+fn third_states() -> [(String, State); 3] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -295,6 +296,10 @@ fn third_states() -> [(String, State); 2] {
     };
     let layered = samples::memory_layers::added_to(full.clone());
     [
+        (
+            features::EGRESS.to_owned(),
+            samples::egress::added_to(full.clone()),
+        ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),
     ]

@@ -4,6 +4,7 @@
 pub mod cgroups;
 pub mod compression;
 pub mod failpoint;
+pub mod jail;
 pub mod ksm;
 pub mod oom;
 pub mod priority;

@@ -6,7 +6,7 @@ use prost::bytes::Bytes;
 
 use crate::{
     peer::{FetchAuthorityResponse, HandSecretsRequest},
-    v1::{ForkRequest, JoinResponse},
+    v1::{CreateSecretRequest, ForkRequest, JoinResponse},
 };
 
 /// Prints only the names of secrets.
@@ -40,6 +40,7 @@ impl fmt::Debug for ForkRequest {
             devices,
             sleep_after_ms,
             sandbox,
+            egress,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -56,11 +57,20 @@ impl fmt::Debug for ForkRequest {
             .field("devices", devices)
             .field("sleep_after_ms", sleep_after_ms)
             .field("sandbox", sandbox)
+            .field("egress", egress)
             .field("node", node)
             .field("spread", spread)
             .field("keep", keep)
             .field("constraints", constraints)
             .finish()
+    }
+}
+
+impl fmt::Debug for CreateSecretRequest {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CreateSecretRequest")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }
 

@@ -88,6 +88,9 @@ pub struct VmRecord {
     /// Whether devices of the host may be plugged in.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_devices: bool,
+    /// Whether the process reaches networks only through the egress proxy. Older agents started processes without it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub uses_proxy: bool,
     /// Whether the kernel may merge pages of the process.
     #[serde(default)]
     pub merge_memory: bool,
@@ -280,6 +283,7 @@ mod tests {
             merge_memory: false,
             exits: ExitHistory::default(),
             has_devices: false,
+            uses_proxy: false,
         }
     }
 

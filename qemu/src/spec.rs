@@ -47,8 +47,6 @@ pub const QEMU_PORT: &str = "org.qemu.guest_agent.0";
 pub struct NetworkLine {
     /// MAC address of the card. If a stream is loaded, the address comes from the stream.
     pub mac: [u8; 6],
-    /// Whether the guest may connect to the outside.
-    pub egress: bool,
     /// MAC address of the card on the group's network.
     pub group_mac: [u8; 6],
 }
@@ -57,11 +55,12 @@ fn mac_text(mac: [u8; 6]) -> String {
     mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
-impl NetworkLine {
-    fn backend(self) -> String {
-        let restrict = if self.egress { "off" } else { "on" };
-        format!("user,id=net,ipv6=off,restrict={restrict}")
-    }
+/// QEMU's user-mode network. It restricts nothing: its sockets lead to the egress proxy (`preload/egress.c`).
+fn user_network(search: &[String]) -> String {
+    let search = search
+        .iter()
+        .map(|name| format!(",dnssearch={}", escape_commas(name)));
+    format!("user,id=net,ipv6=off{}", search.collect::<String>())
 }
 
 /// What the process does after its start.
@@ -139,6 +138,8 @@ pub struct CommandLine<'a> {
     pub seed: Option<String>,
     /// Network configuration, for machines with a network card.
     pub network: NetworkLine,
+    /// The DNS search domains that the guest gets through DHCP.
+    pub search: &'a [String],
     /// Whether the kernel may merge equal pages of guest memory. QEMU's default is yes.
     pub merge_memory: bool,
     /// Inherited file descriptors.
@@ -213,7 +214,7 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
         add("blockdev", layer_disk::empty_node().to_string());
     }
     if hardware.devices.contains(&Device::Network) {
-        add("netdev", line.network.backend());
+        add("netdev", user_network(line.search));
     }
     if let Some(fd) = line.fds.group {
         add(

@@ -15,6 +15,7 @@ pub mod fpagent;
 pub mod gateway;
 pub mod guests;
 pub mod image;
+pub mod internet;
 pub mod lineage;
 pub mod linear;
 pub mod memory;

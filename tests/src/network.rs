@@ -74,7 +74,7 @@ impl Namespace {
     }
 
     /// Runs commands of `ip` in this namespace, one per line.
-    fn ip(&self, lines: &str) -> anyhow::Result<()> {
+    pub(crate) fn ip(&self, lines: &str) -> anyhow::Result<()> {
         let mut ip = self.command("ip");
         let mut ip = ip
             .args(["-batch", "-"])

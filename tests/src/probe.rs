@@ -29,6 +29,8 @@ pub enum Attempt {
     Follow(PathBuf),
     /// Connects to a Unix socket.
     Connect(PathBuf),
+    /// Connects to a TCP port with the system call, past the preloaded library.
+    Dial(std::net::SocketAddr),
     /// Checks whether a signal can be sent to a process.
     Signal(u32),
     /// Attaches to a process as its tracer.

@@ -69,6 +69,33 @@ impl Context {
         Ok(output::data(&mut io::stdout().lock(), self.format(), item)?)
     }
 
+    /// Prints the next items of a stream: each as a line of `text`, a line of JSON, or a document of YAML.
+    pub(crate) fn stream<T: Serialize>(
+        &self,
+        items: impl Iterator<Item = T>,
+        text: impl Fn(&T) -> String,
+    ) -> Result<(), Failure> {
+        let mut all = Vec::new();
+        for item in items {
+            match self.format() {
+                Format::Table | Format::Wide => {
+                    writeln!(all, "{}", output::printable(&text(&item)))?
+                }
+                Format::Json => {
+                    serde_json::to_writer(&mut all, &item).map_err(io::Error::from)?;
+                    all.push(b'\n');
+                }
+                Format::Yaml => {
+                    all.extend_from_slice(b"---\n");
+                    output::data(&mut all, Format::Yaml, &item)?;
+                }
+            }
+        }
+        let mut out = io::stdout().lock();
+        out.write_all(&all)?;
+        Ok(out.flush()?)
+    }
+
     /// Prints lines of a name and a value. Only for tables.
     pub(crate) fn lines(&self, lines: &[(&'static str, String)]) -> Result<(), Failure> {
         for (name, value) in lines {

@@ -54,6 +54,9 @@ pub fn main() -> ExitCode {
         CliCommand::PageServer { data_dir } => beside_agent(lazy_files::serve::run(&data_dir)),
         CliCommand::Watchdog => beside_agent(fence::watchdog::run()),
         CliCommand::Switch { user, group } => beside_agent(switch::serve::run(user.zip(group))),
+        CliCommand::EgressProxy { user, qemu_group } => {
+            beside_agent(egress::serve::run(user, qemu_group).map_err(Into::into))
+        }
         command => ask(global, command),
     }
 }

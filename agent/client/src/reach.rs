@@ -13,13 +13,14 @@ use std::{
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
     ListVmsRequest, Map, Operation, Snapshot, Vm, cluster_service_client::ClusterServiceClient,
-    device_service_client::DeviceServiceClient, event_service_client::EventServiceClient,
-    gateway_service_client::GatewayServiceClient, guest_service_client::GuestServiceClient,
-    image_service_client::ImageServiceClient, join_service_client::JoinServiceClient,
-    layer_service_client::LayerServiceClient, lease_service_client::LeaseServiceClient,
-    map_service_client::MapServiceClient, node_service_client::NodeServiceClient,
-    operation_service_client::OperationServiceClient, owner_service_client::OwnerServiceClient,
-    snapshot_service_client::SnapshotServiceClient, vm_service_client::VmServiceClient,
+    device_service_client::DeviceServiceClient, egress_service_client::EgressServiceClient,
+    event_service_client::EventServiceClient, gateway_service_client::GatewayServiceClient,
+    guest_service_client::GuestServiceClient, image_service_client::ImageServiceClient,
+    join_service_client::JoinServiceClient, layer_service_client::LayerServiceClient,
+    lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
+    node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
+    owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
+    vm_service_client::VmServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -134,6 +135,8 @@ impl Attempt {
         images: ImageServiceClient,
         /// Application layers.
         layers: LayerServiceClient,
+        /// Egress policies and secrets.
+        egress: EgressServiceClient,
         /// Devices of hosts.
         devices: DeviceServiceClient,
         /// VMs and forks.

@@ -13,6 +13,7 @@ pub use self::time::timestamp;
 use crate::storage::blobs::hex;
 
 pub mod attach;
+pub mod egress;
 mod map;
 mod node;
 mod snapshot;

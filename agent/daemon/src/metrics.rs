@@ -24,6 +24,7 @@ metrics! { counter -> IntCounterVec;
     CALLS: "calls_total" ["call", "outcome"], "answered calls, by outcome";
     CAPTURE_BYTES: "capture_bytes_total" ["when"], "memory copied by captures, ahead of the pause and while paused";
     CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
+    EGRESS: "egress_decisions_total" ["protocol", "outcome"], "connections and DNS queries of guests, allowed and refused";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
 }
 
@@ -47,6 +48,7 @@ metrics! { gauge -> GaugeVec;
     SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";
     MERGED: "guest_memory_merged_bytes" [], "memory of QEMU processes that the kernel has merged";
     AVAILABLE: "host_memory_available_bytes" [], "available memory of the host";
+    EGRESS_OPEN: "egress_connections" [], "open connections and UDP sockets of guests";
     DISK: "disk_free_bytes" [], "free disk space in the data directory's file system";
 }
 
@@ -148,6 +150,20 @@ pub fn child(running: Duration, ready: Duration, failed: bool) {
     if !ready.is_zero() {
         observe(&CHILD_TIME, &["ready"], ready);
     }
+}
+
+/// Takes over the figures of the egress proxy, which counts while no agent runs.
+pub fn egress(counts: &egress::control::Counts) {
+    for (protocol, is_allowed, total) in &counts.decisions {
+        let outcome = if *is_allowed { "allowed" } else { "refused" };
+        let counter = EGRESS.with_label_values(&[protocol.name(), outcome]);
+        // A smaller total comes from a new proxy.
+        if *total < counter.get() {
+            counter.reset();
+        }
+        counter.inc_by(total.saturating_sub(counter.get()));
+    }
+    set(&EGRESS_OPEN, counts.open);
 }
 
 /// Records bytes of a file that came from another node.

@@ -21,8 +21,8 @@ use crate::{
     operations::Operations,
     storage::Storage,
     vms::{
-        Vms, activity::Activity, attach::Attacher, guest::ports::Ports, launcher::Launcher,
-        network::Networks, pool::Pool,
+        Vms, activity::Activity, attach::Attacher, egress::Egress, guest::ports::Ports,
+        launcher::Launcher, network::Networks, pool::Pool,
     },
 };
 
@@ -42,6 +42,8 @@ pub struct Node {
     pub pool: Arc<Pool>,
     /// The networks of groups.
     pub networks: Arc<Networks>,
+    /// The connections of guests to the outside.
+    pub egress: Arc<Egress>,
     /// Attaches layers and devices to running VMs.
     pub attacher: Attacher,
     /// The operations that run here.
@@ -128,6 +130,7 @@ parts! {
     vms: Arc<Vms>,
     pool: Arc<Pool>,
     networks: Arc<Networks>,
+    egress: Arc<Egress>,
     operations: Arc<Operations>,
     ports: Arc<Ports>,
     activity: Arc<Activity>,

@@ -139,3 +139,8 @@ pub async fn json<T: DeserializeOwned>(request: Request) -> Result<T, Status> {
 pub fn invalid(problem: impl Display) -> Status {
     Status::invalid_argument(format!("invalid request: {problem}"))
 }
+
+/// Refuses an option.
+pub fn unsupported(what: &str) -> Status {
+    Status::invalid_argument(format!("Forky Pig does not support {what}"))
+}

@@ -18,6 +18,8 @@ use crate::{
 
 /// Default time limit of a program, in seconds.
 const TIMEOUT: u32 = 60;
+/// Number of connections that an assistant is shown.
+const CONNECTIONS: usize = 50;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
 const MINUTES: u32 = 60;
 
@@ -31,6 +33,53 @@ struct Create {
     memory_mib: Option<u32>,
     /// Minutes after which the VM is deleted. Default: 60.
     minutes: Option<u32>,
+    /// What the VM may connect to.
+    network: Option<Network>,
+}
+
+/// A rule is an address, a range, a name or `*.name`, with an optional `:port`.
+#[derive(Deserialize, JsonSchema)]
+#[schemars(inline)]
+struct Network {
+    /// What is open without a rule. Default with `allow`: none.
+    egress: Option<Scope>,
+    /// Rules for what is open in addition.
+    allow: Option<Vec<String>>,
+    /// Rules for what is closed in any case.
+    deny: Option<Vec<String>>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[schemars(inline)]
+#[serde(rename_all = "lowercase")]
+enum Scope {
+    All,
+    Public,
+    None,
+}
+
+impl Network {
+    fn policy(self) -> Value {
+        let scope = self.egress.map(|scope| match scope {
+            Scope::All => "EGRESS_SCOPE_ALL",
+            Scope::Public => "EGRESS_SCOPE_PUBLIC",
+            Scope::None => "EGRESS_SCOPE_NONE",
+        });
+        json!({"scope": scope.unwrap_or("EGRESS_SCOPE_UNSPECIFIED"), "allow": self.allow.unwrap_or_default(), "deny": self.deny.unwrap_or_default()})
+    }
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct SetNetwork {
+    /// Name of the VM.
+    vm: String,
+    network: Network,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Connections {
+    /// Name of the VM.
+    vm: String,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -79,6 +128,8 @@ struct Fork {
     count: Option<u32>,
     /// Minutes after which the copies are deleted. Default: 60.
     minutes: Option<u32>,
+    /// What the copies may connect to. Default: the same as their source.
+    network: Option<Network>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -116,7 +167,7 @@ impl Tools {
     #[tool(annotations(destructive_hint = false))]
     async fn create(&self, Parameters(new): Parameters<Create>) -> Result<String, Error> {
         let memory = u64::from(new.memory_mib.unwrap_or(0)) << 20;
-        let request = json!({"name": new.name, "image": new.image, "memoryBytes": memory, "keep": keep(new.minutes), "wait": true});
+        let request = json!({"name": new.name, "image": new.image, "memoryBytes": memory, "keep": keep(new.minutes), "wait": true, "network": {"egress": new.network.map(Network::policy)}});
         Ok(brief(&self.0.call("VmService/CreateVm", request).await?).to_string())
     }
 
@@ -196,7 +247,7 @@ impl Tools {
     /// Makes independent running copies of a VM or snapshot, to try several things from the same state.
     #[tool(annotations(destructive_hint = false))]
     async fn fork(&self, Parameters(asked): Parameters<Fork>) -> Result<String, Error> {
-        let request = json!({"source": asked.source, "count": asked.count.unwrap_or(1), "keep": keep(asked.minutes)});
+        let request = json!({"source": asked.source, "count": asked.count.unwrap_or(1), "keep": keep(asked.minutes), "egress": asked.network.map(Network::policy)});
         let forked = self.0.call("VmService/Fork", request).await?;
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }
@@ -206,6 +257,33 @@ impl Tools {
     async fn reset(&self, Parameters(asked): Parameters<Snapshot>) -> Result<String, Error> {
         let request = json!({"vm": asked.vm, "snapshot": asked.snapshot});
         Ok(brief(&self.0.call("VmService/ResetVm", request).await?["vm"]).to_string())
+    }
+
+    /// Changes what a running VM may connect to, and ends other connections. `egress` or `allow` replaces all rules; `deny`
+    /// alone adds to them.
+    #[tool]
+    async fn set_network(
+        &self,
+        Parameters(asked): Parameters<SetNetwork>,
+    ) -> Result<String, Error> {
+        let request = json!({"vm": asked.vm, "policy": asked.network.policy()});
+        Ok(self.0.call("EgressService/SetEgress", request).await?["network"].to_string())
+    }
+
+    /// Lists the last connections that a VM was allowed and refused, with the rule. Use it when a download fails.
+    #[tool(annotations(read_only_hint = true))]
+    async fn connections(
+        &self,
+        Parameters(Connections { vm }): Parameters<Connections>,
+    ) -> Result<String, Error> {
+        let answer = self
+            .0
+            .call("EgressService/ReadConnections", json!({"vm": vm}))
+            .await?;
+        let all = answer["connections"]
+            .as_array()
+            .map_or(&[][..], Vec::as_slice);
+        Ok(json!(all[all.len().saturating_sub(CONNECTIONS)..]).to_string())
     }
 
     /// Deletes a VM with its disk, or a snapshot.

@@ -10,6 +10,7 @@ pub mod identity;
 pub mod names;
 pub mod renewal;
 pub mod replacement;
+pub mod sealing;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 pub mod tls;

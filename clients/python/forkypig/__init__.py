@@ -1,6 +1,7 @@
 """Fork, reset and map running virtual machines. `forkypig.aio` has the same classes for asyncio."""
 
+from ._egress import Egress
 from ._results import CommandError, Error, Output, Result
 from ._sync import Cluster, Group, Snapshot, Vm
 
-__all__ = ["Cluster", "CommandError", "Error", "Group", "Output", "Result", "Snapshot", "Vm"]
+__all__ = ["Cluster", "CommandError", "Egress", "Error", "Group", "Output", "Result", "Snapshot", "Vm"]

@@ -16,7 +16,7 @@ from grpclib.events import SendRequest, listen
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from ._results import Error
-from .v1 import gateway_grpc, guest_grpc, map_grpc, snapshot_grpc, vm_grpc
+from .v1 import egress_grpc, gateway_grpc, guest_grpc, map_grpc, snapshot_grpc, vm_grpc
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
@@ -49,6 +49,7 @@ class Api:
         self.guests = guest_grpc.GuestServiceStub(self.channel)
         self.snapshots = snapshot_grpc.SnapshotServiceStub(self.channel)
         self.maps = map_grpc.MapServiceStub(self.channel)
+        self.egress = egress_grpc.EgressServiceStub(self.channel)
         self.gateway = gateway_grpc.GatewayServiceStub(self.channel)
 
 

@@ -13,10 +13,11 @@ from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Self
 
-from . import _streams
+from . import _egress, _streams
 from ._api import Api, call
+from ._egress import Egress
 from ._results import CommandError, Error, Output, Result
-from .v1 import gateway_pb2, guest_pb2, lease_pb2, map_pb2, snapshot_pb2, vm_pb2
+from .v1 import egress_pb2, gateway_pb2, guest_pb2, lease_pb2, map_pb2, snapshot_pb2, vm_pb2
 
 Command = str | Sequence[str]
 """A command line for `sh -c`, or a program with its arguments."""
@@ -47,12 +48,12 @@ class Cluster:
 
     async def create(
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
-        ttl: float | None = None, sleep_after: float | None = None,
+        ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
     ) -> Vm:
         """Boots a VM, and waits until it runs. It is deleted after `ttl`."""
         request = vm_pb2.CreateVmRequest(
             name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
-            sleep_after_ms=_ms(sleep_after),
+            sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
         )
         vm = Vm(self.api, (await call(self.api.vms.CreateVm, request)).id, name)
         await vm._wait(vm_pb2.WAIT_FOR_RUNNING, 0, 3600)
@@ -77,6 +78,18 @@ class Cluster:
         """Finds a group. `create(..., group=name)` makes one."""
         found = await call(self.api.vms.GetGroup, vm_pb2.GetGroupRequest(group=name))
         return Group(self.api, found.id, found.name)
+
+    async def create_secret(self, name: str, value: str, *, replace: bool = False) -> None:
+        """Stores a value for `Egress.inject`, encrypted. No guest and no call can read it."""
+        await call(self.api.egress.CreateSecret, egress_pb2.CreateSecretRequest(name=name, value=value, replace=replace))
+
+    async def secrets(self) -> list[str]:
+        """Lists the names of the secrets."""
+        return [one.name for one in (await call(self.api.egress.ListSecrets, egress_pb2.ListSecretsRequest())).secrets]
+
+    async def delete_secret(self, name: str) -> None:
+        """Deletes a secret. Requests that need it fail from then on."""
+        await call(self.api.egress.DeleteSecret, egress_pb2.DeleteSecretRequest(name=name))
 
 
 @dataclass(frozen=True)
@@ -110,12 +123,12 @@ class Source(Object):
     async def fork(
         self, count: int = 1, *, name: str = "", node: str = "", spread: bool = False, ttl: float | None = None,
         sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
-        secrets: Mapping[str, str | bytes] | None = None,
+        secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None,
     ) -> list[Vm]:
         """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret."""
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
-            sleep_after_ms=_ms(sleep_after), settings=settings,
+            sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
             secrets={key: _bytes(value) for key, value in (secrets or {}).items()},
         )
         children = (await call(self._api.vms.Fork, request)).children
@@ -125,7 +138,7 @@ class Source(Object):
 
     async def map(
         self, command: Command, inputs: Iterable[str | bytes], *, parallel: int = 8, spread: bool = False,
-        retries: int = 2, timeout: float | None = None,
+        retries: int = 2, timeout: float | None = None, egress: Egress | None = None,
     ) -> list[Result]:
         """Runs a command once for each standard input, each time in a new fork. Results are in the inputs' order."""
         items = [_bytes(item) for item in inputs]
@@ -134,6 +147,7 @@ class Source(Object):
         request = map_pb2.StartMapRequest(
             source=self._PREFIX + self.id, count=len(items), inputs=items, argv=_argv(command), parallel=parallel,
             spread=spread, retries=retries, limit_ms=_ms(timeout), lease_ttl_ms=60_000,
+            egress=_egress.message(egress),
         )
         started = await call(self._api.maps.StartMap, request)
         try:
@@ -230,6 +244,15 @@ class Vm(Source):
         if public:
             request.expose = port
         await call(self._api.gateway.SetServing, request)
+
+    async def set_egress(self, egress: Egress) -> None:
+        """Changes what the guest may connect to, and ends the connections that are no longer allowed."""
+        await call(self._api.egress.SetEgress, egress_pb2.SetEgressRequest(vm=self.id, policy=_egress.message(egress)))
+
+    async def connections(self) -> list[egress_pb2.Connection]:
+        """Returns the last connections that were allowed and refused, with the rule."""
+        parts = await call(self._api.egress.ReadConnections, egress_pb2.ReadConnectionsRequest(vm=self.id))
+        return [one for part in parts for one in part.connections]
 
     async def snapshot(self, name: str, *, ttl: float | None = None) -> Snapshot:
         """Captures the VM, which continues to run."""

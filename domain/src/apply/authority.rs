@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{fields::invalid, leaving};
+use super::{fields::invalid, leaving, secrets};
 use crate::{
     authority::{Fingerprint, NodeTrust, Replacement, ReplacementPhase},
     command::ReplaceAuthority,
@@ -38,6 +38,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
         ref new,
         ref cross,
         is_compromised,
+        ..
     } = command;
     if state.cluster.is_none() {
         return Err(wrong_state(
@@ -77,6 +78,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
     if is_compromised {
         refuse_unknown_keys(state)?;
     }
+    state.vault = secrets::vault_for(state, command)?;
     let before = state.replacement.as_ref();
     let was_compromised = before.is_some_and(|before| before.is_open() && before.is_compromised);
     let replacement = Replacement {

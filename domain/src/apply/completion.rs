@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{removal, serving};
 use crate::{
+    features::EGRESS,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
     version::SECOND,
@@ -26,10 +27,14 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         return;
     }
     let stream_bytes = snapshot.stream_bytes();
+    let keeps_egress = state.has_feature(EGRESS);
     let before = state.vms.change(&vm, |vm| {
         let before = std::mem::replace(&mut vm.source, VmSource::Snapshot(operation.snapshot));
         // The request was refused unless this is possible.
-        if let Some(spec) = spec_after(vm, &snapshot) {
+        if let Some(mut spec) = spec_after(vm, &snapshot) {
+            if keeps_egress {
+                spec.set_egress_policy(vm.spec.egress_policy());
+            }
             vm.spec = spec;
         }
         vm.disk = None;

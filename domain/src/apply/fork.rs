@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    capture, devices, expiry,
+    capture, devices, egress, expiry,
     fields::{check_labels, invalid},
     layers,
     new_operation::{self, NewOperation, Target},
@@ -38,6 +38,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         has_secrets,
         attach,
         serving,
+        egress: policy,
         placing,
         constraints,
         candidates,
@@ -72,6 +73,11 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         (true, Some(vm)) => vm.ownership.owner.clone(),
         _ => by.owner.clone(),
     };
+    if *by_guest && policy.is_some() {
+        return Err(invalid("egress", Problem::GuestSetsEgress));
+    }
+    origin.spec = origin.spec.for_owner(&owner);
+    egress::choose(state, &owner, &mut origin.spec, policy.as_ref(), serving)?;
     let moment = origin.moment(state);
     let wanted = Wanted {
         by,

@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
+    features::EGRESS,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{
         Content, Ha, Labels, Millis, ObjectId, OperationKind, OperationState, Phase, Power,
@@ -173,9 +174,13 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     };
     end_work_on(state, now, vm);
     moving::leave(state, now, vm, vm.node);
+    let mut spec = snapshot.spec.clone();
+    if state.has_feature(EGRESS) {
+        spec.set_egress_policy(vm.spec.egress_policy());
+    }
     let there = Vm {
         node: point.node,
-        spec: snapshot.spec.clone(),
+        spec,
         source: VmSource::Snapshot(snapshot.id),
         lineage: snapshot.lineage,
         disk: None,

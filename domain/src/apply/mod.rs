@@ -8,6 +8,7 @@ mod capture;
 mod completion;
 mod devices;
 mod drain;
+mod egress;
 mod expiry;
 mod fields;
 mod fork;
@@ -34,6 +35,7 @@ mod replicas;
 mod reset;
 mod resize;
 mod schedule;
+mod secrets;
 mod serving;
 mod settings;
 mod share;
@@ -218,6 +220,12 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::DeleteMap(c) => map::delete(state, by, now, &c.map, c.force),
 
         Command::Share(c) => share::share(state, by, &c.object, c.with.as_deref(), c.stop),
+
+        Command::SetEgress(c) => egress::set(state, by, &c.vm, &c.change),
+        Command::SetEgressLimit(c) => egress::set_limit(state, &c.owner, c.limit.as_ref()),
+        Command::CreateVault(c) => secrets::create_vault(state, c),
+        Command::PutSecret(c) => secrets::put(state, by, now, c),
+        Command::DeleteSecret(c) => secrets::delete(state, by, &c.name),
 
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),

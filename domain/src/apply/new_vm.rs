@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    devices, expiry,
+    devices, egress, expiry,
     fields::{SECTOR, check_labels, check_line, invalid},
     group, ha as on_loss, layers, placement, published, removal, schedule as schedules, serving,
 };
@@ -56,6 +56,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
         first_boot,
         attach,
         serving,
+        egress: policy,
     } = command;
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
@@ -118,6 +119,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     };
     spec.attachments.layers = layers::changed(state, by, &spec, &attach.mounts)?;
     devices::request(&mut spec, attach)?;
+    egress::choose(state, &by.owner, &mut spec, policy.as_ref(), serving)?;
     if state.vms.named(&by.owner, name).is_some() {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Vm,

@@ -94,7 +94,15 @@ impl Origin {
             operation: Some(operation),
             family,
             lineage: self.lineage,
-            ..Vm::new(id, name, owner, self.node, self.spec.clone(), source, now)
+            ..Vm::new(
+                id,
+                name,
+                owner,
+                self.node,
+                self.spec.clone().for_owner(owner),
+                source,
+                now,
+            )
         }
     }
 

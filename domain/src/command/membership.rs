@@ -59,6 +59,8 @@ pub struct ReplaceAuthority {
     pub new: AuthorityCertificate,
     pub cross: Vec<u8>,
     pub is_compromised: bool,
+    /// The key of the vault, encrypted for `new`. Empty without a vault.
+    pub vault_key: Vec<u8>,
 }
 
 /// Makes the new authority sign. Takes effect only if all nodes except `absent` hold its key.
@@ -191,7 +193,7 @@ layouts! {
     struct RevokeToken { id }
     struct IssueCertificate { id, name, owner, role, expires_at, authority, replace }
     struct RevokeCertificate { certificate }
-    struct ReplaceAuthority { old, new, cross, is_compromised }
+    struct ReplaceAuthority { old, new, cross, is_compromised; 1: vault_key in "egress" }
     struct SignWithNewAuthority { number, absent }
     struct FinishAuthority { force }
     struct ReportTrust { node, trust }

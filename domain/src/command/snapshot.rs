@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::fields::{Attach, Candidate, Constraints, ForkSource, Placing, ScheduleChange};
 use crate::{
+    egress::PolicyChange,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
     model::{CaptureMode, Checksums, ChildResult, Content, FileId, Labels, Life, Millis, Serving},
@@ -82,6 +83,8 @@ pub struct Fork {
     pub attach: Attach,
     /// When the VM sleeps, and whether it is a sandbox.
     pub serving: Arc<Serving>,
+    /// Changes the egress policy that the children inherit.
+    pub egress: Option<PolicyChange>,
     pub placing: Placing,
     /// How long the children are kept.
     pub life: Life,
@@ -276,7 +279,7 @@ layouts! {
     struct Fork {
         operation, source, count, name, mode, paused, labels, settings, by_guest, has_secrets, placing, life,
         constraints, candidates, expires_at;
-        1: attach in base, 2: serving in base,
+        1: attach in base, 2: serving in base, 3: egress in "egress",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

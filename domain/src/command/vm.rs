@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use super::fields::{Attach, Candidate, Constraints, MountRequest, PowerAction, VmReport};
 use crate::{
+    egress::PolicyChange,
     ids::{NodeId, VmId},
     layout::layouts,
     model::{FirstBoot, HostDevice, Labels, Life, Mount, Schedule, Serving, VmSpec},
@@ -36,6 +37,8 @@ pub struct CreateVm {
     pub attach: Attach,
     /// When the VM sleeps, and whether it is a sandbox.
     pub serving: Arc<Serving>,
+    /// Changes the egress policy that follows from `spec`.
+    pub egress: Option<PolicyChange>,
 }
 
 /// Changes a VM's desired power state.
@@ -145,6 +148,7 @@ impl CreateVm {
             first_boot: None,
             attach: Attach::default(),
             serving: Arc::default(),
+            egress: None,
         }
     }
 }
@@ -152,7 +156,8 @@ impl CreateVm {
 layouts! {
     struct CreateVm {
         id, name, image, node, constraints, candidates, spec, labels, life, schedule, ha, group, node_ports, first_boot,
-        attach, serving,
+        attach, serving;
+        1: egress in "egress",
     }
     struct SetPower { vm, action }
     struct DeleteVm { vm, force }

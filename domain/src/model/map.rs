@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{Millis, Role};
 use crate::{
     command::Constraints,
+    egress::PolicyChange,
     ids::{CertificateId, LeaseId, MapId, NodeId, OperationId, SnapshotId},
     layout::layouts,
     owners::Ownership,
@@ -116,6 +117,8 @@ pub struct MapJob {
     pub constraints: Constraints,
     /// A shell command that processes all results.
     pub reduce: Option<String>,
+    /// Changes the egress policy that the forks inherit.
+    pub egress: Option<PolicyChange>,
 }
 
 /// The result of an item.
@@ -196,7 +199,8 @@ layouts! {
     enum MapState { 0: Running, 1: Finished, 2: Cancelled, 3: Failed { reason } }
     struct MapAsker { certificate, name, role, expires_at }
     struct MapJob {
-        source, count, inputs, argv, env, user, limit, retries, parallel, lease_ttl, node, spread, constraints, reduce,
+        source, count, inputs, argv, env, user, limit, retries, parallel, lease_ttl, node, spread, constraints, reduce;
+        1: egress in "egress",
     }
     struct MapResult { index, exit_code, error, stdout, stderr, truncated, vm, node, attempts, took_us }
 }

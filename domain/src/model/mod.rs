@@ -10,6 +10,7 @@ mod life;
 mod map;
 mod node;
 mod operation;
+mod secret;
 mod serving;
 mod snapshot;
 mod spec;
@@ -24,6 +25,7 @@ pub use life::*;
 pub use map::*;
 pub use node::*;
 pub use operation::*;
+pub use secret::*;
 pub use serving::*;
 pub use snapshot::*;
 pub use spec::*;
@@ -38,7 +40,7 @@ layouts! {
     struct State {
         cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
         operations, maps, tombstones, requests, events, forgotten, replacement;
-        1: features in base,
+        1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
     }
     struct Forgotten { from, to }
     enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }

@@ -1,7 +1,10 @@
 //! The specification of a VM: what a user chooses when creating it, and what its forks inherit.
 
+use std::sync::Arc;
+
 use super::{DeviceRequest, Layers};
 use crate::{
+    egress::{Policy, Scope},
     estimates::{memory_of_boot, memory_of_fork},
     ids::ImageId,
     layout::layouts,
@@ -49,6 +52,8 @@ pub struct VmSpec {
     /// Whether the VM is restarted after an unrequested end.
     pub restart: RestartPolicy,
     pub network: Network,
+    /// The egress policy, if `network` alone cannot state it. Use [`Self::egress_policy`].
+    pub egress: Option<Arc<Policy>>,
     /// Guest TCP ports that the node forwards to. Sorted, without duplicates, never 0.
     pub publish: Vec<u16>,
     /// How many living VMs of the family may have been forked by guests. 0 forbids guests to fork.
@@ -74,6 +79,7 @@ impl Default for VmSpec {
             limits: Limits::default(),
             restart: RestartPolicy::default(),
             network: Network::default(),
+            egress: None,
             publish: Vec::new(),
             self_fork: 0,
             unready: Unready::default(),
@@ -87,6 +93,38 @@ impl VmSpec {
     pub fn images(&self) -> impl Iterator<Item = ImageId> {
         let layers = self.attachments.layers.slots.values().copied();
         std::iter::once(self.image).chain(layers)
+    }
+
+    /// What the guest may connect to, as far as its owner's limit allows.
+    pub fn egress_policy(&self) -> Arc<Policy> {
+        self.egress.clone().unwrap_or_else(|| match self.network {
+            Network::User { egress: true } => Policy::of(Scope::All).into(),
+            _ => Arc::default(),
+        })
+    }
+
+    /// Sets the egress policy of a VM with a network. `all` and `none` without rules keep the form that all agents read.
+    pub fn set_egress_policy(&mut self, policy: Arc<Policy>) {
+        if let Network::User { egress } = &mut self.network {
+            *egress = *policy != Policy::of(Scope::None);
+            self.egress =
+                Some(policy).filter(|policy| *egress && **policy != Policy::of(Scope::All));
+        }
+    }
+
+    /// Removes header rules that name another owner's secrets. They would send the secrets of `owner` to hosts that the
+    /// other owner chose.
+    pub(crate) fn for_owner(mut self, owner: &str) -> Self {
+        if let Some(mut policy) = self
+            .egress
+            .take_if(|policy| !policy.headers.is_empty() && policy.secrets_of != owner)
+        {
+            let own = Arc::make_mut(&mut policy);
+            own.headers.clear();
+            own.secrets_of.clear();
+            self.set_egress_policy(policy);
+        }
+        self
     }
 
     /// True if the VM needs devices of its host.
@@ -145,7 +183,7 @@ pub enum Network {
     None,
     /// QEMU's user-mode network: one per VM, inside its process on the host.
     User {
-        /// Whether the guest may open connections to the outside.
+        /// False if the guest may open no connection at all.
         egress: bool,
     },
 }
@@ -196,7 +234,7 @@ layouts! {
     struct VmSpec {
         image, cpus, memory_bytes, disk_bytes, machine, accelerator, cpu_model, cmdline, limits, restart, network,
         publish, self_fork, unready;
-        1: attachments in base,
+        1: attachments in base, 2: egress in "egress",
     }
     struct Attachments { layers, devices }
     struct FirstBoot { ssh_keys, password, user_data, installs_agent; 1: container in "container-settings" }

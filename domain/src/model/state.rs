@@ -6,10 +6,12 @@ use std::{
 };
 
 use super::{
-    Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Snapshot, Token, values::Millis,
+    Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Snapshot, Token, Vault,
+    values::Millis,
 };
 use crate::{
     authority::Replacement,
+    egress::Policy,
     events::Events,
     ids::{
         CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId,
@@ -65,6 +67,12 @@ pub struct State {
     pub replacement: Option<Arc<Replacement>>,
     /// The features that all members support and use: see [`crate::features`]. None is ever removed.
     pub features: BTreeSet<String>,
+    /// The widest egress policy of each owner that has one: see [`State::egress_limit`].
+    pub egress_limits: BTreeMap<String, Arc<Policy>>,
+    /// The keys for secrets. `None` until the first secret or header rule.
+    pub vault: Option<Arc<Vault>>,
+    /// Secrets by owner and name.
+    pub secrets: BTreeMap<String, Arc<BTreeMap<String, Arc<Secret>>>>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

@@ -16,6 +16,7 @@ fn begin(old: u8, new: u8, is_compromised: bool) -> ReplaceAuthority {
         new: certificate(new),
         cross: vec![old, new],
         is_compromised,
+        vault_key: Vec::new(),
     }
 }
 

@@ -2,6 +2,7 @@
 
 mod authority;
 mod devices;
+mod egress;
 mod events;
 mod family;
 mod forks;

@@ -110,6 +110,7 @@ pub(super) fn map_job() -> MapJob {
         spread: false,
         constraints: Constraints::default(),
         reduce: None,
+        egress: None,
     }
 }
 

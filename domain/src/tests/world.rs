@@ -175,6 +175,7 @@ impl World {
             expires_at: self.now + 60_000,
             attach: Default::default(),
             serving: Default::default(),
+            egress: None,
         }
     }
 

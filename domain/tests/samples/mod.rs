@@ -2,6 +2,7 @@
 
 pub mod attachments;
 mod commands;
+pub mod egress;
 mod gateway;
 pub mod memory_layers;
 mod states;
@@ -345,6 +346,7 @@ pub fn map_job() -> MapJob {
             apart_from: vec!["db".into()],
         },
         reduce: Some("wc -l".into()),
+        egress: None,
     }
 }
 

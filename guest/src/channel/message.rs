@@ -26,7 +26,7 @@ pub struct Request {
     /// The operation.
     #[prost(
         oneof = "request::What",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18"
     )]
     pub what: Option<request::What>,
 }
@@ -41,7 +41,7 @@ impl From<request::What> for Request {
 pub mod request {
     use super::{
         Continue, Devices, Exec, Exit, Fork, Forward, Grow, Look, Mounts, Oneof, Receive, Sandbox,
-        Send, Wait,
+        Send, Trust, Wait,
     };
 
     /// The operation of a [`Request`](super::Request). The host uses tags up to 15, the guest tags
@@ -83,6 +83,9 @@ pub mod request {
         /// Calls the sandbox service. Lane 0 carries the frames of [`crate::sandbox`].
         #[prost(message, tag = "10")]
         Sandbox(Sandbox),
+        /// Installs the egress proxy's authority. Answered by one [`super::Answer`].
+        #[prost(message, tag = "11")]
+        Trust(Trust),
         /// Forks this VM. Answered by one [`super::Forked`].
         #[prost(message, tag = "16")]
         Fork(Fork),
@@ -102,6 +105,14 @@ pub struct Answer {
     /// The error; empty on success.
     #[prost(string, tag = "1")]
     pub error: String,
+}
+
+/// An authority that the guest's programs should trust.
+#[derive(Clone, PartialEq, Message)]
+pub struct Trust {
+    /// Its certificate in PEM.
+    #[prost(string, tag = "1")]
+    pub certificate: String,
 }
 
 /// Connects to a port.

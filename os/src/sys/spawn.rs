@@ -45,6 +45,8 @@ pub struct Spawn {
     pub oom_score: Option<i32>,
     /// `cgroup.procs` of the process's control group, open for writing; `None` for the agent's group.
     pub group: Option<OwnedFd>,
+    /// The network namespace of the process; `None` for that of the agent.
+    pub network: Option<OwnedFd>,
 }
 
 /// Number of the first descriptor that a process is given.
@@ -68,6 +70,7 @@ impl Spawn {
             aslr: true,
             oom_score: None,
             group: None,
+            network: None,
         }
     }
 }
@@ -92,6 +95,12 @@ pub fn become_user(uid: u32, gid: u32) -> io::Result<()> {
     Ok(())
 }
 
+/// Moves the calling thread into a new network namespace.
+pub(crate) fn leave_network() -> io::Result<()> {
+    // SAFETY: the call does not access our memory.
+    check(unsafe { libc::unshare(libc::CLONE_NEWNET) }).map(drop)
+}
+
 /// Starts a process. It has only the given groups and cannot gain privileges.
 pub fn spawn(what: Spawn) -> io::Result<Child> {
     let Spawn {
@@ -109,6 +118,7 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
         aslr,
         oom_score,
         group,
+        network,
     } = what;
     let mut command = Command::new(program);
     command
@@ -134,10 +144,13 @@ pub fn spawn(what: Spawn) -> io::Result<Child> {
     // on data that was prepared before, and allocates nothing unless it fails.
     unsafe {
         command.pre_exec(move || {
-            // Join the group first: `dup2` below may reuse the numbers of these descriptors.
+            // Join the group and the namespace first: `dup2` below may reuse the numbers of these descriptors.
             if let Some(group) = &group {
                 // 0 stands for the writing process.
                 write_all(group.as_raw_fd(), b"0")?;
+            }
+            if let Some(network) = &network {
+                check(libc::setns(network.as_raw_fd(), libc::CLONE_NEWNET))?;
             }
             if let Some(score) = &oom_score {
                 write_file(c"/proc/self/oom_score_adj", score.as_bytes())?;

@@ -31,6 +31,7 @@ use std::{
 
 use os::{
     cgroups::Cgroups,
+    jail::NetworkJail,
     priority::{Priorities, RaisedPriority},
     process::{Process, ProcessId},
 };
@@ -120,6 +121,10 @@ pub struct Engine {
     pub aslr: bool,
     /// Creates the control groups of QEMU processes.
     pub cgroups: Cgroups,
+    /// The network namespace of QEMU processes. `None` if the host lets the agent create none.
+    pub jail: Option<NetworkJail>,
+    /// The DNS search domains of guests that are started from now on.
+    pub search: RwLock<Vec<String>>,
     /// Sets the scheduling priorities of QEMU processes.
     pub priorities: Arc<Priorities>,
     /// How the bases of booted machines are created before a capture needs them. `None` to create none.

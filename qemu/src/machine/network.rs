@@ -38,6 +38,11 @@ impl Machine {
         self.record.hardware.devices.contains(&Device::GroupNetwork)
     }
 
+    /// Whether the process has a network that does not lead through the egress proxy.
+    pub fn bypasses_proxy(&self) -> bool {
+        !self.record.uses_proxy && self.record.hardware.devices.contains(&Device::Network)
+    }
+
     /// Takes the switch's end of the group network from the QEMU process. Each message is one frame. The data is
     /// untrusted, since a guest may control the process.
     pub fn group_end(&self) -> Result<OwnedFd, MachineError> {

@@ -9,7 +9,9 @@ use std::{
 };
 
 use os::{
-    failpoint, oom, priority,
+    failpoint,
+    jail::NetworkJail,
+    oom, priority,
     process::Process,
     sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
 };
@@ -87,6 +89,7 @@ impl Machine {
             held: false,
             has_seed: launch.seed.is_some(),
             has_devices: false,
+            uses_proxy: true,
             merge_memory: engine.merge_memory,
             exits: launch.exits.clone(),
         };
@@ -372,6 +375,7 @@ fn start_process(
         disk: &chain,
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         network: launch.network,
+        search: &engine.search.read(),
         merge_memory: engine.merge_memory,
         fds: Descriptors {
             qmp: FIRST_FD,
@@ -417,6 +421,11 @@ fn start_process(
         .append(true)
         .open(dir.qemu_log())
         .map_err(system("cannot open QEMU's log"))?;
+    let jail = engine
+        .jail
+        .as_ref()
+        .map(NetworkJail::descriptor)
+        .transpose();
     let cannot_group = "cannot create a control group for the VM";
     let group = engine
         .cgroups
@@ -454,6 +463,7 @@ fn start_process(
         aslr: engine.aslr,
         oom_score: Some(oom::WAITING),
         group: procs.transpose().map_err(system(cannot_group))?,
+        network: jail.map_err(system("cannot open the network namespace"))?,
     })
     .inspect_err(|_| {
         if let Some(group) = &group {

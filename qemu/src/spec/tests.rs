@@ -29,9 +29,9 @@ fn line(hardware: &Hardware) -> CommandLine<'_> {
         disk: &[],
         network: NetworkLine {
             mac: [2, 0, 0, 0, 0, 0x1f],
-            egress: true,
             group_mac: [2, 0, 0, 0, 1, 3],
         },
+        search: &[],
         seed: None,
         merge_memory: false,
         fds: Descriptors {
@@ -141,18 +141,24 @@ fn a_q35_has_its_version_pci_devices_and_free_ports() {
 }
 
 #[test]
-fn a_network_without_egress_is_restricted() {
+fn a_network_has_the_hosts_search_domains() {
     let mut hardware = hardware();
     let without = arguments(&line(&hardware));
     assert!(value_after(&without, "-netdev").is_empty());
     hardware.devices.push(Device::Network);
-    let mut closed = line(&hardware);
-    closed.network.egress = false;
-    for (line, restrict) in [(line(&hardware), "off"), (closed, "on")] {
+    let search = ["a.example".to_owned()];
+    let searching = CommandLine {
+        search: &search,
+        ..line(&hardware)
+    };
+    for (line, end) in [
+        (line(&hardware), "ipv6=off"),
+        (searching, ",dnssearch=a.example"),
+    ] {
         let args = arguments(&line);
         let backend = value_after(&args, "-netdev")[0];
         assert!(backend.starts_with("user,id=net,"), "{backend}");
-        assert!(backend.ends_with(&format!("restrict={restrict}")));
+        assert!(backend.ends_with(end));
         let card = value_after(&args, "-device").into_iter().last().unwrap();
         let card: Value = serde_json::from_str(card).unwrap();
         assert_eq!(card["mac"], "02:00:00:00:00:1f");

@@ -1,10 +1,12 @@
 import datetime
+import socket
 import time
 
 import e2b
 import httpx
 import pytest
 
+from e2b_clients.conftest import Awaiting
 from support import URL, fp, new_key, shell, unique, until
 
 
@@ -156,13 +158,33 @@ def test_hosts(Sandbox, box):
         assert "fp_" not in with_token(private).raise_for_status().text
 
 
-def test_unsupported_network(Sandbox, box):
-    """`update_network`, network rules, closing the network of a snapshot"""
-    for call in [lambda: box.update_network({"allow_internet_access": False}),
-                 lambda: Sandbox.create(network={"deny_out": ["192.0.2.0/24"]}),
-                 lambda: Sandbox.create(allow_internet_access=False)]:
-        with pytest.raises(e2b.SandboxException, match="does not support"):
-            call()
+def test_network(Sandbox):
+    """`allow_internet_access`, `allow_out`, `deny_out`, `update_network`"""
+    with socket.create_server(("127.0.0.1", 0)) as host, Sandbox.create() as sandbox:
+        def reaches_host():
+            return sandbox.commands.run(f"(: </dev/tcp/10.0.2.2/{host.getsockname()[1]}); echo $?").stdout == "0\n"
+
+        assert not reaches_host()
+        sandbox.update_network({"allow_out": ["10.0.2.2"], "deny_out": ["0.0.0.0/0"]})
+        assert reaches_host() and sandbox.get_info().network["allow_out"] == ["10.0.2.2"]
+        sandbox.update_network({})
+        assert not reaches_host() and sandbox.get_info().allow_internet_access
+    with Sandbox.create(allow_internet_access=False) as closed:
+        assert not closed.get_info().allow_internet_access
+
+
+def test_secrets(Sandbox, flavour):
+    """`Secret.create`, `update`, `get_info`, `list`, `destroy`; `rules` with placeholders"""
+    Secret, name = e2b.Secret if flavour == "sync" else Awaiting(e2b.AsyncSecret), unique()
+    made = Secret.create(name, "first", metadata={"for": "tests"})
+    assert Secret.update(made.secret_id, "second").version == 2
+    assert Secret.get_info(name).metadata == {"for": "tests"}
+    assert name in [one.name for one in Secret.list().next_items()]
+    rules = {"api.example": [{"transform": {"headers": {"Authorization": f"Bearer {e2b.Secret.fill(name)}"}}}]}
+    with Sandbox.create(network={"rules": rules}) as sandbox:
+        assert sandbox.get_info().network["rules"] == rules
+        assert sandbox.commands.run("cat $NODE_EXTRA_CA_CERTS").stdout.startswith("-----BEGIN CERTIFICATE")
+    assert [Secret.destroy(name), Secret.destroy(name)] == [True, False]
 
 
 def test_unsupported_storage(Sandbox, Template, box):

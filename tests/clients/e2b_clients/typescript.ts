@@ -185,9 +185,12 @@ test('hosts', async () => {
   await closed.kill()
 })
 
-test('unsupported_network', async () => {
-  await assert.rejects(box.updateNetwork({ denyOut: ['192.0.2.0/24'] }), /does not support/)
-  await assert.rejects(Sandbox.create({ allowInternetAccess: false }), /does not support/)
+test('network', async () => {
+  const closed = await Sandbox.create({ allowInternetAccess: false })
+  assert.equal((await closed.getInfo()).allowInternetAccess, false)
+  await closed.updateNetwork({ denyOut: ['192.0.2.0/24'] })
+  assert.deepEqual((await closed.getInfo()).network?.denyOut, ['192.0.2.0/24'])
+  await closed.kill()
 })
 
 test('unsupported_storage', async () => {

@@ -34,7 +34,11 @@ def test_an_assistant_tries_a_step_and_goes_back(key):
             assert "expiresAt" in await call("create", name=vm, image="tiny")
             await call("write_file", vm=vm, path=path, text="x" * 65536 + "grüß")
             await call("snapshot", vm=vm, snapshot=vm)
-            [copy] = await call("fork", source=vm)
+            [copy] = await call("fork", source=vm, network={"egress": "none"})
+            await call("set_network", vm=vm, network={"allow": ["example.org"]})
+            for name in copy["name"], vm:
+                await call("run", vm=name, command="busybox nc 10.0.2.2 9")
+                assert (await call("connections", vm=name))[-1]["rule"] == "egress none"
             ran = await call("run", vm=vm, command="rm -r /root/a*; seq 20000; exit 3")
             assert ran["end"]["code"] == 3 and ran["stdout"].endswith("\n20000\n") and ran["droppedBytes"] > 0
             assert "No such file" in await call("read_file", vm=vm, path=path)

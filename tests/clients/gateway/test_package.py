@@ -67,3 +67,16 @@ def test_groups_with_asyncio():
                 assert await asyncio.gather(*(member.read("/run/note") for _ in range(10))) == [b"kept"] * 10
 
     asyncio.run(main())
+
+
+def test_egress_and_secrets(cluster, vm):
+    name = unique()
+    cluster.create_secret(name, "sesame")
+    assert name in cluster.secrets()
+    policy = forkypig.Egress(allow=["api.example"], inject={"api.example": {"X-Key": "{{" + name + "}}"}})
+    with cluster.vm(vm).fork(egress=policy)[0] as fork:
+        fork.set_egress(forkypig.Egress(deny=["10.0.2.2"]))
+        assert list(fork.info().network.egress.allow) == ["api.example"]
+        assert fork.run(["bash", "-c", ": </dev/tcp/10.0.2.2/9"], check=False).exit_code == 1
+        assert fork.connections()[-1].rule == "deny 10.0.2.2"
+    cluster.delete_secret(name)

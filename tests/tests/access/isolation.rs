@@ -29,8 +29,12 @@ use self::{
     node::ProbedNode,
 };
 
-/// Errors of the kernel for a missing permission.
-const DENIED: [i32; 2] = [Errno::ACCESS.raw_os_error(), Errno::PERM.raw_os_error()];
+/// Errors of the kernel for a missing permission, or a missing network.
+const DENIED: [i32; 3] = [
+    Errno::NETUNREACH.raw_os_error(),
+    Errno::ACCESS.raw_os_error(),
+    Errno::PERM.raw_os_error(),
+];
 /// Error of the kernel for an id that a user namespace does not map.
 const UNMAPPED: i32 = Errno::INVAL.raw_os_error();
 

@@ -8,6 +8,7 @@ mod containers;
 mod debian;
 mod disks;
 mod dockerfiles;
+mod egress;
 mod endings;
 mod everyday;
 mod exec;

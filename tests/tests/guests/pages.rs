@@ -69,6 +69,19 @@ fn forking() -> anyhow::Result<()> {
 }
 
 #[test]
+fn network() -> anyhow::Result<()> {
+    let printed = Page::read("guides/network.md")?
+        .before("fpagent secret create", "echo sesame >token.txt")?
+        .replace(&[("-n 10", "-n 1")])?
+        .run(&Cluster::with_image(1)?)?;
+    assert!(
+        printed.contains("BEGIN CERTIFICATE") && !printed.contains("sesame"),
+        "{printed}"
+    );
+    Ok(())
+}
+
+#[test]
 fn groups() -> anyhow::Result<()> {
     let printed = Page::read("guides/groups.md")?
         .replace(&[("-n 3", "-n 1")])?

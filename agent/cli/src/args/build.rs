@@ -89,5 +89,7 @@ pub struct BuildArgs {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub publish: Vec<u32>,
     #[command(flatten)]
+    pub policy: super::egress::EgressArgs,
+    #[command(flatten)]
     pub tiny: TinyArg,
 }

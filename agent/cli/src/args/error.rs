@@ -35,6 +35,8 @@ pub enum ValueError {
     HashLength(usize),
     #[error("must be like /srv/app=v2, or /srv/app=libraries,v2:ro")]
     Mount,
+    #[error("must be like 'api.example.org=Authorization: Bearer {{{{SECRET}}}}'")]
+    HeaderRule,
     #[error("must be like web:/srv/app")]
     InGuest,
     #[error("must be numbers, like 1000:1000")]

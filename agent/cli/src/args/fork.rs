@@ -90,6 +90,8 @@ pub struct ForkArgs {
     #[command(flatten)]
     pub constraints: ConstraintArgs,
     #[command(flatten)]
+    pub policy: super::egress::EgressArgs,
+    #[command(flatten)]
     pub layers: LayerArgs,
     #[command(flatten)]
     pub devices: DeviceArgs,

@@ -4,7 +4,7 @@ use clap::{Args, ValueEnum};
 use proto::v1;
 use std::{convert::Infallible, path::PathBuf};
 
-use super::error::ValueError;
+use super::{egress::EgressArgs, error::ValueError};
 
 /// Help of `vm wait`.
 pub const WAIT_EXAMPLES: &str = "\
@@ -69,9 +69,11 @@ pub struct GuestArgs {
     /// Network of the VM. Forks get the same kind.
     #[arg(long, value_enum, default_value_t)]
     pub network: Network,
-    /// Block connections from the guest to the outside. Also applies to forks.
-    #[arg(long)]
+    /// The same as --egress none.
+    #[arg(long, conflicts_with = "egress")]
     pub no_egress: bool,
+    #[command(flatten)]
+    pub policy: EgressArgs,
     /// Publish TCP ports of the guest on its node, as PORT or NODE_PORT:PORT.
     ///
     /// Without NODE_PORT, a free port of the node is chosen. The VM keeps its ports when it is
@@ -97,6 +99,7 @@ impl GuestArgs {
             }
             .into(),
             no_egress: self.no_egress,
+            egress: self.policy.policy(),
         }
     }
 }

@@ -76,6 +76,8 @@ pub struct MapArgs {
     pub spread: bool,
     #[command(flatten)]
     pub constraints: ConstraintArgs,
+    #[command(flatten)]
+    pub policy: super::egress::EgressArgs,
     /// Environment variable for the programs; repeatable.
     #[arg(long, short, value_name = "NAME=VALUE", value_parser = label)]
     pub env: Vec<(String, String)>,

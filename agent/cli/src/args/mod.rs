@@ -6,6 +6,7 @@ pub mod choices;
 pub mod cluster;
 mod common;
 pub mod device;
+pub mod egress;
 mod error;
 pub mod event;
 pub mod fork;
@@ -205,6 +206,23 @@ Expects a listening socket as file descriptor 3."
         #[arg(long, value_name = "GID", requires = "user")]
         group: Option<u32>,
     },
+    /// Carry the connections of guests. The agent starts this command.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent egress-proxy --user 200003 --qemu-group 200000
+
+Runs in the data directory. Expects a listening socket as file descriptor 3."
+    )]
+    EgressProxy {
+        /// User and group id to run as.
+        #[arg(long, value_name = "UID")]
+        user: u32,
+        /// The group that all QEMU processes are in.
+        #[arg(long, value_name = "GID")]
+        qemu_group: u32,
+    },
     /// Create a new cluster with this host as its first node.
     #[command(after_help = cluster::INIT_EXAMPLES)]
     Init(InitArgs),
@@ -302,6 +320,12 @@ means that a check failed.")]
     /// Manage quotas: how much each owner may use.
     #[command(subcommand, after_help = owner::QUOTA_EXAMPLES)]
     Quota(QuotaCommand),
+    /// Manage limits: the widest network that the VMs of each owner can have.
+    #[command(subcommand, after_help = egress::LIMIT_EXAMPLES)]
+    Limit(egress::LimitCommand),
+    /// Manage secrets, which are added to guests' HTTPS requests outside the guests.
+    #[command(subcommand, after_help = egress::SECRET_EXAMPLES)]
+    Secret(egress::SecretCommand),
     /// Show and cancel operations, such as forks, snapshots and moves.
     #[command(subcommand, after_help = watch::OPERATION_EXAMPLES)]
     Op(OperationCommand),

@@ -32,7 +32,7 @@ Without a quota there is no limit.";
 
 #[derive(Debug, Clone, Args)]
 pub struct OwnerArg {
-    /// Owner of the new object; only for administrators [default: the caller's owner].
+    /// Owner to act for; only for administrators [default: the caller's owner].
     #[arg(
         long,
         value_name = "OWNER",

@@ -111,6 +111,12 @@ that runs with --http. Forks do not inherit public ports.")]
         after_help = "Examples:\n  fpagent vm sleep web --after 10m\n  fpagent vm sleep web --never"
     )]
     Sleep(SleepArgs),
+    /// Show or change what a VM may connect to.
+    #[command(after_help = super::egress::EGRESS_EXAMPLES)]
+    Egress(super::egress::SetEgressArgs),
+    /// List the connections that a VM was allowed and refused, with the rule.
+    #[command(after_help = super::egress::CONNECTIONS_EXAMPLES)]
+    Connections(super::egress::ConnectionsArgs),
     /// Reset a VM to a snapshot: memory, devices and disk. The VM's later changes are lost.
     #[command(after_help = "\
 Examples:

@@ -1,9 +1,6 @@
 //! `fpagent events`: prints the events of the cluster.
 
-use std::{
-    io::{self, Write as _},
-    time::Duration,
-};
+use std::time::Duration;
 
 use proto::v1::ReadEventsRequest;
 use tokio::time::sleep;
@@ -12,7 +9,6 @@ use tonic::Request;
 use crate::{
     args::{Format, event::EventsArgs},
     context::Context,
-    output::{self, printable},
     views::event::EventView,
 };
 use client::{
@@ -49,7 +45,10 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
         loop {
             match parts.message().await {
                 Ok(Some(part)) => {
-                    print(context, part.events.into_iter().map(EventView::from))?;
+                    let wide = context.format() == Format::Wide;
+                    context.stream(part.events.into_iter().map(EventView::from), |event| {
+                        event.text(wide)
+                    })?;
                     request.since = part.position;
                 }
                 Ok(None) => return Ok(()),
@@ -76,27 +75,4 @@ fn resume(failure: Failure, request: &ReadEventsRequest) -> Failure {
         true => failure.and(&format!("to continue later: --since {}", request.since)),
         false => failure,
     }
-}
-
-fn print(context: &Context, events: impl Iterator<Item = EventView>) -> Result<(), Failure> {
-    let mut text = Vec::new();
-    for event in events {
-        match context.format() {
-            format @ (Format::Table | Format::Wide) => {
-                let line = event.text(format == Format::Wide);
-                writeln!(text, "{}", printable(&line))?;
-            }
-            Format::Json => {
-                serde_json::to_writer(&mut text, &event).map_err(io::Error::from)?;
-                text.push(b'\n');
-            }
-            Format::Yaml => {
-                text.extend_from_slice(b"---\n");
-                output::data(&mut text, Format::Yaml, &event)?;
-            }
-        }
-    }
-    let mut out = io::stdout().lock();
-    out.write_all(&text)?;
-    Ok(out.flush()?)
 }

@@ -34,6 +34,7 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
         sandbox: None,
         node: args.node,
         spread: args.spread,
+        egress: args.policy.policy(),
         layers: stacked(args.layers.layers),
         devices: args.devices.request(),
         constraints: Some(args.constraints.into()),

@@ -13,6 +13,7 @@ pub mod copy;
 mod detached;
 mod device;
 pub mod doctor;
+mod egress;
 pub mod events;
 pub mod exec;
 pub mod fork;
@@ -32,6 +33,7 @@ pub mod operation;
 pub mod owner;
 pub mod recover;
 pub mod restore;
+mod secret;
 pub mod snapshot;
 pub mod status;
 pub mod token;
@@ -61,6 +63,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Run(_)
         | CliCommand::PageServer { .. }
         | CliCommand::Watchdog
+        | CliCommand::EgressProxy { .. }
         | CliCommand::Switch { .. } => {
             Err(Failure::usage("this command belongs to the daemon", ""))
         }
@@ -94,6 +97,8 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Lease(command) => keep::lease(&context, command).await,
         CliCommand::Share(args) => owner::share(&context, args).await,
         CliCommand::Quota(command) => owner::quota(&context, command).await,
+        CliCommand::Limit(command) => egress::limit(&context, command).await,
+        CliCommand::Secret(command) => secret::run(&context, command).await,
         CliCommand::Op(command) => operation::run(&context, command).await,
         CliCommand::Events(args) => events::run(&context, args).await,
         CliCommand::Logs(args) => logs::run(&context, args).await,

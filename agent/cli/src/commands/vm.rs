@@ -54,6 +54,8 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
         }
         VmCommand::Expose(args) => super::gateway::expose(context, args).await,
         VmCommand::Sleep(args) => super::gateway::sleep(context, args).await,
+        VmCommand::Egress(args) => super::egress::policy(context, args).await,
+        VmCommand::Connections(args) => super::egress::connections(context, args).await,
         VmCommand::Wait(args) => super::wait::run(context, args).await,
         VmCommand::Start(args) => power(context, args, PowerAction::Start, "starting").await,
         VmCommand::Stop {

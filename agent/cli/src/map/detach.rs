@@ -31,6 +31,7 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
         node: args.node,
         spread: args.spread,
         constraints: Some(args.constraints.into()),
+        egress: args.policy.policy(),
         reduce: args.reduce.unwrap_or_default(),
         name: args.name,
         kept_for_ms: args.keep_for.map_or(0, millis),

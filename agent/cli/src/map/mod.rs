@@ -87,6 +87,7 @@ fn job(context: &Context, args: &MapArgs, source: String, lease: &Lease<'_>) -> 
             node: args.node.clone(),
             spread: args.spread,
             constraints: Some(args.constraints.clone().into()),
+            egress: args.policy.policy(),
             labels: [("map".to_owned(), lease.id().to_owned())].into(),
             ..ForkRequest::default()
         },

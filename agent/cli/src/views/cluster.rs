@@ -22,6 +22,7 @@ pub struct StatusView {
     pub snapshots: u32,
     pub images: u32,
     pub problems: Vec<String>,
+    pub warnings: Vec<String>,
     pub started_at: Option<TimeView>,
     pub state_digest: String,
     pub memory: Option<HostMemoryView>,
@@ -44,6 +45,7 @@ impl From<v1::GetStatusResponse> for StatusView {
             snapshots: status.snapshots,
             images: status.images,
             problems: status.problems,
+            warnings: status.warnings,
             started_at: time(status.started_at),
             state_digest: status.state_digest,
             memory: status.memory.map(HostMemoryView::from),
@@ -110,6 +112,11 @@ impl StatusView {
             self.problems
                 .iter()
                 .map(|problem| ("problem", problem.clone())),
+        );
+        lines.extend(
+            self.warnings
+                .iter()
+                .map(|warning| ("warning", warning.clone())),
         );
         lines
     }

@@ -3,6 +3,8 @@
 use proto::v1;
 use serde::Serialize;
 
+use super::egress::PolicyView;
+
 use super::image::guest_agent_word;
 
 /// What a guest reports about itself.
@@ -44,6 +46,9 @@ impl From<v1::GuestInfo> for GuestView {
 pub struct NetworkView {
     pub kind: &'static str,
     pub no_egress: bool,
+    /// Present if it says more than `no_egress`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub egress: Option<PolicyView>,
 }
 
 impl From<v1::Network> for NetworkView {
@@ -54,6 +59,7 @@ impl From<v1::Network> for NetworkView {
                 v1::NetworkKind::None => "none",
             },
             no_egress: network.no_egress,
+            egress: network.egress.map(Into::into),
         }
     }
 }
@@ -79,7 +85,14 @@ impl From<v1::PublishedPort> for PortView {
 
 /// Returns the network and the ports for a table column.
 pub(super) fn network_text(network: &NetworkView, publish: &[u32]) -> String {
-    let egress = if network.no_egress { ",no-egress" } else { "" };
+    let egress = match &network.egress {
+        Some(policy) if policy.allow.is_empty() && policy.deny.is_empty() => {
+            format!(",egress={}", policy.scope)
+        }
+        Some(policy) => format!(",egress={}+rules", policy.scope),
+        None if network.no_egress => ",no-egress".to_owned(),
+        None => String::new(),
+    };
     let ports: String = publish.iter().map(|port| format!(",{port}")).collect();
     format!("{}{egress}{ports}", network.kind)
 }

@@ -5,6 +5,7 @@ pub mod authority;
 pub mod cluster;
 pub mod copy;
 pub mod device;
+pub mod egress;
 pub mod event;
 pub mod fork;
 pub mod group;

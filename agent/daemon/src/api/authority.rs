@@ -25,7 +25,13 @@ use super::{
     certificate::{can_sign, internal},
     cluster_access::ClusterAccess,
 };
-use crate::{cluster::Cluster, convert, errors::ApiError, node::from_node, vms::Vms};
+use crate::{
+    cluster::{Cluster, vault},
+    convert,
+    errors::ApiError,
+    node::from_node,
+    vms::Vms,
+};
 
 from_node! {
     /// Shows and replaces the authority.
@@ -77,6 +83,8 @@ impl Authorities {
                 None => stated(new.certificate().to_vec())?,
             },
             cross: cross.to_vec(),
+            vault_key: vault::key_for(&state, &own, &new)
+                .map_err(|error| ApiError::Internal(error.to_string()))?,
             is_compromised,
         }
         .into();

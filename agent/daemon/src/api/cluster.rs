@@ -96,6 +96,10 @@ impl ClusterService for ClusterApi {
             snapshots: count_visible(state.snapshots.len(), state.snapshots.values(), &by),
             images: count_visible(state.images.len(), state.images.values(), &by),
             problems: problems(&self.cluster, &self.host, &by, &status, online.as_ref()),
+            warnings: match by.is_admin {
+                true => doctor::egress::warnings(&self.cluster, &state),
+                false => Vec::new(),
+            },
             started_at: Some(node.settings.started_at.into()),
             state_digest: digest,
             memory: Some(

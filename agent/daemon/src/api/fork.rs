@@ -23,6 +23,7 @@ use super::{
     lease::life,
     secrets::{send_ahead, send_to_its_nodes},
     subjects::forked,
+    vault::policy_change,
     wake::Waker,
 };
 use crate::{
@@ -140,6 +141,7 @@ impl Forker {
             deadline,
         )
         .await?;
+        let egress = policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
         let serving = serving(
             &self.cluster,
             request.sleep_after_ms,
@@ -209,6 +211,7 @@ impl Forker {
             life,
             expires_at: self.coordinator.expiry(),
             serving,
+            egress,
         }
         .into();
         let id = match self.cluster.change(by, key, command, deadline).await? {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use domain::{
     CancelMap, DeleteMap, ForkSource, MapAsker, MapId, MapJob, Millis, ObjectKind, OperationId,
-    Owned as _, Published, Rejection, Response as Outcome, StartMap, names,
+    Owned as _, Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
 };
 use prost::Message as _;
 use proto::v1::{
@@ -57,6 +57,8 @@ impl MapService for MapApi {
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
         let source = fork_source(&request.source)?;
+        let egress =
+            super::vault::policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
         let operation = OperationId::from_ulid(Ulid::new().0);
         let state = self.cluster.state();
         if !self.cluster.is_repeated(&by, &key)
@@ -76,7 +78,7 @@ impl MapService for MapApi {
             name: Some(request.name.clone()).filter(|name| !name.is_empty()),
             asker,
             source,
-            job: job(request),
+            job: job(request, egress),
             operation,
             node: self.cluster.here(),
             candidates: self.cluster.candidates(self.host.room()),
@@ -205,7 +207,7 @@ fn certificate(role: &PeerRole) -> Option<MapAsker> {
     }
 }
 
-fn job(request: StartMapRequest) -> MapJob {
+fn job(request: StartMapRequest, egress: Option<PolicyChange>) -> MapJob {
     let bytes = |all: Vec<bytes::Bytes>| all.into_iter().map(Vec::from).collect();
     MapJob {
         source: request.source,
@@ -221,6 +223,7 @@ fn job(request: StartMapRequest) -> MapJob {
         node: request.node,
         spread: request.spread,
         constraints: convert::constraints(request.constraints),
+        egress,
         reduce: Some(request.reduce).filter(|line| !line.is_empty()),
     }
 }

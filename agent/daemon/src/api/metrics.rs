@@ -49,6 +49,10 @@ pub async fn text(node: &Node) -> String {
         Ok(bytes) => set(&DISK, bytes),
         Err(error) => tracing::warn!(%error, "the metrics lack the free disk space"),
     }
+    match node.egress.counts().await {
+        Ok(counts) => metrics::egress(&counts),
+        Err(error) => tracing::warn!(%error, "the metrics lack the guests' connections"),
+    }
     metrics::render()
 }
 

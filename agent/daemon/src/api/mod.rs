@@ -15,6 +15,8 @@ mod console_log;
 mod coordinator;
 mod device;
 mod disk_space;
+mod egress;
+mod egress_node;
 mod event;
 mod first_boot;
 mod follow;
@@ -41,6 +43,7 @@ mod secrets;
 mod snapshot;
 mod subjects;
 mod transitions;
+mod vault;
 mod vm;
 mod wait;
 mod wake;
@@ -53,13 +56,13 @@ use proto::{
     peer::peer_service_server::PeerServiceServer,
     v1::{
         cluster_service_server::ClusterServiceServer, device_service_server::DeviceServiceServer,
-        event_service_server::EventServiceServer, gateway_service_server::GatewayServiceServer,
-        guest_service_server::GuestServiceServer, image_service_server::ImageServiceServer,
-        join_service_server::JoinServiceServer, layer_service_server::LayerServiceServer,
-        lease_service_server::LeaseServiceServer, map_service_server::MapServiceServer,
-        node_service_server::NodeServiceServer, operation_service_server::OperationServiceServer,
-        owner_service_server::OwnerServiceServer, snapshot_service_server::SnapshotServiceServer,
-        vm_service_server::VmServiceServer,
+        egress_service_server::EgressServiceServer, event_service_server::EventServiceServer,
+        gateway_service_server::GatewayServiceServer, guest_service_server::GuestServiceServer,
+        image_service_server::ImageServiceServer, join_service_server::JoinServiceServer,
+        layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
+        map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
+        operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
+        snapshot_service_server::SnapshotServiceServer, vm_service_server::VmServiceServer,
     },
 };
 use tonic::service::Routes;
@@ -106,6 +109,7 @@ pub fn routes(
         .add_service(GatewayServiceServer::new(gateway::GatewayApi::from_node(
             node,
         )))
+        .add_service(EgressServiceServer::new(egress::EgressApi::from_node(node)))
         .add_service(reflection)
         .add_service(health_service)
         .add_service(JoinServiceServer::new(join::JoinApi::from_node(node)))

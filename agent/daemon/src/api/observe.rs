@@ -20,6 +20,7 @@ use proto::{
 use tokio::time::timeout;
 
 use super::cluster_access::ClusterAccess;
+use super::egress_node::OLD_PROCESS;
 use crate::{
     convert,
     errors::ApiError,
@@ -146,6 +147,9 @@ pub(super) async fn observe_with_guests(observer: &Observer, wanted: &[String]) 
             observed.guest = guest::inspect(handle.guest(), is_paused).await;
             let warning = observed.guest.as_ref().and_then(oom_warning);
             observed.warnings.extend(warning);
+            observed
+                .warnings
+                .extend(handle.bypasses_proxy().then(|| OLD_PROCESS.to_owned()));
         }
     });
     join_all(reports).await;

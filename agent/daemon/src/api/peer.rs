@@ -7,11 +7,12 @@ use futures::{Stream, StreamExt as _};
 use os::failpoint;
 use proto::{
     peer::{
-        DescribeFileRequest, DescribeFileResponse, FetchAuthorityRequest, FetchAuthorityResponse,
-        FetchImageRequest, FetchImageResponse, GrowDiskRequest, GrowDiskResponse,
-        HandSecretsRequest, HandSecretsResponse, ObserveRequest, ObserveResponse,
-        PrepareForkRequest, PrepareForkResponse, ReadConsoleRequest, ReadConsoleResponse,
-        ReadFileRequest, ReadFileResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
+        DescribeFileRequest, DescribeFileResponse, EnforceEgressRequest, EnforceEgressResponse,
+        FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest, FetchImageResponse,
+        GrowDiskRequest, GrowDiskResponse, HandSecretsRequest, HandSecretsResponse, ObserveRequest,
+        ObserveResponse, PrepareForkRequest, PrepareForkResponse, ReadConsoleRequest,
+        ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReadJournalRequest,
+        ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
         RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
     },
     v1::{
@@ -29,6 +30,7 @@ use super::{
     certificate::internal,
     cluster_access::ClusterAccess,
     console, console_log,
+    egress_node::EgressNode,
     guest::{GuestApi, access::Guests, resize::Resizer},
     heartbeat::Heartbeats,
     moving::receive,
@@ -55,7 +57,7 @@ from_node! {
         observer: Observer,
         waiter: Waiter,
         guests: Guests,
-        resizer: Resizer,
+        resizer: Resizer, egress: EgressNode,
         replicator: Replicator,
         heartbeats: Heartbeats,
         guest_api: GuestApi,
@@ -172,15 +174,33 @@ impl PeerService for PeerApi {
         grown.await.map(Response::new)
     }
 
+    async fn enforce_egress(
+        &self,
+        request: Request<EnforceEgressRequest>,
+    ) -> Result<Response<EnforceEgressResponse>, Status> {
+        self.egress
+            .enforce_here(vm_id(&request.get_ref().vm)?, deadline(&request))
+            .await?;
+        Ok(Response::new(EnforceEgressResponse {}))
+    }
+
+    async fn read_journal(
+        &self,
+        request: Request<ReadJournalRequest>,
+    ) -> Result<Response<ReadJournalResponse>, Status> {
+        let ReadJournalRequest { vm, after_us } = request.into_inner();
+        self.egress
+            .journal_here(vm_id(&vm)?, after_us)
+            .await
+            .map(Response::new)
+    }
+
     async fn wait_guest(
         &self,
         request: Request<WaitGuestRequest>,
     ) -> Result<Response<WaitGuestResponse>, Status> {
         let request = request.into_inner();
-        let vm = request
-            .vm
-            .parse()
-            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        let vm = vm_id(&request.vm)?;
         let deadline = Instant::now() + wait::TURN;
         let waited = wait::in_guest(&self.waiter, vm, request.port, deadline).await;
         Ok(Response::new(match waited {
@@ -272,10 +292,7 @@ impl PeerService for PeerApi {
         request: Request<ReadConsoleRequest>,
     ) -> Result<Response<Self::ReadConsoleStream>, Status> {
         let request = request.into_inner();
-        let vm: VmId = request
-            .vm
-            .parse()
-            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        let vm = vm_id(&request.vm)?;
         let chunks = console_log::stream_log(&self.guests, vm, request.follow)?;
         Ok(Response::new(
             chunks
@@ -283,4 +300,9 @@ impl PeerService for PeerApi {
                 .boxed(),
         ))
     }
+}
+
+fn vm_id(text: &str) -> Result<VmId, Status> {
+    text.parse()
+        .map_err(|_| Status::invalid_argument("not a VM's id"))
 }

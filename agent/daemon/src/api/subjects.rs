@@ -3,11 +3,12 @@
 use domain::{
     Actor, CancelMap, CancelOperation, Command, CordonNode, CreateKey, CreateLease, CreateSnapshot,
     CreateToken, CreateVm, DeleteGroup, DeleteImage, DeleteMap, DeleteNode, DeleteQuota,
-    DeleteSnapshot, DeleteVm, DrainNode, EndLease, Fork, ForkGroup, ForkSource, ImportImage,
-    IssueCertificate, Join, LOCAL_OWNER, LabelNode, MoveVm, ObjectName, ProtectVm, ReclaimDevice,
-    ReleaseDevice, RenewLease, ReplaceAuthority, ReplicateSnapshot, ResetVm, ResizeVm,
-    RevokeCertificate, RevokeToken, SetBootTimeout, SetLayers, SetLife, SetPower, SetQuota,
-    SetServing, Share, StartMap, SuspendVm, TagSnapshot, WarmSnapshot,
+    DeleteSecret, DeleteSnapshot, DeleteVm, DrainNode, EndLease, Fork, ForkGroup, ForkSource,
+    ImportImage, IssueCertificate, Join, LOCAL_OWNER, LabelNode, MoveVm, ObjectName, ProtectVm,
+    PutSecret, ReclaimDevice, ReleaseDevice, RenewLease, ReplaceAuthority, ReplicateSnapshot,
+    ResetVm, ResizeVm, RevokeCertificate, RevokeToken, SetBootTimeout, SetEgress, SetEgressLimit,
+    SetLayers, SetLife, SetPower, SetQuota, SetServing, Share, StartMap, SuspendVm, TagSnapshot,
+    WarmSnapshot, egress::PolicyChange,
 };
 use trust::authority::unit_of;
 
@@ -30,6 +31,12 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
             let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
             format!("key {id} of {name}, {role}, owner {owner}")
         }
+        Command::SetEgress(SetEgress { vm, change }) => format!("VM {vm}, {}", policy_words(change)),
+        Command::SetEgressLimit(SetEgressLimit { owner, limit }) => match limit {
+            Some(limit) => format!("owner {owner}, {limit}"),
+            None => format!("owner {owner}, no limit"),
+        },
+        Command::PutSecret(PutSecret { name, .. }) | Command::DeleteSecret(DeleteSecret { name }) => made(by, format!("secret {name}")),
         Command::SetServing(SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
         Command::RevokeCertificate(RevokeCertificate { certificate }) => format!("certificate {certificate}"),
         Command::ReplaceAuthority(ReplaceAuthority { is_compromised, .. }) => match is_compromised {
@@ -126,8 +133,26 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::GuardVms(_)
         | Command::RestoreVms(_)
         | Command::SecureSnapshot(_)
+        | Command::CreateVault(_)
         | Command::Purged(_) => String::new(),
     }
+}
+
+/// Describes a change of a policy. Leaves out the values of headers, into which a user may have written a secret.
+fn policy_words(change: &PolicyChange) -> String {
+    let scope = change.scope.iter().map(|scope| format!("egress {scope}"));
+    let allow = change.allow.iter().map(|rule| format!("allow {rule}"));
+    let deny = change.deny.iter().map(|rule| format!("deny {rule}"));
+    let headers = change
+        .headers
+        .iter()
+        .map(|rule| format!("inject {}", rule.hosts));
+    scope
+        .chain(allow)
+        .chain(deny)
+        .chain(headers)
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 /// Describes an object by the name in the request.

@@ -44,6 +44,7 @@ use super::{
     lists::in_parts,
     observe::{Observer, message},
     transitions::Transitions,
+    vault::policy_change,
     wait::{self, Waiter},
 };
 use crate::{
@@ -88,6 +89,13 @@ impl VmService for VmApi {
             &self.cluster,
             &request.layers,
             request.devices.as_ref(),
+            deadline,
+        )
+        .await?;
+        let network = request.network.as_ref();
+        let egress = policy_change(
+            &self.cluster,
+            network.and_then(|network| network.egress.as_ref()),
             deadline,
         )
         .await?;
@@ -140,6 +148,7 @@ impl VmService for VmApi {
             first_boot,
             attach,
             serving,
+            egress,
         }
         .into();
         let id = match self.cluster.change(&by, key, command, deadline).await? {

@@ -5,6 +5,7 @@ pub mod clock;
 pub mod heartbeats;
 pub mod peers;
 pub mod rotation;
+pub mod vault;
 
 use std::{sync::Arc, time::Duration};
 

@@ -40,13 +40,14 @@ pub fn of_request(
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
         restart: restart_policy(request.restart()),
-        network: network(request.network),
+        network: network(request.network.as_ref()),
         publish: publish(&request.publish)?,
         self_fork: request.self_fork,
         unready: unready(request.unready()),
-        // `apply` sets these two.
+        // `apply` sets these.
         image: default.image,
         attachments: default.attachments,
+        egress: default.egress,
     })
 }
 
@@ -65,7 +66,10 @@ pub(super) fn message(spec: &VmSpec) -> v1::Vm {
         cpu_model: spec.cpu_model.clone().unwrap_or_default(),
         limits: Some(limits_message(&spec.limits)),
         restart: restart_policy_message(spec.restart).into(),
-        network: Some(network_message(spec.network)),
+        network: Some(v1::Network {
+            egress: spec.egress.as_deref().map(super::egress::policy_message),
+            ..network_message(spec.network)
+        }),
         publish: spec.publish.iter().copied().map(u32::from).collect(),
         self_fork: spec.self_fork,
         unready: unready_message(spec.unready).into(),
@@ -225,8 +229,10 @@ pub(super) fn accelerator_name(accelerator: Accelerator) -> &'static str {
 }
 
 /// Converts a request's network.
-fn network(network: Option<v1::Network>) -> Network {
-    let network = network.unwrap_or_default();
+fn network(network: Option<&v1::Network>) -> Network {
+    let Some(network) = network else {
+        return Network::default();
+    };
     match network.kind() {
         v1::NetworkKind::None => Network::None,
         v1::NetworkKind::Unspecified | v1::NetworkKind::User => Network::User {
@@ -243,6 +249,7 @@ fn network_message(network: Network) -> v1::Network {
     v1::Network {
         kind: kind.into(),
         no_egress,
+        egress: None,
     }
 }
 
@@ -316,7 +323,7 @@ mod tests {
             Network::User { egress: true },
             Network::User { egress: false },
         ] {
-            assert_eq!(network(Some(network_message(one))), one);
+            assert_eq!(network(Some(&network_message(one))), one);
         }
         for one in [Unready::Run, Unready::Hold] {
             assert_eq!(unready(unready_message(one)), one);

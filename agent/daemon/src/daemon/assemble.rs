@@ -1,6 +1,6 @@
 //! Builds the node's parts from the options and the data directory.
 
-use std::{sync::Arc, time::SystemTime};
+use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 use domain::{ClusterId, Published};
@@ -28,7 +28,9 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, clock::Clock, peers::Peers},
-    helpers::{fence::Fence, lazy_files::Arriving, switch::Switch},
+    helpers::{
+        egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
+    },
     host::{
         self, Reserves,
         density::{self, Density},
@@ -40,6 +42,7 @@ use crate::{
     vms::{
         Vms,
         attach::Attacher,
+        egress::{Egress, EgressDriver},
         guest::{self, ports::Ports},
         launcher::Launcher,
         network::Networks,
@@ -55,6 +58,7 @@ pub(super) struct Assembled {
     pub(super) credentials: Credentials,
     /// Requests of guests.
     pub(super) requests: mpsc::Receiver<guest::GuestRequest>,
+    pub(super) egress: EgressDriver,
 }
 
 /// Builds a node, and starts its consensus on `calls`.
@@ -64,6 +68,7 @@ pub(super) async fn assemble(
     mut local: LocalNode,
     calls: &Handle,
 ) -> anyhow::Result<Assembled> {
+    let egress_settings = egress_settings(options)?;
     let HostSetup {
         write_tracking,
         can_merge,
@@ -187,6 +192,22 @@ pub(super) async fn assemble(
         cancel: cancel.clone(),
         tasks: tasks.clone(),
     });
+    let (egress, questions) = Egress::new(vms.clone());
+    let egress_driver = EgressDriver {
+        cluster: cluster.clone(),
+        process: HelperProcess::new(
+            egress_proxy::NAME,
+            vms.engine().clone(),
+            cancel.clone(),
+            tasks.clone(),
+        ),
+        ids: (switch_user + 1, options.vm_uid_base),
+        settings: egress_settings,
+        resolv_conf: options.resolv_conf.clone(),
+        questions,
+        cancel: cancel.clone(),
+        tasks: tasks.clone(),
+    };
     let attacher = Attacher {
         cluster: cluster.clone(),
         storage: storage.clone(),
@@ -212,6 +233,7 @@ pub(super) async fn assemble(
         launcher,
         pool,
         networks,
+        egress: Arc::new(egress),
         attacher,
         operations: Arc::new(Operations::new(services, wake.clone(), cancel.clone())),
         ports: Arc::new(ports),
@@ -236,6 +258,27 @@ pub(super) async fn assemble(
         tls,
         credentials,
         requests,
+        egress: egress_driver,
+    })
+}
+
+/// The settings of the egress proxy that come from options.
+fn egress_settings(options: &RunOptions) -> anyhow::Result<egress::control::Settings> {
+    let read = |path: &PathBuf| {
+        let pem = std::fs::read_to_string(path)
+            .and_then(|pem| egress::tls::authorities(&pem).map(|_| pem));
+        pem.with_context(|| format!("cannot use --egress-ca {}", path.display()))
+    };
+    Ok(egress::control::Settings {
+        upstream: options.egress_proxy.clone(),
+        authorities: options
+            .egress_ca
+            .as_ref()
+            .map(read)
+            .transpose()?
+            .unwrap_or_default(),
+        max_connections: options.egress_connections,
+        ..Default::default()
     })
 }
 

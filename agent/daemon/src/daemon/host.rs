@@ -8,7 +8,8 @@ use std::{
 
 use anyhow::Context as _;
 use client::failure::chain;
-use os::{cgroups::Cgroups, sys::spawn};
+use egress::resolver::HostConfig;
+use os::{cgroups::Cgroups, jail::NetworkJail, sys::spawn};
 use parking_lot::RwLock;
 use qemu::{
     bases::Bases,
@@ -81,6 +82,10 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
     let tmpfs = Tmpfs::new().inspect_err(|error| {
         tracing::warn!(%error, "cannot create a tmpfs for guests' memory; the first fork of a VM will copy its memory");
     });
+    let jail = NetworkJail::new().inspect_err(|error| {
+        tracing::warn!(%error, "cannot create a network namespace; egress policies will not hold for a compromised QEMU");
+    });
+    let search = HostConfig::parse(&std::fs::read(&options.resolv_conf).unwrap_or_default()).search;
     let engine = Engine {
         bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
         memory_layers: AtomicBool::new(false),
@@ -94,6 +99,8 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
             .then(|| EarlyBases::new(options.reserve_disk)),
         cgroups: Cgroups::open(options.cgroup.as_deref(), &group_name(layout.root())),
         priorities: Arc::default(),
+        jail: jail.ok(),
+        search: RwLock::new(search),
         host_boot: host_boot(&options.host_boot_file).context("cannot read the host's boot id")?,
         naming: RwLock::default(),
         layout,

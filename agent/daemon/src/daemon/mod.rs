@@ -128,6 +128,7 @@ impl Agent {
             tls,
             credentials,
             requests,
+            egress,
         } = assemble(options, data, local, calls).await?;
         // Do this before any other part acts on VMs.
         take_over(&node).await?;
@@ -135,7 +136,7 @@ impl Agent {
         node.tasks
             .spawn(map_driver::run(Arc::clone(&node), own_calls));
         save_addresses(&node, data).await?;
-        work(&node, calls, data, credentials, requests);
+        work(&node, calls, data, credentials, requests, egress);
         tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
         Ok(Self {
             node,

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, ValueEnum};
+use egress::upstream::UpstreamProxy;
 use trust::names;
 use units::{parse_duration, parse_size};
 
@@ -183,6 +184,24 @@ pub struct RunOptions {
     /// that was forked last, or else the newest VM. Each saves one fork the start of QEMU, and takes 11 MiB of memory.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(..=100))]
     pub waiting_processes: u32,
+    /// The proxy through which guests reach public addresses: http://[USER:PASSWORD@]HOST:PORT, or the same with socks5.
+    /// Only TCP can use it. The host must still resolve names.
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "FPAGENT_EGRESS_PROXY",
+        hide_env_values = true
+    )]
+    pub egress_proxy: Option<UpstreamProxy>,
+    /// A PEM file with authorities that may sign for hosts with header rules, in addition to those of this host.
+    #[arg(long, value_name = "FILE")]
+    pub egress_ca: Option<PathBuf>,
+    /// Maximum number of TCP connections of a VM, and of its UDP sockets.
+    #[arg(long, value_name = "N", default_value_t = 2048, value_parser = clap::value_parser!(u32).range(1..))]
+    pub egress_connections: u32,
+    /// The file with the name servers and search domains for guests.
+    #[arg(long, value_name = "FILE", default_value = "/etc/resolv.conf")]
+    pub resolv_conf: PathBuf,
     /// First of the 65,536 user ids under which VMs run, one for each VM.
     // Above the ids that systems assign to people and containers, and below 2^31: some tools treat larger ids as
     // negative.

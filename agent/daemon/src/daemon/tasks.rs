@@ -14,7 +14,7 @@ use crate::{
     leader::{newcomers, upgrade, upkeep},
     node::{FromNode as _, Node},
     reconcile::{self, draining, schedules, sleep},
-    vms::{guest, pool::Refill},
+    vms::{egress::EgressDriver, guest, pool::Refill},
 };
 
 /// Starts all background tasks of the node.
@@ -24,6 +24,7 @@ pub(super) fn work(
     data: &DataDir,
     own: Credentials,
     requests: mpsc::Receiver<guest::GuestRequest>,
+    egress: EgressDriver,
 ) {
     let tasks = &node.tasks;
     tasks.spawn_on(api::Heartbeats::from_node(node).send_heartbeats(), calls);
@@ -41,6 +42,7 @@ pub(super) fn work(
     tasks.spawn(spare::keep(Arc::clone(node)));
     tasks.spawn(upgrade::run(Arc::clone(node)));
     tasks.spawn(upkeep::run(Arc::clone(node)));
+    tasks.spawn(egress.run(Arc::clone(&node.egress)));
     tasks.spawn(reconcile::run(Arc::clone(node)));
     tasks.spawn(reconcile::sweep_periodically(Arc::clone(node)));
     tasks.spawn_on(Arc::clone(&node.operations).start_prepared(), calls);

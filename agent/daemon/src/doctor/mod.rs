@@ -2,6 +2,7 @@
 
 pub mod authority;
 pub mod devices;
+pub mod egress;
 mod memory;
 
 use client::failure::chain;
@@ -24,6 +25,7 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
     checks.push(authority(node));
     checks.push(clock(node));
     checks.push(strangers(node));
+    checks.push(egress::check(node));
     checks
 }
 

@@ -310,6 +310,8 @@ fn list_command(kind: ObjectKind) -> &'static str {
         ObjectKind::Map => "maps ls",
         ObjectKind::Layer => "layer ls",
         ObjectKind::Device => "device ls",
+        ObjectKind::Secret => "secret ls",
+        ObjectKind::EgressLimit => "limit ls",
     }
 }
 

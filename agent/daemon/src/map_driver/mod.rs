@@ -253,6 +253,7 @@ fn job(map: &Map, most_output: usize) -> Job {
                 node_labels: asked.constraints.node_labels.clone(),
                 apart_from: asked.constraints.apart_from.clone(),
             }),
+            egress: asked.egress.as_ref().map(convert::egress::change_message),
             labels: [("map".to_owned(), map.id.to_string())].into(),
             ..ForkRequest::default()
         },

@@ -138,6 +138,7 @@ pub async fn run(node: Arc<Node>) {
         for action in actions {
             execute::execute(&node, &state, action);
         }
+        node.egress.changed.notify_one();
         introduce(&node, &state, &observed);
         if observed.caught_up {
             node.attacher.tend(&state);

@@ -62,6 +62,11 @@ impl VmHandle {
         *self.process.borrow()
     }
 
+    /// True if the VM has a process for which no egress policy is enforced.
+    pub fn bypasses_proxy(&self) -> bool {
+        self.seen.borrow().bypasses_proxy && self.process().is_some()
+    }
+
     /// What the fencing needs to know.
     pub fn fenced_vm(&self) -> FencedVm {
         let (seen, process) = (self.seen(), self.process());

@@ -6,7 +6,7 @@ mod machine;
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
-use domain::{FileId, Image, ImageId, Layers, Network, State, Vm, VmId, VmSpec};
+use domain::{FileId, Image, ImageId, Layers, State, Vm, VmId, VmSpec};
 use os::cgroups::Limits;
 use qemu::{
     console::{LOGIN, ReadyLine},
@@ -220,8 +220,6 @@ pub struct ProcessProfile {
     pub limits: Limits,
     /// Group id of the lineage whose files the process may read. `None` if the agent does not change users.
     pub lineage: Option<u32>,
-    /// True if the guest may connect to outside networks.
-    pub egress: bool,
     /// The image on which the process's disk is based.
     pub image: ImageId,
     /// Name of the image's disk file.
@@ -244,7 +242,6 @@ impl ProcessProfile {
             hardware,
             limits: limits(spec),
             lineage,
-            egress: egress(spec),
             image: spec.image,
             image_disk: image_disk(image(state, spec)?),
         })
@@ -262,7 +259,7 @@ pub fn shapeless(id: VmId, kind: ProcessProfile, place: VmWiring) -> Launch {
         layers,
         new_layer: false,
         image_disk: kind.image_disk,
-        ..skeleton(id, 1, kind.hardware, (kind.limits, kind.egress), place)
+        ..skeleton(id, 1, kind.hardware, kind.limits, place)
     }
 }
 
@@ -282,30 +279,12 @@ fn of_image(vm: &Child, hardware: Hardware, image: &Image, place: VmWiring) -> L
     Launch {
         disk_bytes: vm.spec.disk_bytes,
         image_disk: image_disk(image),
-        ..skeleton(
-            vm.id,
-            vm.boot,
-            hardware,
-            (limits(&vm.spec), egress(&vm.spec)),
-            place,
-        )
+        ..skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), place)
     }
 }
 
-/// True if a VM's guest may connect to outside networks.
-fn egress(spec: &VmSpec) -> bool {
-    spec.network == (Network::User { egress: true })
-}
-
-/// Common parameters. `may` holds the resource limits, and whether the guest may connect to outside networks.
-fn skeleton(
-    id: VmId,
-    boot: u64,
-    hardware: Hardware,
-    may: (Limits, bool),
-    place: VmWiring,
-) -> Launch {
-    let (limits, egress) = may;
+/// Common parameters.
+fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, place: VmWiring) -> Launch {
     Launch {
         vm: super::vm_name(id),
         boot,
@@ -324,7 +303,6 @@ fn skeleton(
         console: place.console,
         network: NetworkLine {
             mac: identity::mac(id),
-            egress,
             // A VM that is loaded from a stream gets its address from there.
             group_mac: guest::group::mac(0),
         },

@@ -3,6 +3,7 @@
 pub mod activity;
 pub mod attach;
 pub mod command;
+pub mod egress;
 mod ending;
 pub mod errors;
 mod first_boot;
@@ -223,7 +224,13 @@ impl Vms {
         let guest = handle.guest();
         guest.expect_agent(agent != Some(GuestAgent::None) && !lacked_agent);
         guest.introduce(Introduction {
-            identity: identity::identity(state, vm, boot, secrets.as_deref()),
+            identity: identity::identity(
+                state,
+                vm,
+                boot,
+                secrets.as_deref(),
+                &self.engine.search.read(),
+            ),
             is_qemu: agent == Some(GuestAgent::Qemu),
             first_boot: identity::first_boot(vm),
         });
@@ -303,6 +310,7 @@ impl Vms {
             exits: ExitHistory::default(),
             runs_on: None,
             has_group_card: false,
+            bypasses_proxy: false,
             phase,
         }));
         let process = Arc::new(watch::Sender::new(None));

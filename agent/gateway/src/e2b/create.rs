@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{Actor, ImageId, Millis, Network, Snapshot, State, names};
+use domain::{Actor, ImageId, Millis, Snapshot, State, names};
 use guest::sandbox::{Pairs, What};
 use hyper::StatusCode;
 use proto::v1::{
@@ -17,11 +17,12 @@ use ulid::Ulid;
 use super::{
     guest::Call,
     life,
-    team::{Team, timeout, unsupported, untagged},
+    outgoing::Outgoing,
+    team::{Team, timeout, untagged},
 };
 use crate::{
     answer::{self, Answer},
-    body::{self, Request, header},
+    body::{self, Request, header, unsupported},
     caller::change,
     sandbox::{Sandbox, vm_of},
     secret::{hex, sha256},
@@ -46,12 +47,25 @@ struct New {
     auto_resume: Value,
     paused_retention_seconds: Option<u32>,
     #[serde(rename = "allow_internet_access")]
-    egress: Option<bool>,
-    network: Map<String, Value>,
+    internet: Option<bool>,
+    network: Option<NetworkOptions>,
+    /// What the two fields before say.
+    #[serde(skip)]
+    egress: v1::EgressPolicy,
     metadata: Pairs,
     env_vars: Pairs,
     iam: Option<Value>,
     volume_mounts: Vec<Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct NetworkOptions {
+    allow_public_traffic: Option<bool>,
+    #[serde(flatten)]
+    outgoing: Outgoing,
+    #[serde(flatten)]
+    others: Map<String, Value>,
 }
 
 impl New {
@@ -63,20 +77,21 @@ impl New {
         if self.auto_pause_memory == Some(false) {
             return Err(unsupported("a pause without memory at the time-out"));
         }
-        let mut public = true;
-        for (name, value) in &self.network {
+        let NetworkOptions {
+            allow_public_traffic,
+            mut outgoing,
+            others,
+        } = self.network.take().unwrap_or_default();
+        for (name, value) in &others {
             match (name.as_str(), value) {
-                ("allowPublicTraffic", Value::Bool(allowed)) => public = *allowed,
-                ("denyOut", all) if *all == json!(["0.0.0.0/0"]) => self.egress = Some(false),
                 ("exposeLocalhostPorts", Value::Bool(true)) | (_, Value::Null) => {}
                 (_, Value::Array(list)) if list.is_empty() => {}
-                _ => {
-                    return Err(unsupported(&format!(
-                        "the network option {name}: outgoing connections are all allowed or all denied"
-                    )));
-                }
+                _ => return Err(unsupported(&format!("the network option {name}"))),
             }
         }
+        outgoing.internet = self.internet;
+        self.egress = outgoing.policy()?;
+        let public = allow_public_traffic.unwrap_or(true);
         Ok(v1::Sandbox {
             template: untagged(&self.template).to_owned(),
             metadata: self.metadata.clone(),
@@ -164,16 +179,12 @@ async fn restore(
     request_id: String,
 ) -> Result<Sandbox, Status> {
     life::check_size(&snapshot.spec, new.cpu_count, new.memory)?;
-    if new.egress == Some(false) && snapshot.spec.network == (Network::User { egress: true }) {
-        return Err(unsupported(
-            "closing a snapshot's network: use an image, or a snapshot of a VM with --no-egress",
-        ));
-    }
     let request = ForkRequest {
         source: format!("@{}", snapshot.id),
         count: 1,
         name: name(&request_id),
         spread: snapshot.replicas > 1,
+        egress: Some(new.egress.clone()),
         sandbox: Some(settings),
         request_id,
         ..ForkRequest::default()
@@ -196,7 +207,7 @@ async fn boot(
         cpus: new.cpu_count.unwrap_or(0),
         memory_bytes: u64::from(new.memory.unwrap_or(MEMORY)) << 20,
         network: Some(v1::Network {
-            no_egress: new.egress == Some(false),
+            egress: Some(new.egress.clone()),
             ..v1::Network::default()
         }),
         sandbox: Some(v1::Sandbox {

@@ -1,10 +1,11 @@
-//! Pauses, resumes and ends sandboxes.
+//! Changes, pauses, resumes and ends sandboxes.
 
 use domain::{Power, VmId, VmSpec};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
-    DeleteVmRequest, PowerAction, SetServingRequest, SetVmPowerRequest, SuspendVmRequest,
+    DeleteVmRequest, EgressScope, PowerAction, SetEgressRequest, SetServingRequest,
+    SetVmPowerRequest, SuspendVmRequest, egress_service_client::EgressServiceClient,
     gateway_service_client::GatewayServiceClient, set_serving_request::Change,
     vm_service_client::VmServiceClient,
 };
@@ -13,10 +14,12 @@ use tonic::Status;
 
 use super::{
     guest::Call,
-    team::{Team, timeout, unsupported},
+    outgoing::Outgoing,
+    team::{Team, timeout},
 };
 use crate::{
     answer::{self, Answer},
+    body::unsupported,
     caller::change,
     sandbox::Sandbox,
 };
@@ -151,4 +154,19 @@ pub fn check_size(spec: &VmSpec, cpus: Option<u32>, memory: Option<u32>) -> Resu
             spec.cpus
         ))),
     }
+}
+
+/// Replaces the whole policy of a sandbox.
+pub async fn set_network(team: &Team, id: &str, asked: Outgoing) -> Result<Answer, Status> {
+    let mut policy = asked.policy()?;
+    if policy.scope() == EgressScope::Unspecified {
+        policy.set_scope(EgressScope::Public);
+    }
+    let request = SetEgressRequest {
+        vm: team.find(id).await?.vm.id.to_string(),
+        policy: Some(policy),
+        ..Default::default()
+    };
+    change!(team.caller, EgressServiceClient::set_egress, request).await?;
+    Ok(answer::nothing())
 }

@@ -77,7 +77,7 @@ pub async fn snapshots(team: &Team, query: &Query) -> Result<Answer, Status> {
 }
 
 /// Answers with one page of entries, which are sorted by id. A page begins at an id, so deletions do not shift it.
-fn page<T>(
+pub fn page<T>(
     query: &Query,
     mut all: Vec<(u128, T)>,
     describe: impl Fn(&T) -> Value,

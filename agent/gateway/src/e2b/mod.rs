@@ -7,7 +7,9 @@ mod inside;
 mod life;
 mod lists;
 mod observe;
+mod outgoing;
 mod rpc;
+mod secrets;
 mod signed;
 mod snapshots;
 mod team;
@@ -85,16 +87,20 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("GET", ["snapshots"]) => lists::snapshots(team, &query).await,
         ("DELETE", ["templates", name]) if *name != "tags" => snapshots::delete(team, name).await,
         ("GET", ["templates", "aliases", name]) => create::show_template(team, name).await,
-        (_, ["sandboxes", _, "network"]) => unsupported("a VM's network is chosen when it boots"),
+        ("PUT", ["sandboxes", id, "network"]) => {
+            life::set_network(team, id, body::json(request).await?).await
+        }
+        ("GET", ["secrets"]) => secrets::list(team, &query).await,
+        ("POST", ["secrets"]) => secrets::create(team, body::json(request).await?).await,
+        ("GET", ["secrets", id]) => secrets::show(team, id, StatusCode::OK).await,
+        ("POST", ["secrets", id]) => secrets::update(team, id, body::json(request).await?).await,
+        ("DELETE", ["secrets", id]) => secrets::delete(team, id).await,
         (_, ["templates", ..]) => {
             unsupported("make templates with `fpagent image build` and `fpagent snapshot create`")
         }
         (_, ["volumes", ..]) => {
             unsupported("there are no volumes; `fpagent layer` gives folders to many VMs")
         }
-        (_, ["secrets", ..]) => unsupported(
-            "secrets are not stored; pass them as variables, or with `fpagent fork --secret`",
-        ),
         _ => unsupported(
             "docs/e2b.md lists E2B's calls that work, and /openapi.json Forky Pig's own",
         ),

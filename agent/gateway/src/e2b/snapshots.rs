@@ -12,9 +12,10 @@ use serde_json::{Value, json};
 use tonic::{Code, Status};
 use ulid::Ulid;
 
-use super::team::{Team, unsupported, untagged};
+use super::team::{Team, untagged};
 use crate::{
     answer::{self, Answer},
+    body::unsupported,
     caller::change,
 };
 

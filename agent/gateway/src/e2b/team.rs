@@ -3,11 +3,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use domain::{Millis, Network, State};
+use domain::{Millis, State, egress::Scope};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use tonic::Status;
 
+use super::outgoing;
 use crate::{
     caller::Caller,
     sandbox::Sandbox,
@@ -48,6 +49,9 @@ impl Team {
 
     pub fn describe(&self, sandbox: &Sandbox) -> Value {
         let Sandbox { id, vm, settings } = sandbox;
+        let policy = vm.spec.egress_policy();
+        let mut network = outgoing::describe(&policy);
+        network.insert("allowPublicTraffic".to_owned(), settings.is_public.into());
         json!({
             "sandboxID": id,
             "templateID": settings.template,
@@ -62,8 +66,8 @@ impl Team {
             "memoryMB": vm.spec.memory_bytes >> 20,
             "diskSizeMB": vm.spec.disk_bytes >> 20,
             "metadata": settings.metadata,
-            "allowInternetAccess": vm.spec.network == Network::User { egress: true },
-            "network": {"allowPublicTraffic": settings.is_public},
+            "allowInternetAccess": policy.scope != Scope::None,
+            "network": network,
             "lifecycle": {"autoResume": settings.resumes, "onTimeout": if settings.pauses { "pause" } else { "kill" }},
             "pausedRetentionSeconds": settings.retention.map(|kept| kept / 1000),
             "expiresAt": settings.paused_at.zip(settings.retention).map(|(since, kept)| time(since + kept)),
@@ -103,9 +107,4 @@ pub fn time(at: Millis) -> String {
 pub fn untagged(name: &str) -> &str {
     name.trim_end_matches(":default")
         .trim_end_matches(":latest")
-}
-
-/// Refuses an option.
-pub fn unsupported(what: &str) -> Status {
-    Status::invalid_argument(format!("Forky Pig does not support {what}"))
 }

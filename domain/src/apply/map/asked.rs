@@ -4,12 +4,14 @@ use std::sync::Arc;
 
 use crate::{
     apply::{
+        egress,
         fields::{check_line, invalid},
         life,
     },
+    egress::Policy,
     kind::ObjectKind,
     limits::{MAP_ITEMS, MAP_JOB, MAPS_HELD, MAPS_HELD_OF_OWNER, MAPS_OF_OWNER, most_of},
-    model::{Map, MapJob, Millis, State},
+    model::{Map, MapJob, Millis, Serving, State},
     names,
     owners::Actor,
     problem::Problem,
@@ -46,6 +48,15 @@ pub(super) fn check(
         return Err(invalid("keptForMs", Problem::BadRetention));
     }
     check_job(job)?;
+    if let Some(change) = &job.egress {
+        egress::changed(
+            state,
+            &by.owner,
+            &Policy::default(),
+            change,
+            &Serving::default(),
+        )?;
+    }
     let own = state.maps.values();
     let own = own.filter(|map| map.ownership.owner == by.owner);
     let (mut maps, mut held) = (1, most_of(job));

@@ -2,7 +2,7 @@
 
 use super::{Audience, Event, EventKind, EventWriter, Subject};
 use crate::{
-    features::SERVING_EVENTS,
+    features::{EGRESS, SERVING_EVENTS},
     model::{Phase, Power, Vm, VmSource},
     sizes::size,
 };
@@ -91,6 +91,9 @@ impl EventWriter<'_> {
         if then.spec.disk_bytes < now.spec.disk_bytes {
             let disk = size(now.spec.disk_bytes);
             self.vm_event(EventKind::VmChanged, now, format!("disk of {disk}"));
+        }
+        if then.spec.egress_policy() != now.spec.egress_policy() && self.after.has_feature(EGRESS) {
+            self.vm_event(EventKind::VmChanged, now, "egress policy".to_owned());
         }
         let is_reported = self.events.len() > events;
         // Ignores what has other events: the flag that an open operation sets, and the end of the first boot.

@@ -95,6 +95,7 @@ fn authority() -> impl Strategy<Value = Command> {
                 new,
                 cross: Vec::new(),
                 is_compromised,
+                vault_key: Vec::new(),
             }
             .into()
         }),

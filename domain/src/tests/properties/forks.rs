@@ -43,6 +43,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     expires_at: 9,
                     attach: Default::default(),
                     serving: Default::default(),
+                    egress: None,
                 }
                 .into()
             },

@@ -46,6 +46,7 @@ pub fn commands() -> Vec<(&'static str, Command)> {
                 new: authority(6),
                 cross: vec![7, 8, 9],
                 is_compromised: true,
+                vault_key: Vec::new(),
             }
             .into(),
         ),

@@ -41,6 +41,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             expires_at: 9_000,
             attach: Default::default(),
             serving: Default::default(),
+            egress: None,
         }
         .into()
     };

@@ -95,6 +95,9 @@ pub struct Identity {
     /// Changes to the program of a container image, in the VM's first boot.
     #[prost(message, optional, tag = "16")]
     pub container: Option<ContainerSettings>,
+    /// The certificate of the egress proxy's authority in PEM, if the VM has header rules.
+    #[prost(string, tag = "17")]
+    pub egress_authority: String,
 }
 
 /// What a VM runs instead of the defaults of its container image.
@@ -138,6 +141,9 @@ pub struct Network {
     /// The DNS server; empty for none.
     #[prost(string, tag = "5")]
     pub dns: String,
+    /// The DNS search domains.
+    #[prost(string, repeated, tag = "6")]
+    pub search: Vec<String>,
 }
 
 /// Accepts a session. The guest sends this after it applied its identity.

@@ -167,6 +167,8 @@ impl Host {
             // Tests do not use control groups.
             cgroups: Cgroups::none(NoCgroup::NotMounted),
             priorities: Arc::default(),
+            jail: Some(os::jail::NetworkJail::new()?),
+            search: Default::default(),
             host_boot: host_boot(Path::new(HOST_BOOT))?,
             naming: Default::default(),
         };
@@ -232,7 +234,6 @@ impl Host {
             console: Wire::default(),
             network: NetworkLine {
                 mac: [2, 0, 0, 0, 0, 1],
-                egress: false,
                 group_mac: [2, 0, 0, 0, 1, 1],
             },
             port: self.port.clone(),

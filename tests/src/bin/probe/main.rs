@@ -114,6 +114,13 @@ fn try_it(attempt: &Attempt) -> io::Result<()> {
         }
         Attempt::Follow(path) => fs::read_link(path).map(drop),
         Attempt::Connect(path) => UnixStream::connect(path).map(drop),
+        Attempt::Dial(address) => {
+            use rustix::net::{AddressFamily, SocketType, connect, socket};
+            Ok(connect(
+                socket(AddressFamily::INET, SocketType::STREAM, None)?,
+                address,
+            )?)
+        }
         Attempt::Signal(pid) => sys::signal(*pid),
         Attempt::Trace(pid) => sys::trace(*pid),
         Attempt::ReadMemory { pid, address } => {

@@ -83,6 +83,8 @@ pub(super) fn all_attempts(node: &ProbedNode, vms: &[&str]) -> anyhow::Result<Ve
     let socket = socket.strip_prefix("unix://").context("no socket")?;
     all.extend([
         Attempt::Connect(socket.into()),
+        Attempt::Connect("run/egress-proxy.sock".into()),
+        Attempt::Dial(node.cluster.node(1).listen.parse()?),
         Attempt::BecomeUser(0),
         Attempt::BecomeGroup(0),
         Attempt::DropGroups,

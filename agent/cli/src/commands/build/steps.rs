@@ -2,7 +2,7 @@
 
 use client::failure::Failure;
 use guest::container::BUSYBOX;
-use proto::v1::{CreateVmRequest, SnapshotState};
+use proto::v1::{CreateVmRequest, Network, SnapshotState};
 use serde_json::{Value, json};
 
 use super::cluster::{Cluster, cache_name, new_name};
@@ -10,6 +10,7 @@ use crate::{
     args::build::BuildArgs,
     commands::machine::{RunningVm, tool},
     progress::Progress,
+    views::egress::PolicyView,
 };
 
 /// The guest agent mounts a file over this one, which a step could then neither replace nor delete.
@@ -45,13 +46,17 @@ impl<'a> Steps<'a> {
     ) -> Result<Self, Failure> {
         let mut steps = Self::after(cluster, args, String::new());
         let accelerator = proto::v1::Accelerator::from(args.accel).into();
-        let name = cache_name(&json!([
-            image,
-            args.cpus,
-            args.memory,
-            accelerator,
-            args.publish
-        ]));
+        let egress = args.policy.policy();
+        let mut inputs = vec![
+            json!(image),
+            json!(args.cpus),
+            json!(args.memory),
+            json!(accelerator),
+            json!(args.publish),
+        ];
+        // All later steps, and the result, inherit the policy.
+        inputs.extend(egress.clone().map(|policy| json!(PolicyView::from(policy))));
+        let name = cache_name(&inputs.into());
         if !steps.reuse(&name).await? {
             let _progress = Progress::spinner("booting");
             let request = CreateVmRequest {
@@ -60,6 +65,10 @@ impl<'a> Steps<'a> {
                 memory_bytes: args.memory,
                 accelerator,
                 publish: args.publish.clone(),
+                network: Some(Network {
+                    egress,
+                    ..Network::default()
+                }),
                 ..CreateVmRequest::default()
             };
             steps.save(cluster.boot(request).await?, &name).await?;

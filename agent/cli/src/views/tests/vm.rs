@@ -61,6 +61,7 @@ fn a_vm_is_printed() {
         network: Some(v1::Network {
             kind: v1::NetworkKind::User.into(),
             no_egress: true,
+            egress: None,
         }),
         publish: vec![22, 80],
         self_fork: 9,

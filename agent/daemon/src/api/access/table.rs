@@ -169,6 +169,18 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("SetServing", OPERATOR),
         ],
     ),
+    (
+        "forkypig.v1.EgressService",
+        &[
+            ("SetEgress", OPERATOR),
+            ("ReadConnections", VIEWER),
+            ("SetEgressLimit", ADMIN),
+            ("ListEgressLimits", VIEWER),
+            ("CreateSecret", OPERATOR),
+            ("ListSecrets", VIEWER),
+            ("DeleteSecret", OPERATOR),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",
@@ -202,6 +214,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("Exec", NODE),
             ("WaitGuest", NODE),
             ("GrowDisk", NODE),
+            ("EnforceEgress", NODE),
+            ("ReadJournal", NODE),
             ("Forward", NODE),
             ("CopyIn", NODE),
             ("CopyOut", NODE),

@@ -126,6 +126,7 @@ impl GuestRequests {
             | What::Forward(_)
             | What::Grow(_)
             | What::Sandbox(_)
+            | What::Trust(_)
             | What::Mounts(_)
             | What::Devices(_)
             | What::Look(_) => {

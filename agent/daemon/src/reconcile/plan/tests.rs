@@ -146,6 +146,7 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
             runs_on: None,
             has_group_card: false,
             phase,
+            bypasses_proxy: false,
         },
     );
 }

@@ -84,6 +84,7 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
         exits: ExitHistory::default(),
         runs_on: None,
         has_group_card: false,
+        bypasses_proxy: false,
         phase: VmPhase::Absent,
     };
     // The VM ran here in this boot, but no files are left. A start from its image would make it another VM.

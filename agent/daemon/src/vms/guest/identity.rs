@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use domain::{self as model, InGroup, Layers, Response, State, Vm, VmId, VmSource};
+use domain::{
+    self as model, InGroup, Layers, Response, State, Vm, VmId, VmSource,
+    egress::{HOST, NAME_SERVER},
+};
 use guest::{
     channel::message::{ContainerSettings, FirstBoot, Identity, Mount, Network, Origin},
     group,
@@ -22,8 +25,15 @@ pub fn request_prefix(vm: VmId) -> String {
     format!("guest-{vm}-")
 }
 
-/// The identity of a VM's guest in this boot, with the secrets of its fork if this node has them.
-pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&ForkSecrets>) -> Identity {
+/// The identity of a VM's guest in this boot, with the secrets of its fork if this node has them. `search` are the
+/// DNS search domains of the host.
+pub fn identity(
+    state: &State,
+    vm: &Vm,
+    boot: u64,
+    secrets: Option<&ForkSecrets>,
+    search: &[String],
+) -> Identity {
     let origin = match vm.source {
         VmSource::Snapshot(_) if boot == 1 => Origin::Fork,
         VmSource::Snapshot(_) => Origin::Reset,
@@ -52,12 +62,25 @@ pub fn identity(state: &State, vm: &Vm, boot: u64, secrets: Option<&ForkSecrets>
         }),
         // After a reset, the guest still has the secrets that it got as a fork.
         secrets_lost: vm.has_secrets && secrets.is_none() && origin == Origin::Fork,
-        network: (vm.spec.network != model::Network::None).then(|| network(vm.id)),
+        network: (vm.spec.network != model::Network::None).then(|| Network {
+            search: search.to_vec(),
+            ..network(vm.id)
+        }),
         asked_for: asked_for(state, vm),
         group: vm.group.as_ref().map(group_network),
         mounts: mounts(&state.layers_in(vm, boot)),
         container: container_settings(vm),
+        egress_authority: egress_authority(state, vm).unwrap_or_default(),
     }
+}
+
+/// The certificate that a VM's guest must trust, if the VM has header rules.
+pub fn egress_authority(state: &State, vm: &Vm) -> Option<String> {
+    vm.spec
+        .egress
+        .as_ref()
+        .filter(|policy| !policy.headers.is_empty())?;
+    Some(state.vault.as_ref()?.certificate.clone())
 }
 
 /// They are part of the identity, because the entry point starts as soon as the guest has that.
@@ -158,8 +181,9 @@ pub fn network(vm: VmId) -> Network {
         mac: mac(vm).to_vec(),
         address: "10.0.2.15".to_owned(),
         prefix: 24,
-        gateway: "10.0.2.2".to_owned(),
-        dns: "10.0.2.3".to_owned(),
+        gateway: HOST.to_string(),
+        dns: NAME_SERVER.to_string(),
+        search: Vec::new(),
     }
 }
 
@@ -172,6 +196,7 @@ fn group_network(group: &InGroup) -> Network {
         prefix: group::PREFIX,
         gateway: String::new(),
         dns: String::new(),
+        search: Vec::new(),
     }
 }
 

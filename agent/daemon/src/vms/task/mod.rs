@@ -152,9 +152,11 @@ impl VmTask {
             machine: machine.record().hardware.machine.name().to_owned(),
         };
         let has_group_card = machine.has_group_card();
+        let bypasses_proxy = machine.bypasses_proxy();
         self.seen.send_modify(|seen| {
             seen.runs_on = Some(runs_on);
             seen.has_group_card = has_group_card;
+            seen.bypasses_proxy = bypasses_proxy;
         });
         self.machine = Some(machine);
         self.stopping = None;

@@ -21,6 +21,8 @@ use fp_guest::{
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 
 use self::network::{CARD_TIMEOUT, CARDS, all_cards, configure, first_card, wait_for_card};
+#[cfg(test)]
+pub use self::root::temporary;
 pub use self::{
     follow_up::{keep_hostname, set_host_keys, wants_host_keys},
     root::Root,
@@ -268,7 +270,7 @@ mod tests {
 
     #[test]
     fn no_machine_id_is_created_if_the_image_has_none() {
-        let (_folder, root) = root::temporary();
+        let (_folder, root) = temporary();
         let mut tools = Tools {
             root: root.clone(),
             ..Tools::default()
@@ -279,7 +281,7 @@ mod tests {
 
     #[test]
     fn a_restarted_agent_knows_the_stored_incarnation() {
-        let (_folder, root) = root::temporary();
+        let (_folder, root) = temporary();
         assert_eq!(remembered_incarnation(&root), None);
         let mut tools = Tools {
             root: root.clone(),

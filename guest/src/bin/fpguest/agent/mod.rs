@@ -21,6 +21,7 @@ mod settle;
 mod shared;
 mod tcp;
 mod terminal;
+mod trust;
 pub mod users;
 
 use std::{
@@ -35,8 +36,8 @@ use fp_guest::channel::{
     frame::{Frame, FrameKind},
     link::{Link, Stream, Wire},
     message::{
-        Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle, Settled,
-        Welcome, note, request,
+        Answer, Clock, Failed, Hello, Identity, NEWEST, Note, OLDEST, Origin, Request, Settle,
+        Settled, Welcome, note, request,
     },
     mux::{Broken, FrameOutcome, Side},
 };
@@ -243,6 +244,11 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
                 step: "layers".to_owned(),
                 reason: error.to_string(),
             }));
+            let trusted = trust::install(&agent.root, &identity.egress_authority);
+            failed.extend(trusted.err().map(|error| Failed {
+                step: "egress-authority".to_owned(),
+                reason: error.to_string(),
+            }));
             failed.extend(me.failed_growth.take().filter(|_| before.is_none()));
             me.identity_applied = Some((identity.incarnation.clone(), failed));
             me.settled = false;
@@ -363,6 +369,10 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
         Some(request::What::Sandbox(_)) => agent.sandbox.answer(stream).await,
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
+        Some(request::What::Trust(asked)) => {
+            let installed = trust::install(&agent.root, &asked.certificate);
+            reply(stream, installed.map(|()| Answer::default())).await;
+        }
         Some(request::What::Look(_)) => reply(stream, inspect::inspect()).await,
         Some(request::What::Mounts(mounts)) if mounts.incarnation == identity.incarnation => {
             let mounted = agent.me().layers.answer(&mounts.all);

@@ -11,7 +11,7 @@ use std::{
 
 use fp_guest::container::{Config, PATH};
 
-use super::kernel;
+use super::{identity::Root, kernel, trust};
 
 /// The guest has no user with this name or number.
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +56,7 @@ impl User {
             .env("LOGNAME", &self.name)
             .env("SHELL", &self.shell)
             .envs(container.map(|_| ("HOSTNAME", hostname())))
+            .envs(trust::variables(&Root::default()))
             .envs(container.into_iter().flat_map(Config::variables))
             .current_dir(container.map_or(&*self.home, Config::folder));
         kernel::as_ordinary_process(&mut command);

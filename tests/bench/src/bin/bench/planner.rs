@@ -283,6 +283,7 @@ impl World {
             expires_at: 60_000,
             attach: Default::default(),
             serving: Default::default(),
+            egress: None,
         }
         .into()
     }

@@ -120,6 +120,7 @@ fn node_with(vms: Vec<VmCase>) -> (State, Observed) {
                     boots_again: None,
                     exits,
                     phase,
+                    bypasses_proxy: false,
                 },
             );
         }
@@ -203,6 +204,7 @@ fn crashed_vm(source: VmSource, has_run: bool) -> (State, Observed) {
         runs_on: None,
         has_group_card: false,
         phase,
+        bypasses_proxy: false,
     };
     observed.vms.insert(VmId(1), seen);
     observed.images.insert(IMAGE);

@@ -20,6 +20,9 @@ pub(super) const CARDS: &str = "/sys/class/net";
 /// the channel's driver. The agent waits for the first card only once.
 pub(super) const CARD_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Begins the search domains in a `resolv.conf` that this agent wrote.
+const HOST_SEARCH: &str = "# From the host:\nsearch ";
+
 /// Pause between two checks for a network card.
 const CARD_PAUSE: Duration = Duration::from_millis(20);
 
@@ -42,10 +45,20 @@ pub(super) fn configure(root: &Root, card: &Card, network: &Network) -> io::Resu
         card.set_gateway(gateway)?;
     }
     let resolver = root.file("etc/resolv.conf");
-    // Keep an existing DNS configuration.
-    let is_empty_or_missing = read_if_exists(&resolver)?.is_none_or(|text| text.trim().is_empty());
-    if is_empty_or_missing && !network.dns.is_empty() {
-        fs::write(&resolver, format!("nameserver {}\n", network.dns))?;
+    let before = read_if_exists(&resolver)?.unwrap_or_default();
+    let mut text = format!("nameserver {}\n", network.dns);
+    // Keep a DNS configuration that somebody else wrote. The search domains follow the host.
+    let own_search = before
+        .strip_prefix(&text)
+        .and_then(|rest| rest.strip_prefix(HOST_SEARCH));
+    let is_ours = before.trim().is_empty()
+        || before == text
+        || own_search.is_some_and(|rest| rest.lines().count() == 1);
+    if !network.search.is_empty() {
+        text.push_str(&format!("{HOST_SEARCH}{}\n", network.search.join(" ")));
+    }
+    if is_ours && before != text && !network.dns.is_empty() {
+        fs::write(&resolver, text)?;
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ pub(super) fn read_if_exists(path: &Path) -> io::Result<Option<String>> {
 
 /// Creates a temporary folder with an empty `etc`, and uses it as the root of the file system.
 #[cfg(test)]
-pub(super) fn temporary() -> (tempfile::TempDir, Root) {
+pub fn temporary() -> (tempfile::TempDir, Root) {
     let folder = tempfile::tempdir().unwrap();
     fs::create_dir(folder.path().join("etc")).unwrap();
     let root = Root(folder.path().to_owned());

@@ -150,6 +150,20 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn enforce_egress(
+        &self,
+        _: Request<EnforceEgressRequest>,
+    ) -> Result<Response<EnforceEgressResponse>, Status> {
+        without_guests()
+    }
+
+    async fn read_journal(
+        &self,
+        _: Request<ReadJournalRequest>,
+    ) -> Result<Response<ReadJournalResponse>, Status> {
+        without_guests()
+    }
+
     async fn wait_guest(
         &self,
         _: Request<WaitGuestRequest>,

@@ -129,6 +129,7 @@ impl FakeHost {
                 expires_at: u64::try_from(now)? + 60_000,
                 attach: Default::default(),
                 serving: Default::default(),
+                egress: None,
             }
             .into(),
         )

@@ -1,0 +1,115 @@
+//! `fpagent secret`: the values that header rules add to guests' requests.
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _, Read as _},
+    path::Path,
+};
+
+use client::failure::Failure;
+use proto::v1::{CreateSecretRequest, DeleteSecretRequest, ListSecretsRequest};
+use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
+
+use crate::{args::egress::SecretCommand, context::Context, text, views::egress::SecretView};
+
+/// More than the longest secret takes in UTF-16.
+const MAX_INPUT: u64 = 64 << 10;
+
+pub(super) async fn run(context: &Context, command: SecretCommand) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    match command {
+        SecretCommand::Create {
+            name,
+            file,
+            replace,
+            owner,
+            change,
+        } => {
+            let unreadable =
+                |error| Failure::refused(format!("cannot read the secret: {error}"), "");
+            let request = CreateSecretRequest {
+                value: read(file.as_deref()).map_err(unreadable)?,
+                name,
+                replace,
+                labels: Default::default(),
+                owner: owner.owner,
+                request_id: change.id(),
+            };
+            let created = reach.change(&request.request_id, async |attempt| {
+                attempt
+                    .egress()
+                    .create_secret(attempt.request(request.clone()))
+                    .await
+            });
+            context.one(SecretView::from(created.await?))
+        }
+        SecretCommand::Ls { owner } => {
+            let request = ListSecretsRequest { owner: owner.owner };
+            let listed = reach.call(async |attempt| {
+                attempt
+                    .egress()
+                    .list_secrets(attempt.request(request.clone()))
+                    .await
+            });
+            context.list(
+                &listed
+                    .await?
+                    .secrets
+                    .into_iter()
+                    .map(SecretView::from)
+                    .collect::<Vec<_>>(),
+            )
+        }
+        SecretCommand::Rm {
+            name,
+            owner,
+            change,
+        } => {
+            let request = DeleteSecretRequest {
+                name,
+                owner: owner.owner,
+                request_id: change.id(),
+            };
+            let deleted = reach.change(&request.request_id, async |attempt| {
+                attempt
+                    .egress()
+                    .delete_secret(attempt.request(request.clone()))
+                    .await
+            });
+            deleted.await?;
+            match context.for_people() {
+                true => context.say(format_args!("{} deleted", request.name)),
+                false => {
+                    context.data(&serde_json::json!({ "name": request.name, "deleted": true }))
+                }
+            }
+        }
+    }
+}
+
+/// Reads a value without the white space around it, which HTTP would drop anyway.
+fn read(file: Option<&Path>) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    match file {
+        Some(path) => drop(File::open(path)?.take(MAX_INPUT).read_to_end(&mut bytes)?),
+        None if io::stdin().is_terminal() => bytes = ask()?.into(),
+        None => drop(io::stdin().take(MAX_INPUT).read_to_end(&mut bytes)?),
+    }
+    let text = String::from_utf8(text::clean(bytes))
+        .map_err(|_| io::Error::other("it is not text in UTF-8 or UTF-16"))?;
+    Ok(text.trim().to_owned())
+}
+
+/// Reads a line from the terminal without showing it.
+fn ask() -> io::Result<String> {
+    let before = tcgetattr(io::stdin())?;
+    let mut hidden = before.clone();
+    hidden.local_modes.remove(LocalModes::ECHO);
+    hidden.local_modes.insert(LocalModes::ECHONL);
+    tcsetattr(io::stdin(), OptionalActions::Now, &hidden)?;
+    eprint!("Value: ");
+    let mut line = String::new();
+    let read = io::stdin().read_line(&mut line);
+    tcsetattr(io::stdin(), OptionalActions::Now, &before)?;
+    read.map(|_| line)
+}

@@ -1,0 +1,76 @@
+//! The agent's connection to the egress proxy (crate `egress`): starts the proxy, or finds the one that an earlier agent
+//! started.
+
+use std::{io, time::Duration};
+
+use egress::control::{ToAgent, ToProxy, VERSION};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::UnixStream,
+    time::timeout,
+};
+
+use super::supervisor::{HelperProcess, is_absence, line};
+
+/// The proxy's subcommand.
+pub const NAME: &str = "egress-proxy";
+/// How long the proxy may take to answer.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Debug)]
+pub struct ProxyLink {
+    stream: BufReader<UnixStream>,
+    /// True if the proxy was started for this link, and so knows no VM.
+    pub is_new: bool,
+}
+
+impl ProxyLink {
+    /// Connects to the running proxy, or starts one as the user `uid`. All QEMU processes are in the group `qemu_gid`.
+    pub async fn reach(process: &HelperProcess, uid: u32, qemu_gid: u32) -> io::Result<Self> {
+        match Self::greet(process, false).await {
+            // A proxy of another version ends instead of answering.
+            Err(error) if is_absence(&error) || is_end(&error) => {
+                let args = [format!("--user={uid}"), format!("--qemu-group={qemu_gid}")];
+                process.start(args.map(Into::into))?;
+                Self::greet(process, true).await
+            }
+            other => other,
+        }
+    }
+
+    async fn greet(process: &HelperProcess, is_new: bool) -> io::Result<Self> {
+        let stream = UnixStream::connect(process.socket()?.path()).await?;
+        let mut link = Self {
+            stream: BufReader::new(stream),
+            is_new,
+        };
+        link.call(&ToProxy::Hello(VERSION)).await?;
+        Ok(link)
+    }
+
+    /// Sends a message, and returns its answer. After an error, or if the future is dropped, the link must not be used.
+    pub async fn call(&mut self, message: &ToProxy) -> io::Result<ToAgent> {
+        let mut answer = String::new();
+        let asked = async {
+            self.stream.write_all(&line(message)?).await?;
+            self.stream.read_line(&mut answer).await
+        };
+        if timeout(TIMEOUT, asked).await?? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        match serde_json::from_str(&answer)? {
+            ToAgent::Failed(problem) => Err(io::Error::other(problem)),
+            answer => Ok(answer),
+        }
+    }
+
+    /// Returns when the proxy has ended. It never speaks unasked.
+    pub async fn ended(&mut self) {
+        let _ended = self.stream.fill_buf().await;
+    }
+}
+
+fn is_end(error: &io::Error) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+    matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
+}

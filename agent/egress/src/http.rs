@@ -1,0 +1,253 @@
+//! Forwards the HTTP of one connection request by request. Each request must be for the host that the connection was
+//! allowed for, because one address can serve many. Inside TLS, requests get the headers of the VM's policy.
+
+use std::{convert::Infallible, io, pin::pin, sync::Arc};
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, FutureExt as _};
+use http_body_util::{Either, Full};
+use hyper::{
+    Method, Request, Response, StatusCode,
+    body::Incoming,
+    client::conn::{http1, http2},
+    header::{CONTENT_TYPE, HOST, HeaderName, HeaderValue, UPGRADE},
+    service::service_fn,
+};
+use hyper_util::{
+    rt::{TokioExecutor, TokioIo},
+    server::conn::auto,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, copy_bidirectional},
+    sync::Mutex,
+};
+
+use crate::{opening::name_in, target::Target, vm::Vm};
+
+type Answer = Response<Either<Incoming, Full<Bytes>>>;
+/// The status and the text with which the proxy answers a request itself.
+type Refusal = (StatusCode, String);
+
+pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
+
+/// What a connection was allowed for.
+#[derive(Debug)]
+pub struct Site {
+    pub vm: Arc<Vm>,
+    pub target: Target,
+    pub name: String,
+    /// True if the server has proved its name in TLS. Only then it gets headers.
+    pub is_verified: bool,
+}
+
+enum Sender {
+    One(Mutex<http1::SendRequest<Incoming>>),
+    Two(http2::SendRequest<Incoming>),
+}
+
+struct Exchange {
+    site: Site,
+    sender: Sender,
+    /// Set when both sides have switched to WebSocket: copies its bytes.
+    upgraded: parking_lot::Mutex<Option<BoxFuture<'static, io::Result<()>>>>,
+}
+
+/// Returns when either side has ended the connection.
+pub async fn forward(
+    site: Site,
+    guest: impl Stream,
+    server: impl Stream,
+    is_http2: bool,
+) -> io::Result<()> {
+    let (server, mut builder) = (
+        TokioIo::new(server),
+        auto::Builder::new(TokioExecutor::new()),
+    );
+    builder
+        .http1()
+        .preserve_header_case(true)
+        .half_close(true)
+        .auto_date_header(false);
+    let (sender, server_side) = if is_http2 {
+        let (sender, side) = http2::handshake(TokioExecutor::new(), server)
+            .await
+            .map_err(io::Error::other)?;
+        (Sender::Two(sender), side.boxed())
+    } else {
+        let handshake = http1::Builder::new()
+            .preserve_header_case(true)
+            .handshake(server)
+            .await;
+        let (sender, side) = handshake.map_err(io::Error::other)?;
+        (
+            Sender::One(Mutex::new(sender)),
+            side.with_upgrades().boxed(),
+        )
+    };
+    let exchange = Arc::new(Exchange {
+        site,
+        sender,
+        upgraded: Default::default(),
+    });
+    let own = Arc::clone(&exchange);
+    let service = service_fn(move |request| {
+        Arc::clone(&own)
+            .answer(request)
+            .map(Ok::<_, Infallible>)
+            .boxed()
+    });
+    let mut guest_side = pin!(builder.serve_connection_with_upgrades(TokioIo::new(guest), service));
+    let served = tokio::select! {
+        served = &mut guest_side => served,
+        // A request that this concerns gets the error.
+        _ended = server_side => {
+            if exchange.upgraded.lock().is_none() {
+                guest_side.as_mut().graceful_shutdown();
+            }
+            guest_side.await
+        }
+    };
+    served.map_err(io::Error::other)?;
+    let upgraded = exchange.upgraded.lock().take();
+    match upgraded {
+        Some(copying) => copying.await,
+        None => Ok(()),
+    }
+}
+
+/// Answers the first request of a connection with an error, because there is no server for it.
+pub async fn fail(guest: impl Stream, problem: String) -> io::Result<()> {
+    let service = service_fn(|_| {
+        std::future::ready(Ok::<_, Infallible>(refuse((
+            StatusCode::BAD_GATEWAY,
+            problem.clone(),
+        ))))
+    });
+    let mut builder = hyper::server::conn::http1::Builder::new();
+    let serving = builder
+        .keep_alive(false)
+        .serve_connection(TokioIo::new(guest), service);
+    serving.await.map_err(io::Error::other)
+}
+
+fn refuse((status, text): Refusal) -> Answer {
+    let mut answer = Response::new(Either::Right(
+        format!("Forky Pig's egress proxy: {text}\n").into(),
+    ));
+    *answer.status_mut() = status;
+    answer
+        .headers_mut()
+        .insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
+    answer
+}
+
+impl Exchange {
+    async fn answer(self: Arc<Self>, mut request: Request<Incoming>) -> Answer {
+        if let Err(refusal) = self.site.prepare(&mut request) {
+            let Site {
+                vm, target, name, ..
+            } = &self.site;
+            vm.journal.add(
+                target,
+                Some(name),
+                domain::egress::Verdict::refuse(&refusal.1),
+                None,
+            );
+            return refuse(refusal);
+        }
+        let guest = hyper::upgrade::on(&mut request);
+        let mut response = match self.send(request).await {
+            Ok(response) => response,
+            Err(error) => return refuse((StatusCode::BAD_GATEWAY, error.to_string())),
+        };
+        if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            let server = hyper::upgrade::on(&mut response);
+            let copying = async move {
+                let (guest, server) = tokio::try_join!(guest, server).map_err(io::Error::other)?;
+                copy_bidirectional(&mut TokioIo::new(guest), &mut TokioIo::new(server))
+                    .await
+                    .map(drop)
+            };
+            *self.upgraded.lock() = Some(copying.boxed());
+        }
+        response.map(Either::Left)
+    }
+
+    async fn send(&self, request: Request<Incoming>) -> hyper::Result<Response<Incoming>> {
+        match &self.sender {
+            Sender::One(sender) => {
+                let mut sender = sender.lock().await;
+                sender.ready().await?;
+                sender.send_request(request).await
+            }
+            Sender::Two(sender) => sender.clone().send_request(request).await,
+        }
+    }
+}
+
+impl Site {
+    /// Checks a request, and sets its headers.
+    fn prepare<B>(&self, request: &mut Request<B>) -> Result<(), Refusal> {
+        let in_headers = request
+            .headers()
+            .get_all(HOST)
+            .iter()
+            .map(HeaderValue::as_bytes);
+        let in_target = request
+            .uri()
+            .authority()
+            .map(|authority| authority.as_str().as_bytes());
+        let names: Vec<_> = in_headers.chain(in_target).map(name_in).collect();
+        if names.is_empty() || names.iter().any(|name| name.as_ref() != Some(&self.name)) {
+            return Err((
+                StatusCode::MISDIRECTED_REQUEST,
+                "a request names another host than its connection".to_owned(),
+            ));
+        }
+        // One would leave this check behind, the other returns the request with its secrets.
+        if matches!(*request.method(), Method::CONNECT | Method::TRACE) {
+            return Err((
+                StatusCode::METHOD_NOT_ALLOWED,
+                format!("{} is not forwarded", request.method()),
+            ));
+        }
+        // After a switch to HTTP/2, requests could name other hosts.
+        if request
+            .headers()
+            .get_all(UPGRADE)
+            .iter()
+            .any(|to| !to.as_bytes().eq_ignore_ascii_case(b"websocket"))
+        {
+            request.headers_mut().remove(UPGRADE);
+        }
+        let grant = self.vm.grant();
+        let rules = grant.rights.headers(&self.name, self.target.socket.port());
+        for rule in rules.into_iter().filter(|_| self.is_verified) {
+            let unusable = |what: String| {
+                (
+                    StatusCode::BAD_GATEWAY,
+                    format!("the header {} {what}", rule.name),
+                )
+            };
+            let mut value = String::new();
+            for (text, secret) in rule.pieces() {
+                value.push_str(text);
+                if let Some(name) = secret {
+                    let missing =
+                        || unusable(format!("needs the secret {name}, which does not exist"));
+                    value.push_str(&grant.secrets.get(name).ok_or_else(missing)?.0);
+                }
+            }
+            let header = HeaderName::try_from(&rule.name)
+                .ok()
+                .zip(HeaderValue::try_from(value).ok());
+            let (name, mut value) =
+                header.ok_or_else(|| unusable("is not valid in HTTP".to_owned()))?;
+            // Keeps the value out of HTTP/2's compression, whose sizes could reveal it.
+            value.set_sensitive(true);
+            request.headers_mut().insert(name, value);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,171 @@
+//! A VM as the proxy knows it, and the decisions about its connections.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering},
+};
+
+use domain::egress::{AddressClass, Hosts, Rights, Verdict};
+use tokio::sync::watch;
+
+use crate::{control::Grant, journal::Journal, names::Names, resolver::Resolver, target::Target};
+
+#[derive(Debug)]
+pub struct Vm {
+    pub uid: u32,
+    pub grant: watch::Sender<Arc<Grant>>,
+    pub journal: Journal,
+    pub names: Names,
+    /// Open TCP connections.
+    pub streams: Gauge,
+    /// Open UDP and ping sockets. They are counted apart, so that a VM with too many connections still resolves names.
+    pub sockets: Gauge,
+}
+
+/// What a guest has said about the host that it means.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Claim {
+    /// Nothing: the connection has only begun, or its protocol states no names.
+    Silent,
+    /// The name in TLS's `ClientHello` or in HTTP's `Host`.
+    Name(String),
+    /// No name, where there could be one.
+    Nameless,
+}
+
+/// A verdict, and the name that it is about.
+#[derive(Debug, Clone)]
+pub struct Decision {
+    pub verdict: Verdict,
+    pub name: Option<String>,
+}
+
+impl Vm {
+    pub fn new(uid: u32, grant: Grant) -> Self {
+        Self {
+            uid,
+            grant: watch::Sender::new(Arc::new(grant)),
+            journal: Journal::default(),
+            names: Names::default(),
+            streams: Gauge::default(),
+            sockets: Gauge::default(),
+        }
+    }
+
+    pub fn grant(&self) -> Arc<Grant> {
+        Arc::clone(&self.grant.borrow())
+    }
+
+    pub async fn decide(&self, resolver: &Resolver, target: &Target, claim: &Claim) -> Decision {
+        let rights = &self.grant().rights;
+        let bare = rights.judge(&target.named(None));
+        match claim {
+            Claim::Nameless => Decision {
+                verdict: bare,
+                name: None,
+            },
+            Claim::Name(name) => {
+                let mut verdict = rights.judge(&target.named(Some(name)));
+                if verdict.is_allowed
+                    && !bare.is_allowed
+                    && !self.has_address(resolver, name, target).await
+                {
+                    verdict = Verdict::refuse("the name does not have this address");
+                }
+                Decision {
+                    verdict,
+                    name: Some(name.clone()),
+                }
+            }
+            Claim::Silent => {
+                let mut found = self.by_known_names(rights, target);
+                if found.is_none() && !bare.is_allowed && target.class == AddressClass::Public {
+                    let exact = rights
+                        .allowed_names(target.socket.port())
+                        .filter_map(|hosts| match hosts {
+                            Hosts::Name(name) if rights.judge_name(name).is_allowed => {
+                                Some(name.as_str())
+                            }
+                            _ => None,
+                        });
+                    self.names
+                        .refresh(resolver, exact.collect::<Vec<_>>().into_iter())
+                        .await;
+                    found = self.by_known_names(rights, target);
+                }
+                // A denied name may share its address with others. On the web, the guest will say which one it means.
+                let found = found
+                    .filter(|one| one.verdict.is_allowed || !(bare.is_allowed && target.is_web()));
+                found.unwrap_or(Decision {
+                    verdict: bare,
+                    name: None,
+                })
+            }
+        }
+    }
+
+    /// Judges an address as each of its names. Returns an allowed one if there is any.
+    fn by_known_names(&self, rights: &Rights, target: &Target) -> Option<Decision> {
+        let judge = |name: String| Decision {
+            verdict: rights.judge(&target.named(Some(&name))),
+            name: Some(name),
+        };
+        self.names
+            .of(target.address())
+            .into_iter()
+            .map(judge)
+            .min_by_key(|one| !one.verdict.is_allowed)
+    }
+
+    async fn has_address(&self, resolver: &Resolver, name: &str, target: &Target) -> bool {
+        let is_known = || {
+            self.names
+                .of(target.address())
+                .iter()
+                .any(|known| known == name)
+        };
+        if !is_known() {
+            self.names.refresh(resolver, std::iter::once(name)).await;
+        }
+        is_known()
+    }
+
+    /// Enters a decision into the journal.
+    pub fn record(&self, target: &Target, decision: Decision, problem: Option<String>) {
+        self.journal
+            .add(target, decision.name.as_deref(), decision.verdict, problem);
+    }
+}
+
+/// Counts things that are open.
+#[derive(Debug, Default)]
+pub struct Gauge(AtomicU32);
+
+/// One of the things that a [`Gauge`] counts.
+#[derive(Debug)]
+pub struct Slot<'a>(&'a Gauge);
+
+impl Gauge {
+    /// Counts one more, unless `max` are open.
+    pub fn take(&self, max: u32) -> Option<Slot<'_>> {
+        let slot = Slot(self);
+        (self.0.fetch_add(1, Ordering::Relaxed) < max).then_some(slot)
+    }
+
+    pub fn get(&self) -> u32 {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for Slot<'_> {
+    fn drop(&mut self) {
+        self.0.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The verdict on a connection beyond a VM's bound.
+pub fn too_many(max: u32) -> Verdict {
+    Verdict::refuse(format!(
+        "more than {max} at once (fpagent run --egress-connections)"
+    ))
+}

@@ -1,0 +1,217 @@
+//! Translates between E2B's network options and egress policies.
+
+use std::collections::BTreeMap;
+
+use domain::{
+    egress::{HeaderRule, Hosts, Policy, Rule, Scope},
+    names::is_key,
+};
+use ipnet::Ipv4Net;
+use proto::v1::{self, EgressScope};
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
+use tonic::Status;
+
+use crate::body::{invalid, unsupported};
+
+/// Begins the placeholder of a secret. Its name and `}` follow.
+const PLACEHOLDER: &str = "${e2b.secrets.";
+
+const ALL_TRAFFIC: &str = "0.0.0.0/0";
+
+/// The options for outgoing connections, when a sandbox is created or updated.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Outgoing {
+    #[serde(rename = "allow_internet_access")]
+    pub internet: Option<bool>,
+    allow_out: Option<Vec<String>>,
+    deny_out: Option<Vec<String>>,
+    dns_servers: Option<Vec<String>>,
+    rules: Option<BTreeMap<String, Vec<Transformation>>>,
+    egress_proxy: Option<Value>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Transformation {
+    transform: Transform,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Transform {
+    headers: BTreeMap<String, String>,
+}
+
+impl Outgoing {
+    /// Returns a policy without a scope if the options restrict nothing: the template's own restrictions then stay.
+    pub fn policy(self) -> Result<v1::EgressPolicy, Status> {
+        if self.egress_proxy.is_some() {
+            return Err(unsupported(
+                "a proxy for one sandbox: set one for the node, with `fpagent run --egress-proxy`",
+            ));
+        }
+        let (mut allow, mut deny) = (rules(self.allow_out)?, Vec::new());
+        for rule in rules(self.deny_out)? {
+            match rule.hosts {
+                Hosts::Range(range) => deny.push(range),
+                _ => {
+                    return Err(invalid(format!(
+                        "denyOut takes only addresses and ranges, not {rule}"
+                    )));
+                }
+            }
+        }
+        if allow.iter().any(|rule| rule.hosts.is_named()) {
+            allow.extend(rules(self.dns_servers)?);
+        }
+        let is_restricted = self.internet == Some(false) || !allow.is_empty() || !deny.is_empty();
+        let is_closed =
+            self.internet == Some(false) || deny.iter().any(|range| range.prefix_len() == 0);
+        if is_closed {
+            deny.clear();
+        }
+        // At E2B, allowing comes before denying. Here it is the other way round.
+        for rule in &allow {
+            if let Hosts::Range(allowed) = rule.hosts {
+                deny = deny
+                    .into_iter()
+                    .flat_map(|range| without(range, allowed))
+                    .collect();
+            }
+        }
+        let scope = match (is_closed, is_restricted) {
+            (true, _) => EgressScope::None,
+            (_, true) => EgressScope::Public,
+            _ => EgressScope::Unspecified,
+        };
+        let mut headers = Vec::new();
+        for (hosts, all) in self.rules.unwrap_or_default() {
+            for (name, value) in all.into_iter().flat_map(|one| one.transform.headers) {
+                headers.push(v1::HeaderRule {
+                    hosts: hosts.clone(),
+                    name,
+                    value: from_placeholders(&value)?,
+                });
+            }
+        }
+        Ok(v1::EgressPolicy {
+            scope: scope.into(),
+            allow: allow.iter().map(Rule::to_string).collect(),
+            deny: deny.iter().map(Ipv4Net::to_string).collect(),
+            headers,
+        })
+    }
+}
+
+/// Reads a list. Guests have no IPv6, so such entries have nothing to allow or deny.
+fn rules(texts: Option<Vec<String>>) -> Result<Vec<Rule>, Status> {
+    let texts = texts
+        .into_iter()
+        .flatten()
+        .filter(|text| text.matches(':').count() < 2);
+    texts
+        .map(|text| {
+            text.parse()
+                .map_err(|error| invalid(format!("{text:?} {error}")))
+        })
+        .collect()
+}
+
+/// The parts of `range` outside `hole`.
+fn without(range: Ipv4Net, hole: Ipv4Net) -> Vec<Ipv4Net> {
+    match (hole.contains(&range), range.contains(&hole)) {
+        (true, _) => Vec::new(),
+        (_, true) => range
+            .subnets(range.prefix_len() + 1)
+            .into_iter()
+            .flatten()
+            .flat_map(|half| without(half, hole))
+            .collect(),
+        _ => vec![range],
+    }
+}
+
+/// Describes a policy with the fields of E2B's `network`.
+pub fn describe(policy: &Policy) -> Map<String, Value> {
+    let mut deny: Vec<String> = policy.deny.iter().map(Rule::to_string).collect();
+    if policy.scope == Scope::None {
+        deny.push(ALL_TRAFFIC.to_owned());
+    }
+    let mut rules = json!({});
+    for rule in &policy.headers {
+        let of_hosts = &mut rules[rule.hosts.to_string()];
+        if of_hosts.is_null() {
+            *of_hosts = json!([{}]);
+        }
+        of_hosts[0]["transform"]["headers"][&rule.name] = with_placeholders(rule).into();
+    }
+    let all = [
+        ("allowOut", json!(policy.allow)),
+        ("denyOut", deny.into()),
+        ("rules", rules),
+    ];
+    let used = all
+        .into_iter()
+        .filter(|(_, value)| *value != json!([]) && *value != json!({}));
+    used.map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+/// Writes the placeholders in a header's value as a policy does.
+fn from_placeholders(value: &str) -> Result<String, Status> {
+    let mut parts = value.split(PLACEHOLDER);
+    let mut text = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let (name, rest) = part
+            .split_once('}')
+            .filter(|(name, _)| is_key(name))
+            .ok_or_else(|| invalid("a header has an invalid placeholder"))?;
+        text.push_str(&format!("{{{{{}}}}}{rest}", name.to_ascii_lowercase()));
+    }
+    match text.contains("${e2b.") {
+        true => Err(unsupported("workload identities")),
+        false => Ok(text),
+    }
+}
+
+/// The opposite of [`from_placeholders`].
+fn with_placeholders(rule: &HeaderRule) -> String {
+    let piece = |(text, secret): (&str, Option<&str>)| {
+        format!("{text}{}", secret.map(placeholder).unwrap_or_default())
+    };
+    rule.pieces().map(piece).collect()
+}
+
+pub fn placeholder(name: &str) -> String {
+    format!("{PLACEHOLDER}{name}}}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn policy(options: Value) -> v1::EgressPolicy {
+        serde_json::from_value::<Outgoing>(options)
+            .unwrap()
+            .policy()
+            .unwrap()
+    }
+
+    #[test]
+    fn allowing_comes_before_denying() {
+        let narrowed =
+            policy(json!({"denyOut": ["192.0.2.0/30", "::/0"], "allowOut": ["192.0.2.1"]}));
+        assert_eq!(narrowed.scope(), EgressScope::Public);
+        assert_eq!(narrowed.deny, ["192.0.2.0/32", "192.0.2.2/31"]);
+        let listed = policy(json!({"denyOut": [ALL_TRAFFIC], "allowOut": ["*.example.org"]}));
+        assert_eq!(
+            (listed.scope(), listed.allow, listed.deny.len()),
+            (EgressScope::None, vec!["*.example.org".to_owned()], 0)
+        );
+        assert_eq!(
+            policy(json!({"allow_internet_access": true})),
+            v1::EgressPolicy::default()
+        );
+    }
+}

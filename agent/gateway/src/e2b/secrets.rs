@@ -1,0 +1,124 @@
+//! E2B's secrets. Their id is their name with a prefix.
+
+use domain::{Labels, Secret};
+use hyper::StatusCode;
+use proto::v1::{
+    CreateSecretRequest, DeleteSecretRequest, egress_service_client::EgressServiceClient,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::Status;
+
+use super::{
+    lists::page,
+    outgoing::placeholder,
+    team::{Team, time},
+};
+use crate::{
+    answer::{self, Answer},
+    body::{Query, invalid, unsupported},
+    caller::change,
+    secret::sha256,
+};
+
+const ID_PREFIX: &str = "sec_";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct New {
+    #[serde(default)]
+    name: String,
+    value: String,
+    metadata: Option<Labels>,
+    randomized_placeholder: Option<bool>,
+}
+
+fn name_of(id: &str) -> String {
+    id.strip_prefix(ID_PREFIX)
+        .unwrap_or(id)
+        .to_ascii_lowercase()
+}
+
+fn describe(name: &str, secret: &Secret) -> Value {
+    json!({
+        "secretID": format!("{ID_PREFIX}{name}"),
+        "name": name,
+        "currentVersion": secret.version,
+        "metadata": secret.labels,
+        "createdAt": time(secret.created_at),
+        "updatedAt": time(secret.updated_at),
+        "placeholder": placeholder(name),
+    })
+}
+
+pub async fn show(team: &Team, id: &str, status: StatusCode) -> Result<Answer, Status> {
+    let (state, name) = (team.caller.agent.latest().await?, name_of(id));
+    let secret = state.secret(&team.caller.user.owner, &name);
+    let secret = secret.ok_or_else(|| Status::not_found(format!("secret {id:?} was not found")))?;
+    Ok(answer::json(status, &describe(&name, secret)))
+}
+
+pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
+    let state = team.caller.agent.latest().await?;
+    let all = state
+        .secrets
+        .get(&team.caller.user.owner)
+        .into_iter()
+        .flat_map(|all| all.iter());
+    // Pages need a number for each entry that is unique and does not change.
+    let position = |name: &str, secret: &Secret| {
+        sha256(name.as_bytes())
+            .iter()
+            .take(8)
+            .fold(u128::from(secret.created_at), |number, byte| {
+                number << 8 | u128::from(*byte)
+            })
+    };
+    let mut all: Vec<_> = all
+        .map(|(name, secret)| (position(name, secret), (name, secret)))
+        .collect();
+    all.sort_by_key(|(position, _)| *position);
+    page(query, all, |(name, secret)| describe(name, secret))
+}
+
+pub async fn create(team: &Team, new: New) -> Result<Answer, Status> {
+    let name = new.name.to_ascii_lowercase();
+    if name.starts_with(ID_PREFIX) {
+        return Err(invalid(format!(
+            "a secret's name cannot begin with {ID_PREFIX}"
+        )));
+    }
+    store(team, &name, new, false).await?;
+    show(team, &name, StatusCode::CREATED).await
+}
+
+pub async fn update(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
+    show(team, id, StatusCode::OK).await?;
+    store(team, &name_of(id), new, true).await?;
+    show(team, id, StatusCode::OK).await
+}
+
+async fn store(team: &Team, name: &str, new: New, replace: bool) -> Result<(), Status> {
+    if new.randomized_placeholder == Some(true) {
+        return Err(unsupported("randomized placeholders"));
+    }
+    let request = CreateSecretRequest {
+        name: name.to_owned(),
+        value: new.value,
+        labels: new.metadata.unwrap_or_default(),
+        replace,
+        ..Default::default()
+    };
+    change!(team.caller, EgressServiceClient::create_secret, request)
+        .await
+        .map(drop)
+}
+
+pub async fn delete(team: &Team, id: &str) -> Result<Answer, Status> {
+    let request = DeleteSecretRequest {
+        name: name_of(id),
+        ..Default::default()
+    };
+    change!(team.caller, EgressServiceClient::delete_secret, request).await?;
+    Ok(answer::nothing())
+}

@@ -1,0 +1,35 @@
+//! Secrets for the header rules of egress policies. The state contains them only encrypted.
+
+use std::collections::BTreeMap;
+
+use super::values::{Labels, Millis};
+use crate::{authority::Fingerprint, layout::layouts};
+
+/// The keys that the cluster's secrets need.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Vault {
+    /// The key that encrypts the secrets. It is itself encrypted with the key of the cluster's authority, which no
+    /// record contains: once for each authority that a node may be using.
+    pub keys: BTreeMap<Fingerprint, Vec<u8>>,
+    /// The certificate, in PEM, that guests trust for hosts with header rules.
+    pub certificate: String,
+    /// The private key of `certificate`, encrypted like a secret.
+    pub signing_key: Vec<u8>,
+}
+
+/// A secret of an owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Secret {
+    /// The encrypted value.
+    pub sealed: Vec<u8>,
+    pub labels: Labels,
+    /// How often a value was stored, from 1.
+    pub version: u64,
+    pub created_at: Millis,
+    pub updated_at: Millis,
+}
+
+layouts! {
+    struct Vault { keys, certificate, signing_key }
+    struct Secret { sealed, labels, version, created_at, updated_at }
+}

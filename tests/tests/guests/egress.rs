@@ -1,0 +1,483 @@
+//! Egress policies, in hosts that reach only the test's own servers.
+
+use std::fs;
+
+use anyhow::{Context as _, ensure};
+use harness::{
+    cluster::{Cluster, TIMEOUT, signal},
+    fpagent::Answer,
+    guests::{Program, boot, shell},
+    image::Image,
+    internet::{Internet, LAN, LINK_LOCAL, OWN},
+    processes, repository, secrecy,
+    users::Users,
+    wait_for,
+};
+use rustix::process::Signal;
+
+const TOKEN: &str = "token-7c1e9b";
+
+/// Starts a cluster with the VM `v` on node1.
+fn with_vm(nodes: usize, options: &[&str]) -> anyhow::Result<Internet> {
+    let internet = Internet::start(nodes, &[])?;
+    internet
+        .cluster
+        .import_image("guest", Image::of_guests()?, "")?;
+    boot(
+        &internet.cluster,
+        1,
+        &[("v", &[&["--node", "node1"], options].concat())],
+    )?;
+    Ok(internet)
+}
+
+/// Runs `fpagent WORDS` through the last node.
+fn fp(cluster: &Cluster, words: &str) -> anyhow::Result<Answer> {
+    cluster
+        .node(cluster.agents.len())
+        .fp(&words.split(' ').collect::<Vec<_>>())
+}
+
+fn run(cluster: &Cluster, words: &str) -> anyhow::Result<()> {
+    fp(cluster, words)?.success()
+}
+
+/// Checks which echo servers a guest reaches. A refusal must be that of the connection, not a later reset.
+fn check_reach(cluster: &Cluster, vm: &str, open: &[&str], closed: &[&str]) -> anyhow::Result<()> {
+    let script = format!(
+        r#"for to in {}; do echo "$to $(echo word | busybox nc $to 7 2>&1 | tr '\n' ' ')"; done"#,
+        [open, closed].concat().join(" ")
+    );
+    let said = shell(cluster, 1, vm, &script)?;
+    for (line, to) in said.lines().zip(open.iter().chain(closed)) {
+        let is_expected = match open.contains(to) {
+            true => line.ends_with("hello word goodbye "),
+            false => line.contains("Connection refused") || line.contains("bad address"),
+        };
+        ensure!(is_expected, "{vm}: {line}");
+    }
+    Ok(())
+}
+
+/// Sends HTTP requests for `hosts` over one connection, and returns the statuses of the answers.
+fn statuses(cluster: &Cluster, address: &str, hosts: &[&str]) -> anyhow::Result<Vec<String>> {
+    let requests: String = hosts
+        .iter()
+        .map(|host| format!(r"GET /{address} HTTP/1.1\r\nHost: {host}\r\n\r\n"))
+        .collect();
+    let said = shell(
+        cluster,
+        1,
+        "v",
+        &format!("printf '{requests}' | busybox nc {address} 80 2>&1; :"),
+    )?;
+    Ok(said
+        .split("HTTP/1.1 ")
+        .skip(1)
+        .map(|answer| answer[..3].to_owned())
+        .collect())
+}
+
+fn check_journal(cluster: &Cluster, vm: &str, words: &[&str]) -> anyhow::Result<()> {
+    let journal = fp(cluster, &format!("vm connections {vm}"))?.out;
+    ensure!(
+        journal
+            .lines()
+            .any(|line| words.iter().all(|word| line.contains(word))),
+        "{words:?} is not in:\n{journal}"
+    );
+    Ok(())
+}
+
+/// Opens a connection from a guest to an echo server.
+fn talk(cluster: &Cluster, through: usize, to: &str) -> anyhow::Result<Program> {
+    let program = Program::start(cluster, through, "v", &[], &["busybox", "nc", to, "7"])?;
+    ensure!(program.line()? == "hello");
+    Ok(program)
+}
+
+fn proxy_of(cluster: &Cluster) -> anyhow::Result<u32> {
+    let is_proxy = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline"))
+            .is_ok_and(|line| line.contains("egress-proxy"))
+    };
+    processes::of_folder(&cluster.node(1).data)?
+        .into_iter()
+        .find(is_proxy)
+        .context("there is no proxy")
+}
+
+#[test]
+fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
+    let internet = with_vm(2, &[])?;
+    let cluster = &internet.cluster;
+    // `short` needs the search domain, and every name needs the second name server.
+    check_reach(cluster, "v", &["a.example", "short", LAN], &[LINK_LOCAL])?;
+    shell(
+        cluster,
+        1,
+        "v",
+        "! busybox nc 192.0.2.7 9 && busybox ping -c 1 192.0.2.7",
+    )?;
+    check_journal(cluster, "v", &[":9 (192.0.2.7)", "failed", "refused"])?;
+
+    let (mut kept, ended) = (talk(cluster, 1, "a.example")?, talk(cluster, 1, LAN)?);
+    run(cluster, "vm egress v --egress public --deny 192.0.2.9")?;
+    assert_eq!(ended.next_line()?, None);
+    check_journal(cluster, "v", &[LAN, "ended by a new policy"])?;
+    check_reach(
+        cluster,
+        "v",
+        &["192.0.2.7"],
+        &["evil.example", "inner.example", LINK_LOCAL, "10.0.2.2", OWN],
+    )?;
+    check_journal(cluster, "v", &[OWN, "refused", "egress public"])?;
+
+    run(
+        cluster,
+        &format!("vm egress v --allow a.example,*.wild.example:80,inner.example,{LINK_LOCAL}:7"),
+    )?;
+    kept.say("still")?;
+    assert_eq!(kept.line()?, "still");
+    check_reach(
+        cluster,
+        "v",
+        &["a.example", LINK_LOCAL],
+        &[
+            "hidden.example",
+            "192.0.2.9",
+            "x.wild.example",
+            "inner.example",
+        ],
+    )?;
+    ensure!(
+        !internet.has_seen("hidden.example"),
+        "a query for a name that is not allowed has left the host"
+    );
+    check_journal(cluster, "v", &["inner.example:7", "private address"])?;
+    shell(
+        cluster,
+        1,
+        "v",
+        "[ $(busybox wget -qO- http://a.example/large | wc -c) = 1048576 ] && ! busybox ping -c 1 -W 1 192.0.2.9",
+    )?;
+
+    // An allowed name does not open another address, and an allowed address does not open another name.
+    assert_eq!(
+        statuses(cluster, "192.0.2.8", &["x.wild.example"])?,
+        ["200"]
+    );
+    assert_eq!(
+        statuses(cluster, "192.0.2.11", &["x.wild.example"])?,
+        [""; 0]
+    );
+    assert_eq!(
+        statuses(cluster, "192.0.2.7", &["shared.example"])?,
+        [""; 0]
+    );
+    assert_eq!(
+        statuses(cluster, "192.0.2.7", &["a.example", "shared.example"])?,
+        ["200", "421"]
+    );
+    ensure!(!internet.has_seen("http shared.example") && !internet.has_seen("/192.0.2.11"));
+
+    run(cluster, "fork v --name heir --node node2")?;
+    run(cluster, "fork v --name other --egress none")?;
+    // The fork has not resolved this address itself.
+    check_reach(cluster, "heir", &["192.0.2.7"], &["192.0.2.9"])?;
+    check_reach(cluster, "other", &[], &["192.0.2.7", "a.example"])?;
+    let metrics = cluster
+        .node(1)
+        .metrics(&cluster.node(1).data.join("certs/admin"))?;
+    ensure!(
+        metrics.contains(r#"fpagent_egress_decisions_total{outcome="refused",protocol="tcp"}"#),
+        "{metrics}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_policy_holds_without_the_agent_and_closes_without_the_proxy() -> anyhow::Result<()> {
+    let mut internet = with_vm(1, &["--allow", "a.example"])?;
+    // The guest works on by itself while no agent can run programs in it.
+    let script = r#"while [ ! -e /stop ]; do echo tick; sleep 0.2; done | busybox nc a.example 7 >/talk &
+        while [ ! -e /stop ]; do for to in a.example 192.0.2.9; do busybox wget -qO- "http://$to/$to-$((n += 1))"; done; done"#;
+    shell(
+        &internet.cluster,
+        1,
+        "v",
+        &format!("setsid sh -c '{script}' >/dev/null 2>&1 </dev/null &"),
+    )?;
+    let requests = |internet: &Internet| {
+        fs::read_to_string(internet.file("seen"))
+            .unwrap_or_default()
+            .matches("http a.example")
+            .count()
+    };
+    let wait_for_more = |internet: &Internet| {
+        let before = requests(internet);
+        wait_for("further requests", TIMEOUT, || {
+            Ok((requests(internet) > before + 2).then_some(()))
+        })
+    };
+    let restart = |internet: &mut Internet| {
+        internet.cluster.node_mut(1).start()?;
+        internet.cluster.node_mut(1).wait_answers()
+    };
+    wait_for_more(&internet)?;
+    let proxy = proxy_of(&internet.cluster)?;
+    internet.cluster.node_mut(1).kill()?;
+    wait_for_more(&internet)?;
+    restart(&mut internet)?;
+    shell(
+        &internet.cluster,
+        1,
+        "v",
+        "lines=$(wc -l </talk); until [ $(wc -l </talk) -gt $lines ]; do sleep 0.1; done",
+    )?;
+    assert_eq!(proxy_of(&internet.cluster)?, proxy);
+
+    // An agent starts a new proxy. Without either, QEMU has no link at all.
+    signal(proxy, Signal::KILL)?;
+    wait_for_more(&internet)?;
+    let qemu = internet.cluster.vm(1, "v")?["pid"].to_string();
+    internet.cluster.node_mut(1).kill()?;
+    signal(proxy_of(&internet.cluster)?, Signal::KILL)?;
+    assert_eq!(
+        fs::read_to_string(format!("/proc/{qemu}/net/route"))?
+            .lines()
+            .skip(1)
+            .count(),
+        0
+    );
+    restart(&mut internet)?;
+    wait_for_more(&internet)?;
+    ensure!(!internet.has_seen("192.0.2.9"));
+    Ok(())
+}
+
+#[test]
+fn a_policy_stays_with_its_vm_and_within_its_owners_limit() -> anyhow::Result<()> {
+    let internet = with_vm(2, &["--allow-self-fork", "1"])?;
+    let cluster = &internet.cluster;
+    let check = |vm| check_reach(cluster, vm, &["a.example"], &["192.0.2.9"]);
+    run(cluster, "snapshot create v open")?;
+    run(cluster, "vm egress v --allow a.example")?;
+    for step in [
+        "vm reset v --to open",
+        "vm suspend v",
+        "vm move v --node node2",
+    ] {
+        run(cluster, step)?;
+        if step.contains("suspend") {
+            run(cluster, "vm resume v")?;
+        }
+        check("v")?;
+    }
+    shell(cluster, 1, "v", "fpguest fork >/dev/null; :")?;
+    check("v-1")?;
+    let mapped = fp(
+        cluster,
+        "map @open -n 1 --egress none -- busybox nc 192.0.2.7 7",
+    )?;
+    ensure!(
+        format!("{mapped:?}").contains("Connection refused"),
+        "{mapped:?}"
+    );
+
+    Users::of(cluster, &[("ann", "operator", "ann")])?;
+    ensure!(
+        fp(cluster, "status")?
+            .out
+            .contains("fpagent limit set everyone --egress public")
+    );
+    ensure!(
+        fp(cluster, "doctor")?
+            .out
+            .contains("fpagent limit set everyone")
+    );
+    run(cluster, "fork @open --name hers --owner ann")?;
+    check_reach(cluster, "hers", &[LAN], &[])?;
+    run(cluster, "limit set everyone --egress public")?;
+    ensure!(!fp(cluster, "status")?.out.contains("limit set"));
+    check_reach(cluster, "hers", &["192.0.2.9"], &[LAN])?;
+    check_journal(cluster, "hers", &["limit of the owner"])?;
+    for wider in ["--egress=all", "--allow=10.0.2.2"] {
+        fp(cluster, &format!("vm egress ann/hers {wider}"))?
+            .refused(&["limit of owner ann", "--egress public"])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn connections_are_bounded_and_use_the_upstream_proxy() -> anyhow::Result<()> {
+    let mut internet = with_vm(1, &["--allow", "a.example", "--allow", LAN])?;
+    for (scheme, seen) in [
+        ("http", "connect a.example:7"),
+        ("socks5", "socks a.example:7"),
+    ] {
+        let proxy = format!("--egress-proxy={scheme}://ann:sesame@{LAN}:3128");
+        internet.restart_agents(&[&proxy, "--egress-connections=2"])?;
+        run(&internet.cluster, "vm connections v")?;
+        check_reach(&internet.cluster, "v", &["a.example", LAN], &["192.0.2.9"])?;
+        ensure!(internet.has_seen(seen) && !internet.has_seen(&format!("{LAN}:7")));
+    }
+    let cluster = &internet.cluster;
+    let _open = (talk(cluster, 1, LAN)?, talk(cluster, 1, LAN)?);
+    check_reach(cluster, "v", &[], &[LAN])?;
+    check_journal(cluster, "v", &["more than 2 at once"])
+}
+
+#[test]
+fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::Result<()> {
+    let internet = Internet::start(2, &[])?;
+    let cluster = &internet.cluster;
+    let archive = repository().join(".local/image/container/debian.tar");
+    harness::containers::image(
+        cluster,
+        &format!(
+            "import real docker-archive:{} --timeout 10m",
+            archive.display()
+        ),
+    )?
+    .success()?;
+    run(
+        cluster,
+        "vm create v --image real --memory 1G --node node1 --allow index.example:443 --wait --timeout 5m -- sleep infinity",
+    )?;
+    run(
+        cluster,
+        &format!(
+            "cp {} v:/trusted.pem",
+            internet.file("trusted.pem").display()
+        ),
+    )?;
+    let in_vm = |vm: &str, script: &str| {
+        cluster
+            .node(1)
+            .fp(&["exec", vm, "--timeout", "5m", "--", "sh", "-ec", script])
+    };
+    let curl = "curl -sSf --cacert /trusted.pem";
+    in_vm("v", "pip install -q --break-system-packages --cert /trusted.pem -i https://index.example/simple piglet")?.success()?;
+    for other in [
+        "https://a.example",
+        "http://index.example",
+        "--resolve evil.example:443:192.0.2.11 https://evil.example",
+        "--resolve index.example:443:192.0.2.9 https://index.example/elsewhere",
+        "-k https://192.0.2.11/elsewhere",
+    ] {
+        ensure!(in_vm("v", &format!("{curl} {other}"))?.code != 0, "{other}");
+    }
+    ensure!(!internet.has_seen("evil.example") && !internet.has_seen("elsewhere"));
+
+    run(cluster, "vm egress v --egress none")?;
+    run(cluster, "fork v -n 10 --name f")?;
+    run(cluster, "vm egress f-3 --egress public")?;
+    for number in 1..=10 {
+        let answer = in_vm(
+            &format!("f-{number}"),
+            &format!(
+                "test -e /usr/local/lib/*/dist-packages/piglet.py && {curl} https://a.example"
+            ),
+        )?;
+        // 6 is curl's code for a name that does not resolve.
+        assert_eq!(answer.code, if number == 3 { 0 } else { 6 }, "{answer:?}");
+    }
+    let udp = "import socket; s = socket.socket(type=socket.SOCK_DGRAM); s.connect(('192.0.2.7', 7)); s.send(b'oink' * 300); print(len(s.recv(2000)))";
+    assert_eq!(
+        in_vm("f-3", &format!("python3 -c \"{udp}\""))?.out,
+        "1200\n"
+    );
+    ensure!(
+        in_vm("f-4", &format!("python3 -c \"{udp}\""))?
+            .err
+            .contains("ConnectionRefusedError")
+    );
+
+    // As Windows saves a file.
+    fs::write(internet.file("token"), format!("\u{feff}{TOKEN}\r\n"))?;
+    run(
+        cluster,
+        &format!(
+            "secret create api --file {}",
+            internet.file("token").display()
+        ),
+    )?;
+    let inject = |host| format!("--inject={host}.example=Authorization: Bearer {{{{api}}}}");
+    cluster
+        .node(2)
+        .fp(&[
+            "vm",
+            "egress",
+            "v",
+            "--egress=public",
+            &inject("api"),
+            &inject("forged"),
+        ])?
+        .success()?;
+    for (path, client) in [
+        ("curl", "curl -sSf URL"),
+        ("repository", "git ls-remote URL"),
+        (
+            "python",
+            r#"python3 -c "import urllib.request; urllib.request.urlopen('URL')""#,
+        ),
+        (
+            "requests",
+            r#"python3 -c "from pip._vendor import requests; requests.get('URL')""#,
+        ),
+        (
+            "node",
+            r#"node -e "require('https').get('URL', (answer) => answer.resume())""#,
+        ),
+    ] {
+        in_vm(
+            "v",
+            &client.replace("URL", &format!("https://api.example/{path}")),
+        )?
+        .success()?;
+        let seen = fs::read_to_string(internet.file("seen"))?;
+        ensure!(
+            seen.lines()
+                .any(|line| line.contains(path) && line.ends_with(&format!("Bearer {TOKEN}"))),
+            "{path}: {seen}"
+        );
+    }
+    // No token goes to a server with a wrong certificate, to another host at the same address, or over plain HTTP. Other
+    // hosts keep their own certificates.
+    let script = "curl -s https://forged.example; curl -s -H Host:a.example https://api.example; curl -s http://api.example";
+    let said = in_vm("v", &format!("{script}; ! curl -s https://a.example"))?;
+    said.success()?;
+    for word in [
+        "TLS with forged.example",
+        "another host",
+        r#""authorized": false"#,
+    ] {
+        ensure!(said.out.contains(word), "{said:?}");
+    }
+
+    // The secret outlives the authority whose key encrypted it.
+    run(cluster, "authority replace")?;
+    wait_for("the replacement to end", TIMEOUT, || {
+        Ok((fp(cluster, "authority finish")?.code == 0).then_some(()))
+    })?;
+    run(cluster, "fork v --name heir --node node2 --timeout 5m")?;
+    ensure!(
+        in_vm("heir", "curl -sSf https://api.example")?
+            .out
+            .contains("true")
+    );
+    // A snapshot puts all of the guest's memory into files.
+    run(cluster, "snapshot create v after")?;
+    for agent in &cluster.agents {
+        assert_eq!(secrecy::files_with(&agent.data, TOKEN)?, [""; 0]);
+        ensure!(!agent.log_text().contains(TOKEN));
+    }
+    run(cluster, "secret rm api")?;
+    ensure!(
+        in_vm("v", "curl -s https://api.example")?
+            .out
+            .contains("needs the secret api")
+    );
+    Ok(())
+}
