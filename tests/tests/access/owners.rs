@@ -111,6 +111,10 @@ fn anns(world: &World) -> anyhow::Result<Theirs> {
 
 /// Methods that name no object with an owner. They concern the cluster, or list what the caller may see.
 const NAMELESS: &[&str] = &[
+    "EgressService/SetEgressLimit",
+    "EgressService/ListEgressLimits",
+    "EgressService/CreateSecret",
+    "EgressService/ListSecrets",
     "ClusterService/",
     "NodeService/",
     "DeviceService/",
@@ -202,6 +206,8 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         | "MapService/CancelMap"
         | "MapService/DeleteMap" => vec![json!({"map": vm})],
         "GatewayService/SetServing" => vec![json!({"vm": vm, "expose": 80})],
+        "EgressService/SetEgress" => vec![json!({"vm": vm, "policy": {"scope": 1}})],
+        "EgressService/DeleteSecret" => vec![json!({"name": vm})],
         "OwnerService/GetQuota" => vec![json!({"owner": "ann"})],
         _ => vec![json!({"vm": vm})],
     }

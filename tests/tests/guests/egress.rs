@@ -459,7 +459,7 @@ fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::
     // The secret outlives the authority whose key encrypted it.
     run(cluster, "authority replace")?;
     wait_for("the replacement to end", TIMEOUT, || {
-        Ok((fp(cluster, "authority finish")?.code == 0).then_some(()))
+        Ok((fp(cluster, "authority finish --yes")?.code == 0).then_some(()))
     })?;
     run(cluster, "fork v --name heir --node node2 --timeout 5m")?;
     ensure!(

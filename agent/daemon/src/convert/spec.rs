@@ -19,6 +19,19 @@ pub fn of_request(
     boots_from_disk: bool,
     attach: &Attach,
 ) -> Result<VmSpec, ApiError> {
+    let is_contradictory = |network: &v1::Network| {
+        network.no_egress
+            && network
+                .egress
+                .as_ref()
+                .is_some_and(|policy| policy.scope() > v1::EgressScope::None)
+    };
+    if request.network.as_ref().is_some_and(is_contradictory) {
+        return Err(refuse(
+            "noEgress",
+            "contradicts the scope of egress: leave out one of them",
+        ));
+    }
     let mut default = VmSpec::default();
     if boots_from_disk {
         default.memory_bytes = DISTRIBUTION_MEMORY;

@@ -6,7 +6,7 @@ use client::failure::chain;
 use domain::HostDevice;
 use proto::v1::{HostCheck, HostCheckResult};
 
-use super::result;
+use super::finding::result;
 use crate::{
     host::devices::{binding, inventory},
     node::Node,

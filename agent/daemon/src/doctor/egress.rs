@@ -3,7 +3,7 @@
 use domain::{LOCAL_OWNER, Role, State, egress::Scope};
 use proto::v1::{HostCheck, HostCheckResult};
 
-use super::result;
+use super::finding::result;
 use crate::{
     cluster::{Cluster, vault::OpenVault},
     node::Node,

@@ -3,6 +3,7 @@
 pub mod authority;
 pub mod devices;
 pub mod egress;
+mod finding;
 mod memory;
 
 use client::failure::chain;
@@ -10,6 +11,7 @@ use domain::ObjectId;
 use proto::v1::{HostCheck, HostCheckResult};
 use qemu::memory::Tracking;
 
+use self::finding::result;
 use crate::node::Node;
 
 /// Runs all checks.
@@ -37,15 +39,6 @@ pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
         .filter(failed)
         .map(|check| format!("{}: {}; {}", check.name, check.found, check.hint))
         .collect()
-}
-
-fn result(name: &str, result: HostCheckResult, found: impl Into<String>, hint: &str) -> HostCheck {
-    HostCheck {
-        name: name.to_owned(),
-        result: result.into(),
-        found: found.into(),
-        hint: hint.to_owned(),
-    }
 }
 
 /// Looks for VMs that ran on this host but are missing in the cluster's state. This happens when an older state was

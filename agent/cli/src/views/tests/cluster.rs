@@ -30,7 +30,7 @@ fn status_checks_and_tokens_are_printed() {
         &status,
         &json!({
             "clusterId": "01X", "incarnation": "01Y", "node": null, "leader": "host-a", "quorum": false, "term": 3, "appliedIndex": 9, "nodes": [],
-            "vms": 0, "snapshots": 0, "images": 0, "problems": ["host-b is offline"], "startedAt": null, "stateDigest": "",
+            "vms": 0, "snapshots": 0, "images": 0, "problems": ["host-b is offline"], "warnings": [], "startedAt": null, "stateDigest": "",
             "memory": {"totalBytes": 4, "availableBytes": 3, "pressure": "some", "processes": 2,
                        "guests": {"privateBytes": 0, "sharedBytes": 0, "mergedBytes": 0, "mergeProfitBytes": 0},
                        "merging": {"setting": "", "running": false, "reason": "", "scannerSeconds": 0.0, "scannerPercent": 0.0}},
