@@ -13,6 +13,8 @@ pub fn files_with(folder: &Path, secret: &str) -> anyhow::Result<Vec<String>> {
     wait_for("a complete search of all files", TIMEOUT, || {
         let grep = Command::new("grep")
             .args(["--recursive", "--files-with-matches", "--text"])
+            // This mount cannot be listed. It shows files of the other folders.
+            .arg("--exclude-dir=arriving")
             .args(["--fixed-strings", "--devices=skip", "--file"])
             .args([pattern.path(), folder])
             .env("LC_ALL", "C")

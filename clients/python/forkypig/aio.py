@@ -81,7 +81,8 @@ class Cluster:
 
     async def create_secret(self, name: str, value: str, *, replace: bool = False) -> None:
         """Stores a value for `Egress.inject`, encrypted. No guest and no call can read it."""
-        await call(self.api.egress.CreateSecret, egress_pb2.CreateSecretRequest(name=name, value=value, replace=replace))
+        request = egress_pb2.CreateSecretRequest(name=name, value=value, replace=replace)
+        await call(self.api.egress.CreateSecret, request)
 
     async def secrets(self) -> list[str]:
         """Lists the names of the secrets."""

@@ -42,7 +42,8 @@ def compare(programs: list[Path], image: Path, logs: Path) -> None:
         "download, MiB/s": f"busybox nc 10.0.2.2 {SOURCE} -e dd of=/dev/null bs=1M",
         "upload, MiB/s": f"busybox nc 10.0.2.2 {SINK} -e dd if=/dev/zero bs=1M count={TRANSFER_MIB}",
     }
-    samples: dict[str, dict[Path, list[float]]] = {name: {one: [] for one in programs} for name in ["fork, ms", *scripts]}
+    names = ["fork, ms", *scripts]
+    samples: dict[str, dict[Path, list[float]]] = {name: {one: [] for one in programs} for name in names}
     for program in programs * ROUNDS:
         with running(program, logs) as node:
             node.boot("parent", image, "256M")
