@@ -115,6 +115,41 @@ impl From<io::Error> for Failure {
 /// Names and their values.
 pub type Pairs = BTreeMap<String, String>;
 
+/// A part of a file, as in HTTP's `Range`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ByteRange {
+    /// The first and the last byte.
+    Between(u64, u64),
+    /// This many bytes at the end.
+    Last(u64),
+}
+
+/// The part of a file that follows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FilePart {
+    pub offset: u64,
+    pub length: u64,
+    /// Size of the whole file.
+    pub size: u64,
+}
+
+impl ByteRange {
+    pub const WHOLE: Self = Self::Between(0, u64::MAX);
+
+    /// The part that a file of this size has.
+    pub fn of(self, size: u64) -> FilePart {
+        let (offset, end) = match self {
+            Self::Between(first, last) => (first.min(size), last.saturating_add(1).min(size)),
+            Self::Last(count) => (size.saturating_sub(count), size),
+        };
+        FilePart {
+            offset,
+            length: end.saturating_sub(offset),
+            size,
+        }
+    }
+}
+
 /// The first message of a call.
 #[derive(Serialize, Deserialize)]
 pub struct Call {
@@ -167,6 +202,10 @@ pub enum What {
     /// Sends a file's content.
     Read {
         path: String,
+        /// Asks for a [`FilePart`] before the data. Older agents ignore this, and so do all for a file without a known
+        /// size: they send the whole file.
+        #[serde(default)]
+        range: Option<ByteRange>,
     },
     /// Writes the following data to a file.
     Write {

@@ -16,7 +16,7 @@ use crate::{
     body::{authorization, header},
     caller::{Caller, holder},
     limits,
-    secret::{self, PREFIX, Purpose},
+    secret::{self, Purpose},
 };
 
 /// The counters of requests.
@@ -47,7 +47,7 @@ pub fn key_in(headers: &HeaderMap) -> Option<&str> {
         header(headers, "x-api-key"),
         authorization(headers, "bearer").unwrap_or_default(),
     ];
-    places.into_iter().find(|key| key.starts_with(PREFIX))
+    places.into_iter().find(|key| secret::is_credential(key))
 }
 
 /// A request whose credentials are not checked yet.
@@ -66,7 +66,7 @@ impl Visit<'_> {
     }
 
     pub async fn with_key(self, key: &str) -> Result<Caller, Status> {
-        let hash = secret::sha256(key.as_bytes());
+        let hash = secret::key_hash(key);
         self.admit(|state| state.key(&hash)).await
     }
 

@@ -5,8 +5,33 @@ use std::io;
 use domain::{CertificateId, State, VmId};
 use ring::{digest, hmac, rand};
 
-/// The beginning of every key, by which it is kept from guests.
-pub(crate) const PREFIX: &str = "fp_";
+/// The beginning of every key and token.
+const PREFIX: &str = "fp_";
+/// Replaces [`PREFIX`] for those of E2B's clients that check the form of a key.
+const E2B_PREFIX: &str = "e2b_";
+/// Number of hexadecimal digits of a key. E2B's own keys have fewer.
+const DIGITS: usize = 64;
+
+/// True for a key in either spelling, and for a token. Such texts are kept from guests.
+pub(crate) fn is_credential(text: &str) -> bool {
+    text.starts_with(PREFIX)
+        || text
+            .strip_prefix(E2B_PREFIX)
+            .is_some_and(|digits| digits.len() == DIGITS)
+}
+
+/// Spells a key as E2B's clients expect it.
+pub fn for_e2b(key: &str) -> String {
+    key.replacen(PREFIX, E2B_PREFIX, 1)
+}
+
+/// The hash of a key in either spelling.
+pub(crate) fn key_hash(key: &str) -> [u8; 32] {
+    match key.strip_prefix(E2B_PREFIX) {
+        Some(digits) => sha256(format!("{PREFIX}{digits}").as_bytes()),
+        None => sha256(key.as_bytes()),
+    }
+}
 
 /// Creates an API key.
 ///

@@ -12,7 +12,9 @@ def test_run(box):
     assert result.stdout == "".join(out) == f"a b new {box.sandbox_id} user /home/user\n"
     assert result.stderr == "".join(err) == "é\n"
     assert box.commands.run("id -u; pwd; cat", user="root", cwd="/tmp").stdout == "0\n/tmp\n"
-    assert box.commands.run("sleep 600 & seq 100000").stdout.split() == [str(n) for n in range(1, 100001)]
+    assert box.commands.run("sleep 600 &>/dev/null & seq 100000").stdout.split() == [*map(str, range(1, 100001))]
+    for late in "(sleep 1; echo b) & echo a", "exec > >(tee /tmp/log); echo a; echo b":
+        assert box.commands.run(late).stdout == "a\nb\n"
 
 
 def test_run_errors(box):

@@ -81,7 +81,8 @@ def test_signed_urls(box):
     httpx.post(box.upload_url("page.html"), files={"file": ("/etc/other", b"<script>")}).raise_for_status()
     url = box.download_url("page.html", user="user", use_signature_expiration=600)
     answer = httpx.get(url)
-    assert (answer.text, answer.headers["content-type"]) == ("<script>", "application/octet-stream")
+    assert (answer.text, answer.headers["content-type"]) == ("<script>", "text/html")
+    assert answer.headers["content-security-policy"] == "sandbox"
     for wrong in [url.replace("page.html", "other"), url.replace("=user", "=root"), url + "9",
                   box.download_url("page.html", use_signature_expiration=-10), url.split("&")[0]]:
         assert httpx.get(wrong).status_code == 401

@@ -1,4 +1,5 @@
 import datetime
+import shlex
 import socket
 import time
 
@@ -154,8 +155,38 @@ def test_hosts(Sandbox, box):
         def with_token(sandbox):
             return visit(private, **{"e2b-traffic-access-token": sandbox.traffic_access_token})
 
-        assert [visit(private).status_code, with_token(box).status_code] == [401, 401]
+        assert [visit(private).status_code, with_token(box).status_code] == [403, 403]
         assert "fp_" not in with_token(private).raise_for_status().text
+
+
+def test_keys_and_refreshes(Sandbox):
+    """keys that begin with `e2b_`, from `key create --e2b`; `refreshes`"""
+    words = fp("key", "create", unique(), "--role", "operator", "--owner", "admin", "--e2b", URL)
+    variables = dict(word.split("=") for word in shlex.split(words)[1:])
+    key = variables["E2B_API_KEY"]
+    assert key.startswith("e2b_") and variables["E2B_API_URL"] == URL
+    with Sandbox.create(api_key=key, timeout=100) as sandbox:
+        assert key[4:] not in visit(sandbox, authorization=f"Bearer {key}").raise_for_status().text
+        ends = []
+        for seconds in 10, 1000:
+            url = f"{URL}/sandboxes/{sandbox.sandbox_id}/refreshes"
+            httpx.post(url, json={"duration": seconds}, headers={"x-api-key": key}).raise_for_status()
+            ends.append((sandbox.get_info().end_at - datetime.datetime.now(datetime.UTC)).total_seconds())
+        assert 10 < ends[0] <= 100 < ends[1]
+
+
+def test_ranges(box):
+    """downloads with length, type and `Range`"""
+    box.files.write("digits.txt", "0123456789")
+    url = box.download_url("digits.txt")
+    whole = httpx.get(url)
+    assert (whole.headers["content-length"], whole.headers["content-type"]) == ("10", "text/plain")
+    for asked, expected in [("2-4", (206, "bytes 2-4/10", "234")), ("-2", (206, "bytes 8-9/10", "89")),
+                            ("9-", (206, "bytes 9-9/10", "9")), ("10-", (416, "bytes */10", "")),
+                            ("0-1,3-4", (200, None, "0123456789"))]:
+        answer = httpx.get(url, headers={"range": f"bytes={asked}"})
+        assert (answer.status_code, answer.headers.get("content-range"), answer.text) == expected
+    assert box.files.read("/sys/class/net/lo/mtu") == "65536\n"
 
 
 def test_network(Sandbox):

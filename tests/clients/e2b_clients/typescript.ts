@@ -181,7 +181,7 @@ test('metrics', async () => {
 test('hosts', async () => {
   const closed = await Sandbox.create({ network: { allowPublicTraffic: false } })
   const token = { 'e2b-traffic-access-token': closed.trafficAccessToken! }
-  assert.deepEqual([await visit(box), await visit(closed), await visit(closed, token)], [200, 401, 200])
+  assert.deepEqual([await visit(box), await visit(closed), await visit(closed, token)], [200, 403, 200])
   await closed.kill()
 })
 

@@ -37,6 +37,8 @@ pub enum ValueError {
     Mount,
     #[error("must be like 'api.example.org=Authorization: Bearer {{{{SECRET}}}}'")]
     HeaderRule,
+    #[error("must be like http://127.0.0.1:7480")]
+    GatewayUrl,
     #[error("must be like web:/srv/app")]
     InGuest,
     #[error("must be numbers, like 1000:1000")]

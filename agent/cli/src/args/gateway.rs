@@ -29,7 +29,7 @@ the rights of this key. SSL_CERT_FILE names the authority of a private TLS certi
 pub enum KeyCommand {
     /// Create an API key, and print it once. The cluster stores only its hash.
     #[command(
-        after_help = "Examples:\n  fpagent key create ann-laptop --role operator --owner ann --ttl 30d"
+        after_help = "Examples:\n  fpagent key create ann-laptop --role operator --owner ann --ttl 30d\n  fpagent key create agents --role operator --owner admin --e2b"
     )]
     Create {
         /// Name of the key.
@@ -45,6 +45,9 @@ pub enum KeyCommand {
         /// Lifetime of the key, at most a year.
         #[arg(long, value_name = "TIME", default_value = "90d", value_parser = timeout)]
         ttl: Duration,
+        /// Print the variables for E2B's clients, for `eval`. URL is the address of a gateway.
+        #[arg(long, value_name = "URL", num_args = 0..=1, default_missing_value = "http://127.0.0.1:7480", value_parser = gateway_url)]
+        e2b: Option<String>,
     },
     /// List the keys that have not expired.
     #[command(
@@ -60,6 +63,21 @@ pub enum KeyCommand {
         #[command(flatten)]
         change: Change,
     },
+}
+
+/// Accepts only characters that a shell takes literally between single quotes.
+fn gateway_url(text: &str) -> Result<String, super::error::ValueError> {
+    let is_url = ["http://", "https://"]
+        .iter()
+        .any(|scheme| text.starts_with(scheme));
+    match is_url
+        && text
+            .bytes()
+            .all(|byte| byte.is_ascii_graphic() && byte != b'\'')
+    {
+        true => Ok(text.trim_end_matches('/').to_owned()),
+        false => Err(super::error::ValueError::GatewayUrl),
+    }
 }
 
 /// Arguments of `mcp`.

@@ -33,6 +33,7 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
             role,
             owner,
             ttl,
+            e2b,
         } => {
             let key = gateway::secret::new_key()?;
             let request = CreateKeyRequest {
@@ -50,6 +51,11 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
                     .await
             });
             let record = CertificateView::from(created.await?);
+            let key = if e2b.is_some() {
+                gateway::secret::for_e2b(&key)
+            } else {
+                key
+            };
             if !context.for_people() {
                 return context.data(&NewKey { key, record });
             }
@@ -57,7 +63,12 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
             eprintln!(
                 "This key is {role} for the owner {owner} until {end}. It cannot be shown again."
             );
-            context.say(key)
+            match e2b {
+                Some(url) => context.say(format_args!(
+                    "export E2B_API_URL='{url}' E2B_SANDBOX_URL='{url}' E2B_API_KEY={key}"
+                )),
+                None => context.say(key),
+            }
         }
         KeyCommand::Ls => {
             let listed = reach.call(async |attempt| {

@@ -5,8 +5,8 @@ use std::{io, pin::pin};
 use bytes::Bytes;
 use domain::VmId;
 use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
-use guest::sandbox::{Pairs, What};
-use hyper::{StatusCode, header};
+use guest::sandbox::{ByteRange, FilePart, Frame, Pairs, PayloadKind, What};
+use hyper::{HeaderMap, StatusCode, header};
 use multer::Multipart;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
@@ -25,24 +25,45 @@ const READ: usize = 64 << 10;
 /// Maximum number of files in one request.
 const MAX_FILES: usize = 10_000;
 
-pub async fn download(caller: &Caller, vm: VmId, query: &Query) -> Result<Answer, Status> {
+pub async fn download(
+    caller: &Caller,
+    vm: VmId,
+    query: &Query,
+    headers: &HeaderMap,
+) -> Result<Answer, Status> {
     let path = query.get("path").ok_or_else(no_path)?;
+    // Answers have no validator, so the condition of `If-Range` is never met.
+    let range = byte_range(body::header(headers, "range"))
+        .filter(|_| !headers.contains_key(header::IF_RANGE));
     let what = What::Read {
         path: path.to_owned(),
+        range: Some(range.unwrap_or(ByteRange::WHOLE)),
     };
     let mut call = Call::open(caller, vm, query.get("username").unwrap_or_default(), what).await?;
     // The first frame decides the HTTP status.
-    let first = call.next().await?;
+    let (part, first) = match call.next().await? {
+        Some(Frame(PayloadKind::Message, part)) => (Some(parse::<FilePart>(&part)?), None),
+        first => (None, Some(first)),
+    };
+    let has_ended = first == Some(None);
     let rest = stream::try_unfold(call, |mut call| async {
         Ok(call.next().await?.map(|frame| (frame.1, call)))
     });
-    let mut answer = match first {
-        Some(first) => answer::streamed(
-            "application/octet-stream",
-            stream::iter([Ok(first.1)]).chain(rest),
+    let kind = mime_guess::from_path(path)
+        .first_raw()
+        .unwrap_or("application/octet-stream");
+    let mut answer = match has_ended {
+        true => answer::whole(StatusCode::OK, kind, ""),
+        false => answer::streamed(
+            kind,
+            stream::iter(first.flatten().map(|frame| Ok(frame.1))).chain(rest),
         ),
-        None => answer::whole(StatusCode::OK, "application/octet-stream", ""),
     };
+    if let Some(part) = part {
+        describe_part(&mut answer, part, range.is_some())?;
+    }
+    // The file comes from a guest. A browser that shows it must not run its scripts.
+    answer::set(&mut answer, header::CONTENT_SECURITY_POLICY, "sandbox");
     let name = utf8_percent_encode(
         path.rsplit('/').next().unwrap_or_default(),
         NON_ALPHANUMERIC,
@@ -54,6 +75,43 @@ pub async fn download(caller: &Caller, vm: VmId, query: &Query) -> Result<Answer
         .headers_mut()
         .insert(header::CONTENT_DISPOSITION, disposition);
     Ok(answer)
+}
+
+/// Reads `Range`. `None` for all but one range of bytes: the answer is then the whole file (RFC 9110, section 14.2).
+fn byte_range(text: &str) -> Option<ByteRange> {
+    match text.strip_prefix("bytes=")?.split_once('-')? {
+        ("", count) => count.parse().ok().map(ByteRange::Last),
+        (first, "") => Some(ByteRange::Between(first.parse().ok()?, u64::MAX)),
+        (first, last) => Some(ByteRange::Between(first.parse().ok()?, last.parse().ok()?)),
+    }
+}
+
+fn describe_part(
+    answer: &mut Answer,
+    FilePart {
+        offset,
+        length,
+        size,
+    }: FilePart,
+    is_range: bool,
+) -> Result<(), Status> {
+    answer::set(answer, header::ACCEPT_RANGES, "bytes");
+    answer
+        .headers_mut()
+        .insert(header::CONTENT_LENGTH, length.into());
+    if is_range {
+        let (status, range) = match length.checked_sub(1) {
+            Some(rest) => (
+                StatusCode::PARTIAL_CONTENT,
+                format!("{offset}-{}", offset.saturating_add(rest)),
+            ),
+            None => (StatusCode::RANGE_NOT_SATISFIABLE, "*".to_owned()),
+        };
+        *answer.status_mut() = status;
+        let range = format!("bytes {range}/{size}").parse().map_err(invalid)?;
+        answer.headers_mut().insert(header::CONTENT_RANGE, range);
+    }
+    Ok(())
 }
 
 pub async fn upload(

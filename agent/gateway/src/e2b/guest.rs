@@ -104,7 +104,8 @@ fn only(next: Option<io::Result<Frame>>) -> Result<Bytes, Status> {
 fn checked(next: Option<io::Result<Frame>>) -> Result<Option<Frame>, Status> {
     let next = next.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
     match next.map_err(|error| {
-        Status::unavailable(format!("the connection to the sandbox broke: {error}"))
+        // Programs for E2B look for these words.
+        Status::unavailable(format!("the connection broke ({error}): probably the sandbox was killed or reached its end of life"))
     })? {
         Frame(PayloadKind::Done, _) => Ok(None),
         Frame(PayloadKind::Failed, failure) => Err(match parse(&failure)? {

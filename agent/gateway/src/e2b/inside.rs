@@ -76,7 +76,7 @@ async fn route(
     })?;
     match (method, path.as_str()) {
         (Method::GET, "/health") => Ok(answer::nothing()),
-        (Method::GET, "/files") => files::download(&caller, vm, query).await,
+        (Method::GET, "/files") => files::download(&caller, vm, query, request.headers()).await,
         (Method::POST, "/files") => files::upload(&caller, vm, query, request).await,
         _ => rpc::answer(&caller, &sandbox, request).await,
     }

@@ -24,6 +24,9 @@ use crate::{
     sandbox::Sandbox,
 };
 
+/// Default time of a refresh in seconds.
+const REFRESH: u32 = 15;
+
 /// The options of the calls in this file.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -114,6 +117,23 @@ pub async fn set_timeout(team: &Team, id: &str, asked: LifeOptions) -> Result<An
         Change::TimeoutMs(timeout(asked.timeout)),
     )
     .await
+}
+
+#[derive(Deserialize)]
+pub struct Refresh {
+    duration: Option<u32>,
+}
+
+/// Keeps a sandbox for at least this long. Never shortens its time-out.
+pub async fn refresh(team: &Team, id: &str, asked: Refresh) -> Result<Answer, Status> {
+    let (sandbox, time) = (
+        team.find(id).await?,
+        timeout(asked.duration.or(Some(REFRESH))),
+    );
+    match team.caller.agent.now() + time > sandbox.settings.ends_at {
+        true => set(team, &sandbox, Change::TimeoutMs(time)).await,
+        false => Ok(answer::nothing()),
+    }
 }
 
 pub async fn set_retention(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {

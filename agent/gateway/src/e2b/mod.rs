@@ -76,6 +76,9 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("POST", ["sandboxes", id, "timeout"]) => {
             life::set_timeout(team, id, body::json(request).await?).await
         }
+        ("POST", ["sandboxes", id, "refreshes"]) => {
+            life::refresh(team, id, body::json(request).await?).await
+        }
         ("PUT", ["sandboxes", id, "paused-retention"]) => {
             life::set_retention(team, id, body::json(request).await?).await
         }

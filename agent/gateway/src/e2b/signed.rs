@@ -31,7 +31,7 @@ pub async fn admit(
     visit.count_unknown()?;
     let expires = query.parse::<i64>("signature_expiration")?;
     if expires.is_some_and(|at| i128::from(at) * 1000 < visit.admission.agent.now().into()) {
-        return Err(visit.refuse("the signature has expired"));
+        return Err(visit.refuse("signature is already expired"));
     }
     let [path, user, signature] = ["path", "username", "signature"]
         .map(|name| query.get(name).unwrap_or_default().to_owned());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use domain::{Actor, State, Vm, names};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::Address;
 use crate::{
@@ -11,7 +11,7 @@ use crate::{
     body::{Request, authority, basic, header},
     caller::Caller,
     sandbox::{Sandbox, vm_of},
-    secret::{PREFIX, Purpose},
+    secret::{Purpose, is_credential},
 };
 
 /// Returns the VM of an address, and on whose behalf it is reached.
@@ -29,7 +29,10 @@ pub async fn admit(
     };
     let token = header(request.headers(), "e2b-traffic-access-token");
     if let Some(id) = vm_of(&address.vm).filter(|_| !token.is_empty()) {
-        let caller = visit.with_token(token, id, Purpose::Ports).await?;
+        let caller = visit
+            .with_token(token, id, Purpose::Ports)
+            .await
+            .map_err(forbid)?;
         let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;
         return Ok((
             caller,
@@ -38,6 +41,11 @@ pub async fn admit(
     }
     let Some(key) = key_of(request) else {
         let found = visit.find(|state| public(state, address)).await?;
+        // A browser's user can still be asked for a key.
+        let is_opened = header(request.headers(), "sec-fetch-mode") == "navigate";
+        if found.is_none() && !is_opened && Sandbox::find(&agent.state(), &address.vm).is_some() {
+            return Err(forbid(visit.refuse("the ports of this sandbox are private: send its token in the header e2b-traffic-access-token")));
+        }
         return found.map(visitor).ok_or_else(|| visit.refuse("this port does not exist or needs an API key: `fpagent vm expose` makes a port public"));
     };
     let caller = visit.with_key(&key).await?;
@@ -55,6 +63,14 @@ pub async fn admit(
             );
             Status::not_found("this key gives access to no VM of this name")
         }),
+    }
+}
+
+/// Programs for E2B expect the status 403 for a missing or wrong token.
+fn forbid(status: Status) -> Status {
+    match status.code() {
+        Code::Unauthenticated => Status::permission_denied(status.message()),
+        _ => status,
     }
 }
 
@@ -77,7 +93,7 @@ fn key_of(request: &Request) -> Option<String> {
     let password = basic(headers).map(|(_, password)| password);
     key_in(headers)
         .map(str::to_owned)
-        .or(password.filter(|key| key.starts_with(PREFIX) && !is_foreign))
+        .or(password.filter(|key| is_credential(key) && !is_foreign))
 }
 
 fn visible(state: &State, by: &Actor, name: &str) -> Option<Arc<Vm>> {

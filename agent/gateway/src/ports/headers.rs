@@ -10,7 +10,7 @@ use tonic::Status;
 
 use crate::{
     body::{authority, basic, invalid},
-    secret::PREFIX,
+    secret::is_credential,
 };
 
 /// Headers about a single connection: RFC 9110, section 7.6.1.
@@ -97,7 +97,7 @@ pub fn for_guest<B>(request: &mut Request<B>, from: IpAddr, scheme: &str) -> Res
 }
 
 fn remove_credentials(headers: &mut HeaderMap) {
-    let has_key = |text: &str| text.split_whitespace().any(|word| word.starts_with(PREFIX));
+    let has_key = |text: &str| text.split_whitespace().any(is_credential);
     if basic(headers).is_some_and(|(user, password)| has_key(&user) || has_key(&password)) {
         headers.remove(header::AUTHORIZATION);
     }

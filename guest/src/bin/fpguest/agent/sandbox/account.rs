@@ -35,13 +35,21 @@ impl Account {
         Ok(Self { user, folder })
     }
 
-    /// Makes a path absolute.
+    /// Makes the path of a file absolute. It begins at the user's home, whatever the image's `WORKDIR` is.
     pub fn path(&self, text: &str) -> PathBuf {
-        let path = match Path::new(text).strip_prefix("~") {
-            Ok(rest) => Path::new(&self.user.home).join(rest),
-            Err(_) => self.folder.join(text),
-        };
-        path.components().collect()
+        let relative = Path::new(text).strip_prefix("~").unwrap_or(Path::new(text));
+        Path::new(&self.user.home)
+            .join(relative)
+            .components()
+            .collect()
+    }
+
+    /// Makes a command's working directory absolute.
+    pub fn working_directory(&self, text: &str) -> PathBuf {
+        match Path::new(text).starts_with("~") {
+            true => self.path(text),
+            false => self.folder.join(text).components().collect(),
+        }
     }
 
     /// Creates a folder and its missing parents, for this user.

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use tokio::{
     io::AsyncWriteExt as _,
     sync::{self, watch},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
 use super::{
@@ -75,13 +75,26 @@ impl Commands {
                 .asked
                 .timeout
                 .map_or(Duration::MAX, Duration::from_millis);
+            let begun = Instant::now();
             let status = timeout(limit, program.child.wait()).await;
             if status.is_err() && kill_process_group(command.group, Signal::KILL).is_ok() {
                 let _killed = program.child.wait().await;
             }
             self.all().remove(&command.pid());
+            // Children may write after the command has ended, as `tee` does. A terminal's session ends with its leader.
+            let is_held_open = status.is_ok()
+                && command.terminal.is_none()
+                && timeout(limit.saturating_sub(begun.elapsed()), ended.closed())
+                    .await
+                    .is_err();
             ended.send_replace(true);
-            status
+            match status {
+                Err(_) => Err("the command was killed at its time limit"),
+                Ok(_) if is_held_open => Err(
+                    "a background process kept the command's output open until the time limit: redirect its output",
+                ),
+                Ok(status) => Ok(status),
+            }
         };
         let kind = if command.terminal.is_some() {
             PayloadKind::Terminal
@@ -103,10 +116,7 @@ impl Commands {
                 &json!({"event": {"end": end(status)}}),
             ),
             Ok(Err(error)) => Frame::json(PayloadKind::Failed, &Failure::from(error)),
-            Err(_) => Frame::json(
-                PayloadKind::Failed,
-                &Failure::TimedOut("the command was killed at its time limit".to_owned()),
-            ),
+            Err(reason) => Frame::json(PayloadKind::Failed, &Failure::TimedOut(reason.to_owned())),
         };
         command.followers.end(last.ok()).await;
     }
@@ -196,7 +206,7 @@ impl RunningCommand {
 
 fn as_exec(account: &Account, asked: &Start) -> io::Result<Exec> {
     let process = &asked.process;
-    let cwd = account.path(process.cwd.as_deref().unwrap_or_default());
+    let cwd = account.working_directory(process.cwd.as_deref().unwrap_or_default());
     if !cwd.is_dir() {
         return Err(at(&cwd)(invalid("the working directory does not exist")));
     }

@@ -1,14 +1,19 @@
 //! Reads, writes, moves and deletes files.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs,
+    io::{self, SeekFrom},
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+};
 
 use bytes::BytesMut;
-use fp_guest::sandbox::{Frame, Pairs, PayloadKind};
+use fp_guest::sandbox::{ByteRange, Frame, Pairs, PayloadKind};
 use rustix::fs::{XattrFlags, removexattr, setxattr};
 use serde_json::{Value, json};
 use tokio::{
     fs::File,
-    io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter},
+    io::{AsyncReadExt as _, AsyncSeekExt as _, AsyncWriteExt as _, BufWriter},
 };
 
 use super::{
@@ -21,9 +26,22 @@ use super::{
 /// The size of reads and writes in bytes. Each is handed to another thread.
 const PIECE: usize = 256 << 10;
 
-pub async fn read(path: &Path, talk: &Talk) -> io::Result<()> {
+/// Sends a file, or the part of it that `range` selects. With a range, a [`fp_guest::sandbox::FilePart`] comes first.
+pub async fn read(path: &Path, range: Option<ByteRange>, talk: &Talk) -> io::Result<()> {
     check_regular(path)?;
     let mut file = File::open(path).await.map_err(at(path))?;
+    let found = file.metadata().await.map_err(at(path))?;
+    let mut length = u64::MAX;
+    // Files in /proc and /sys occupy no blocks, and their sizes say nothing.
+    if let Some(range) = range.filter(|_| found.blocks() > 0) {
+        let part = range.of(found.len());
+        talk.tell(&json!(part)).await?;
+        file.seek(SeekFrom::Start(part.offset))
+            .await
+            .map_err(at(path))?;
+        length = part.length;
+    }
+    let mut file = file.take(length);
     let mut buffer = BytesMut::with_capacity(PIECE);
     while file.read_buf(&mut buffer).await.map_err(at(path))? > 0 {
         talk.send(&Frame(PayloadKind::Data, buffer.split().freeze()))

@@ -66,7 +66,9 @@ impl Service {
                 source,
                 destination,
             } => files::rename(&account, &source, &destination)?,
-            What::Read { path } => return Ok(files::read(&account.path(&path), talk).await?),
+            What::Read { path, range } => {
+                return Ok(files::read(&account.path(&path), range, talk).await?);
+            }
             What::Write { path, metadata } => {
                 files::write(&account, &account.path(&path), &metadata, talk).await?
             }

@@ -19,9 +19,9 @@ use crate::agent::exec::start::Output;
 const READ: usize = 32 << 10;
 /// Number of frames that are buffered for a follower.
 const AHEAD: usize = 4;
-/// How long to wait for more output after the command has ended. Other processes may hold its output open.
+/// How long to wait for more output after `ended`. Other processes may hold its output open.
 const DRAIN: Duration = Duration::from_millis(100);
-/// Number of reads after the command has ended: enough to empty a pipe of 1 MiB.
+/// Number of reads after `ended`: enough to empty a pipe of 1 MiB.
 const LAST_READS: usize = 33;
 
 /// The callers that follow a command.
@@ -37,7 +37,7 @@ impl Followers {
         frames
     }
 
-    /// Passes on one output, until it is closed, or empty after the command has `ended`.
+    /// Passes on one output, until it is closed, or empty after the caller has stopped waiting (`ended`).
     pub async fn pass(
         &self,
         output: Option<Output>,
