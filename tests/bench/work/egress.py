@@ -19,8 +19,10 @@ from pathlib import Path
 
 from .node import MIB, kibibytes, running, timed
 
-ROUNDS, FORKS, TRANSFERS, TRANSFER_MIB = 3, 15, 3, 100
-VMS, CONNECTIONS = 1000, 10
+ROUNDS, FORKS, TRANSFERS, TRANSFER_MIB = 3, 10, 2, 100
+VMS, DESCRIPTORS = 1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+CONNECTIONS = min(10, (DESCRIPTORS // VMS - 2) // 2)
+"""For each VM. The proxy needs two descriptors for a connection, and one for a VM."""
 SOURCE, SINK, IDLE = 7001, 7002, 7003
 
 
@@ -112,7 +114,7 @@ def memory(program: Path, folder: Path) -> None:
 
 def main() -> None:
     program, other, image, logs = (Path(argument).resolve() for argument in sys.argv[1:])
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (DESCRIPTORS, DESCRIPTORS))
     with tempfile.TemporaryDirectory() as folder:
         memory(program, Path(folder))
     compare([program, other], image, logs)

@@ -91,7 +91,7 @@ class Node:
 
 def kibibytes(path: Path, names: str) -> int:
     """Adds up some lines of a file in `/proc`."""
-    return sum(int(size) for size in re.findall(rf"^(?:{names}): +(\d+) kB", path.read_text(), re.MULTILINE))
+    return sum(int(size) for size in re.findall(rf"^(?:{names}):\s+(\d+) kB", path.read_text(), re.MULTILINE))
 
 
 @contextmanager
