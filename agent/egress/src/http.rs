@@ -1,7 +1,15 @@
 //! Forwards the HTTP of one connection request by request. Each request must be for the host that the connection was
 //! allowed for, because one address can serve many. Inside TLS, requests get the headers of the VM's policy.
 
-use std::{convert::Infallible, io, pin::pin, sync::Arc};
+use std::{
+    convert::Infallible,
+    io,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -49,6 +57,8 @@ enum Sender {
 struct Exchange {
     site: Site,
     sender: Sender,
+    /// True if the last request asks for WebSocket. The end of the server's HTTP is then not the end of the connection.
+    is_upgrading: AtomicBool,
     /// Set when both sides have switched to WebSocket: copies its bytes.
     upgraded: parking_lot::Mutex<Option<BoxFuture<'static, io::Result<()>>>>,
 }
@@ -88,6 +98,7 @@ pub async fn forward(
     let exchange = Arc::new(Exchange {
         site,
         sender,
+        is_upgrading: AtomicBool::new(false),
         upgraded: Default::default(),
     });
     let own = Arc::clone(&exchange);
@@ -102,7 +113,7 @@ pub async fn forward(
         served = &mut guest_side => served,
         // A request that this concerns gets the error.
         _ended = server_side => {
-            if exchange.upgraded.lock().is_none() {
+            if !exchange.is_upgrading.load(Ordering::Relaxed) {
                 guest_side.as_mut().graceful_shutdown();
             }
             guest_side.await
@@ -156,6 +167,8 @@ impl Exchange {
             );
             return refuse(refusal);
         }
+        self.is_upgrading
+            .store(request.headers().contains_key(UPGRADE), Ordering::Relaxed);
         let guest = hyper::upgrade::on(&mut request);
         let mut response = match self.send(request).await {
             Ok(response) => response,
@@ -249,5 +262,45 @@ impl Site {
             request.headers_mut().insert(name, value);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
+
+    use super::*;
+    use crate::control::Grant;
+
+    async fn head(from: &mut DuplexStream) -> String {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            head.push(from.read_u8().await.unwrap().into());
+        }
+        head
+    }
+
+    #[tokio::test]
+    async fn a_switch_to_websocket_passes_unchanged() {
+        const UPGRADE: &str = "Upgrade: websocket\r\nConnection: Upgrade\r\n\r\n";
+        // The order in which the two sides are polled is random.
+        for _ in 0..20 {
+            let ((mut guest, inner), (mut server, outer)) = (duplex(4096), duplex(4096));
+            let site = Site {
+                vm: Vm::new(0, Grant::default()).into(),
+                target: Target::DNS,
+                name: "a.example".into(),
+                is_verified: false,
+            };
+            tokio::spawn(forward(site, inner, outer, false));
+            let request = format!("GET / HTTP/1.1\r\nHost: a.example\r\n{UPGRADE}");
+            guest.write_all(request.as_bytes()).await.unwrap();
+            assert_eq!(head(&mut server).await, request);
+            let answer = format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}");
+            server.write_all(answer.as_bytes()).await.unwrap();
+            assert_eq!(head(&mut guest).await, answer);
+            guest.write_u8(7).await.unwrap();
+            assert_eq!(server.read_u8().await.unwrap(), 7);
+        }
     }
 }
