@@ -32,7 +32,7 @@ pub fn create_signer() -> Result<SignerKeys, rcgen::Error> {
     })
 }
 
-/// The organization is random, so that no two authorities of guests have one name.
+/// The organization is random, so that the authorities of two clusters have different names.
 fn params(common_name: &str, hosts: Vec<String>) -> Result<CertificateParams, rcgen::Error> {
     let random: [u8; 16] = generate(&SystemRandom::new())
         .map_err(|_| rcgen::Error::RingUnspecified)?
