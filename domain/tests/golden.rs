@@ -278,6 +278,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     };
     all.push(("enable-features".to_owned(), enable));
     all.extend(samples::memory_layers::proposals());
+    all.extend(samples::gateway::sandbox_options());
     all.extend(container_proposal());
     all.extend(samples::egress::proposals());
     all

@@ -212,12 +212,41 @@ pub enum What {
         path: String,
         metadata: Pairs,
     },
+    /// Joins files into one, and deletes them.
+    Compose {
+        sources: Vec<String>,
+        destination: String,
+    },
+    /// Lists the variables of the image and of the sandbox. See [`Start::about`].
+    Environment {
+        about: Pairs,
+    },
     /// Adds variables to the environment of all later commands.
     SetEnvironment(Pairs),
-    /// Measures the use of processors, memory and disk.
+    /// Answers with a current [`Sample`]. If the caller sends an inclusive range of times, a list of the recorded samples in
+    /// that range follows. Older agents send no list.
     Metrics,
     /// Writes all cached data to the disk.
     Sync,
+}
+
+/// Number of samples that a guest keeps.
+pub const MAX_SAMPLES: usize = 720;
+
+/// A guest's use of processors, memory and disk. Sizes are in bytes.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Sample {
+    /// Seconds since 1970. Older agents do not send this.
+    #[serde(default, rename = "timestampUnix")]
+    pub at: u64,
+    /// The average of all processors. In a history, it covers the time since the previous sample.
+    pub cpu_used_pct: u64,
+    pub mem_total: u64,
+    pub mem_used: u64,
+    pub mem_cache: u64,
+    pub disk_total: u64,
+    pub disk_used: u64,
 }
 
 /// A path, with the options of the methods that take one.

@@ -1,6 +1,6 @@
 //! What the gateway needs from its agent.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use domain::{Millis, Published, State, VmId};
 use hyper::{Request, Response};
@@ -10,7 +10,13 @@ use tokio::{
 };
 use tonic::{Code, Status, body::Body};
 
-use crate::limits::{RETRY_PAUSE, RETRY_TIMEOUT};
+use crate::{
+    limits::{RETRY_PAUSE, RETRY_TIMEOUT},
+    sandbox::Sandbox,
+};
+
+/// Longest wait for the effect of a sandbox's time-out.
+const TIMEOUT_EFFECT: Duration = Duration::from_secs(4);
 
 /// The agent in which a gateway runs.
 #[async_trait::async_trait]
@@ -50,6 +56,15 @@ impl dyn Agent {
             None => Ok(search(&*self.latest().await?)),
             found => Ok(found),
         }
+    }
+
+    /// If a sandbox runs past its time-out, waits briefly until it has ended or is paused. The cluster checks time-outs
+    /// only once a second, but clients expect the effect at once.
+    pub(crate) async fn await_timeout(&self, vm: VmId) {
+        let mut published = self.published();
+        let is_overdue = |one: Sandbox| !one.is_paused() && one.settings.ends_at <= self.now();
+        let effect = published.wait_for(|now| !Sandbox::of(&now.view, vm).is_some_and(is_overdue));
+        drop(timeout(TIMEOUT_EFFECT, effect).await);
     }
 
     /// The latest state, after the operations on a VM have ended, if they do so soon.

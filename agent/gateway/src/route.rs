@@ -72,6 +72,13 @@ impl Gateway {
             }
             Some(address) => self.ports.answer(visit, &address, request).await,
             None if path == "/files" => e2b::in_guest(visit, None, request).await,
+            None if path == "/health" => match self.admission.agent.has_caught_up() {
+                true => answer::nothing(),
+                false => answer::problem(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    "this node has not reached its cluster since it started",
+                ),
+            },
             None if path == "/openapi.json" => {
                 answer::whole(StatusCode::OK, answer::JSON, self.openapi.clone())
             }

@@ -3,8 +3,14 @@
 use std::sync::Arc;
 
 use domain::{self, Phase, Power, State, Vm, VmId};
+use guest::sandbox::Pairs;
+use hyper::{header::HeaderValue, http::uri::Authority};
+use tonic::Status;
 
-use crate::secret::{hex, same, sha256};
+use crate::{
+    body::invalid,
+    secret::{hex, same, sha256},
+};
 
 /// A VM with its settings as a sandbox.
 #[derive(Clone)]
@@ -18,6 +24,29 @@ pub struct Sandbox {
 /// The VM that the id of a sandbox names. Does not check the rest of the id.
 pub fn vm_of(id: &str) -> Option<VmId> {
     id.get(..ulid::ULID_LEN)?.parse().ok()
+}
+
+/// True if a name has the form of a sandbox's id.
+pub fn is_id(name: &str) -> bool {
+    let is_secret =
+        |digits: &str| digits.len() == 16 && digits.bytes().all(|one| one.is_ascii_hexdigit());
+    vm_of(name).is_some() && name.get(ulid::ULID_LEN..).is_some_and(is_secret)
+}
+
+/// The header `Host` that a sandbox's mask gives to the requests for a port.
+pub fn masked_host(mask: &str, port: u16) -> Result<HeaderValue, Status> {
+    let text = mask.replace("${PORT}", &port.to_string());
+    let is_valid = text.parse::<Authority>().is_ok_and(|parsed| {
+        !parsed.host().is_empty()
+            && !text.contains('@')
+            && (parsed.host() == text || parsed.port().is_some())
+    });
+    match is_valid {
+        true => text.parse().map_err(invalid),
+        false => Err(invalid(
+            "maskRequestHost must be HOST or HOST:PORT in ASCII, such as localhost:${PORT}",
+        )),
+    }
 }
 
 impl Sandbox {
@@ -34,6 +63,17 @@ impl Sandbox {
     /// Finds a sandbox of any owner.
     pub fn find(state: &State, id: &str) -> Option<Self> {
         Self::of(state, vm_of(id)?).filter(|found| same(&found.id, id))
+    }
+
+    /// The variables that describe the sandbox to its commands.
+    pub fn variables(&self) -> Pairs {
+        let all = [
+            ("E2B_SANDBOX", "true"),
+            ("E2B_SANDBOX_ID", &self.id),
+            ("E2B_TEMPLATE_ID", &self.settings.template),
+        ];
+        all.map(|(name, value)| (name.to_owned(), value.to_owned()))
+            .into()
     }
 
     /// E2B knows only running and paused sandboxes. A VM that has ended counts as paused, because its disk is kept.

@@ -41,6 +41,7 @@ pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
         return Ok(());
     };
     check_line("template", &sandbox.template)?;
+    check_line("hostMask", sandbox.host_mask.as_deref().unwrap_or_default())?;
     check_time("timeout", Some(sandbox.timeout))?;
     check_time("retention", sandbox.retention)?;
     let sizes = sandbox
@@ -129,7 +130,7 @@ fn set_life(vm: &mut Vm, now: Millis) {
             if sandbox.paused_at.take().is_some() {
                 sandbox.ends_at = now.saturating_add(sandbox.timeout);
             }
-            // The VM's node suspends a sandbox that pauses.
+            // The VM's node suspends or stops a sandbox that pauses.
             (!sandbox.pauses).then_some(sandbox.ends_at)
         } else {
             let since = *sandbox.paused_at.get_or_insert(now);

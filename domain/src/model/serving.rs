@@ -46,9 +46,16 @@ pub struct Sandbox {
     pub ends_at: Millis,
     /// Since when the VM has been paused, suspended or stopped.
     pub paused_at: Option<Millis>,
+    /// Whether a sandbox that pauses at its time-out is stopped instead of suspended.
+    pub drops_memory: bool,
+    /// Replaces the header `Host` in requests to the sandbox's ports. `${PORT}` stands for the port.
+    pub host_mask: Option<String>,
 }
 
 layouts! {
     struct Serving { sleep_after, exposed, sandbox }
-    struct Sandbox { template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at }
+    struct Sandbox {
+        template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at;
+        1: drops_memory in "sandbox-options", 2: host_mask in "sandbox-options",
+    }
 }

@@ -19,6 +19,7 @@ pub fn serving() -> Arc<Serving> {
             salt: 99,
             ends_at: 400_000,
             paused_at: Some(200_000),
+            ..Sandbox::default()
         }),
     })
 }
@@ -58,4 +59,20 @@ pub fn commands() -> impl Iterator<Item = (&'static str, Command)> {
         ("retention", set(ServingChange::Retention(None))),
     ];
     all.into_iter()
+}
+
+/// A proposal that uses the feature `sandbox-options`.
+pub fn sandbox_options() -> Option<(String, Proposal)> {
+    super::proposals()
+        .into_iter()
+        .find_map(|(_, mut proposal)| {
+            let Command::CreateVm(create) = &mut proposal.command else {
+                return None;
+            };
+            create.serving = serving();
+            let sandbox = Arc::make_mut(&mut create.serving).sandbox.as_mut()?;
+            sandbox.drops_memory = true;
+            sandbox.host_mask = Some("localhost:${PORT}".into());
+            Some(("sandbox-options".to_owned(), proposal))
+        })
 }

@@ -3,7 +3,7 @@
 pub mod attachments;
 mod commands;
 pub mod egress;
-mod gateway;
+pub mod gateway;
 pub mod memory_layers;
 mod states;
 

@@ -6,7 +6,10 @@ import inspect
 import threading
 
 import e2b
+import httpx
 import pytest
+
+from support import URL
 
 loop = asyncio.new_event_loop()
 threading.Thread(target=loop.run_forever, daemon=True).start()
@@ -65,3 +68,18 @@ def box(Sandbox):
     """A sandbox that the tests of a file share."""
     with Sandbox.create(timeout=900, envs={"SHARED": "a b", "OWN": "old"}) as sandbox:
         yield sandbox
+
+
+@pytest.fixture
+def binary_box(Sandbox, monkeypatch):
+    """A sandbox whose client uses the default codec of its Connect library: binary protobuf."""
+    for client in "sync", "async":
+        monkeypatch.setattr(f"e2b.envd.client_{client}.ENVD_JSON_CODEC", None)
+    with Sandbox.create(timeout=900, envs={"SHARED": "a b"}) as sandbox:
+        yield sandbox
+
+
+def inside(sandbox, method, path, **options):
+    """Calls the API inside a sandbox, where the clients have no method for it."""
+    headers = {"host": sandbox.get_host(49983), "x-access-token": sandbox._envd_access_token}
+    return httpx.request(method, URL + path, headers=headers | options.pop("headers", {}), timeout=60, **options)

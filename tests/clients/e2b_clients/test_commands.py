@@ -1,6 +1,7 @@
 import e2b
 import pytest
 
+from e2b_clients.conftest import inside
 from support import until
 
 
@@ -88,6 +89,24 @@ def test_stream_input(box, flavour):
     handle, output = terminal(flavour, box.pty.create, e2b.PtySize(rows=24, cols=80))
     send(box.pty, handle.pid, [b"echo $((111 * 111))", b"; exit\n"])
     assert b"12321" in output()
+
+
+def test_binary_commands(binary_box, flavour):
+    """`commands` and `pty` with binary protobuf"""
+    for test in test_run, test_run_errors, test_background:
+        test(binary_box)
+    for test in test_pty, test_stream_input:
+        test(binary_box, flavour)
+    kind = {"content-type": "application/proto"}
+    broken = inside(binary_box, "POST", "/process.Process/List", headers=kind, content=b"\xff")
+    assert (broken.status_code, broken.json()["code"]) == (400, "invalid_argument")
+
+
+def test_variables(box):
+    """`GET /envs` of a sandbox"""
+    variables = inside(box, "GET", "/envs").json()
+    assert (variables["SHARED"], variables["E2B_SANDBOX_ID"]) == ("a b", box.sandbox_id)
+    assert inside(box, "GET", "/envs", headers={"x-access-token": ""}).status_code == 401
 
 
 def test_git(box):

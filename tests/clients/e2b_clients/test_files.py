@@ -6,6 +6,7 @@ import e2b
 import httpx
 import pytest
 
+from e2b_clients.conftest import inside
 from support import until
 
 
@@ -76,9 +77,35 @@ def test_watch(box, flavour):
         box.files.watch_dir("/missing", **options)
 
 
+def test_binary_files(binary_box, flavour):
+    """`files` with binary protobuf"""
+    test_entries(binary_box)
+    test_watch(binary_box, flavour)
+    binary_box.files.write("note", "", metadata={"kind": "note"})
+    assert binary_box.files.get_info("note").metadata == {"kind": "note"}
+
+
+def test_compose(box):
+    """`POST /files/compose` of a sandbox"""
+    def compose(sources, destination):
+        asked = {"source_paths": [f"parts/{name}" for name in sources], "destination": destination}
+        return inside(box, "POST", "/files/compose", json=asked)
+
+    box.files.write_files([{"path": f"parts/{name}", "data": name * 3000} for name in "ab"])
+    box.commands.run("mkdir /small; mount -t tmpfs -o size=4k none /small", user="root")
+    for sources, destination, status in [("", "x", 400), ("ac", "x", 404), ("a.", "x", 400), ("ab", "parts", 400),
+                                         ("ab", "parts/../parts/a", 400), ("ab", "/small/x", 507)]:
+        assert compose(sources, destination).status_code == status
+    assert compose("bab", "joined/all").json() == {"name": "all", "path": "/home/user/joined/all", "type": "file"}
+    assert box.files.read("joined/all") == "".join(name * 3000 for name in "bab")
+    assert box.files.get_info("joined/all").owner == "user"
+    assert box.files.list("parts") == box.files.list("/small") == []
+
+
 def test_signed_urls(box):
     """`upload_url`, `download_url`, with expiry"""
-    httpx.post(box.upload_url("page.html"), files={"file": ("/etc/other", b"<script>")}).raise_for_status()
+    written = httpx.post(box.upload_url("page.html"), files={"file": ("/etc/other", b"<script>")})
+    assert written.json() == [{"name": "page.html", "path": "/home/user/page.html", "type": "file"}]
     url = box.download_url("page.html", user="user", use_signature_expiration=600)
     answer = httpx.get(url)
     assert (answer.text, answer.headers["content-type"]) == ("<script>", "text/html")

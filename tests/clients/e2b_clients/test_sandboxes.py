@@ -7,7 +7,7 @@ import e2b
 import httpx
 import pytest
 
-from e2b_clients.conftest import Awaiting
+from e2b_clients.conftest import Awaiting, inside
 from support import URL, fp, new_key, shell, unique, until
 
 
@@ -94,8 +94,8 @@ def test_timeout(Sandbox):
     sandbox = Sandbox.create(timeout=3600)
     assert sandbox.connect(timeout=60).get_info().end_at.timestamp() > time.time() + 3000
     sandbox.set_timeout(3)
-    until(lambda: not sandbox.is_running())
-    assert not sandbox.kill()
+    time.sleep(3.2)
+    assert not sandbox.is_running() and not sandbox.kill()
 
 
 def test_pause(Sandbox):
@@ -116,9 +116,26 @@ def test_lifecycle(Sandbox):
         before = visit(sandbox).json()["count"]
         sandbox.set_timeout(1)
         until(lambda: sandbox.get_info().state == "paused")
-        sandbox.set_timeout(300)
         assert visit(sandbox).json()["count"] == before + 1
         assert sandbox.get_info().state == "running"
+        assert sandbox.get_info().end_at.timestamp() > time.time() + 200
+
+
+def test_lifecycle_without_memory(Sandbox, key):
+    """`lifecycle`: pause without memory at the time-out"""
+    lifecycle = {"on_timeout": {"action": "pause", "mode": "filesystem"}}
+    with Sandbox.create(lifecycle=lifecycle) as parent, parent.fork()[0] as sandbox:
+        sandbox.files.write_files([{"path": path, "data": "kept"} for path in ("disk", "/run/memory")])
+        assert sandbox.pause() and sandbox.connect().files.exists("/run/memory")
+        sandbox.files.write("disk", "cached")
+        sandbox.set_timeout(1)
+        until(lambda: sandbox.get_info().state == "paused")
+        assert not sandbox.is_running()
+        assert sandbox.connect().files.read("disk") == "cached" and not sandbox.files.exists("/run/memory")
+    for wrong in {}, {"autoPause": True, "autoResume": {"enabled": True}}:
+        asked = {"templateID": "base", "autoPauseMemory": False, **wrong}
+        refused = httpx.post(f"{URL}/sandboxes", json=asked, headers={"x-api-key": key})
+        assert refused.status_code == 400 and "without memory" in refused.text
 
 
 def test_snapshots(Sandbox, Template, box):
@@ -137,19 +154,44 @@ def test_snapshots(Sandbox, Template, box):
         assert copy.files.read("version") == "2"
 
 
-def test_metrics(box):
-    """`get_metrics`: the current sample, without a history"""
-    [sample] = box.get_metrics()
-    assert 0 < sample.mem_used < sample.mem_total < 512 << 20 and 0 < sample.disk_used < sample.disk_total
-    assert sample.cpu_count == 1 and 0 <= sample.cpu_used_pct <= 100
+def test_metrics(Sandbox):
+    """`get_metrics`; in Python also its history, periods, forks and pauses"""
+    with Sandbox.create() as sandbox:
+        [first] = sandbox.get_metrics()
+        assert 0 < first.mem_used < first.mem_total < 512 << 20 and 0 < first.disk_used < first.disk_total
+        assert first.cpu_count == 1 and 0 <= first.cpu_used_pct <= 100
+        sandbox.commands.run("timeout 12 sh -c 'while :; do :; done' || true")
+        *past, current = sandbox.get_metrics()
+        assert first.timestamp < past[0].timestamp < past[1].timestamp < current.timestamp
+        assert max(one.cpu_used_pct for one in past) > 50
+        assert sandbox.get_metrics(end=past[0].timestamp) == past[:1]
+        assert sandbox.get_metrics(start=past[1].timestamp)[0] == past[1]
+        with sandbox.fork()[0] as fork:
+            assert len(fork.get_metrics()) == 1
+            until(lambda: len(fork.get_metrics()) > 1)
+        assert sandbox.pause() and sandbox.get_metrics() == []
+        assert sandbox.connect().get_metrics()[:len(past)] == past
+
+
+def test_monitoring(box, key):
+    """`GET /health`, `GET /sandboxes/metrics`; `GET /metrics` of a sandbox"""
+    def measure(ids, key):
+        return httpx.get(f"{URL}/sandboxes/metrics?sandbox_ids={','.join(ids)}", headers={"x-api-key": key}, timeout=60)
+
+    assert httpx.get(f"{URL}/health").status_code == 204
+    [(name, sample)] = measure([box.sandbox_id, "missing"], key).json()["sandboxes"].items()
+    assert (name, sample["memTotal"]) == (box.sandbox_id, inside(box, "GET", "/metrics").json()["mem_total"])
+    assert measure([name], new_key(owner="mallory")).json() == {"sandboxes": {}}
+    assert measure([name], new_key(role="viewer")).status_code == 403
+    assert measure(map(str, range(101)), key).status_code == 400
 
 
 def test_hosts(Sandbox, box):
     """`get_host`, `allow_public_traffic`, `traffic_access_token`"""
     vm = box.sandbox_id[:26]
     assert visit(box).json()["vm"] == shell(vm, "hostname").strip()
-    for guessed in vm, vm + "0" * 16:
-        assert visit(box, host=f"8000-{guessed}.localhost").status_code == 401
+    for guessed, status in (vm, 401), (vm + "0" * 16, 502):
+        assert visit(box, host=f"8000-{guessed}.localhost").status_code == status
     assert box.get_mcp_url() == f"https://{box.get_host(50005)}/mcp"
     with Sandbox.create(network={"allow_public_traffic": False}) as private:
         def with_token(sandbox):
@@ -157,6 +199,20 @@ def test_hosts(Sandbox, box):
 
         assert [visit(private).status_code, with_token(box).status_code] == [403, 403]
         assert "fp_" not in with_token(private).raise_for_status().text
+    ended = {"code": 502, "message": "The sandbox was not found", "sandboxId": private.sandbox_id, "port": 8000}
+    until(lambda: visit(private).json() == with_token(private).json() == ended)
+
+
+def test_host_mask(Sandbox):
+    """`mask_request_host`"""
+    with Sandbox.create(network={"mask_request_host": "app.test:${PORT}"}) as parent, parent.fork()[0] as fork:
+        for sandbox in parent, fork:
+            seen = visit(sandbox).json()["headers"]
+            assert (seen["host"], seen["x-forwarded-host"]) == ("app.test:8000", sandbox.get_host(8000))
+            assert sandbox.get_info().network["mask_request_host"] == "app.test:${PORT}"
+    for wrong in "a\r\nb: c", "bücher.test", "http://app.test", "ann@app.test:80", "app.test:port", ":80":
+        with pytest.raises(e2b.SandboxException, match="maskRequestHost"):
+            Sandbox.create(network={"mask_request_host": wrong})
 
 
 def test_keys_and_refreshes(Sandbox):
@@ -216,6 +272,13 @@ def test_secrets(Sandbox, flavour):
         assert sandbox.get_info().network["rules"] == rules
         assert sandbox.commands.run("cat $NODE_EXTRA_CA_CERTS").stdout.startswith("-----BEGIN CERTIFICATE")
     assert [Secret.destroy(name), Secret.destroy(name)] == [True, False]
+
+
+def test_unsupported_administration(flavour, key):
+    """teams and their metrics, nodes, API keys and access tokens of E2B's cloud"""
+    for path in "teams/admin/metrics", "nodes", "api-keys":
+        refused = httpx.get(f"{URL}/{path}", headers={"x-api-key": key})
+        assert refused.status_code == 501 and "E2B's cloud" in refused.text
 
 
 def test_unsupported_storage(Sandbox, Template, box):

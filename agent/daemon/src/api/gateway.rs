@@ -147,6 +147,12 @@ pub(super) async fn serving(
     if sandbox.is_some() && keep.is_some() {
         return Err(invalid("keep", "a sandbox is kept until it times out"));
     }
+    if sandbox.is_some_and(|asked| asked.drops_memory && (!asked.pauses || asked.resumes)) {
+        return Err(invalid(
+            "sandbox",
+            "a pause without memory needs a sandbox that pauses at its time-out, and that requests do not resume",
+        ));
+    }
     let serving = Serving {
         sleep_after: unless_zero(sleep_after_ms),
         sandbox: sandbox.cloned().map(|asked| Sandbox {
@@ -157,6 +163,8 @@ pub(super) async fn serving(
             resumes: asked.resumes,
             retention: unless_zero(asked.retention_ms),
             is_public: asked.public,
+            drops_memory: asked.drops_memory,
+            host_mask: Some(asked.host_mask).filter(|mask| !mask.is_empty()),
             salt: Ulid::new().random(),
             ..Sandbox::default()
         }),

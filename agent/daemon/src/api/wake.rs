@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use domain::{Actor, Power, RequestKey, State, VmId, names};
+use domain::{Actor, Millis, Power, RequestKey, ServingChange, SetServing, State, VmId, names};
 use tokio::time::Instant;
 use ulid::Ulid;
 
 use super::{cluster_access::ClusterAccess, transitions::Transitions};
 use crate::{errors::ApiError, node::from_node, vms::activity::Activity};
+
+/// Shortest time-out of a sandbox that a request has resumed, as with E2B. A shorter one could pass during the request.
+const MIN_TIMEOUT: Millis = 300_000;
 
 from_node! {
     /// Resumes sleeping VMs.
@@ -42,13 +45,26 @@ impl Waker {
             operation: None,
         })?;
         let Some(owner) = owner else { return Ok(()) };
-        let key = RequestKey {
+        let key = || RequestKey {
             id: Ulid::new().to_string(),
             body: [0; 32],
         };
+        if cluster
+            .state()
+            .sandbox(id)
+            .is_some_and(|one| one.resumes && one.timeout < MIN_TIMEOUT)
+        {
+            let command = SetServing {
+                vm: id.to_string(),
+                change: ServingChange::Timeout(MIN_TIMEOUT),
+            };
+            cluster
+                .change(&owner, key(), command.into(), deadline)
+                .await?;
+        }
         let Err(error) = self
             .transitions
-            .resume_suspended(&owner, key, &id.to_string(), deadline)
+            .resume_suspended(&owner, key(), &id.to_string(), deadline)
             .await
         else {
             return Ok(());

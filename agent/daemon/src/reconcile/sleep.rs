@@ -1,14 +1,18 @@
 //! Suspends this node's VMs that have been idle for their `--sleep-after`, and sandboxes that pause when they time out.
+//! A sandbox that pauses without its memory is stopped instead.
 //! Idle times are kept in memory only: a restarted agent counts anew.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
-use domain::{Actor, CaptureMode, Millis, OperationId, Phase, Power, SuspendVm, Vm, VmId};
+use domain::{
+    Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, PowerAction, SetPower,
+    SuspendVm, Vm, VmId,
+};
 use os::{process::cpu_time, ticks::next_tick};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 use ulid::Ulid;
 
-use crate::node::Node;
+use crate::{node::Node, vms::guest::flush};
 
 /// Interval between two checks.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -20,6 +24,8 @@ const AT_ONCE: usize = 4;
 const RETRY_PAUSE: Duration = Duration::from_secs(30);
 /// Time limit for a proposal.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a guest to write its cached data. Shorter than [`RETRY_PAUSE`], so that attempts do not overlap.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for a suspension, in milliseconds.
 const SUSPEND_TIMEOUT: Millis = 120_000;
 
@@ -64,7 +70,7 @@ pub async fn run(node: Arc<Node>) {
 
 /// Checks all VMs once. They are known by their id and boot.
 async fn check(
-    node: &Node,
+    node: &Arc<Node>,
     before: &BTreeMap<(VmId, u64), Watched>,
 ) -> BTreeMap<(VmId, u64), Watched> {
     let (state, used) = (node.cluster.state(), node.activity.forget_ended());
@@ -94,8 +100,16 @@ async fn check(
             let turn = is_idle
                 .then(|| node.activity.turn_if_unused(vm.id))
                 .flatten();
-            if turn.is_some() || pauses_at.is_some_and(|end| end <= node.cluster.now()) {
-                suspend(node, vm).await;
+            let has_timed_out = pauses_at.is_some_and(|end| end <= node.cluster.now());
+            if turn.is_some() || has_timed_out {
+                if has_timed_out && serving.sandbox.as_ref().is_some_and(|one| one.drops_memory) {
+                    // A slow guest must not delay the other VMs.
+                    let stopping = stop(Arc::clone(node), Arc::clone(vm));
+                    node.tasks
+                        .spawn(node.cancel.clone().run_until_cancelled_owned(stopping));
+                } else {
+                    suspend(node, vm).await;
+                }
                 watched.not_before = now + RETRY_PAUSE;
                 begun += 1;
             }
@@ -105,14 +119,47 @@ async fn check(
     after
 }
 
+/// Stops a sandbox that has timed out. If its guest does not write its cached data, the sandbox is suspended: that data
+/// exists only in its memory.
+async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
+    let Some(handle) = node.vms.get(vm.id) else {
+        return;
+    };
+    let flushed = timeout(FLUSH_TIMEOUT, flush(handle.guest())).await;
+    // Meanwhile, a client may have extended the time-out, or paused or forked the sandbox.
+    let state = node.cluster.state();
+    let is_unchanged = state
+        .vms
+        .get(&vm.id)
+        .is_some_and(|now| (now.boot, now.power) == (vm.boot, vm.power));
+    let is_due = state
+        .sandbox(vm.id)
+        .is_some_and(|one| one.ends_at <= node.cluster.now());
+    if !is_unchanged || !is_due || state.has_operation(vm.id) {
+        return;
+    }
+    if let Err(error) = flushed.unwrap_or_else(|late| Err(io::Error::from(late))) {
+        tracing::warn!(vm = vm.name, %error, "a sandbox did not write its cached data; pausing it with its memory");
+        return suspend(&node, &vm).await;
+    }
+    let command = SetPower {
+        vm: vm.id.to_string(),
+        action: PowerAction::ForceStop,
+    };
+    propose(&node, &vm, command.into()).await;
+}
+
 async fn suspend(node: &Node, vm: &Vm) {
     let command = SuspendVm {
         operation: OperationId::from_ulid(Ulid::new().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,
         expires_at: node.cluster.now() + SUSPEND_TIMEOUT,
-    }
-    .into();
+    };
+    propose(node, vm, command.into()).await;
+}
+
+async fn propose(node: &Node, vm: &Vm, command: Command) {
     let owner = Actor::user(&vm.ownership.owner);
     match node
         .cluster

@@ -56,13 +56,9 @@ pub async fn answer(visit: Visit<'_>, api: &DescriptorPool, request: Request) ->
     let (encoding, framing, kind) = match (&*kind, streams) {
         ("application/json", false) => (Encoding::Json, Framing::Whole, answer::JSON),
         ("application/json" | wire::LINES, true) => (Encoding::Json, Framing::Lines, wire::LINES),
-        ("application/proto", false) => (Encoding::Binary, Framing::Whole, "application/proto"),
+        (wire::BINARY, false) => (Encoding::Binary, Framing::Whole, wire::BINARY),
         (wire::JSON_STREAM, true) => (Encoding::Json, Framing::Envelopes, wire::JSON_STREAM),
-        ("application/connect+proto", true) => (
-            Encoding::Binary,
-            Framing::Envelopes,
-            "application/connect+proto",
-        ),
+        (wire::BINARY_STREAM, true) => (Encoding::Binary, Framing::Envelopes, wire::BINARY_STREAM),
         _ => {
             return answer::problem(
                 StatusCode::UNSUPPORTED_MEDIA_TYPE,

@@ -23,6 +23,8 @@ use crate::{
 };
 
 pub const JSON_STREAM: &str = "application/connect+json";
+pub const BINARY: &str = "application/proto";
+pub const BINARY_STREAM: &str = "application/connect+proto";
 pub const LINES: &str = "application/x-ndjson";
 
 /// Bytes before a message in an envelope: flags and length.

@@ -24,7 +24,7 @@ use crate::{
     answer::{self, Answer},
     body::{self, Request, header, unsupported},
     caller::change,
-    sandbox::{Sandbox, vm_of},
+    sandbox::{Sandbox, masked_host, vm_of},
     secret::{hex, sha256},
 };
 
@@ -62,6 +62,7 @@ struct New {
 #[serde(default, rename_all = "camelCase")]
 struct NetworkOptions {
     allow_public_traffic: Option<bool>,
+    mask_request_host: Option<String>,
     #[serde(flatten)]
     outgoing: Outgoing,
     #[serde(flatten)]
@@ -74,11 +75,9 @@ impl New {
         if self.iam.is_some() || !self.volume_mounts.is_empty() {
             return Err(unsupported("volumes and workload identities"));
         }
-        if self.auto_pause_memory == Some(false) {
-            return Err(unsupported("a pause without memory at the time-out"));
-        }
         let NetworkOptions {
             allow_public_traffic,
+            mask_request_host,
             mut outgoing,
             others,
         } = self.network.take().unwrap_or_default();
@@ -91,6 +90,10 @@ impl New {
         }
         outgoing.internet = self.internet;
         self.egress = outgoing.policy()?;
+        let host_mask = mask_request_host.unwrap_or_default();
+        if !host_mask.is_empty() {
+            masked_host(&host_mask, u16::MAX)?;
+        }
         let public = allow_public_traffic.unwrap_or(true);
         Ok(v1::Sandbox {
             template: untagged(&self.template).to_owned(),
@@ -100,6 +103,8 @@ impl New {
             resumes: self.auto_resume["enabled"] == true,
             retention_ms: Millis::from(self.paused_retention_seconds.unwrap_or(0)) * 1000,
             public,
+            drops_memory: self.auto_pause_memory == Some(false),
+            host_mask,
         })
     }
 }
@@ -248,6 +253,8 @@ pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> 
             resumes: settings.resumes,
             retention_ms: settings.retention.unwrap_or(0),
             public: settings.is_public,
+            drops_memory: settings.drops_memory,
+            host_mask: settings.host_mask.unwrap_or_default(),
         }),
         ..ForkRequest::default()
     };

@@ -9,7 +9,8 @@ use guest::sandbox::{ByteRange, FilePart, Frame, Pairs, PayloadKind, What};
 use hyper::{HeaderMap, StatusCode, header};
 use multer::Multipart;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
-use serde_json::Value;
+use serde::Deserialize;
+use serde_json::{Map, Value, json};
 use tokio_util::io::ReaderStream;
 use tonic::Status;
 
@@ -164,14 +165,38 @@ pub async fn upload(
                         .await?
                         .map(|bytes| (bytes, (part, feeder))))
                 });
-                written.push(parse(&call.upload(data.boxed()).await?)?);
+                written.push(entry(&call.upload(data.boxed()).await?)?);
             }
         }
     } else {
         let call = open(path.ok_or_else(no_path)?).await?;
-        written.push(parse(&call.upload(content.map_err(invalid)).await?)?);
+        written.push(entry(&call.upload(content.map_err(invalid)).await?)?);
     }
     Ok(answer::json(StatusCode::OK, &written.into()))
+}
+
+/// Reads the guest's description of a written file. Clients expect no `metadata` for a file that has none.
+fn entry(answer: &[u8]) -> Result<Value, Status> {
+    let mut entry: Map<String, Value> = parse(answer)?;
+    entry.retain(|name, value| name != "metadata" || *value != json!({}));
+    Ok(entry.into())
+}
+
+#[derive(Deserialize)]
+pub struct Compose {
+    source_paths: Vec<String>,
+    destination: String,
+    username: Option<String>,
+}
+
+/// Joins the parts of a file that were uploaded separately.
+pub async fn compose(caller: &Caller, vm: VmId, asked: Compose) -> Result<Answer, Status> {
+    let what = What::Compose {
+        sources: asked.source_paths,
+        destination: asked.destination,
+    };
+    let mut call = Call::open(caller, vm, &asked.username.unwrap_or_default(), what).await?;
+    Ok(answer::json(StatusCode::OK, &entry(&call.answer().await?)?))
 }
 
 /// Gives the multipart parser input only when it needs more. By itself, it would buffer all input that is ready, and

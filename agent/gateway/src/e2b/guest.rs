@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use domain::VmId;
 use futures::{SinkExt as _, Stream, StreamExt as _, TryStreamExt as _};
 use guest::sandbox::{self, Failure, Frame, PayloadKind, What};
-use serde::de::DeserializeOwned;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::time::timeout;
 use tokio_util::codec::{Decoder, Encoder, Framed};
 use tonic::{Code, Status};
@@ -32,27 +32,26 @@ impl Call {
                 // Other codes would be taken for errors of the file or the command.
                 _ => Status::unavailable(status.message()),
             })?;
-        let mut frames = Framed::new(tunnel, Frames);
-        let first = Frame::json(
-            PayloadKind::Message,
-            &sandbox::Call {
-                user: user.to_owned(),
-                what,
-            },
-        )?;
+        let mut call = Self(Framed::new(tunnel, Frames));
+        call.tell(&sandbox::Call {
+            user: user.to_owned(),
+            what,
+        })
+        .await?;
+        Ok(call)
+    }
+
+    /// Sends a message.
+    pub async fn tell(&mut self, message: &impl Serialize) -> Result<(), Status> {
+        let frame = Frame::json(PayloadKind::Message, message)?;
         // If this fails, the answer says why.
-        let _sent = frames.send(first).await;
-        Ok(Self(frames))
+        let _sent = self.0.send(frame).await;
+        Ok(())
     }
 
     /// Makes a short call as root, and returns its answer.
     pub async fn once(caller: &Caller, vm: VmId, what: What) -> Result<Bytes, Status> {
-        let answer = timeout(
-            READ_TIMEOUT,
-            Self::open(caller, vm, "root", what).await?.answer(),
-        )
-        .await;
-        answer.map_err(|_| Status::unavailable("the guest's agent does not answer"))?
+        in_time(Self::open(caller, vm, "root", what).await?.answer()).await
     }
 
     /// The next message or data. `None` at the end. Safe to cancel.
@@ -60,8 +59,8 @@ impl Call {
         checked(self.0.next().await)
     }
 
-    /// The only answer.
-    pub async fn answer(mut self) -> Result<Bytes, Status> {
+    /// The next answer, which must exist.
+    pub async fn answer(&mut self) -> Result<Bytes, Status> {
         only(self.0.next().await)
     }
 
@@ -95,6 +94,13 @@ impl Call {
     }
 }
 
+/// Limits the time of a short call.
+pub async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(READ_TIMEOUT, call)
+        .await
+        .map_err(|_| Status::unavailable("the guest's agent does not answer"))?
+}
+
 fn only(next: Option<io::Result<Frame>>) -> Result<Bytes, Status> {
     checked(next)?
         .map(|frame| frame.1)
@@ -115,6 +121,10 @@ fn checked(next: Option<io::Result<Frame>>) -> Result<Option<Frame>, Status> {
             Failure::User(text) => Status::unauthenticated(text),
             Failure::Full(text) => Status::out_of_range(text),
             Failure::TimedOut(text) => Status::deadline_exceeded(text),
+            // This is how an agent fails to decode an operation that is newer than itself.
+            Failure::Other(text) if text.starts_with("unknown variant") => {
+                Status::unimplemented("the guest's agent is too old for this call: build the template again")
+            }
             Failure::Other(text) => Status::internal(text),
         }),
         frame => Ok(Some(frame)),

@@ -1,9 +1,10 @@
 //! Admits and routes the requests to `E2B_SANDBOX_URL`.
 
+use guest::sandbox::What;
 use hyper::{Method, StatusCode, header};
 use tonic::{Code, Status};
 
-use super::{files, rpc, signed};
+use super::{files, guest::Call, metrics, rpc, signed};
 use crate::{
     admission::Visit,
     answer::{self, Answer},
@@ -65,6 +66,7 @@ async fn route(
     if path == "/health" {
         // Clients ask this after a broken stream, to learn whether the sandbox was killed or paused.
         caller.agent.settled(vm).await?;
+        caller.agent.await_timeout(vm).await;
     }
     let sandbox = caller
         .agent
@@ -78,6 +80,15 @@ async fn route(
         (Method::GET, "/health") => Ok(answer::nothing()),
         (Method::GET, "/files") => files::download(&caller, vm, query, request.headers()).await,
         (Method::POST, "/files") => files::upload(&caller, vm, query, request).await,
+        (Method::POST, "/files/compose") => {
+            files::compose(&caller, vm, body::json(request).await?).await
+        }
+        (Method::GET, "/metrics") => metrics::current(&caller, &sandbox).await,
+        (Method::GET, "/envs") => {
+            let about = sandbox.variables();
+            let all = Call::once(&caller, vm, What::Environment { about }).await?;
+            Ok(answer::whole(StatusCode::OK, answer::JSON, all))
+        }
         _ => rpc::answer(&caller, &sandbox, request).await,
     }
 }

@@ -1,12 +1,14 @@
 //! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
 
+mod binary;
 mod create;
 mod files;
 mod guest;
 mod inside;
 mod life;
 mod lists;
-mod observe;
+mod logs;
+mod metrics;
 mod outgoing;
 mod rpc;
 mod secrets;
@@ -59,9 +61,10 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
     match (method.as_str(), &parts[..]) {
         ("POST", ["sandboxes"]) => create::create(team, request).await,
         ("GET", ["sandboxes"]) => lists::sandboxes(team, &query).await,
+        ("GET", ["sandboxes", "metrics"]) => metrics::of_many(team, &query).await,
         ("GET", ["sandboxes", id]) => Ok(answer::json(
             StatusCode::OK,
-            &team.describe(&team.find(id).await?),
+            &team.describe(&team.find_after_timeout(id).await?),
         )),
         ("DELETE", ["sandboxes", id]) => life::kill(team, team.find(id).await?.vm.id).await,
         ("POST", ["sandboxes", id, "fork"]) => {
@@ -82,8 +85,8 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("PUT", ["sandboxes", id, "paused-retention"]) => {
             life::set_retention(team, id, body::json(request).await?).await
         }
-        ("GET", ["sandboxes", id, "metrics"]) => observe::metrics(team, id, &query).await,
-        ("GET", ["sandboxes", id, "logs"]) => observe::logs(team, id, &query).await,
+        ("GET", ["sandboxes", id, "metrics"]) => metrics::history(team, id, &query).await,
+        ("GET", ["sandboxes", id, "logs"]) => logs::logs(team, id, &query).await,
         ("POST", ["sandboxes", id, "snapshots"]) => {
             snapshots::create(team, id, body::json(request).await?).await
         }
@@ -104,6 +107,15 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         (_, ["volumes", ..]) => {
             unsupported("there are no volumes; `fpagent layer` gives folders to many VMs")
         }
+        (
+            _,
+            [
+                "teams" | "nodes" | "admin" | "api-keys" | "access-tokens",
+                ..,
+            ],
+        ) => unsupported(
+            "this call administers E2B's cloud; see `fpagent key`, `fpagent node` and `fpagent quota`",
+        ),
         _ => unsupported(
             "docs/e2b.md lists E2B's calls that work, and /openapi.json Forky Pig's own",
         ),

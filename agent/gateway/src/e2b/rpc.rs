@@ -1,4 +1,4 @@
-//! E2B's services for commands and files, which use the Connect protocol with JSON.
+//! E2B's services for commands and files, which use the Connect protocol with JSON or binary protobuf.
 
 use std::{future::ready, time::Duration};
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 use tonic::Status;
 
-use super::guest::Call;
+use super::{binary::Binary, guest::Call};
 use crate::{
     answer::{self, Answer},
     body::{self, Request, invalid},
@@ -57,31 +57,32 @@ pub async fn answer(
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
     let shape = shape(service, method)
         .ok_or_else(|| Status::unimplemented(format!("Forky Pig does not support {path}")))?;
-    let (framing, kind) = match shape {
-        Shape::Unary | Shape::Input => (Framing::Whole, answer::JSON),
-        Shape::Events(_) | Shape::InputStream => (Framing::Envelopes, wire::JSON_STREAM),
+    let binary = Binary::of(request.headers(), method)?;
+    let (framing, kind) = match (shape, &binary) {
+        (Shape::Unary | Shape::Input, None) => (Framing::Whole, answer::JSON),
+        (Shape::Unary | Shape::Input, Some(_)) => (Framing::Whole, wire::BINARY),
+        (Shape::Events(_) | Shape::InputStream, None) => (Framing::Envelopes, wire::JSON_STREAM),
+        (Shape::Events(_) | Shape::InputStream, Some(_)) => {
+            (Framing::Envelopes, wire::BINARY_STREAM)
+        }
     };
     let (user, _) = body::basic(request.headers()).unwrap_or_default();
     let limit = wire::timeout(request.headers())?;
     let open = async |what: Value| {
         let mut what = serde_json::from_value(what).map_err(invalid)?;
         if let What::Start(start) = &mut what {
-            let about = [
-                ("E2B_SANDBOX", "true"),
-                ("E2B_SANDBOX_ID", &sandbox.id),
-                ("E2B_TEMPLATE_ID", &sandbox.settings.template),
-            ];
-            start.about = about
-                .map(|(name, value)| (name.to_owned(), value.to_owned()))
-                .into();
+            start.about = sandbox.variables();
             start.timeout = limit;
         }
         Call::open(caller, sandbox.vm.id, &user, what).await
     };
     let called = async {
-        let mut requests = framing
-            .read(request)?
-            .and_then(|message| ready(body::parse::<Value>(&message)));
+        let mut requests = framing.read(request)?.and_then(|message| {
+            ready(match &binary {
+                Some(binary) => binary.decode(message),
+                None => body::parse::<Value>(&message),
+            })
+        });
         let first = requests
             .try_next()
             .await?
@@ -108,7 +109,14 @@ pub async fn answer(
         };
         Ok(stream::iter([only]).boxed())
     };
-    Ok(framing.answer(kind, called.await).await)
+    let answers: Result<Messages, Status> = called.await;
+    let encoded = answers.map(|answers| match binary {
+        Some(binary) => answers
+            .and_then(move |json| ready(binary.encode(&json)))
+            .boxed(),
+        None => answers,
+    });
+    Ok(framing.answer(kind, encoded).await)
 }
 
 /// The data in a message of input. Empty for a message that only keeps the stream open.

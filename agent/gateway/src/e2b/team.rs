@@ -42,6 +42,13 @@ impl Team {
         self.find_in(&*self.caller.agent.settled(vm).await?, id)
     }
 
+    /// Like [`Team::find`], but lets a time-out that has passed take effect first.
+    pub async fn find_after_timeout(&self, id: &str) -> Result<Sandbox, Status> {
+        let vm = self.find(id).await?.vm.id;
+        self.caller.agent.await_timeout(vm).await;
+        self.find_in(&self.caller.agent.state(), id)
+    }
+
     fn find_in(&self, state: &State, id: &str) -> Result<Sandbox, Status> {
         let found = Sandbox::find(state, id).filter(|found| self.owns(found));
         found.ok_or_else(|| Status::not_found(format!("sandbox {id:?} was not found")))
@@ -52,6 +59,9 @@ impl Team {
         let policy = vm.spec.egress_policy();
         let mut network = outgoing::describe(&policy);
         network.insert("allowPublicTraffic".to_owned(), settings.is_public.into());
+        if let Some(mask) = &settings.host_mask {
+            network.insert("maskRequestHost".to_owned(), mask.as_str().into());
+        }
         json!({
             "sandboxID": id,
             "templateID": settings.template,

@@ -10,9 +10,12 @@ use crate::{
     admission::{Visit, key_in},
     body::{Request, authority, basic, header},
     caller::Caller,
-    sandbox::{Sandbox, vm_of},
+    sandbox::{Sandbox, is_id, vm_of},
     secret::{Purpose, is_credential},
 };
+
+/// The message for a sandbox that has ended. Programs for E2B compare it.
+const NO_SANDBOX: &str = "The sandbox was not found";
 
 /// Returns the VM of an address, and on whose behalf it is reached.
 pub async fn admit(
@@ -34,16 +37,18 @@ pub async fn admit(
             .await
             .map_err(forbid)?;
         let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;
-        return Ok((
-            caller,
-            vm.ok_or_else(|| Status::aborted("the sandbox was not found"))?,
-        ));
+        return Ok((caller, vm.ok_or_else(|| Status::aborted(NO_SANDBOX))?));
     }
     let Some(key) = key_of(request) else {
         let found = visit.find(|state| public(state, address)).await?;
+        let is_private_sandbox =
+            found.is_none() && Sandbox::find(&agent.state(), &address.vm).is_some();
+        if found.is_none() && !is_private_sandbox && is_id(&address.vm) {
+            return Err(Status::aborted(visit.refuse(NO_SANDBOX).message()));
+        }
         // A browser's user can still be asked for a key.
         let is_opened = header(request.headers(), "sec-fetch-mode") == "navigate";
-        if found.is_none() && !is_opened && Sandbox::find(&agent.state(), &address.vm).is_some() {
+        if is_private_sandbox && !is_opened {
             return Err(forbid(visit.refuse("the ports of this sandbox are private: send its token in the header e2b-traffic-access-token")));
         }
         return found.map(visitor).ok_or_else(|| visit.refuse("this port does not exist or needs an API key: `fpagent vm expose` makes a port public"));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use hyper::{StatusCode, header, upgrade};
 use hyper_util::rt::TokioIo;
+use serde_json::json;
 use tokio::{io::copy_bidirectional, sync::OwnedSemaphorePermit};
 use tonic::{Code, Status, body::Body};
 
@@ -18,6 +19,7 @@ use crate::{
     admission::Visit,
     answer::{self, Answer},
     body::Request,
+    sandbox::{is_id, masked_host},
 };
 
 /// The proxy.
@@ -50,7 +52,7 @@ impl Ports {
                         r#"Basic realm="API key as the password""#,
                     ),
                     Code::Aborted | Code::FailedPrecondition => {
-                        answer = answer::problem(StatusCode::BAD_GATEWAY, status.message())
+                        answer = bad_gateway(address, status.message())
                     }
                     _ => {}
                 }
@@ -70,6 +72,16 @@ impl Ports {
             .extensions_mut()
             .remove::<Arc<OwnedSemaphorePermit>>();
         headers::for_guest(&mut request, visit.from.ip(), self.scheme)?;
+        if let Some(mask) = vm
+            .serving
+            .sandbox
+            .as_ref()
+            .and_then(|one| one.host_mask.as_ref())
+        {
+            request
+                .headers_mut()
+                .insert(header::HOST, masked_host(mask, address.port)?);
+        }
         let (mut answer, place) = self.pool.send(&caller, &vm, address.port, request).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let inside = upgrade::on(&mut answer);
@@ -88,5 +100,17 @@ impl Ports {
         // In HTTP/1.0, the client could not tell a broken answer from a complete one.
         *answer.version_mut() = hyper::Version::HTTP_11;
         Ok(answer.map(Body::new))
+    }
+}
+
+/// The answer for a port that cannot be reached. Programs for E2B read the sandbox's id from it.
+fn bad_gateway(address: &Address, message: &str) -> Answer {
+    let status = StatusCode::BAD_GATEWAY;
+    match is_id(&address.vm) {
+        true => answer::json(
+            status,
+            &json!({"code": status.as_u16(), "message": message, "sandboxId": address.vm, "port": address.port}),
+        ),
+        false => answer::problem(status, message),
     }
 }

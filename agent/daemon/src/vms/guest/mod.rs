@@ -2,6 +2,7 @@
 //! ([`identity`]) and tracks whether the guest's agent answers. All data from guests is treated as hostile.
 
 mod clock;
+mod flush;
 pub mod identity;
 mod inspect;
 mod introductions;
@@ -351,6 +352,7 @@ fn now_ns() -> u64 {
 
 pub use self::{
     clock::Clock,
+    flush::flush,
     inspect::inspect,
     pending_identities::PendingIdentities,
     qemu::{MAX_INPUT, ProgramOutcome, Qemu},

@@ -367,7 +367,12 @@ async fn answer(agent: Arc<Agent>, stream: Stream, request: Bytes) {
         Some(request::What::Send(send)) => files::send(stream, send).await,
         Some(request::What::Receive(receive)) => files::receive(stream, receive).await,
         Some(request::What::Forward(forward)) => forward::run(stream, forward).await,
-        Some(request::What::Sandbox(_)) => agent.sandbox.answer(stream).await,
+        Some(request::What::Sandbox(_)) => {
+            agent
+                .sandbox
+                .answer(stream, agent.identity.subscribe())
+                .await
+        }
         Some(request::What::Grow(grow)) => grow::answer(stream, grow).await,
         Some(request::What::Trust(asked)) => {
             let installed = trust::install(&agent.root, &asked.certificate);

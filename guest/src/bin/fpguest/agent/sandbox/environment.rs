@@ -6,7 +6,7 @@ use std::{
     os::unix::fs::OpenOptionsExt as _,
 };
 
-use fp_guest::sandbox::Pairs;
+use fp_guest::{container::Config, sandbox::Pairs};
 
 use super::errors::invalid;
 
@@ -18,6 +18,16 @@ pub fn load() -> io::Result<Pairs> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Pairs::new()),
         read => Ok(serde_json::from_slice(&read?)?),
     }
+}
+
+/// The variables of the image, `about`, and those of the sandbox. Later ones replace earlier ones, as for a command.
+pub fn list(about: Pairs) -> io::Result<Pairs> {
+    let image = Config::load()?;
+    let of_image = image
+        .iter()
+        .flat_map(Config::variables)
+        .map(|(name, value)| (name.to_owned(), value.to_owned()));
+    Ok(of_image.chain(about).chain(load()?).collect())
 }
 
 pub fn add(variables: Pairs) -> io::Result<()> {

@@ -1,15 +1,18 @@
-//! Reads, writes, moves and deletes files.
+//! Reads, writes, joins, moves and deletes files.
 
 use std::{
     fs,
     io::{self, SeekFrom},
     os::unix::fs::MetadataExt as _,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use bytes::BytesMut;
 use fp_guest::sandbox::{ByteRange, Frame, Pairs, PayloadKind};
-use rustix::fs::{XattrFlags, removexattr, setxattr};
+use rustix::{
+    fs::{XattrFlags, removexattr, setxattr},
+    rand::{GetRandomFlags, getrandom},
+};
 use serde_json::{Value, json};
 use tokio::{
     fs::File,
@@ -72,8 +75,50 @@ pub async fn write(
     file.flush().await.map_err(at(path))?;
     replace_metadata(path, metadata)
         .map_err(|error| invalid(format!("cannot store the file's metadata: {error}")))?;
+    Ok(written(path, metadata))
+}
+
+fn written(path: &Path, metadata: &Pairs) -> Value {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    Ok(json!({"name": name, "type": "file", "path": path.to_string_lossy(), "metadata": metadata}))
+    json!({"name": name, "type": "file", "path": path.to_string_lossy(), "metadata": metadata})
+}
+
+/// Joins files into one, and deletes them. If they cannot be joined, they and the destination stay as they are.
+pub fn compose(account: &Account, sources: &[String], destination: &str) -> io::Result<Value> {
+    if sources.is_empty() || destination.is_empty() {
+        return Err(invalid("the sources or the destination are missing"));
+    }
+    let path = account.path(destination);
+    let sources: Vec<_> = sources.iter().map(|one| account.path(one)).collect();
+    account.make_parents(&path)?;
+    check_regular(&path)?;
+    let replaced = fs::canonicalize(&path).ok();
+    for source in &sources {
+        check_regular(source)?;
+        if Some(fs::canonicalize(source).map_err(at(source))?) == replaced {
+            return Err(at(source)(invalid("is also the destination")));
+        }
+    }
+    let mut random = [0_u8; 8];
+    getrandom(&mut random, GetRandomFlags::INSECURE)?;
+    let partial = path.with_file_name(format!(".compose-{:x}", u64::from_ne_bytes(random)));
+    let file = fs::File::create_new(&partial).map_err(at(&path))?;
+    if let Err(error) = join(account, &sources, file).and_then(|()| fs::rename(&partial, &path)) {
+        fs::remove_file(&partial).map_err(at(&partial))?;
+        return Err(at(&path)(error));
+    }
+    // A source may be named more than once.
+    for source in sources.iter().filter(|one| one.symlink_metadata().is_ok()) {
+        fs::remove_file(source).map_err(at(source))?;
+    }
+    Ok(written(&path, &Pairs::new()))
+}
+
+fn join(account: &Account, sources: &[PathBuf], mut file: fs::File) -> io::Result<()> {
+    for source in sources {
+        io::copy(&mut fs::File::open(source).map_err(at(source))?, &mut file)?;
+    }
+    account.user.own(&file)
 }
 
 fn replace_metadata(path: &Path, metadata: &Pairs) -> io::Result<()> {

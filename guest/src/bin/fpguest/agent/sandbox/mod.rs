@@ -8,6 +8,7 @@ mod entries;
 mod environment;
 mod errors;
 mod files;
+mod history;
 mod metrics;
 mod output;
 mod talk;
@@ -17,22 +18,30 @@ use std::io;
 
 use fp_guest::{
     channel::link::Stream,
-    sandbox::{Call, Failure, What},
+    sandbox::{Call, Failure, Frame, PayloadKind, What},
 };
 use serde_json::{Value, json};
 
-use self::{account::Account, commands::Commands, talk::Talk, watch::Watchers};
+use self::{
+    account::Account,
+    commands::Commands,
+    history::{History, Identities},
+    talk::Talk,
+    watch::Watchers,
+};
 
 /// What outlives a call.
 #[derive(Debug, Default)]
 pub struct Service {
     commands: Commands,
     watchers: Watchers,
+    history: History,
 }
 
 impl Service {
     /// Answers one call.
-    pub async fn answer(&self, stream: Stream) {
+    pub async fn answer(&self, stream: Stream, identities: Identities) {
+        self.history.record(identities);
         let mut talk = Talk::new(stream);
         let outcome = self.carry_out(&mut talk).await;
         talk.finish(outcome).await;
@@ -72,12 +81,23 @@ impl Service {
             What::Write { path, metadata } => {
                 files::write(&account, &account.path(&path), &metadata, talk).await?
             }
+            What::Compose {
+                sources,
+                destination,
+            } => blocking(move || files::compose(&account, &sources, &destination)).await?,
             What::WatchDir(place) => return Ok(watch::follow(&account, place, talk).await?),
             What::CreateWatcher(place) => self.watchers.create(&account, place)?,
             What::GetWatcherEvents { watcher_id } => self.watchers.events(&watcher_id)?,
             What::RemoveWatcher { watcher_id } => empty(self.watchers.remove(&watcher_id))?,
+            What::Environment { about } => json!(environment::list(about)?),
             What::SetEnvironment(variables) => empty(environment::add(variables))?,
-            What::Metrics => metrics::measure().await?,
+            What::Metrics => {
+                talk.tell(&json!(metrics::measure().await?)).await?;
+                let period =
+                    serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
+                let samples = Frame::json(PayloadKind::Message, &self.history.within(&period))?;
+                return Ok(talk.send(&samples).await?);
+            }
             What::Sync => empty(
                 blocking(|| {
                     rustix::fs::sync();
