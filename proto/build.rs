@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
     "forkypig/v1/egress.proto",
@@ -21,6 +21,7 @@ const FILES: [&str; 19] = [
     "forkypig/v1/operation.proto",
     "forkypig/v1/owner.proto",
     "forkypig/v1/snapshot.proto",
+    "forkypig/v1/template.proto",
     "forkypig/v1/vm.proto",
     "forkypig/peer/v1/peer.proto",
     "forkypig/peer/v1/raft.proto",
@@ -41,6 +42,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".forkypig.v1.CreateSecretRequest",
             ".forkypig.v1.ForkRequest",
             ".forkypig.v1.JoinResponse",
+            ".forkypig.v1.RegistryLogin",
             ".forkypig.peer.v1.FetchAuthorityResponse",
             ".forkypig.peer.v1.HandSecretsRequest",
         ])

@@ -13,11 +13,12 @@ mod map;
 mod membership;
 mod owner;
 mod snapshot;
+mod template;
 mod vm;
 
 pub use self::{
     egress::*, fields::*, gateway::*, image::*, life::*, map::*, membership::*, owner::*,
-    snapshot::*, vm::*,
+    snapshot::*, template::*, vm::*,
 };
 use crate::layout::layouts;
 
@@ -133,4 +134,9 @@ commands! {
     85: CreateVault in "egress",
     86: PutSecret in "egress",
     87: DeleteSecret in "egress",
+    88: SetLock in "templates",
+    89: TagTemplate in "templates",
+    90: DeleteTemplate in "templates",
+    91: CreateBuild in "templates",
+    92: AdvanceBuild in "templates",
 }

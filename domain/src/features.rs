@@ -24,6 +24,9 @@ inventory::submit!(Feature(DISPLAY_CARD));
 /// restored.
 pub const EGRESS: &str = "egress";
 
+/// Tags of templates, builds on nodes, and locks. `NAME:default` finds the snapshot `NAME`.
+pub const TEMPLATES: &str = "templates";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

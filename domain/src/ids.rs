@@ -67,8 +67,25 @@ ulid_types! {
     LeaseId,
     /// A map that the cluster runs.
     MapId,
+    /// The build of a template.
+    BuildId,
     /// A user's certificate. Also its serial number.
     CertificateId,
+}
+
+impl BuildId {
+    /// The same 128 bits in the form of a UUID, which E2B's clients need.
+    pub fn to_uuid(self) -> String {
+        let digits = format!("{:032x}", self.0);
+        [0..8, 8..12, 12..16, 16..20, 20..32]
+            .map(|part| &digits[part])
+            .join("-")
+    }
+
+    pub fn from_uuid(text: &str) -> Option<Self> {
+        let id = Self(u128::from_str_radix(&text.replace('-', ""), 16).ok()?);
+        id.to_uuid().eq_ignore_ascii_case(text).then_some(id)
+    }
 }
 
 impl OperationId {

@@ -57,6 +57,14 @@ fn leases(state: &State) -> Result<(), Violation> {
         }
         Life::Unbounded | Life::Until(_) => true,
     };
+    for build in state.builds.values() {
+        let is_leased = has_lease(Life::Leased(build.lease()), &build.owner);
+        require(
+            is_leased != build.has_ended(),
+            build.id,
+            "a build has its lease until it ends",
+        )?;
+    }
     let rule = "an object's lease exists and has the same owner";
     for vm in state.vms.values() {
         require(has_lease(vm.life, &vm.ownership.owner), vm.id, rule)?;

@@ -33,6 +33,11 @@ pub enum ObjectKind {
     Secret,
     /// An owner's egress limit.
     EgressLimit,
+    Template,
+    /// The build of a template.
+    Build,
+    /// The lock of a lease.
+    Lock,
 }
 
 impl fmt::Display for ObjectKind {
@@ -53,6 +58,9 @@ impl fmt::Display for ObjectKind {
             Self::Layer => "layer",
             Self::Device => "device",
             Self::Secret => "secret",
+            Self::Template => "template",
+            Self::Build => "build",
+            Self::Lock => "lock",
             Self::EgressLimit => "egress limit of owner",
         })
     }
@@ -61,6 +69,6 @@ impl fmt::Display for ObjectKind {
 layouts! {
     enum ObjectKind {
         0: Node, 1: Token, 2: Image, 3: Vm, 4: Snapshot, 5: Operation, 6: Certificate, 7: Quota, 8: Authority, 9: Lease,
-        10: Group, 11: Map, 12: Layer, 13: Device, 14: Secret, 15: EgressLimit,
+        10: Group, 11: Map, 12: Layer, 13: Device, 14: Secret, 15: EgressLimit, 16: Template, 17: Build, 18: Lock,
     }
 }

@@ -46,7 +46,8 @@ mod vms;
 pub use self::estimates::{CHILD_BYTES, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use self::kind::ObjectKind;
 pub use apply::{
-    Wanted, apply, dependents_of_image, dependents_of_snapshot, find_device, places_of_fork,
+    BUILD_LEASE, UPLOAD_TIME, Wanted, apply, dependents_of_image, dependents_of_snapshot,
+    find_device, places_of_fork,
 };
 pub use authority::*;
 pub use command::*;
@@ -112,6 +113,7 @@ impl Default for State {
             egress_limits: Default::default(),
             vault: None,
             secrets: Default::default(),
+            builds: Default::default(),
         }
     }
 }

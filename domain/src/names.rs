@@ -11,9 +11,16 @@ use std::{collections::BTreeSet, ops::RangeInclusive, sync::Arc};
 
 use self::search::{LISTED, find_by_id, find_owned, shorten, split_owner};
 use crate::{
-    ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId, VmId},
+    features::TEMPLATES,
+    ids::{
+        BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, TokenId,
+        VmId,
+    },
     kind::ObjectKind,
-    model::{Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm},
+    model::{
+        Build, Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm,
+        split_tag,
+    },
     owners::Actor,
     response::Rejection,
 };
@@ -114,10 +121,14 @@ pub fn snapshot_of<'a>(
     let owned = owner
         .filter(|_| !text.contains('/'))
         .map(|owner| format!("{owner}/{text}"));
+    let has_tags = state.has_feature(TEMPLATES);
     let named = |name: &str| {
         let name = name.to_owned();
         let all = state.snapshots.values();
-        all.filter(move |one| one.name.as_ref() == Some(&name))
+        all.filter(move |one| match has_tags {
+            true => one.references().any(|its| its == split_tag(&name)),
+            false => one.name.as_ref() == Some(&name),
+        })
     };
     let find = |text: &str| {
         find_owned(by, text, named, |range: RangeInclusive<SnapshotId>| {
@@ -218,6 +229,16 @@ pub fn lease<'a>(
         within
             .filter(|(_, lease)| by.sees(&lease.owner))
             .map(|(id, lease)| (id, (*id, lease)))
+    })
+}
+
+/// Finds a build that `by` may see, by its id or an id prefix.
+pub fn build<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Build>, Rejection> {
+    find_by_id(ObjectKind::Build, text, |range: RangeInclusive<BuildId>| {
+        state
+            .builds
+            .range(range)
+            .filter(|(_, build)| by.sees(&build.owner))
     })
 }
 

@@ -326,6 +326,9 @@ problems! {
         "{node} has no free devices for {short} (new VMs can wait with --device-wait)";
     195: NodeTakesOne { node: String } => "{node} takes one";
     196: MoreNodes { count: usize } => "and {count} more nodes";
+    210: BadTemplateName { shown: String } => "{shown} must be 1 to 200 of a-z, 0-9 and _.-";
+    211: BuildEnded => "has ended";
+    212: TooManyBuilds { max: usize } => "an owner may have {max} builds that have not ended";
 }
 
 impl Problem {

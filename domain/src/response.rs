@@ -3,7 +3,7 @@
 use std::slice;
 
 use crate::{
-    ids::{CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId},
+    ids::{BuildId, CertificateId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
     layout::layouts,
     problem::Problem,
@@ -43,6 +43,8 @@ pub enum Response {
     Map(MapId),
     /// This map was deleted.
     DeletedMap(MapId),
+    /// This build was created or changed.
+    Build(BuildId),
 }
 
 /// Why a command was refused. A refused command leaves the state unchanged. In all variants, `kind` and `name` describe
@@ -181,7 +183,7 @@ layouts! {
     enum Response {
         0: Done, 1: Node(id), 2: DeletedNode(id), 3: Image(id), 4: Vm(id), 5: DeletedVm(id), 6: Snapshot(id),
         7: DeletedSnapshot(id), 8: Operation(id), 9: Certificate(id), 10: Lease(id), 11: EndedLease(id), 12: Map(id),
-        13: DeletedMap(id),
+        13: DeletedMap(id), 14: Build(id),
     }
     enum Rejection {
         0: InvalidField { field, problem },

@@ -281,6 +281,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::gateway::sandbox_options());
     all.extend(container_proposal());
     all.extend(samples::egress::proposals());
+    all.extend(samples::templates::proposals());
     all
 }
 
@@ -289,7 +290,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 3] {
+fn third_states() -> [(String, State); 4] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -300,6 +301,10 @@ fn third_states() -> [(String, State); 3] {
         (
             features::EGRESS.to_owned(),
             samples::egress::added_to(full.clone()),
+        ),
+        (
+            features::TEMPLATES.to_owned(),
+            samples::templates::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

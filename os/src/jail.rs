@@ -7,10 +7,30 @@ use std::{
     thread,
 };
 
-use crate::sys::spawn::leave_network;
+use crate::sys::spawn::{leave_network, leave_processes, start_loopback};
 
 /// The groups that may open ping sockets. Each network namespace has its own setting.
 const PING_GROUPS: &str = "/proc/sys/net/ipv4/ping_group_range";
+
+/// Runs `start` on a thread whose only network is a loopback interface of its own. `start` may start one process. When that
+/// process ends, the kernel ends all its descendants. Needs `CAP_SYS_ADMIN`.
+pub fn start_isolated<T: Send>(start: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    on_new_thread(|| {
+        leave_network()?;
+        start_loopback()?;
+        leave_processes()?;
+        start()
+    })
+}
+
+fn on_new_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    thread::scope(|scope| {
+        let thread = thread::Builder::new().spawn_scoped(scope, work)?;
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
 
 /// The namespace exists while this value or a process in it does. Even its loopback interface is down.
 #[derive(Debug)]
@@ -26,10 +46,7 @@ impl NetworkJail {
             let _no_pings = ping_groups.and_then(|groups| fs::write(PING_GROUPS, groups));
             Ok(Self(File::open("/proc/thread-self/ns/net")?.into()))
         };
-        let thread = thread::Builder::new().spawn(create)?;
-        thread
-            .join()
-            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        on_new_thread(create)
     }
 
     /// Returns a descriptor for [`crate::sys::spawn::Spawn::network`].

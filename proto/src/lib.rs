@@ -25,5 +25,5 @@ mod forkypig {
 /// Encoded file descriptors of all packages, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
 
-/// Start of the names of all VMs, snapshots and images that `fpagent image build` creates for itself.
+/// Start of the names of all VMs, snapshots and images that builds create for themselves.
 pub const BUILD_PREFIX: &str = "fpbuild-";

@@ -6,7 +6,7 @@ use prost::bytes::Bytes;
 
 use crate::{
     peer::{FetchAuthorityResponse, HandSecretsRequest},
-    v1::{CreateSecretRequest, ForkRequest, JoinResponse},
+    v1::{CreateSecretRequest, ForkRequest, JoinResponse, RegistryLogin},
 };
 
 /// Prints only the names of secrets.
@@ -63,6 +63,14 @@ impl fmt::Debug for ForkRequest {
             .field("keep", keep)
             .field("constraints", constraints)
             .finish()
+    }
+}
+
+impl fmt::Debug for RegistryLogin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RegistryLogin")
+            .field("user", &self.user)
+            .finish_non_exhaustive()
     }
 }
 

@@ -10,12 +10,10 @@ mod follow;
 mod map;
 pub mod offline;
 pub mod output;
-mod progress;
 mod secrets;
 mod signals;
 mod terminal;
 mod text;
-mod tiny;
 pub mod tree;
 pub mod views;
 

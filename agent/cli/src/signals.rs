@@ -2,6 +2,7 @@
 
 use std::{fs, io};
 
+use client::failure::{Failure, FailureKind};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Waits for SIGHUP, SIGINT and SIGTERM. A signal that was ignored when the command started is still
@@ -50,6 +51,21 @@ fn ignored(status: &str) -> u64 {
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok())
         .unwrap_or_default()
+}
+
+/// Drops `work` at SIGINT or SIGTERM, so that its temporary files are deleted.
+pub async fn interruptible<T>(
+    work: impl Future<Output = Result<T, Failure>>,
+) -> Result<T, Failure> {
+    let mut ending = Ending::new()?;
+    tokio::select! {
+        biased;
+        signal = ending.next() => {
+            let code = u8::try_from(client::exec::BY_SIGNAL + signal).unwrap_or(u8::MAX);
+            Err(Failure::new(FailureKind::Guest(code), "interrupted", ""))
+        }
+        done = work => done,
+    }
 }
 
 #[cfg(test)]

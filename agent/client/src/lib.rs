@@ -1,8 +1,10 @@
 //! A client of the API: connects to agents, repeats calls that failed, and classifies failures. Also contains the engine
 //! of maps. The commands of `fpagent` use this crate, and the daemon, which runs the maps that were left to the cluster.
 
+mod calls;
 pub mod exec;
 pub mod failure;
 pub mod map;
+pub mod progress;
 pub mod reach;
 pub mod retry;

@@ -20,7 +20,7 @@ use proto::v1::{
     lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
     owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
-    vm_service_client::VmServiceClient,
+    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -151,6 +151,7 @@ impl Attempt {
         /// API keys, public ports and sleep.
         gateway: GatewayServiceClient,
         events: EventServiceClient,
+        templates: TemplateServiceClient,
     }
 }
 

@@ -38,6 +38,43 @@ struct Item {
 }
 
 impl Bundle {
+    /// Takes the file `source` from an archive, or the content of that folder. `source` ends before its first part with a
+    /// wildcard: the sender has already chosen the files.
+    pub fn from_archive(archive: &Path, source: &str, scratch: &Scratch) -> io::Result<Self> {
+        let mut bundle = Self::default();
+        bundle.add_archive(archive, false, scratch)?;
+        let mut root = clamped(source.as_ref());
+        if bundle.items.iter().all(|item| item.path != root) {
+            let is_plain =
+                |part: &&std::ffi::OsStr| !part.to_string_lossy().contains(['*', '?', '[', '{']);
+            root = root.iter().take_while(is_plain).collect();
+        }
+        bundle.items.retain(|item| item.path.starts_with(&root));
+        bundle.has_folder = bundle
+            .items
+            .iter()
+            .all(|item| item.path != root || item.kind.is_dir());
+        if bundle.is_empty() && root.file_name().is_some() {
+            return Err(about(&root, &invalid("there is no such file")));
+        }
+        if !bundle.has_folder {
+            root.pop();
+        }
+        bundle.items.retain(|item| item.path != root);
+        let below = |path: &Path| {
+            path.strip_prefix(&root)
+                .map(Path::to_owned)
+                .map_err(|_| about(path, &invalid("a hard link leads out of the source")))
+        };
+        for item in &mut bundle.items {
+            (item.path, item.owner) = (below(&item.path)?, (0, 0));
+            if item.kind == EntryType::Link {
+                item.source = below(&item.source)?;
+            }
+        }
+        Ok(bundle)
+    }
+
     /// Adds a file of the context, or the content of a folder. With `unpacks`, a tar archive counts as a folder.
     pub fn add_local(
         &mut self,

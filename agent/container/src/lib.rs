@@ -1,4 +1,4 @@
-//! Container images and Dockerfiles, for the command line. Needs neither root nor a cluster.
+//! Container images and Dockerfiles, for the build engine. Needs neither root nor a cluster.
 //!
 //! [`image`] finds an image and its layers. [`root`] turns the layers into a disk. [`dockerfile`] turns a Dockerfile
 //! into the actions of a build, and [`bundle`] packs the files that an action copies, usually from a [`context`].

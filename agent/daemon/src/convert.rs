@@ -13,6 +13,7 @@ pub use self::time::timestamp;
 use crate::storage::blobs::hex;
 
 pub mod attach;
+mod build;
 pub mod egress;
 mod map;
 mod node;
@@ -22,6 +23,7 @@ mod time;
 mod vm;
 
 pub use self::{
+    build::build,
     map::{map, map_result, map_result_of},
     node::{authority_certificate, certificate, node, role},
     snapshot::{capture_mode, operation, pause_ms, report_message, snapshot},

@@ -103,6 +103,14 @@ pub enum ApiError {
     Internal(String),
 }
 
+/// Refuses the value of a request's field.
+pub(crate) fn invalid(field: &'static str, problem: &str) -> ApiError {
+    ApiError::InvalidField {
+        field,
+        problem: problem.to_owned(),
+    }
+}
+
 impl From<BadSecrets> for ApiError {
     fn from(bad: BadSecrets) -> Self {
         Self::InvalidField {

@@ -3,6 +3,7 @@
 pub mod api;
 pub mod backup;
 mod blocking;
+pub mod builds;
 pub mod cluster;
 pub mod convert;
 pub mod daemon;

@@ -16,6 +16,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use trust::audit::Audit;
 
 use crate::{
+    builds::Builds,
     cluster::Cluster,
     host::Host,
     operations::Operations,
@@ -48,6 +49,8 @@ pub struct Node {
     pub attacher: Attacher,
     /// The operations that run here.
     pub operations: Arc<Operations>,
+    /// The builds of templates that run here.
+    pub builds: Arc<Builds>,
     /// The published ports of this node's VMs.
     pub ports: Arc<Ports>,
     /// The VMs that calls are using.
@@ -126,6 +129,7 @@ macro_rules! parts {
 
 parts! {
     host: Arc<Host>,
+    builds: Arc<Builds>,
     storage: Arc<Storage>,
     vms: Arc<Vms>,
     pool: Arc<Pool>,

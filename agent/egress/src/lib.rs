@@ -17,6 +17,7 @@ mod relay;
 pub mod request;
 pub mod resolver;
 pub mod serve;
+pub mod socks;
 mod target;
 mod tcp;
 pub mod tls;

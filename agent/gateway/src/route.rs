@@ -27,6 +27,7 @@ pub struct Gateway {
     api: DescriptorPool,
     openapi: Bytes,
     domain: String,
+    has_tls: bool,
 }
 
 impl Gateway {
@@ -38,6 +39,7 @@ impl Gateway {
             openapi: openapi::describe(&api).into(),
             api,
             domain: options.http_domain.clone(),
+            has_tls: options.http_cert.is_some(),
         })
     }
 
@@ -88,7 +90,7 @@ impl Gateway {
             None if path.starts_with("/forkypig.") => {
                 connect::answer(visit, &self.api, request).await
             }
-            None => e2b::manage(visit, &self.domain, request).await,
+            None => e2b::manage(visit, &self.domain, self.has_tls, request).await,
         }
     }
 }

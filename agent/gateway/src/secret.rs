@@ -70,6 +70,8 @@ pub(crate) enum Purpose {
     Guest = 1,
     /// Requests to ports.
     Ports = 2,
+    /// The upload of one archive for a build.
+    Upload = 3,
 }
 
 /// The token of a key for one sandbox. Every node can derive it, and it ends with its key.

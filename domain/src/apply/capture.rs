@@ -115,6 +115,7 @@ pub(super) fn add_snapshot(
         replicas: 0,
         copies: BTreeSet::new(),
         is_scheduled: false,
+        template: Default::default(),
         life: Life::Unbounded,
         created_at: now,
     };

@@ -106,7 +106,7 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
 fn replace_earlier_suspension(state: &mut State, now: Millis, id: SnapshotId) {
     let earlier = state.snapshots.get(&id).and_then(|moment| {
         let parent = state.snapshots.get(&moment.parent?)?;
-        (parent.vm.vm == moment.vm.vm && parent.name.is_none()).then(|| Arc::clone(parent))
+        (parent.vm.vm == moment.vm.vm && !parent.is_named()).then(|| Arc::clone(parent))
     });
     if let (Some(earlier), Some(moment)) = (earlier, state.snapshots.get_mut(&id)) {
         Arc::make_mut(moment).parent = earlier.parent;

@@ -5,9 +5,9 @@ use std::{collections::BTreeSet, sync::Arc};
 use super::{expiry::check, fields::invalid, operation, removal, schedule, vm};
 use crate::{
     command::ObjectName,
-    ids::{LeaseId, SnapshotId, VmId},
+    ids::{BuildId, LeaseId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{Lease, Life, Millis, OperationKind, Overdue, State},
+    model::{BuildState, Lease, Life, Millis, OperationKind, Overdue, State},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -50,6 +50,7 @@ pub(super) fn create(
         ttl,
         expires_at: now.saturating_add(ttl),
         created_at: now,
+        lock: None,
     };
     state.leases.insert(id, lease);
     Ok(Response::Lease(id))
@@ -64,9 +65,41 @@ pub(super) fn renew(state: &mut State, by: &Actor, now: Millis, lease: &str) -> 
     Ok(Response::Lease(id))
 }
 
+/// Exchanges the lock of a lease.
+pub(super) fn lock(state: &mut State, by: &Actor, lease: &str, lock: Option<&str>) -> Outcome {
+    let id = names::lease(state, by, lease)?.0;
+    if let Some(name) = lock {
+        names::check_name("lock", name)?;
+        if !state.can_lock(id, name) {
+            return Err(Rejection::NameTaken {
+                kind: ObjectKind::Lock,
+                name: name.to_owned(),
+            });
+        }
+    }
+    if let Some(lease) = state.leases.get_mut(&id) {
+        lease.lock = lock.map(str::to_owned);
+    }
+    Ok(Response::Lease(id))
+}
+
+/// Removes the record of a lease. Its build ends, if it has one.
+fn remove_lease(state: &mut State, now: Millis, id: LeaseId) {
+    state.leases.remove(&id);
+    if let Some(build) = state
+        .builds
+        .get_mut(&BuildId(id.0))
+        .filter(|build| !build.has_ended())
+    {
+        let build = Arc::make_mut(build);
+        let has_started = build.state == BuildState::Running;
+        (build.state, build.ended_at) = (BuildState::Expired { has_started }, Some(now));
+    }
+}
+
 /// Ends a lease and deletes the objects bound to it. Does nothing if the lease has ended.
 pub(super) fn end_lease(state: &mut State, now: Millis, id: LeaseId) {
-    state.leases.remove(&id);
+    remove_lease(state, now, id);
     let overdue = Overdue {
         vms: state.vms.leased(id).collect(),
         snapshots: of_snapshots(state, |life| life == Life::Leased(id)),
@@ -109,7 +142,7 @@ pub(super) fn set(
 pub(super) fn expire(state: &mut State, now: Millis) -> Outcome {
     let overdue = state.overdue(now);
     for lease in &overdue.leases {
-        state.leases.remove(lease);
+        remove_lease(state, now, *lease);
     }
     remove(state, now, overdue);
     Ok(Response::Done)
@@ -129,11 +162,11 @@ fn remove(state: &mut State, now: Millis, overdue: Overdue) {
 }
 
 /// Removes everything that keeps a snapshot. It is deleted now or with its last dependent.
-fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
+pub(super) fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
     let Some(snapshot) = state.snapshots.get_mut(&id).map(Arc::make_mut) else {
         return;
     };
-    snapshot.name = None;
+    snapshot.clear_names();
     snapshot.is_scheduled = false;
     snapshot.life = Life::Unbounded;
     snapshot.warm = 0;
@@ -154,6 +187,14 @@ fn of_snapshots(state: &State, is_over: impl Fn(Life) -> bool) -> Vec<SnapshotId
 }
 
 impl State {
+    /// True unless another lease of the same owner holds the lock `name`.
+    pub fn can_lock(&self, lease: LeaseId, name: &str) -> bool {
+        let owner = self.leases.get(&lease).map(|lease| &lease.owner);
+        !self.leases.iter().any(|(id, other)| {
+            *id != lease && Some(&other.owner) == owner && other.lock.as_deref() == Some(name)
+        })
+    }
+
     /// Objects whose lifetime is over at `now`.
     pub fn overdue(&self, now: Millis) -> Overdue {
         let leases = self.leases.iter();

@@ -212,6 +212,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
         ttl,
         expires_at: now.saturating_add(ttl),
         created_at: now,
+        lock: None,
     };
     state.leases.insert(lease, held);
     change(state, id, |map| {

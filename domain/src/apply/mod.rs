@@ -4,6 +4,7 @@
 //! unchanged.
 
 mod authority;
+mod build;
 mod capture;
 mod completion;
 mod devices;
@@ -40,6 +41,7 @@ mod serving;
 mod settings;
 mod share;
 mod snapshot;
+mod template;
 mod vm;
 
 use self::fields::invalid;
@@ -56,6 +58,7 @@ use crate::{
 };
 
 pub(super) use authority::revoke;
+pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
 pub use fork::places_of_fork;
 pub(super) use membership::add_node;
@@ -227,6 +230,11 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::PutSecret(c) => secrets::put(state, by, now, c),
         Command::DeleteSecret(c) => secrets::delete(state, by, &c.name),
 
+        Command::SetLock(c) => life::lock(state, by, &c.lease, c.lock.as_deref()),
+        Command::TagTemplate(c) => template::tag(state, by, now, c),
+        Command::DeleteTemplate(c) => template::delete(state, by, now, c),
+        Command::CreateBuild(c) => build::create(state, by, now, c),
+        Command::AdvanceBuild(c) => build::advance(state, by, now, c),
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
 

@@ -199,7 +199,7 @@ pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) 
             return;
         };
         let is_kept =
-            snapshot.name.is_some() || snapshot.is_scheduled || snapshot.life != Life::Unbounded;
+            snapshot.is_named() || snapshot.is_scheduled || snapshot.life != Life::Unbounded;
         let wanted = is_kept && snapshot.content.is_some();
         if wanted || is_being_made(state, snapshot) || has_dependents(state, id) {
             return;
@@ -234,7 +234,8 @@ pub(super) fn delete_snapshot(
     refuse_dependents(ObjectKind::Snapshot, &name, others)?;
     if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
         let kept = Arc::make_mut(kept);
-        (kept.name, kept.is_scheduled, kept.life) = (None, false, Life::Unbounded);
+        kept.clear_names();
+        (kept.is_scheduled, kept.life) = (false, Life::Unbounded);
         (kept.warm, kept.replicas) = (0, 0);
     }
     collect(state, now, Some(snapshot.id));

@@ -72,6 +72,7 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
     if let Some(snapshot) = state.snapshots.get_mut(&found.id) {
         let snapshot = Arc::make_mut(snapshot);
         (snapshot.replicas, snapshot.copies) = (*replicas, copies);
+        snapshot.template.is_everywhere = false;
     }
     Ok(Response::Snapshot(found.id))
 }
@@ -112,7 +113,11 @@ pub(super) fn as_many_as_there_are(
 pub(super) fn place(state: &mut State, candidates: &[Candidate], lost: &[NodeId]) -> Outcome {
     for (id, copies) in state.copies_to_replace(candidates, lost) {
         if let Some(snapshot) = state.snapshots.get_mut(&id) {
-            Arc::make_mut(snapshot).copies = copies;
+            let snapshot = Arc::make_mut(snapshot);
+            if snapshot.template.is_everywhere {
+                snapshot.replicas = copies.len() as u32;
+            }
+            snapshot.copies = copies;
         }
     }
     Ok(Response::Done)
@@ -127,7 +132,11 @@ pub(super) fn forget_node(state: &mut State, node: NodeId) {
         .collect();
     for id in theirs {
         if let Some(snapshot) = state.snapshots.get_mut(&id) {
-            Arc::make_mut(snapshot).copies.remove(&node);
+            let snapshot = Arc::make_mut(snapshot);
+            snapshot.copies.remove(&node);
+            if snapshot.template.is_everywhere {
+                snapshot.replicas = snapshot.copies.len() as u32;
+            }
         }
     }
 }
@@ -145,8 +154,9 @@ impl State {
         let is_lost = |node: &NodeId| lost.contains(node);
         let mut replaced = Vec::new();
         for snapshot in self.snapshots.values() {
-            let lacks = (snapshot.copies.len() as u64) < u64::from(snapshot.replicas);
-            if snapshot.replicas < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {
+            let wanted = self.wanted_copies(snapshot);
+            let lacks = (snapshot.copies.len() as u64) < u64::from(wanted);
+            if wanted < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {
                 continue;
             }
             let is_there = |node: &&NodeId| rooms.contains_key(node) && !is_lost(node);
@@ -163,6 +173,13 @@ impl State {
         replaced
     }
 
+    fn wanted_copies(&self, snapshot: &Snapshot) -> u32 {
+        match snapshot.template.is_everywhere {
+            true => self.nodes.len() as u32,
+            false => snapshot.replicas,
+        }
+    }
+
     fn replaced(
         &self,
         snapshot: &Snapshot,
@@ -177,7 +194,7 @@ impl State {
             holders,
             content: snapshot.content.as_ref(),
         };
-        let wanted = snapshot.replicas;
+        let wanted = self.wanted_copies(snapshot);
         let mut copies = pick(self, &copied, wanted, rooms).chosen;
         let missing = (wanted as usize).saturating_sub(copies.len());
         let given_up = snapshot.copies.iter().filter(|node| lost.contains(node));

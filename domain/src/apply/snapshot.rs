@@ -93,7 +93,7 @@ pub(super) fn secure(
     Ok(Response::Done)
 }
 
-fn not_ready(name: &str) -> Rejection {
+pub(super) fn not_ready(name: &str) -> Rejection {
     Rejection::WrongState {
         kind: ObjectKind::Snapshot,
         name: name.to_owned(),

@@ -44,7 +44,15 @@ pub struct Purged {
     pub objects: Vec<ObjectId>,
 }
 
+/// Makes a lease hold `lock` instead of its previous one. Answered with `Response::Lease`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SetLock {
+    pub lease: String,
+    pub lock: Option<String>,
+}
+
 layouts! {
+    struct SetLock { lease, lock }
     struct CreateLease { id, ttl }
     struct RenewLease { lease }
     struct EndLease { lease }

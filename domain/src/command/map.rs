@@ -4,7 +4,7 @@ use super::fields::{Candidate, ForkSource};
 use crate::{
     ids::{LeaseId, MapId, NodeId, OperationId},
     layout::layouts,
-    model::{MapAsker, MapJob, MapResult, Millis},
+    model::{MapJob, MapResult, Millis, Requester},
 };
 
 /// Starts a map. If `source` is a VM, `operation` captures it first. `node` drives the map if it can; otherwise an
@@ -13,7 +13,7 @@ use crate::{
 pub struct StartMap {
     pub id: MapId,
     pub name: Option<String>,
-    pub asker: Option<MapAsker>,
+    pub asker: Option<Requester>,
     pub source: ForkSource,
     pub job: MapJob,
     pub operation: OperationId,

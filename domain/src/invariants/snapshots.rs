@@ -38,7 +38,12 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
         "snapshots",
         "counts for each owner are correct",
     )?;
+    let mut references = BTreeSet::new();
     for (id, snapshot) in &state.snapshots {
+        let is_unique = snapshot
+            .references()
+            .all(|one| references.insert((&snapshot.ownership.owner, one)));
+        require(is_unique, id, "a tag names one snapshot of its owner")?;
         check_ownership(&snapshot.ownership, id)?;
         require(*id == snapshot.id, id, "a snapshot's key is its id")?;
         check_image(state, snapshot.spec.image, id)?;

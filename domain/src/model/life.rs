@@ -28,6 +28,8 @@ pub struct Lease {
     pub expires_at: Millis,
     /// Creation time.
     pub created_at: Millis,
+    /// The name of the lock that the lease holds. No other lease of the owner holds the same.
+    pub lock: Option<String>,
 }
 
 /// Objects whose lifetime is over.
@@ -53,5 +55,5 @@ impl Overdue {
 
 layouts! {
     enum Life { 0: Unbounded, 1: Until(at), 2: Leased(lease) }
-    struct Lease { owner, ttl, expires_at, created_at }
+    struct Lease { owner, ttl, expires_at, created_at; 1: lock in "templates" }
 }

@@ -23,7 +23,7 @@ pub struct Map {
     pub ownership: Ownership,
     /// The certificate that the map was requested with. It limits what the driver may do. `None` for a request through
     /// the Unix socket.
-    pub asker: Option<MapAsker>,
+    pub asker: Option<Requester>,
     /// The job. The items' input is dropped when the map ends.
     pub job: Arc<MapJob>,
     /// The snapshot that is forked. It is kept while the map runs.
@@ -75,7 +75,7 @@ pub enum MapState {
 
 /// The certificate that a map was requested with.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MapAsker {
+pub struct Requester {
     /// Its serial number.
     pub certificate: CertificateId,
     /// The user's name.
@@ -197,7 +197,7 @@ layouts! {
         output_bytes, reduced, state, note, kept_for, created_at, ended_at,
     }
     enum MapState { 0: Running, 1: Finished, 2: Cancelled, 3: Failed { reason } }
-    struct MapAsker { certificate, name, role, expires_at }
+    struct Requester { certificate, name, role, expires_at }
     struct MapJob {
         source, count, inputs, argv, env, user, limit, retries, parallel, lease_ttl, node, spread, constraints, reduce;
         1: egress in "egress",

@@ -15,6 +15,7 @@ mod serving;
 mod snapshot;
 mod spec;
 mod state;
+mod template;
 mod values;
 mod vm;
 
@@ -29,6 +30,7 @@ pub use secret::*;
 pub use serving::*;
 pub use snapshot::*;
 pub use spec::*;
+pub use template::*;
 pub use vm::*;
 
 pub use self::state::{Forgotten, ObjectId, State, Tombstone};
@@ -41,6 +43,7 @@ layouts! {
         cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
         operations, maps, tombstones, requests, events, forgotten, replacement;
         1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
+        5: builds in "templates",
     }
     struct Forgotten { from, to }
     enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Accelerator, Life, Millis, VmSpec};
+use super::{Accelerator, Life, Millis, TemplateVersion, VmSpec, split_tag};
 use crate::{
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
@@ -49,9 +49,31 @@ pub struct Snapshot {
     pub life: Life,
     /// When the snapshot was requested.
     pub created_at: Millis,
+    pub template: TemplateVersion,
 }
 
 impl Snapshot {
+    /// The snapshot's name and its tags, each as the name of a template and a tag.
+    pub fn references(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.name
+            .iter()
+            .chain(&self.template.tags)
+            .map(|text| split_tag(text))
+    }
+
+    /// True if the snapshot has a name or a tag.
+    pub fn is_named(&self) -> bool {
+        self.references().next().is_some()
+    }
+
+    /// Removes the name and all tags.
+    pub(crate) fn clear_names(&mut self) {
+        self.name = None;
+        if std::mem::take(&mut self.template).is_everywhere {
+            (self.replicas, self.copies) = Default::default();
+        }
+    }
+
     /// Size of the stream in bytes; 0 while unknown.
     pub fn stream_bytes(&self) -> u64 {
         let content = self.content.as_ref();
@@ -242,7 +264,8 @@ pub struct CaptureReport {
 layouts! {
     struct Snapshot {
         id, name, ownership, vm, parent, nodes, spec, family, member, lineage, operation, content, lost, warm, replicas,
-        copies, is_scheduled, life, created_at,
+        copies, is_scheduled, life, created_at;
+        1: template in "templates",
     }
     struct Content {
         base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,

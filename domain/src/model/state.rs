@@ -6,16 +6,16 @@ use std::{
 };
 
 use super::{
-    Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Snapshot, Token, Vault,
-    values::Millis,
+    Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Snapshot, Token,
+    Vault, values::Millis,
 };
 use crate::{
     authority::Replacement,
     egress::Policy,
     events::Events,
     ids::{
-        CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId, SnapshotId,
-        TokenId, VmId,
+        BuildId, CertificateId, ClusterId, ImageId, LeaseId, MapId, NodeId, OperationId,
+        SnapshotId, TokenId, VmId,
     },
     owned_map::OwnedMap,
     quotas::Quota,
@@ -73,6 +73,8 @@ pub struct State {
     pub vault: Option<Arc<Vault>>,
     /// Secrets by owner and name.
     pub secrets: BTreeMap<String, Arc<BTreeMap<String, Arc<Secret>>>>,
+    /// Builds of templates: all open ones, and the newest ended ones of each owner.
+    pub builds: SharedMap<BuildId, Arc<Build>>,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

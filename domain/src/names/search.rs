@@ -4,7 +4,9 @@ use std::{ops::RangeInclusive, sync::Arc};
 
 use super::rules::MAX_NAME;
 use crate::{
-    ids::{CertificateId, ImageId, LeaseId, MapId, OperationId, SnapshotId, TokenId, VmId},
+    ids::{
+        BuildId, CertificateId, ImageId, LeaseId, MapId, OperationId, SnapshotId, TokenId, VmId,
+    },
     kind::ObjectKind,
     owners::{Actor, Owned},
     response::Rejection,
@@ -36,6 +38,7 @@ macro_rules! ulids {
 
 ulids!(
     ImageId,
+    BuildId,
     VmId,
     SnapshotId,
     OperationId,

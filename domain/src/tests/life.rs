@@ -3,7 +3,7 @@
 use super::*;
 
 impl World {
-    fn lease(&mut self, ttl: Millis) -> LeaseId {
+    pub(super) fn lease(&mut self, ttl: Millis) -> LeaseId {
         let id = LeaseId(self.id());
         match self.ok(CreateLease { id, ttl }) {
             Response::Lease(id) => id,
@@ -21,14 +21,19 @@ impl World {
     }
 
     /// Takes a snapshot with this lifetime.
-    fn kept_snapshot(&mut self, vm: &str, name: Option<&str>, how_long: Life) -> OperationId {
+    pub(super) fn kept_snapshot(
+        &mut self,
+        vm: &str,
+        name: Option<&str>,
+        how_long: Life,
+    ) -> OperationId {
         let mut command = self.capture_command(vm, name);
         command.life = how_long;
         self.begun(command)
     }
 
     /// Advances the time and deletes expired objects.
-    fn pass(&mut self, time: Millis) {
+    pub(super) fn pass(&mut self, time: Millis) {
         self.now += time;
         self.ok(Expire);
         assert!(self.state.overdue(self.now).is_empty());

@@ -30,6 +30,7 @@ mod schedule;
 mod serving;
 mod settings;
 mod space;
+mod templates;
 mod upgrades;
 mod vms;
 mod world;

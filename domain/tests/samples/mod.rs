@@ -6,6 +6,7 @@ pub mod egress;
 pub mod gateway;
 pub mod memory_layers;
 mod states;
+pub mod templates;
 
 use domain::*;
 
@@ -318,8 +319,8 @@ pub fn quota() -> Quota {
     }
 }
 
-pub fn map_asker() -> MapAsker {
-    MapAsker {
+pub fn map_asker() -> Requester {
+    Requester {
         certificate: CertificateId(0x23),
         name: "ann".into(),
         role: Role::Operator,

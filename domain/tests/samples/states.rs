@@ -128,6 +128,7 @@ pub fn state() -> State {
         ttl: 60_000,
         expires_at: 90_000,
         created_at: 30_000,
+        lock: None,
     };
     state.leases.insert(LeaseId(0x61), lease);
     add_vms(&mut state);
@@ -416,6 +417,7 @@ fn add_operations(state: &mut State) {
             replicas: 2,
             copies: BTreeSet::from([1]),
             is_scheduled: number == 2,
+            template: Default::default(),
             content,
             lost: "its host was restarted".into(),
             created_at: 60,

@@ -77,10 +77,15 @@ impl Spawn {
 
 /// Returns the listening socket that this process was given as its first descriptor by [`spawn`]. Call this only once.
 pub fn given_listener() -> io::Result<UnixListener> {
+    given_descriptor().map(UnixListener::from)
+}
+
+/// Like [`given_listener`], for any kind of descriptor.
+pub fn given_descriptor() -> io::Result<OwnedFd> {
     // SAFETY: the call does not access our memory.
     check(unsafe { libc::fcntl(FIRST_FD, libc::F_SETFD, libc::FD_CLOEXEC) })?;
     // SAFETY: the descriptor is open, the parent process passed it to this one, and nothing else here owns it.
-    Ok(unsafe { UnixListener::from_raw_fd(FIRST_FD) })
+    Ok(unsafe { OwnedFd::from_raw_fd(FIRST_FD) })
 }
 
 /// Changes the user and group of this process permanently, and removes all supplementary groups. Call this before the
@@ -99,6 +104,23 @@ pub fn become_user(uid: u32, gid: u32) -> io::Result<()> {
 pub(crate) fn leave_network() -> io::Result<()> {
     // SAFETY: the call does not access our memory.
     check(unsafe { libc::unshare(libc::CLONE_NEWNET) }).map(drop)
+}
+
+/// Makes the calling thread's next child the first process of a new PID namespace.
+pub(crate) fn leave_processes() -> io::Result<()> {
+    // SAFETY: the call does not access our memory.
+    check(unsafe { libc::unshare(libc::CLONE_NEWPID) }).map(drop)
+}
+
+/// Brings up the loopback interface of the calling thread's network namespace.
+pub(crate) fn start_loopback() -> io::Result<()> {
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    // SAFETY: the struct consists of integers and one raw pointer, for which zeros are valid.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
+    request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+    // SAFETY: the call only reads `request`, which outlives it.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::SIOCSIFFLAGS, &request) }).map(drop)
 }
 
 /// Starts a process. It has only the given groups and cannot gain privileges.

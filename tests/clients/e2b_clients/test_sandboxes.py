@@ -281,11 +281,10 @@ def test_unsupported_administration(flavour, key):
         assert refused.status_code == 501 and "E2B's cloud" in refused.text
 
 
-def test_unsupported_storage(Sandbox, Template, box):
-    """`Template.build`, volumes, snapshots without memory, resizing a snapshot"""
-    for call in [lambda: Template.build(e2b.Template().from_base_image(), "new"),
-                 lambda: Sandbox.create(volume_mounts={"/data": "volume"}),
+def test_unsupported_storage(Sandbox, box):
+    """volumes, snapshots without memory, resizing a snapshot"""
+    for call in [lambda: Sandbox.create(volume_mounts={"/data": "volume"}),
                  lambda: box.create_snapshot(mode="filesystem"),
                  lambda: Sandbox.create(cpu_count=7)]:
-        with pytest.raises((e2b.SandboxException, e2b.BuildException), match="does not support"):
+        with pytest.raises(e2b.SandboxException, match="does not support"):
             call()

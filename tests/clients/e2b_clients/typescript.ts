@@ -194,6 +194,5 @@ test('network', async () => {
 })
 
 test('unsupported_storage', async () => {
-  await assert.rejects(Template.build(Template().fromBaseImage(), 'new'), /does not support/)
   await assert.rejects(e2b.Volume.create('new'), /does not support/)
 })

@@ -129,6 +129,8 @@ const NAMELESS: &[&str] = &[
     "LeaseService/CreateLease",
     "LeaseService/ListLeases",
     "MapService/ListMaps",
+    "TemplateService/CreateBuild",
+    "TemplateService/ListBuilds",
     // Only for administrators.
     "GatewayService/CreateKey",
     "GatewayService/ListKeys",
@@ -192,7 +194,9 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
             json!({"image": image, "owner": "bob"}),
             json!({"snapshot": of_vm, "owner": "bob", "stop": true}),
         ],
-        "LeaseService/RenewLease" | "LeaseService/EndLease" => vec![json!({"lease": vm})],
+        "LeaseService/SetLock" | "LeaseService/RenewLease" | "LeaseService/EndLease" => {
+            vec![json!({"lease": vm})]
+        }
         "LeaseService/SetKeep" => vec![
             json!({"vm": vm, "keep": {"ttlMs": 1000}}),
             json!({"snapshot": of_vm, "keep": {"ttlMs": 1000}}),
@@ -208,6 +212,14 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         "GatewayService/SetServing" => vec![json!({"vm": vm, "expose": 80})],
         "EgressService/SetEgress" => vec![json!({"vm": vm, "policy": {"scope": 1}})],
         "EgressService/DeleteSecret" => vec![json!({"name": vm})],
+        "TemplateService/TagTemplate" => {
+            vec![json!({"snapshot": of_vm, "template": "t", "tags": ["v1"]})]
+        }
+        "TemplateService/DeleteTemplate" => vec![json!({"template": vm})],
+        "TemplateService/UploadArchive"
+        | "TemplateService/StartBuild"
+        | "TemplateService/ReadBuild"
+        | "TemplateService/CancelBuild" => vec![json!({"build": vm})],
         "OwnerService/GetQuota" => vec![json!({"owner": "ann"})],
         _ => vec![json!({"vm": vm})],
     }

@@ -30,3 +30,4 @@ mod qemu_upgrades;
 mod reconnecting;
 mod registries;
 mod selffork;
+mod templates;

@@ -20,6 +20,7 @@ pub mod map;
 pub mod owner;
 pub mod recovery;
 pub mod snapshot;
+pub mod template;
 pub mod vm;
 pub mod watch;
 pub mod work;
@@ -223,6 +224,16 @@ Runs in the data directory. Expects a listening socket as file descriptor 3."
         #[arg(long, value_name = "GID")]
         qemu_group: u32,
     },
+    /// Build a template. The agent starts this command.
+    #[command(
+        hide = true,
+        after_help = "\
+Examples:
+  fpagent build-worker
+
+Expects a socket with its job as file descriptor 3."
+    )]
+    BuildWorker,
     /// Create a new cluster with this host as its first node.
     #[command(after_help = cluster::INIT_EXAMPLES)]
     Init(InitArgs),
@@ -326,6 +337,9 @@ means that a check failed.")]
     /// Manage secrets, which are added to guests' HTTPS requests outside the guests.
     #[command(subcommand, after_help = egress::SECRET_EXAMPLES)]
     Secret(egress::SecretCommand),
+    /// Manage the templates of E2B's clients, their tags and their builds.
+    #[command(subcommand, after_help = template::TEMPLATE_EXAMPLES)]
+    Template(template::TemplateCommand),
     /// Show and cancel operations, such as forks, snapshots and moves.
     #[command(subcommand, after_help = watch::OPERATION_EXAMPLES)]
     Op(OperationCommand),

@@ -5,7 +5,7 @@ use std::{convert::Infallible, time::Duration};
 use tokio::time::sleep;
 
 use super::logs;
-use crate::{context::Context, progress::Progress};
+use crate::context::Context;
 
 /// Pause before the console is opened, again if it cannot be read yet.
 const PAUSE: Duration = Duration::from_secs(1);

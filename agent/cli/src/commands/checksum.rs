@@ -10,12 +10,10 @@ use std::{
     time::Duration,
 };
 
-use client::failure::Failure;
+use builder::upload::LocalFile;
+use client::{failure::Failure, progress::Progress};
 use sha2::{Digest as _, Sha256};
 use tokio::task::spawn_blocking;
-
-use super::upload::LocalFile;
-use crate::progress::Progress;
 
 /// Fails if the SHA-256 of a file is not `expected`.
 pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Failure> {

@@ -31,12 +31,12 @@ use tonic::{Code, Request, Status, Streaming};
 use crate::{
     args::work::{CopySide, CpArgs, name_at},
     context::Context,
-    progress::Progress,
     terminal,
     views::copy::CopyView,
 };
 use client::{
     failure::{Failure, FailureKind},
+    progress::Progress,
     reach::broken,
 };
 

@@ -11,8 +11,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use builder::tiny::Tiny;
 use client::{
     failure::Failure,
+    progress::Progress,
     reach::{Address, Reach},
 };
 use proto::v1::CheckHostRequest;
@@ -22,9 +24,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::{
-    args::DoctorArgs, context::Context, progress::Progress, tiny::Tiny, views::cluster::CheckView,
-};
+use crate::{args::DoctorArgs, context::Context, views::cluster::CheckView};
 
 /// Time limit for a running agent to answer. After that, the test starts its own agent.
 const IS_THERE: Duration = Duration::from_secs(5);

@@ -6,11 +6,10 @@ use tokio::signal::ctrl_c;
 use crate::{
     args::{fork::ForkArgs, layer::stacked},
     context::Context,
-    progress::Progress,
     secrets,
     views::fork::{ChildView, ForkView},
 };
-use client::failure::Failure;
+use client::{failure::Failure, progress::Progress};
 
 const NO_AGENT: &str = "no guest agent has answered, so forks may keep their parent's name and keys. They also repeat its \
                         random numbers, unless the image boots from its disk and has Linux 5.18 or newer";

@@ -7,10 +7,9 @@ use super::fork::all_succeeded;
 use crate::{
     args::group::{GroupCommand, GroupForkArgs},
     context::Context,
-    progress::Progress,
     views::group::{GroupForkView, GroupView},
 };
-use client::failure::Failure;
+use client::{failure::Failure, progress::Progress};
 
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure> {
     match command {

@@ -2,24 +2,25 @@
 
 use std::time::Duration;
 
+use builder::{
+    import::{Container, FREE_BYTES, kernel, name_ports, pull},
+    upload::{self, LocalFile},
+    work::about,
+};
 use container::image::Location;
 use proto::v1::{
     CommitImageRequest, DeleteImageRequest, GetImageRequest, GuestAgent, ImageFileKind,
     ImportImageHeader, ListImagesRequest, ReplicateImageRequest, UpdateImageRequest,
 };
 
-use super::{
-    build, checksum,
-    container::{Container, FREE_BYTES, about, interruptible, kernel, name_ports},
-    upload::{self, LocalFile},
-};
+use super::{build, checksum};
 use crate::{
     args::image::{ImageCommand, ImportArgs},
     context::Context,
-    progress::Progress,
+    signals::interruptible,
     views::image::ImageView,
 };
-use client::{failure::Failure, reach::Reach};
+use client::{failure::Failure, progress::Progress, reach::Reach};
 
 /// Time limit for copying an image: long enough for any image, so that only a lost node reaches it.
 pub(super) const COPIED_WITHIN: Duration = Duration::from_secs(24 * 3600);
@@ -209,7 +210,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         checksum::check(disk, expected).await?;
     }
     let image = upload::send(&context.reach_for(COPIED_WITHIN)?, &header, &checked).await?;
-    context.one(image)
+    context.one(ImageView::from(image))
 }
 
 async fn import_container(
@@ -219,12 +220,11 @@ async fn import_container(
     options: &crate::args::build::TinyArg,
 ) -> Result<ImageView, Failure> {
     let (tiny, reach) = (kernel(&options.folder)?, context.reach_for(COPIED_WITHIN)?);
-    let container =
-        Container::find(location, super::container::pull(&options.mirrors, true)).await?;
+    let container = Container::find(location, pull(&options.mirrors, true)).await?;
     let config = &container.image.config;
     let image = container
         .import(&reach, &tiny, header, config, FREE_BYTES)
         .await?;
     name_ports(config);
-    Ok(image)
+    Ok(image.into())
 }

@@ -4,6 +4,7 @@ use std::{io::Read as _, time::Duration};
 
 use client::{
     failure::{Failure, FailureKind},
+    progress::Progress,
     reach::Reach,
 };
 use proto::v1::{self, JoinRequest, WithdrawJoinRequest};
@@ -21,7 +22,6 @@ use super::init::{PreparedView, check_args, check_free};
 use crate::{
     args::cluster::{InitArgs, JoinArgs},
     context::Context,
-    progress::Progress,
 };
 
 /// Time limit to tell the cluster about a join that failed on this host.

@@ -2,7 +2,12 @@
 
 use std::path::PathBuf;
 
-use client::{failure::Failure, reach::Reach};
+use builder::{
+    machine::{RunningVm, check, tool},
+    upload::{self, LocalFile},
+    work::{Work, about, refused},
+};
+use client::{failure::Failure, progress::Progress, reach::Reach};
 use container::application;
 use domain::names;
 use guest::container::BUSYBOX;
@@ -12,20 +17,18 @@ use proto::v1::{
 };
 use ulid::Ulid;
 
-use super::{
-    container::{Work, about, interruptible, refused},
-    image::{self, COPIED_WITHIN},
-    machine::{RunningVm, check, tool},
-    upload::{self, LocalFile},
-};
+use super::image::{self, COPIED_WITHIN};
 use crate::{
     args::{
         Change,
         layer::{BuildArgs, LayerCommand, stacked},
     },
     context::Context,
-    progress::Progress,
-    views::layer::{DifferenceView, LayerView, MountView},
+    signals::interruptible,
+    views::{
+        image::ImageView,
+        layer::{DifferenceView, LayerView, MountView},
+    },
 };
 
 /// Largest index that is compared, bytes. Enough for five million files.
@@ -98,7 +101,7 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
         request_id: Ulid::new().to_string(),
         ..ImportImageHeader::default()
     };
-    Ok(upload::send(reach, &header, &[file]).await?.into())
+    Ok(ImageView::from(upload::send(reach, &header, &[file]).await?).into())
 }
 
 /// Copies a folder out of a guest. Unlike `cp`, keeps links that point out of it, such as those of a Python environment.

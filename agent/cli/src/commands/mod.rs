@@ -8,7 +8,6 @@ mod build;
 pub mod cert;
 mod checksum;
 pub mod console;
-mod container;
 pub mod copy;
 mod detached;
 mod device;
@@ -26,7 +25,6 @@ pub mod join;
 pub mod keep;
 mod layer;
 pub mod logs;
-mod machine;
 pub mod maps;
 pub mod node;
 pub mod operation;
@@ -36,9 +34,9 @@ pub mod restore;
 mod secret;
 pub mod snapshot;
 pub mod status;
+mod template;
 pub mod token;
 pub mod tree;
-pub mod upload;
 pub mod vm;
 pub mod wait;
 
@@ -99,6 +97,8 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Quota(command) => owner::quota(&context, command).await,
         CliCommand::Limit(command) => egress::limit(&context, command).await,
         CliCommand::Secret(command) => secret::run(&context, command).await,
+        CliCommand::Template(command) => template::run(&context, command).await,
+        CliCommand::BuildWorker => builder::template::work().await,
         CliCommand::Op(command) => operation::run(&context, command).await,
         CliCommand::Events(args) => events::run(&context, args).await,
         CliCommand::Logs(args) => logs::run(&context, args).await,

@@ -15,10 +15,12 @@ use crate::{
         cluster::{LabelChange, NodeCommand},
     },
     context::Context,
-    progress::Progress,
     views::node::{NodeView, RemovedNodeView},
 };
-use client::failure::{Failure, FailureKind};
+use client::{
+    failure::{Failure, FailureKind},
+    progress::Progress,
+};
 
 pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
     let reach = context.reach()?;

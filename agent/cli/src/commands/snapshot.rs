@@ -5,11 +5,8 @@ use proto::v1::{
     ReplicateSnapshotRequest, TagSnapshotRequest, WarmSnapshotRequest,
 };
 
-use crate::{
-    args::snapshot::SnapshotCommand, context::Context, progress::Progress,
-    views::snapshot::SnapshotView,
-};
-use client::{failure::Failure, reach::Reach};
+use crate::{args::snapshot::SnapshotCommand, context::Context, views::snapshot::SnapshotView};
+use client::{failure::Failure, progress::Progress, reach::Reach};
 
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
     let reach = context.reach()?;

@@ -18,10 +18,9 @@ use crate::{
     context::Context,
     first_boot,
     output::Row,
-    progress::Progress,
     views::vm::VmView,
 };
-use client::{failure::Failure, reach::Reach};
+use client::{failure::Failure, progress::Progress, reach::Reach};
 
 /// Number of VMs that are deleted in parallel. Each deletion waits until the VM's host has removed
 /// its files.

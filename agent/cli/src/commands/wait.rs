@@ -5,10 +5,12 @@ use proto::v1::{EndCause, Vm, VmState, WaitVmRequest};
 use crate::{
     args::guest::{Wait, WaitArgs},
     context::Context,
-    progress::Progress,
     views::vm::VmView,
 };
-use client::failure::{Failure, FailureKind};
+use client::{
+    failure::{Failure, FailureKind},
+    progress::Progress,
+};
 
 pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), Failure> {
     let progress = Progress::spinner(format!("waiting for {}", args.vm));

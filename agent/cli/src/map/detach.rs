@@ -1,12 +1,12 @@
 //! `map --detach`: hands a map over to the cluster.
 
-use client::{failure::Failure, map::CALL_TIMEOUT};
+use client::{failure::Failure, map::CALL_TIMEOUT, progress::Progress};
 use proto::v1::StartMapRequest;
 use ulid::Ulid;
 use units::millis;
 
 use super::input::inputs;
-use crate::{args::map::MapArgs, context::Context, progress::Progress, views::map::MapView};
+use crate::{args::map::MapArgs, context::Context, views::map::MapView};
 
 /// Starts a map in the cluster, and prints its id.
 pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failure> {

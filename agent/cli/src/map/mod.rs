@@ -24,6 +24,7 @@ use client::{
         program::{AttemptError, Broken, MAX_OUTPUT, ProgramOutcome},
         result::{as_lines, result_of_ran},
     },
+    progress::Progress,
     reach::Reach,
 };
 use guest::files::To;
@@ -35,7 +36,6 @@ use crate::{
     args::{map::MapArgs, work::name_at},
     commands::copy,
     context::Context,
-    progress::Progress,
     signals::Ending,
 };
 

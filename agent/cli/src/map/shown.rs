@@ -8,9 +8,12 @@ use std::{
 
 use proto::v1::MapResult;
 
-use crate::{context::Context, progress::Progress};
-use client::failure::{Failure, FailureKind};
+use crate::context::Context;
 use client::map::result::{ItemView, ReduceView};
+use client::{
+    failure::{Failure, FailureKind},
+    progress::Progress,
+};
 
 /// The printed results and the progress line.
 pub(crate) struct Shown<'a> {

@@ -1,5 +1,6 @@
 //! Images, as they are printed.
 
+use builder::upload::file_kind_word;
 use proto::v1;
 use serde::Serialize;
 
@@ -114,17 +115,6 @@ impl Row for ImageView {
             ]);
         }
         cells
-    }
-}
-
-/// Returns the word for the kind of a file.
-pub fn file_kind_word(kind: v1::ImageFileKind) -> &'static str {
-    match kind {
-        v1::ImageFileKind::Unspecified => "unknown",
-        v1::ImageFileKind::Kernel => "kernel",
-        v1::ImageFileKind::Initrd => "initrd",
-        v1::ImageFileKind::Disk => "disk",
-        v1::ImageFileKind::Layer => "layer",
     }
 }
 

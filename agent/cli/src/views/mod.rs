@@ -20,6 +20,7 @@ pub mod operation;
 pub mod owner;
 pub mod recovery;
 pub mod snapshot;
+pub mod template;
 pub mod vm;
 
 use std::{

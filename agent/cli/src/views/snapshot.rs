@@ -12,6 +12,8 @@ use crate::output::Row;
 pub struct SnapshotView {
     pub id: String,
     pub name: String,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub tags: Vec<String>,
     pub owner: String,
     /// Present only for its owner and for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -76,6 +78,7 @@ impl From<v1::Snapshot> for SnapshotView {
         Self {
             id: snapshot.id,
             name: snapshot.name,
+            tags: snapshot.tags,
             owner: snapshot.owner,
             sharing: snapshot.sharing.map(SharingView::from),
             vm_hidden: snapshot.vm_hidden,
@@ -171,7 +174,11 @@ impl Row for SnapshotView {
     fn cells(&self, wide: bool) -> Vec<String> {
         let mut cells = vec![
             self.id.clone(),
-            self.name.clone(),
+            self.tags
+                .first()
+                .filter(|_| self.name.is_empty())
+                .unwrap_or(&self.name)
+                .clone(),
             self.vm_name.clone(),
             self.state.to_owned(),
             self.safety.to_owned(),

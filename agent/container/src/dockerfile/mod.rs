@@ -8,7 +8,7 @@ mod words;
 
 pub use self::{
     mount::{Mount, MountKind},
-    scope::{Action, Run, Scope, Variables},
+    scope::{Action, Run, Scope, Variables, absolute, expand},
 };
 
 /// A Dockerfile. Its variables are not replaced yet.

@@ -298,8 +298,7 @@ impl Scope {
     }
 
     fn absolute(&self, path: &str) -> String {
-        let path = Path::new(self.config.folder()).join(path);
-        Path::new("/").join(clamped(&path)).display().to_string()
+        absolute(self.config.folder(), path)
     }
 
     fn word(&self, text: &str) -> Result<String, Problem> {
@@ -309,6 +308,22 @@ impl Scope {
     fn optional(&self, text: Option<&str>) -> Result<Option<String>, Problem> {
         text.map(|text| self.word(text)).transpose()
     }
+}
+
+/// Returns `path` as seen from `folder`, without `.` and `..`.
+pub fn absolute(folder: &str, path: &str) -> String {
+    Path::new("/")
+        .join(clamped(&Path::new(folder).join(path)))
+        .display()
+        .to_string()
+}
+
+/// Replaces the variables in a text. Quotes and backslashes stay.
+pub fn expand(text: &str, config: &Config) -> Result<String, Problem> {
+    let variables = config
+        .variables()
+        .map(|(name, value)| (name.into(), value.into()));
+    Words::new(text, &variables.collect(), '\0').document()
 }
 
 /// Returns whether a platform is Linux on amd64, in any of the spellings that Docker knows.

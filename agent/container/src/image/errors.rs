@@ -19,6 +19,9 @@ pub enum ImageError {
     /// The registry wants other credentials.
     #[error("the registry denies access")]
     Denied(#[source] Option<LoginError>),
+    /// The registry wants other credentials than the request of a build has.
+    #[error("the registry denies access")]
+    WrongLogin,
     /// The server that the registry names for access tokens has failed, with this answer.
     #[error("the registry's token server failed: {0:?}")]
     TokenServer(String),
@@ -91,6 +94,9 @@ impl ImageError {
             Self::Interrupted(_) => "repeat the command, which continues the download",
             Self::Unknown => "check the name and the tag",
             Self::Denied(_) => "check the image's name, and log in with `docker login REGISTRY`",
+            Self::WrongLogin => {
+                "check the image's name, and the user name and password of the build"
+            }
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",
             Self::Tags(_) => "add one of them after a colon",
             Self::Missing(_) => {

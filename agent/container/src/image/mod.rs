@@ -18,7 +18,11 @@ use self::{
 };
 use crate::{digest, scratch::Scratch};
 
-pub use self::{errors::ImageError, files::Blob, registry::Pull};
+pub use self::{
+    errors::ImageError,
+    files::Blob,
+    registry::{Login, Pull},
+};
 
 /// Number of layers that are downloaded at a time.
 const DOWNLOADS: usize = 3;

@@ -28,14 +28,42 @@ const MANIFEST_TYPES: [&str; 4] = [
 ];
 
 /// How images are pulled.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Pull {
     /// Whether to ask the registry for a tag that was pulled before.
     pub refreshes: bool,
+    pub login: Login,
     /// URLs of mirrors of Docker Hub, in the order in which they are tried.
     pub mirrors: Vec<String>,
     /// Tells the user of a problem that the pull gets around.
     pub warn: fn(&str, &dyn std::error::Error),
+}
+
+/// Where the credentials for a registry come from.
+#[derive(Clone)]
+pub enum Login {
+    /// From `docker login` or `podman login`.
+    Stored,
+    /// A user and a password, or none.
+    Given(Option<(String, String)>),
+}
+
+impl Login {
+    fn find(&self, registry: &str) -> Result<RegistryAuth, LoginError> {
+        match self.clone() {
+            Self::Stored => stored_login(registry),
+            Self::Given(Some((user, password))) => Ok(RegistryAuth::Basic(user, password)),
+            Self::Given(None) => Ok(RegistryAuth::Anonymous),
+        }
+    }
+
+    /// Given credentials are meant for the image's own registry only.
+    fn for_mirror(&self) -> Self {
+        match self {
+            Self::Stored => Self::Stored,
+            Self::Given(_) => Self::Given(None),
+        }
+    }
 }
 
 /// One image's repository in a registry.
@@ -80,12 +108,14 @@ impl Registry {
                 let (scheme, host) = mirror.split_once("://").unwrap_or(("https", mirror));
                 let mut image = self.image.clone();
                 image.set_mirror_registry(host.trim_end_matches('/').to_owned());
-                match Connection::open(&image, scheme == "http").await {
+                match Connection::open(&image, scheme == "http", &self.pull.login.for_mirror())
+                    .await
+                {
                     Ok(connection) => return Ok(connection),
                     Err(error) => (self.pull.warn)(&format!("{mirror} is skipped"), &error),
                 }
             }
-            let attempt = async || Connection::open(&self.image, false).await;
+            let attempt = async || Connection::open(&self.image, false, &self.pull.login).await;
             http::repeat(ImageError::may_pass, attempt).await
         };
         self.connection.get_or_try_init(connect).await
@@ -150,10 +180,10 @@ struct Connection {
 
 impl Connection {
     /// Like Docker, accepts a registry without TLS on loopback, and else only if `is_plain`.
-    async fn open(image: &Reference, is_plain: bool) -> Result<Self, ImageError> {
+    async fn open(image: &Reference, is_plain: bool, source: &Login) -> Result<Self, ImageError> {
         http::prepare_tls();
         let host = image.resolve_registry();
-        let (login, authorities) = (login(host), http::more_authorities(host)?);
+        let (login, authorities) = (source.find(host), http::more_authorities(host)?);
         let attempt = async |protocol| {
             let authorities = authorities.iter().map(|one| Certificate {
                 encoding: CertificateEncoding::Der,
@@ -188,6 +218,9 @@ impl Connection {
             },
         };
         match connected {
+            Err(ImageError::Denied(_)) if matches!(source, Login::Given(_)) => {
+                Err(ImageError::WrongLogin)
+            }
             Err(ImageError::Denied(_)) => Err(ImageError::Denied(login.err())),
             other => other,
         }
@@ -252,7 +285,7 @@ impl Connection {
 }
 
 /// Finds the credentials of `docker login`, or else of `podman login`.
-fn login(registry: &str) -> Result<RegistryAuth, LoginError> {
+fn stored_login(registry: &str) -> Result<RegistryAuth, LoginError> {
     let key = match registry {
         // Credential helpers know Docker Hub only under this name.
         "index.docker.io" => "https://index.docker.io/v1/",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use domain::{Actor, LOCAL_OWNER, RequestKey, Response, Role, names};
+use domain::{Actor, LOCAL_OWNER, RequestKey, Requester, Response, Role, names};
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
@@ -58,6 +58,19 @@ pub fn for_owner(by: Actor, owner: &str) -> Result<Actor, ApiError> {
     }
     names::check_owner("owner", owner)?;
     Ok(Actor::admin(owner))
+}
+
+/// Returns the certificate of the caller. `None` for the Unix socket.
+pub(super) fn requester(role: &PeerRole) -> Option<Requester> {
+    match role {
+        PeerRole::User(user) => Some(Requester {
+            certificate: user.certificate,
+            name: user.name.clone(),
+            role: user.role,
+            expires_at: user.expires_at,
+        }),
+        PeerRole::Node(_) | PeerRole::Joiner { .. } | PeerRole::Local => None,
+    }
 }
 
 /// Deadline of a call without `grpc-timeout`.

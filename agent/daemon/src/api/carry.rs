@@ -31,14 +31,12 @@ const FIRST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of messages that are buffered for a slow receiver.
 const AHEAD: usize = 4;
 
-/// Reads the first message, which names the VM.
+/// Reads the first message, which names the object of the call.
 pub(super) async fn first<T>(inputs: &mut Streaming<T>) -> Result<T, Status> {
     match timeout(FIRST_TIMEOUT, inputs.message()).await {
-        Ok(first) => {
-            first?.ok_or_else(|| Status::invalid_argument("the first message must name the VM"))
-        }
+        Ok(first) => first?.ok_or_else(|| Status::invalid_argument("the first message is missing")),
         Err(_) => Err(Status::deadline_exceeded(
-            "timed out while waiting for the first message, which must name the VM",
+            "timed out while waiting for the first message",
         )),
     }
 }

@@ -48,11 +48,15 @@ impl ClusterAccess {
 
     /// Returns a client for streaming calls to the node of a VM.
     pub(super) async fn stream_client(&self, found: &Found) -> Result<PeerClient, ApiError> {
+        self.stream_client_of(found.node).await
+    }
+
+    pub(super) async fn stream_client_of(&self, node: NodeId) -> Result<PeerClient, ApiError> {
         let state = self.state();
-        self.check_online(&state, found.node).await?;
+        self.check_online(&state, node).await?;
         self.peers
-            .stream_client(found.node)
-            .map_err(|error| offline(&state, found.node, error.to_string()))
+            .stream_client(node)
+            .map_err(|error| offline(&state, node, error.to_string()))
     }
 
     /// Returns an error at once if a node is offline, so that the caller does not wait for a timeout.
@@ -79,6 +83,17 @@ impl ClusterAccess {
         audit::about(|| subject(by, &command));
         let outcome = self.propose_for(by, Some(key), command, deadline);
         Ok(outcome.await??)
+    }
+
+    /// Like [`Self::change`], for a command that is safe to repeat without a request id.
+    pub(super) async fn change_repeatable(
+        &self,
+        by: &Actor,
+        command: Command,
+        deadline: Instant,
+    ) -> Result<Response, ApiError> {
+        audit::about(|| subject(by, &command));
+        Ok(self.propose_for(by, None, command, deadline).await??)
     }
 
     /// Returns true if this node knows that the request was already carried out. Then there is nothing to prepare.

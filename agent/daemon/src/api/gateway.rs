@@ -20,7 +20,11 @@ use super::{
     cluster_access::ClusterAccess,
     observe::Observer,
 };
-use crate::{convert, errors::ApiError, node::from_node};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    node::from_node,
+};
 
 from_node! {
     /// Implements `GatewayService`.
@@ -180,11 +184,4 @@ pub(super) async fn serving(
 
 fn unless_zero(time: u64) -> Option<u64> {
     (time != 0).then_some(time)
-}
-
-fn invalid(field: &'static str, problem: &str) -> ApiError {
-    ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
-    }
 }

@@ -24,7 +24,7 @@ use ulid::Ulid;
 
 use self::{
     commit::Committer,
-    upload::{UploadedFiles, Uploads, invalid},
+    upload::{UploadedFiles, Uploads},
 };
 use super::{
     call::{DEFAULT_TIMEOUT, asked, for_owner, request_key, unexpected},
@@ -34,7 +34,13 @@ use super::{
     replicate::Replicator,
     subjects::made,
 };
-use crate::{convert, errors::ApiError, host::Host, node::from_node, storage::Storage};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    host::Host,
+    node::from_node,
+    storage::Storage,
+};
 
 /// Default boot timeout of an image, milliseconds.
 const BOOT_TIMEOUT_MS: u64 = 60_000;

@@ -1,17 +1,19 @@
 //! Leases, and how long VMs and snapshots are kept.
 
+use std::time::Duration;
+
 use domain::{
     CreateLease, EndLease, LeaseId, Life, ObjectId, ObjectName, RenewLease, Response as Outcome,
-    SetLife, State, VmId, names,
+    SetLife, SetLock, State, VmId, names,
 };
 use futures::future::join_all;
 use proto::v1::{
     CreateLeaseRequest, EndLeaseRequest, EndLeaseResponse, Keep, Lease, ListLeasesRequest,
-    ListLeasesResponse, RenewLeaseRequest, SetKeepRequest, SetKeepResponse, keep::HowLong,
-    lease_service_server::LeaseService, set_keep_request::Object,
+    ListLeasesResponse, RenewLeaseRequest, SetKeepRequest, SetKeepResponse, SetLockRequest,
+    keep::HowLong, lease_service_server::LeaseService, set_keep_request::Object,
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
-use trust::audit;
 use ulid::Ulid;
 
 use super::{
@@ -20,6 +22,9 @@ use super::{
     completion::wait_until_purged,
 };
 use crate::{convert, errors::ApiError, node::from_node};
+
+/// Longest wait for a lock in one call.
+const LOCK_WAIT: Duration = Duration::from_secs(20);
 
 from_node! {
     /// Implements `LeaseService`.
@@ -53,15 +58,38 @@ impl LeaseService for LeaseApi {
     ) -> Result<Response<Lease>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
-        audit::about(|| format!("lease {}", request.lease));
+
         let command = RenewLease {
             lease: request.lease,
         }
         .into();
-        // Needs no request id: renewing a lease twice is harmless.
-        let renewed = self.cluster.propose_for(&by, None, command, deadline).await;
-        let outcome = renewed.map_err(ApiError::from)?.map_err(ApiError::from)?;
+        let outcome = self
+            .cluster
+            .change_repeatable(&by, command, deadline)
+            .await?;
         self.lease_message(outcome).map(Response::new)
+    }
+
+    async fn set_lock(&self, request: Request<SetLockRequest>) -> Result<Response<Lease>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let SetLockRequest { lease, lock, wait } = request.into_inner();
+        if wait && let Ok((id, _)) = names::lease(&self.cluster.state(), &by, &lease) {
+            let until = deadline.min(Instant::now() + LOCK_WAIT);
+            self.cluster
+                .wait_for(until, |state| state.can_lock(id, &lock).then_some(()))
+                .await;
+        }
+        let command = SetLock {
+            lease,
+            lock: Some(lock).filter(|name| !name.is_empty()),
+        }
+        .into();
+        self.lease_message(
+            self.cluster
+                .change_repeatable(&by, command, deadline)
+                .await?,
+        )
+        .map(Response::new)
     }
 
     async fn end_lease(

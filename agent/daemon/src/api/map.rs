@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use domain::{
-    CancelMap, DeleteMap, ForkSource, MapAsker, MapId, MapJob, Millis, ObjectKind, OperationId,
-    Owned as _, Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
+    CancelMap, DeleteMap, ForkSource, MapId, MapJob, Millis, ObjectKind, OperationId, Owned as _,
+    Published, Rejection, Response as Outcome, StartMap, egress::PolicyChange, names,
 };
 use prost::Message as _;
 use proto::v1::{
@@ -15,11 +15,11 @@ use proto::v1::{
 };
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
-use trust::{audit, tls::server::PeerRole};
+use trust::audit;
 use ulid::Ulid;
 
 use super::{
-    call::{asked, request_key, role, unexpected},
+    call::{asked, request_key, requester, role, unexpected},
     carry::Answers,
     cluster_access::ClusterAccess,
     coordinator::Coordinator,
@@ -52,7 +52,7 @@ impl MapService for MapApi {
         request: Request<StartMapRequest>,
     ) -> Result<Response<v1::Map>, Status> {
         let (by, deadline) = asked(&request)?;
-        let asker = role(&request).and_then(certificate);
+        let asker = role(&request).and_then(requester);
         let request = request.into_inner();
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
@@ -192,19 +192,6 @@ fn gone(name: &str) -> Status {
     let name = name.to_owned();
     let kind = ObjectKind::Map;
     ApiError::from(Rejection::NotFound { kind, name }).into()
-}
-
-/// Returns the certificate of the caller. `None` for the Unix socket.
-fn certificate(role: &PeerRole) -> Option<MapAsker> {
-    match role {
-        PeerRole::User(user) => Some(MapAsker {
-            certificate: user.certificate,
-            name: user.name.clone(),
-            role: user.role,
-            expires_at: user.expires_at,
-        }),
-        PeerRole::Node(_) | PeerRole::Joiner { .. } | PeerRole::Local => None,
-    }
 }
 
 fn job(request: StartMapRequest, egress: Option<PolicyChange>) -> MapJob {

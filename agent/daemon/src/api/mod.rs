@@ -4,6 +4,7 @@
 
 pub mod access;
 pub mod authority;
+mod build_node;
 mod call;
 mod carry;
 mod certificate;
@@ -42,6 +43,7 @@ mod replicate;
 mod secrets;
 mod snapshot;
 mod subjects;
+mod template;
 mod transitions;
 mod vault;
 mod vm;
@@ -62,7 +64,8 @@ use proto::{
         layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
-        snapshot_service_server::SnapshotServiceServer, vm_service_server::VmServiceServer,
+        snapshot_service_server::SnapshotServiceServer,
+        template_service_server::TemplateServiceServer, vm_service_server::VmServiceServer,
     },
 };
 use tonic::service::Routes;
@@ -110,6 +113,9 @@ pub fn routes(
             node,
         )))
         .add_service(EgressServiceServer::new(egress::EgressApi::from_node(node)))
+        .add_service(TemplateServiceServer::new(
+            template::TemplateApi::from_node(node),
+        ))
         .add_service(reflection)
         .add_service(health_service)
         .add_service(JoinServiceServer::new(join::JoinApi::from_node(node)))

@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, sync::Arc};
 
-use domain::{MAX_CHILDREN, VmId};
+use domain::{Actor, MAX_CHILDREN, VmId};
 use futures::{Stream, StreamExt as _};
 use os::failpoint;
 use proto::{
@@ -16,8 +16,10 @@ use proto::{
         RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
     },
     v1::{
-        ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
+        Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
         CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
+        ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
+        UploadArchiveResponse,
     },
 };
 use tokio::time::Instant;
@@ -25,6 +27,7 @@ use tonic::{Request, Response, Status, Streaming};
 use trust::identity::DataDir;
 
 use super::{
+    build_node::BuildNode,
     call::deadline,
     carry::{Answers, first},
     certificate::internal,
@@ -57,7 +60,9 @@ from_node! {
         observer: Observer,
         waiter: Waiter,
         guests: Guests,
-        resizer: Resizer, egress: EgressNode,
+        resizer: Resizer,
+        egress: EgressNode,
+        builds: BuildNode,
         replicator: Replicator,
         heartbeats: Heartbeats,
         guest_api: GuestApi,
@@ -193,6 +198,27 @@ impl PeerService for PeerApi {
             .journal_here(vm_id(&vm)?, after_us)
             .await
             .map(Response::new)
+    }
+
+    async fn upload_archive(
+        &self,
+        request: Request<Streaming<UploadArchiveRequest>>,
+    ) -> Result<Response<UploadArchiveResponse>, Status> {
+        self.builds.upload(&Actor::cluster(), request).await
+    }
+
+    async fn start_build(
+        &self,
+        request: Request<StartBuildRequest>,
+    ) -> Result<Response<Build>, Status> {
+        self.builds.start(&Actor::cluster(), request).await
+    }
+
+    async fn read_build(
+        &self,
+        request: Request<ReadBuildRequest>,
+    ) -> Result<Response<ReadBuildResponse>, Status> {
+        self.builds.read(&Actor::cluster(), request).await
     }
 
     async fn wait_guest(

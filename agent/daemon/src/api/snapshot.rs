@@ -279,7 +279,11 @@ impl SnapshotApi {
         Ok(message)
     }
 
-    fn snapshot_message(&self, by: &Actor, id: SnapshotId) -> Result<Snapshot, ApiError> {
+    pub(super) fn snapshot_message(
+        &self,
+        by: &Actor,
+        id: SnapshotId,
+    ) -> Result<Snapshot, ApiError> {
         let state = self.cluster.state();
         let snapshot = state
             .snapshots

@@ -89,6 +89,11 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => format!("lease {lease}"),
         Command::StartMap(StartMap { id, source, .. }) => format!("map {id} of {}", forked(by, source)),
         Command::CancelMap(CancelMap { map }) | Command::DeleteMap(DeleteMap { map, .. }) => format!("map {map}"),
+        Command::SetLock(command) => format!("lease {}", command.lease),
+        Command::TagTemplate(command) => format!("snapshot {}, template {}", command.snapshot, command.template),
+        Command::DeleteTemplate(command) => made(by, format!("template {}", command.template)),
+        Command::CreateBuild(command) => format!("build {} of template {}", command.id, command.spec.template),
+        Command::AdvanceBuild(command) => format!("build {}", command.build),
         Command::SetLife(SetLife { object, .. }) => called(object),
         Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
             format!("quota of {owner}")

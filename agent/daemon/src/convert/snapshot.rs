@@ -113,6 +113,12 @@ pub fn snapshot(
         reason: snapshot.lost.clone(),
         replicas: snapshot.replicas,
         scheduled: snapshot.is_scheduled,
+        tags: snapshot.template.tags.iter().cloned().collect(),
+        build: snapshot
+            .template
+            .build
+            .map(|id| id.to_string())
+            .unwrap_or_default(),
         copies_on_disk: snapshot.copies_on_disk(),
         copies: snapshot
             .copies

@@ -18,6 +18,7 @@ use trust::{
         client,
         own::OwnCertificate,
         server::{ServerTls, TokenLookup},
+        within::Within,
     },
 };
 
@@ -27,6 +28,7 @@ use super::{
     options::RunOptions,
 };
 use crate::{
+    builds::{Builds, store::BuildStore},
     cluster::{Cluster, clock::Clock, peers::Peers},
     helpers::{
         egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
@@ -67,6 +69,7 @@ pub(super) async fn assemble(
     data: &DataDir,
     mut local: LocalNode,
     calls: &Handle,
+    own_calls: Within,
 ) -> anyhow::Result<Assembled> {
     let egress_settings = egress_settings(options)?;
     let HostSetup {
@@ -103,6 +106,7 @@ pub(super) async fn assemble(
     let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
     let store = Store::open(&engine.layout, &engine.host_boot)
         .context("cannot inspect the files of snapshots")?;
+    let can_isolate = engine.jail.is_some();
     let engine = Arc::new(engine);
     let helper = (
         options.vm_uid_base + lineages::USERS + 1,
@@ -225,7 +229,23 @@ pub(super) async fn assemble(
         networks: networks.clone(),
         tasks: tasks.clone(),
     };
+    let builds = Arc::new(Builds {
+        store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
+        cluster: cluster.clone(),
+        host: host.clone(),
+        calls: own_calls,
+        runtime: Handle::current(),
+        guest: options.guest.clone(),
+        mirrors: options.registry_mirror.clone(),
+        upstream: options.egress_proxy.clone(),
+        first_user: switch_user + 2,
+        can_isolate,
+        cancel: cancel.clone(),
+        slots: Default::default(),
+        running: Default::default(),
+    });
     let node = Arc::new(Node {
+        builds,
         cluster,
         host,
         storage,

@@ -123,16 +123,17 @@ impl Agent {
         local: LocalNode,
         calls: &Handle,
     ) -> anyhow::Result<Self> {
+        let (own_calls, own_connections) = trust::tls::within::within();
         let Assembled {
             node,
             tls,
             credentials,
             requests,
             egress,
-        } = assemble(options, data, local, calls).await?;
+        } = assemble(options, data, local, calls, own_calls.clone()).await?;
         // Do this before any other part acts on VMs.
         take_over(&node).await?;
-        let (servers, own_calls) = Servers::start(&node, tls, options, calls).await?;
+        let servers = Servers::start(&node, tls, own_connections, options, calls).await?;
         node.tasks
             .spawn(map_driver::run(Arc::clone(&node), own_calls));
         save_addresses(&node, data).await?;

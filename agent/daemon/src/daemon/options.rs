@@ -140,7 +140,7 @@ pub struct RunOptions {
         default_value = "/usr/share/fpagent/fpguest"
     )]
     pub guest_program: PathBuf,
-    /// Directory with the tiny image. Its kernel installs fpguest on disks that have no cloud-init.
+    /// Directory with the tiny image. Its kernel runs templates, and installs fpguest on disks without cloud-init.
     #[arg(
         long,
         value_name = "DIR",
@@ -148,6 +148,14 @@ pub struct RunOptions {
         default_value = "/usr/share/fpagent/tiny"
     )]
     pub guest: PathBuf,
+    /// URL of a mirror of Docker Hub, for the builds of templates; repeatable [default: those in /etc/docker/daemon.json].
+    #[arg(
+        long,
+        value_name = "URL",
+        env = "FPAGENT_REGISTRY_MIRRORS",
+        value_delimiter = ','
+    )]
+    pub registry_mirror: Vec<String>,
     /// Whether the kernel tracks writes to guests' memory.
     #[arg(long, value_enum, default_value_t)]
     pub write_tracking: WriteTracking,

@@ -9,7 +9,7 @@ use tonic::transport::Server;
 use trust::tls::{
     accept::{bind_unix, tls_incoming, unix_incoming},
     server::ServerTls,
-    within::{Within, within},
+    within::OwnConnections,
 };
 
 use super::{http::Backend, options::RunOptions};
@@ -30,13 +30,14 @@ pub(super) struct Servers {
 }
 
 impl Servers {
-    /// Starts the servers on `calls`. Also returns a connector for calls that this node makes for its users.
+    /// Starts the servers on `calls`.
     pub(super) async fn start(
         node: &Arc<Node>,
         tls: ServerTls,
+        incoming: OwnConnections,
         options: &RunOptions,
         calls: &Handle,
-    ) -> anyhow::Result<(Self, Within)> {
+    ) -> anyhow::Result<Self> {
         let (listeners, tasks) = (CancellationToken::new(), TaskTracker::new());
         let (failed, failure) = watch::channel(None);
         let routes = api::routes(node, node.cluster.raft.service())?;
@@ -73,19 +74,17 @@ impl Servers {
             .serve_with_incoming_shutdown(unix_incoming(unix), listeners.clone().cancelled_owned());
         spawn_server(&tasks, calls, &failed, "local", server);
         // Calls that this node makes for a user pass the same access checks as the user's own calls.
-        let (own_calls, incoming) = within();
         let server = new_server()
             .layer(Access::new(node))
             .add_routes(routes)
             .serve_with_incoming_shutdown(incoming, listeners.clone().cancelled_owned());
         spawn_server(&tasks, calls, &failed, "inner", server);
-        let servers = Self {
+        Ok(Self {
             listeners,
             tasks,
             failure,
             _gateway: gateway,
-        };
-        Ok((servers, own_calls))
+        })
     }
 
     /// Waits until a server ends by itself. Returns the reason.

@@ -65,6 +65,7 @@ pub(super) fn work(
     tasks.spawn(refill.run(move || operations.in_flight().is_empty()));
     let (vms, cancel) = (node.vms.clone(), node.cancel.clone());
     tasks.spawn(cancel.run_until_cancelled_owned(async move { vms.secrets.expire().await }));
+    tasks.spawn(Arc::clone(&node.builds).sweep_periodically());
     tasks.spawn(draining::run(Arc::clone(node)));
     tasks.spawn(schedules::run(Arc::clone(node)));
     let sleep = sleep::run(Arc::clone(node));

@@ -311,6 +311,9 @@ fn list_command(kind: ObjectKind) -> &'static str {
         ObjectKind::Layer => "layer ls",
         ObjectKind::Device => "device ls",
         ObjectKind::Secret => "secret ls",
+        ObjectKind::Template => "template ls",
+        ObjectKind::Build => "template builds",
+        ObjectKind::Lock => "lease ls",
         ObjectKind::EgressLimit => "limit ls",
     }
 }

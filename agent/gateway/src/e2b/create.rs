@@ -1,8 +1,6 @@
 //! Creates sandboxes: forks a snapshot or a sandbox, or boots an image.
 
-use std::sync::Arc;
-
-use domain::{Actor, ImageId, Millis, Snapshot, State, names};
+use domain::{ImageId, Millis, Snapshot};
 use guest::sandbox::{Pairs, What};
 use hyper::StatusCode;
 use proto::v1::{
@@ -19,6 +17,7 @@ use super::{
     life,
     outgoing::Outgoing,
     team::{Team, timeout, untagged},
+    templates::lookup::{Template, template},
 };
 use crate::{
     answer::{self, Answer},
@@ -107,45 +106,6 @@ impl New {
             host_mask,
         })
     }
-}
-
-enum Template {
-    Snapshot(Arc<Snapshot>),
-    Image(ImageId),
-}
-
-/// Finds a snapshot or else an image. The owner's own image comes before a snapshot that another owner shares.
-fn template(state: &State, by: &Actor, name: &str) -> Result<Template, Status> {
-    let name = untagged(name);
-    match (
-        names::snapshot(state, by, name),
-        names::image(state, by, name),
-    ) {
-        (Ok(snapshot), Ok(image))
-            if snapshot.ownership.owner != by.owner && image.ownership.owner == by.owner =>
-        {
-            Ok(Template::Image(image.id))
-        }
-        (Ok(snapshot), _) => Ok(Template::Snapshot(Arc::clone(snapshot))),
-        (_, Ok(image)) => Ok(Template::Image(image.id)),
-        _ => Err(Status::not_found(format!(
-            "template {name:?} was not found: the owner {} needs one snapshot or image of this name; see `fpagent snapshot \
-             create` and `fpagent share`",
-            by.owner
-        ))),
-    }
-}
-
-pub async fn show_template(team: &Team, name: &str) -> Result<Answer, Status> {
-    template(
-        &*team.caller.agent.latest().await?,
-        &team.caller.actor(),
-        name,
-    )?;
-    Ok(answer::json(
-        StatusCode::OK,
-        &json!({"templateID": untagged(name), "public": false}),
-    ))
 }
 
 pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {

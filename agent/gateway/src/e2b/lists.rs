@@ -2,6 +2,7 @@
 
 use std::num::NonZeroUsize;
 
+use domain::{Millis, split_tag};
 use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
 use prost_types::Timestamp;
@@ -16,6 +17,7 @@ use crate::{
     answer::{self, Answer},
     body::{Query, invalid},
     sandbox::{Sandbox, vm_of},
+    secret::sha256,
 };
 
 /// Default and maximum number of entries in a page.
@@ -58,22 +60,33 @@ pub async fn sandboxes(team: &Team, query: &Query) -> Result<Answer, Status> {
 
 pub async fn snapshots(team: &Team, query: &Query) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
-    let all = state.snapshots.values().filter_map(|one| {
-        let name = one
-            .name
-            .as_deref()
-            .filter(|name| !name.starts_with(snapshots::HIDDEN))?;
-        let is_wanted = one.ownership.owner == team.caller.user.owner
+    let all = state.snapshots.values().filter(|one| {
+        let is_wanted = |(name, tag): (&str, &str)| {
+            !name.starts_with(proto::BUILD_PREFIX)
+                && query
+                    .get("name")
+                    .map(untagged)
+                    .is_none_or(|wanted| wanted == name || split_tag(wanted) == (name, tag))
+        };
+        one.ownership.owner == team.caller.user.owner
             && one.content.is_some()
+            && one.template.build.is_none()
             && query
                 .get("sandboxID")
                 .is_none_or(|id| vm_of(id) == Some(one.vm.vm))
-            && query
-                .get("name")
-                .is_none_or(|wanted| untagged(wanted) == name);
-        is_wanted.then_some((one.id.0, name))
+            && one.references().any(is_wanted)
     });
-    page(query, all.collect(), |name| snapshots::describe(name))
+    page(query, all.map(|one| (one.id.0, one)).collect(), |one| {
+        snapshots::describe(one.references())
+    })
+}
+
+/// Stands for the id of an entry that has only a name: a number that is unique and does not change.
+pub fn position(created_at: Millis, name: &str) -> u128 {
+    let hash = sha256(name.as_bytes());
+    hash[..8].iter().fold(created_at.into(), |number, byte| {
+        number << 8 | u128::from(*byte)
+    })
 }
 
 /// Answers with one page of entries, which are sorted by id. A page begins at an id, so deletions do not shift it.

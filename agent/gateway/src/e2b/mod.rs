@@ -15,6 +15,7 @@ mod secrets;
 mod signed;
 mod snapshots;
 mod team;
+mod templates;
 
 use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
@@ -32,12 +33,27 @@ use crate::{
 pub const GUEST_PORT: u16 = 49983;
 
 /// Answers a request to `E2B_API_URL`.
-pub async fn manage(visit: Visit<'_>, domain: &str, request: Request) -> Answer {
+pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Request) -> Answer {
     let answered = async {
+        if request.uri().path() == templates::uploads::PATH {
+            return templates::uploads::receive(visit, request).await;
+        }
         let caller = visit.to_api(request.headers()).await?;
         let port = body::authority(&request).and_then(|authority| authority.port_u16());
         let domain = port.map_or_else(|| domain.to_owned(), |port| format!("{domain}:{port}"));
-        route(&Team { caller, domain }, request).await
+        let is_secure = has_tls || body::header(request.headers(), "x-forwarded-proto") == "https";
+        let host =
+            body::authority(&request).map_or_else(|| domain.clone(), |host| host.to_string());
+        let origin = format!("{}://{host}", if is_secure { "https" } else { "http" });
+        route(
+            &Team {
+                caller,
+                domain,
+                origin,
+            },
+            request,
+        )
+        .await
     };
     answered
         .await
@@ -91,8 +107,7 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
             snapshots::create(team, id, body::json(request).await?).await
         }
         ("GET", ["snapshots"]) => lists::snapshots(team, &query).await,
-        ("DELETE", ["templates", name]) if *name != "tags" => snapshots::delete(team, name).await,
-        ("GET", ["templates", "aliases", name]) => create::show_template(team, name).await,
+        (_, ["templates", rest @ ..]) => templates::route(team, rest, &query, request).await,
         ("PUT", ["sandboxes", id, "network"]) => {
             life::set_network(team, id, body::json(request).await?).await
         }
@@ -101,9 +116,6 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("GET", ["secrets", id]) => secrets::show(team, id, StatusCode::OK).await,
         ("POST", ["secrets", id]) => secrets::update(team, id, body::json(request).await?).await,
         ("DELETE", ["secrets", id]) => secrets::delete(team, id).await,
-        (_, ["templates", ..]) => {
-            unsupported("make templates with `fpagent image build` and `fpagent snapshot create`")
-        }
         (_, ["volumes", ..]) => {
             unsupported("there are no volumes; `fpagent layer` gives folders to many VMs")
         }

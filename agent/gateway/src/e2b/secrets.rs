@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{
-    lists::page,
+    lists::{page, position},
     outgoing::placeholder,
     team::{Team, time},
 };
@@ -18,7 +18,6 @@ use crate::{
     answer::{self, Answer},
     body::{Query, invalid, unsupported},
     caller::change,
-    secret::sha256,
 };
 
 const ID_PREFIX: &str = "sec_";
@@ -65,17 +64,8 @@ pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
         .get(&team.caller.user.owner)
         .into_iter()
         .flat_map(|all| all.iter());
-    // Pages need a number for each entry that is unique and does not change.
-    let position = |name: &str, secret: &Secret| {
-        sha256(name.as_bytes())
-            .iter()
-            .take(8)
-            .fold(u128::from(secret.created_at), |number, byte| {
-                number << 8 | u128::from(*byte)
-            })
-    };
     let mut all: Vec<_> = all
-        .map(|(name, secret)| (position(name, secret), (name, secret)))
+        .map(|(name, secret)| (position(secret.created_at, name), (name, secret)))
         .collect();
     all.sort_by_key(|(position, _)| *position);
     page(query, all, |(name, secret)| describe(name, secret))

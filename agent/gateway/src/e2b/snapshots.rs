@@ -1,15 +1,14 @@
-//! Snapshots of sandboxes. Their name is their id for E2B's clients.
+//! Snapshots of sandboxes. Their name is their id for E2B's clients, which delete them as templates.
 
-use domain::names;
+use domain::{DEFAULT_TAG, names, split_tag};
 use hyper::StatusCode;
 use proto::v1::{
-    CreateSnapshotRequest, DeleteSnapshotRequest, Keep, SetKeepRequest, TagSnapshotRequest,
-    keep::HowLong, lease_service_client::LeaseServiceClient, set_keep_request::Object,
-    snapshot_service_client::SnapshotServiceClient,
+    CreateSnapshotRequest, Keep, TagTemplateRequest, keep::HowLong,
+    snapshot_service_client::SnapshotServiceClient, template_service_client::TemplateServiceClient,
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tonic::{Code, Status};
+use tonic::Status;
 use ulid::Ulid;
 
 use super::team::{Team, untagged};
@@ -19,10 +18,8 @@ use crate::{
     caller::change,
 };
 
-/// Prefix of the names of deleted snapshots, until they expire.
-pub const HIDDEN: &str = "e2b-deleted-";
-/// Milliseconds after which such a snapshot expires.
-const HIDDEN_FOR: u64 = 5_000;
+/// Milliseconds after which a snapshot expires that has not got its tag.
+const UNTAGGED_TTL: u64 = 300_000;
 
 #[derive(Deserialize)]
 pub struct New {
@@ -30,8 +27,13 @@ pub struct New {
     memory: Option<bool>,
 }
 
-pub fn describe(name: &str) -> Value {
-    json!({"snapshotID": name, "names": [name]})
+pub fn describe<'a>(references: impl Iterator<Item = (&'a str, &'a str)>) -> Value {
+    let shown = |(name, tag): (&str, &str)| match tag {
+        DEFAULT_TAG => name.to_owned(),
+        _ => format!("{name}:{tag}"),
+    };
+    let names: Vec<_> = references.map(shown).collect();
+    json!({"snapshotID": names.first(), "names": names})
 }
 
 /// Captures a sandbox. As with E2B, the snapshot replaces one of the same name, but only after the capture has succeeded.
@@ -41,69 +43,47 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
             "snapshots without memory: `fpagent image commit` makes an image of a disk",
         ));
     }
-    let vm = team.find(id).await?.vm.id.to_string();
-    let unique = format!("snapshot-{}", Ulid::new()).to_ascii_lowercase();
-    let name = untagged(new.name.as_deref().unwrap_or(&unique));
-    let previous = own(team, name).await?;
-    let request = CreateSnapshotRequest {
-        vm,
-        name: if previous.is_some() { &unique } else { name }.to_owned(),
+    let mut request = CreateSnapshotRequest {
+        vm: team.find(id).await?.vm.id.to_string(),
         ..Default::default()
     };
-    let made = change!(team.caller, SnapshotServiceClient::create_snapshot, request).await?;
-    if let Some(previous) = previous {
-        remove(team, &previous).await?;
-        rename(team, &made.id, name).await?;
+    let name = new
+        .name
+        .unwrap_or_else(|| format!("snapshot-{}", Ulid::new()))
+        .to_ascii_lowercase();
+    let name = untagged(&name);
+    let (template, tag) = split_tag(name);
+    let is_new = team
+        .caller
+        .agent
+        .state()
+        .versions(&team.caller.user.owner, name)
+        .next()
+        .is_none();
+    // This needs no tags, and so also works while a cluster has older agents.
+    let is_plain = is_new && names::is_valid(name);
+    match is_plain {
+        true => name.clone_into(&mut request.name),
+        false => {
+            request.keep = Some(Keep {
+                how_long: Some(HowLong::TtlMs(UNTAGGED_TTL)),
+            })
+        }
     }
-    Ok(answer::json(StatusCode::CREATED, &describe(name)))
-}
-
-pub async fn delete(team: &Team, name: &str) -> Result<Answer, Status> {
-    let id = own(team, untagged(name))
+    let snapshot = change!(team.caller, SnapshotServiceClient::create_snapshot, request)
         .await?
-        .ok_or_else(|| Status::not_found(format!("snapshot {name:?} was not found")))?;
-    remove(team, &id).await.map(|()| answer::nothing())
-}
-
-/// The id of the owner's snapshot with exactly this name.
-async fn own(team: &Team, name: &str) -> Result<Option<String>, Status> {
-    let (state, by) = (team.caller.agent.latest().await?, team.caller.actor());
-    let found = names::snapshot(&state, &by, name).ok();
-    Ok(found
-        .filter(|one| one.ownership.owner == by.owner && one.name.as_deref() == Some(name))
-        .map(|one| one.id.to_string()))
-}
-
-/// Deletes a snapshot. One that is in use gives up its name, and is deleted with its last fork.
-async fn remove(team: &Team, id: &str) -> Result<(), Status> {
-    let request = DeleteSnapshotRequest {
-        snapshot: id.to_owned(),
-        ..Default::default()
-    };
-    match change!(team.caller, SnapshotServiceClient::delete_snapshot, request).await {
-        Err(status) if status.code() == Code::FailedPrecondition => {}
-        deleted => return deleted.map(drop),
+        .id;
+    if !is_plain {
+        let request = TagTemplateRequest {
+            snapshot,
+            template: template.to_owned(),
+            tags: vec![tag.to_owned()],
+            ..Default::default()
+        };
+        change!(team.caller, TemplateServiceClient::tag_template, request).await?;
     }
-    let request = SetKeepRequest {
-        object: Some(Object::Snapshot(id.to_owned())),
-        keep: Some(Keep {
-            how_long: Some(HowLong::TtlMs(HIDDEN_FOR)),
-        }),
-        ..Default::default()
-    };
-    rename(team, id, &format!("{HIDDEN}{id}").to_ascii_lowercase()).await?;
-    change!(team.caller, LeaseServiceClient::set_keep, request)
-        .await
-        .map(drop)
-}
-
-async fn rename(team: &Team, id: &str, name: &str) -> Result<(), Status> {
-    let request = TagSnapshotRequest {
-        snapshot: id.to_owned(),
-        name: name.to_owned(),
-        ..Default::default()
-    };
-    change!(team.caller, SnapshotServiceClient::tag_snapshot, request)
-        .await
-        .map(drop)
+    Ok(answer::json(
+        StatusCode::CREATED,
+        &describe([(template, tag)].into_iter()),
+    ))
 }

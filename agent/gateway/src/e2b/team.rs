@@ -3,7 +3,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use domain::{Millis, State, egress::Scope};
+use domain::{Build, Millis, State, egress::Scope};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The version of E2B's guest agent whose features are offered. Clients choose their requests by it.
-const GUEST_VERSION: &str = "0.6.4";
+pub const GUEST_VERSION: &str = "0.6.4";
 /// Default time-out of a sandbox in seconds.
 const TIMEOUT: u32 = 300;
 
@@ -25,9 +25,19 @@ pub struct Team {
     pub caller: Caller,
     /// The domain of web addresses, with the port at which the caller reaches the gateway.
     pub domain: String,
+    /// The gateway's URL as the caller knows it.
+    pub origin: String,
 }
 
 impl Team {
+    /// The builds of one of the owner's templates, oldest first.
+    pub fn builds<'a>(&self, state: &'a State, template: &str) -> impl Iterator<Item = &'a Build> {
+        let all = state.builds.values().map(|build| &**build);
+        all.filter(move |build| {
+            build.owner == self.caller.user.owner && build.spec.template == template
+        })
+    }
+
     pub fn owns(&self, sandbox: &Sandbox) -> bool {
         sandbox.vm.ownership.owner == self.caller.user.owner
     }

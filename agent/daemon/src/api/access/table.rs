@@ -125,6 +125,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("EndLease", OPERATOR),
             ("ListLeases", VIEWER),
             ("SetKeep", OPERATOR),
+            ("SetLock", OPERATOR),
         ],
     ),
     (
@@ -181,6 +182,19 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("DeleteSecret", OPERATOR),
         ],
     ),
+    (
+        "forkypig.v1.TemplateService",
+        &[
+            ("CreateBuild", OPERATOR),
+            ("UploadArchive", OPERATOR),
+            ("StartBuild", OPERATOR),
+            ("ReadBuild", VIEWER),
+            ("ListBuilds", VIEWER),
+            ("CancelBuild", OPERATOR),
+            ("TagTemplate", OPERATOR),
+            ("DeleteTemplate", OPERATOR),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",
@@ -219,6 +233,9 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("Forward", NODE),
             ("CopyIn", NODE),
             ("CopyOut", NODE),
+            ("UploadArchive", NODE),
+            ("StartBuild", NODE),
+            ("ReadBuild", NODE),
         ],
     ),
     (

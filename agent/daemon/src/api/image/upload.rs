@@ -20,7 +20,7 @@ use ulid::Ulid;
 
 use crate::{
     api::disk_space::has_room,
-    errors::ApiError,
+    errors::{ApiError, invalid},
     host::Host,
     node::{Settings, from_node},
     storage::blobs::{Incoming, Taken},
@@ -272,12 +272,5 @@ impl Uploads {
             sha256: kept.sha256,
             size_bytes: kept.bytes,
         })
-    }
-}
-
-pub(super) fn invalid(field: &'static str, problem: &str) -> ApiError {
-    ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
     }
 }

@@ -132,6 +132,7 @@ mod tests {
             replicas: 0,
             copies: Default::default(),
             is_scheduled: false,
+            template: Default::default(),
             life: Default::default(),
             created_at: 0,
         }

@@ -65,6 +65,7 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         replicas: 0,
         copies: BTreeSet::new(),
         is_scheduled: false,
+        template: Default::default(),
         life: Default::default(),
         created_at: 0,
     }

@@ -12,27 +12,37 @@ use fp_guest::{container::Config, sandbox::Failure};
 use super::errors::{at, invalid};
 use crate::agent::users::User;
 
-/// The default user of E2B's templates.
+/// The default user of E2B's templates, unless the image names one.
 const DEFAULT: &str = "user";
 
 /// A user with the folder in which commands start.
 pub struct Account {
+    /// `USER[:GROUP]`; empty for root.
+    pub name: String,
     pub user: User,
     folder: PathBuf,
 }
 
 impl Account {
     pub fn find(name: &str) -> Result<Self, Failure> {
-        let found = match name {
-            "" => User::find(DEFAULT).or_else(|_| User::find("root")),
-            name => User::find(name),
+        let image = Config::load()?.unwrap_or_default();
+        let name = match name {
+            "" if !image.user.is_empty() => &image.user,
+            "" if User::find(DEFAULT).is_ok() => DEFAULT,
+            name => name,
         };
-        let user = found.map_err(|error| Failure::User(error.to_string()))?;
-        let of_image = Config::load()?
-            .map(|image| image.working_dir)
-            .filter(|folder| !folder.is_empty());
-        let folder = of_image.unwrap_or_else(|| user.home.clone()).into();
-        Ok(Self { user, folder })
+        let user = User::find(name).map_err(|error| Failure::User(error.to_string()))?;
+        let folder = if image.working_dir.is_empty() {
+            &user.home
+        } else {
+            &image.working_dir
+        }
+        .into();
+        Ok(Self {
+            name: name.to_owned(),
+            user,
+            folder,
+        })
     }
 
     /// Makes the path of a file absolute. It begins at the user's home, whatever the image's `WORKDIR` is.

@@ -222,7 +222,7 @@ fn as_exec(account: &Account, asked: &Start) -> io::Result<Exec> {
             .map(|(name, value)| format!("{name}={value}").into())
             .collect(),
         cwd: cwd.into_os_string().into_vec(),
-        user: account.user.name.clone(),
+        user: account.name.clone(),
         terminal: asked.pty.map(size),
         input: asked.stdin.unwrap_or(true),
         ..Exec::default()

@@ -25,8 +25,6 @@ use tokio::{
     task::spawn_blocking,
 };
 
-use crate::views::image::file_kind_word;
-
 /// Largest piece, bytes.
 pub(super) const CHUNK: usize = 1 << 20;
 
@@ -370,5 +368,16 @@ fn piece(data: Bytes) -> Piece {
     match is_zero {
         true => Piece::Zeros(data.len() as u64),
         false => Piece::Data(data),
+    }
+}
+
+/// Returns the word for the kind of a file.
+pub fn file_kind_word(kind: ImageFileKind) -> &'static str {
+    match kind {
+        ImageFileKind::Unspecified => "unknown",
+        ImageFileKind::Kernel => "kernel",
+        ImageFileKind::Initrd => "initrd",
+        ImageFileKind::Disk => "disk",
+        ImageFileKind::Layer => "layer",
     }
 }

@@ -24,10 +24,10 @@ const MAX_TEXT: usize = 16 << 20;
 const CONSOLE_BYTES: usize = 2000;
 
 /// Takes the standard output of a program.
-pub(super) type Output<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
+pub type Output<'a> = &'a mut dyn FnMut(&[u8]) -> io::Result<()>;
 
 /// Describes one of our own programs, which runs as root.
-pub(super) fn tool(words: &[&str]) -> ExecStart {
+pub fn tool(words: &[&str]) -> ExecStart {
     ExecStart {
         argv: words.iter().map(|word| word.to_string().into()).collect(),
         cwd: "/".into(),
@@ -36,7 +36,7 @@ pub(super) fn tool(words: &[&str]) -> ExecStart {
 }
 
 /// Describes a program of the Dockerfile.
-pub(super) fn program(words: &[String], scope: &Scope) -> ExecStart {
+pub fn program(words: &[String], scope: &Scope) -> ExecStart {
     ExecStart {
         argv: words.iter().cloned().map(Into::into).collect(),
         env: scope.environment().into_iter().map(Into::into).collect(),
@@ -47,12 +47,12 @@ pub(super) fn program(words: &[String], scope: &Scope) -> ExecStart {
 }
 
 /// Shows a program's output as the build's progress.
-pub(super) fn show(bytes: &[u8]) -> io::Result<()> {
+pub fn show(bytes: &[u8]) -> io::Result<()> {
     io::stderr().write_all(bytes)
 }
 
 /// Fails unless the program has succeeded.
-pub(super) fn check(how: How) -> Result<(), Failure> {
+pub fn check(how: How) -> Result<(), Failure> {
     const KILL: i32 = rustix::process::Signal::KILL.as_raw();
     let is_killed = [How::Signal(KILL), How::Code(exec::BY_SIGNAL + KILL)].contains(&how);
     let problem = match how {
@@ -70,7 +70,7 @@ pub(super) fn check(how: How) -> Result<(), Failure> {
     Err(Failure::refused(format!("the command {problem}"), hint))
 }
 
-pub(super) struct RunningVm<'a> {
+pub struct RunningVm<'a> {
     pub id: String,
     reach: &'a Reach,
 }

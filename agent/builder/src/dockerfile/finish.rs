@@ -1,22 +1,20 @@
 //! Turns the last stage into the results of a build: an image to boot, and a snapshot to fork.
 
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
-use client::failure::{Failure, FailureKind};
-use guest::container::{BUSYBOX, CONFIG};
-use proto::v1::{ExecStart, Image, Reason, Snapshot, exec_end::How};
-
-use super::{
-    cluster::{Cluster, MARK, PREFIX},
-    stage::Built,
-};
-use crate::{
-    commands::{
-        container::{about, refused},
-        machine::{RunningVm, check, program, show, tool},
-    },
+use client::{
+    failure::{Failure, FailureKind},
     progress::Progress,
-    views::image::ImageView,
+};
+use guest::container::{BUSYBOX, CONFIG};
+use proto::v1::{ExecStart, Image, Snapshot, exec_end::How};
+
+use super::stage::Built;
+use crate::{
+    base::{self, is_built},
+    cluster::{Cluster, PREFIX, last_vm},
+    machine::{RunningVm, check, program, show, tool},
+    work::{about, refused},
 };
 
 /// Starts the entry point, unless it runs.
@@ -26,9 +24,6 @@ const ADD_HOOK: &str =
     r#"mkdir -p /etc/forkypig/fork.d && ln -sf "$0" /etc/forkypig/fork.d/zz-entrypoint"#;
 /// Pause between two runs of the command of `READY`.
 const READY_PAUSE: Duration = Duration::from_secs(1);
-/// A younger base image is not deleted, because another build may be about to boot it.
-const YOUNG: Duration = Duration::from_secs(3600);
-
 /// Fails if the results would replace something that no build has made.
 pub(super) async fn check_name(cluster: Cluster<'_>, name: &str) -> Result<(), Failure> {
     let kind = if cluster
@@ -48,21 +43,12 @@ pub(super) async fn check_name(cluster: Cluster<'_>, name: &str) -> Result<(), F
     Err(Failure::refused(problem, "choose another name with -t"))
 }
 
-/// The name of the VM whose snapshot is the result. Forks are named after it.
-fn last_vm(name: &str) -> String {
-    format!("{name:.50}-built")
-}
-
-fn is_built(image: &Image) -> bool {
-    image.cmdline.split(' ').any(|word| word == MARK)
-}
-
 pub(super) async fn finish(
     cluster: Cluster<'_>,
     built: Built<'_>,
     name: &str,
     timeout: Duration,
-) -> Result<(Snapshot, ImageView), Failure> {
+) -> Result<(Snapshot, Image), Failure> {
     let Built { scope, steps } = built;
     let machine = cluster.fork(&steps.end().await?, last_vm(name)).await?;
     let config = serde_json::to_string(&scope.config).map_err(refused)?;
@@ -118,8 +104,8 @@ pub(super) async fn finish(
     }
     let image = cluster.commit(&cold, name).await?;
     let snapshot = cluster.name(&warm, name, None).await?;
-    remove_unused_bases(cluster).await?;
-    Ok((snapshot, image.into()))
+    base::remove_unused(cluster).await?;
+    Ok((snapshot, image))
 }
 
 /// Starts the entry point, and repeats `ready` until it succeeds.
@@ -145,23 +131,4 @@ async fn warm_up(
         problem,
         "--ready-timeout gives it more time",
     ))
-}
-
-/// Deletes the images of `FROM` whose snapshots have expired. The cluster refuses to delete the others.
-async fn remove_unused_bases(cluster: Cluster<'_>) -> Result<(), Failure> {
-    for image in cluster.images().await? {
-        let created = image
-            .created_at
-            .and_then(|time| SystemTime::try_from(time).ok());
-        let is_old = created.is_some_and(|time| time.elapsed().is_ok_and(|age| age > YOUNG));
-        if is_old
-            && is_built(&image)
-            && image.name.starts_with(PREFIX)
-            && let Err(failure) = cluster.remove_image(image).await
-            && failure.reason != Reason::InUse
-        {
-            return Err(failure);
-        }
-    }
-    Ok(())
 }

@@ -11,8 +11,13 @@ use proto::v1::ExecStart;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::json;
 
-use super::{cluster::Cluster, copy::CopiedFiles, secrets::Secrets, steps::Steps};
-use crate::commands::machine::{RunningVm, check, program, show, tool};
+use super::secrets::Secrets;
+use crate::{
+    cluster::Cluster,
+    copy::CopiedFiles,
+    machine::{RunningVm, check, program, show, tool},
+    steps::Steps,
+};
 
 /// The guest's part: deploy/guest/tiny/etc/container/mount.
 const SCRIPT: &str = "/dev/.forkypig/mount";

@@ -1,26 +1,27 @@
-//! `fpagent image build`: runs a Dockerfile in VMs, through the public API. docs/internals/containers.md has the design.
-
-mod cluster;
-mod copy;
-mod finish;
-mod run;
-mod secrets;
-mod stage;
-mod steps;
+//! `fpagent image build`: reads a Dockerfile and its options, and runs the build engine.
 
 use std::{env, fs, io, path::Path, time::Duration};
 
+use builder::{
+    cluster::{CALL_TIMEOUT, Cluster},
+    dockerfile::{self, DockerfileBuild, Secrets},
+    import::{kernel, pull},
+    steps::{CacheOptions, VmOptions},
+    work::{about, refused},
+};
 use client::{failure::Failure, map::lease::Lease};
 use container::dockerfile::{Dockerfile, Scope, Variables};
 
-use self::{cluster::Cluster, secrets::Secrets, stage::Stages};
-use super::container::{about, interruptible, kernel, name_ports, refused};
-use crate::{args::build::BuildArgs, context::Context, text, views::snapshot::SnapshotView};
+use crate::{
+    args::build::BuildArgs,
+    context::Context,
+    signals::interruptible,
+    text,
+    views::{image::ImageView, snapshot::SnapshotView},
+};
 
 /// The VMs of a build are deleted this long after the command was killed.
 const LEASE: Duration = Duration::from_secs(60);
-/// Time limit for one call, which may convert or transfer a whole disk.
-const TIMEOUT: Duration = Duration::from_secs(3600);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
     let path = args
@@ -44,23 +45,38 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             .stage(name, usize::MAX)
             .ok_or_else(|| in_file(Failure::usage(format!("there is no stage {name:?}"), "")))?,
     };
-    let files = files(&args.context, &path)?;
-    let secrets = Secrets::read(&args.secrets)?;
-    let (name, tiny) = (name(&args)?, kernel(&args.tiny.folder)?);
+    let inputs = DockerfileBuild {
+        files: files(&args.context, &path)?.into(),
+        secrets: Secrets::read(&args.secrets)?,
+        name: name(&args)?,
+        tiny: kernel(&args.tiny.folder)?,
+        file,
+        path: path.display().to_string(),
+        target,
+        global,
+        pull: pull(&args.tiny.mirrors, args.pull),
+        vm: VmOptions {
+            cpus: args.cpus,
+            memory_bytes: args.memory,
+            free_bytes: args.disk,
+            accelerator: args.accel.into(),
+            publish: args.publish,
+            egress: args.policy.policy(),
+        },
+        cache: CacheOptions {
+            is_skipped: args.no_cache,
+            ttl: args.cache_ttl,
+        },
+        ready_timeout: args.ready_timeout,
+    };
 
-    let (quick, reach) = (context.reach()?, context.reach_for(TIMEOUT)?);
+    let (quick, reach) = (context.reach()?, context.reach_for(CALL_TIMEOUT)?);
     let lease = Lease::take(&quick, LEASE).await?;
     let cluster = Cluster {
         reach: &reach,
         lease: &lease,
     };
-    let build = async {
-        finish::check_name(cluster, &name).await?;
-        let mut stages = Stages::new(cluster, &args, &file, global, files, secrets, tiny);
-        let built = stages.build(target).await.map_err(in_file)?;
-        name_ports(&built.scope.config);
-        finish::finish(cluster, built, &name, args.ready_timeout).await
-    };
+    let (name, build) = (&inputs.name, dockerfile::build(cluster, &inputs));
     let built = tokio::select! {
         built = interruptible(build) => built,
         lost = lease.keep() => Err(lost),
@@ -70,7 +86,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
     ended?;
     if !context.for_people() {
         return context.data(
-            &serde_json::json!({ "snapshot": SnapshotView::from(snapshot), "image": image }),
+            &serde_json::json!({ "snapshot": SnapshotView::from(snapshot), "image": ImageView::from(image) }),
         );
     }
     context.say(format_args!(

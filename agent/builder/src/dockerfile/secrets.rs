@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, env, fs, os::unix::ffi::OsStringExt as _};
 use client::failure::Failure;
 
 /// The secrets of a build, by their ids.
-pub(super) struct Secrets(BTreeMap<String, Vec<u8>>);
+pub struct Secrets(BTreeMap<String, Vec<u8>>);
 
 impl Secrets {
     /// Reads the secrets that the options name, which have Docker's form.

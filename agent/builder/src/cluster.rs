@@ -2,46 +2,28 @@
 
 use std::time::Duration;
 
-use client::{failure::Failure, map::lease::Lease, reach::Reach};
+use client::{ask, change, failure::Failure, map::lease::Lease, reach::Reach};
 use guest::container::BUSYBOX;
 use proto::v1::{self, Image, Keep, Reason, Snapshot, keep::HowLong, set_keep_request::Object};
 use ulid::Ulid;
 
-use crate::commands::machine::{RunningVm, tool};
+use crate::machine::{RunningVm, tool};
 
-pub(super) use proto::BUILD_PREFIX as PREFIX;
+pub use proto::BUILD_PREFIX as PREFIX;
 
 /// Marks the images of builds on their kernel's command line.
-pub(super) const MARK: &str = "fp.built";
+pub const MARK: &str = "fp.built";
+/// Time limit for one call, which may convert or transfer a whole disk.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for which a replaced snapshot stays, because another build may be about to fork it.
 const REPLACED_TTL: Duration = Duration::from_secs(600);
 
 /// Time from the end of an entry point to that of its VM, on a busy host.
 const ENDS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Makes a call that changes nothing.
-macro_rules! ask {
-    ($cluster:expr, $service:ident.$call:ident, $request:expr) => {
-        $cluster
-            .reach
-            .call(async |attempt| attempt.$service().$call(attempt.request($request)).await)
-            .await
-    };
-}
-
-/// Makes a call with a new request id. Other fields that are not named get their defaults.
-macro_rules! change {
-    ($cluster:expr, $service:ident.$call:ident, $kind:ident { $($field:ident: $value:expr),* $(,)? }) => {{
-        #[allow(clippy::needless_update)]
-        let request = v1::$kind { $($field: $value,)* request_id: Ulid::new().to_string(), ..Default::default() };
-        let call = async |attempt: client::reach::Attempt| attempt.$service().$call(attempt.request(request.clone())).await;
-        $cluster.reach.change(&request.request_id, call).await
-    }};
-}
-
 /// The cluster, as a build uses it.
 #[derive(Clone, Copy)]
-pub(super) struct Cluster<'a> {
+pub struct Cluster<'a> {
     pub reach: &'a Reach,
     /// Keeps the build's VMs.
     pub lease: &'a Lease<'a>,
@@ -63,7 +45,7 @@ impl<'a> Cluster<'a> {
     pub async fn fork(self, snapshot: &str, name: String) -> Result<RunningVm<'a>, Failure> {
         let (source, keep) = (format!("@{snapshot}"), Some(self.lease.keeps()));
         let forked = change!(
-            self,
+            self.reach,
             vms.fork,
             ForkRequest {
                 source: source,
@@ -77,14 +59,14 @@ impl<'a> Cluster<'a> {
             "" => Ok(RunningVm::new(self.reach, child.id)),
             error => Err(Failure::refused(
                 error,
-                "--no-cache builds without the snapshots of earlier builds",
+                "--no-cache, or skip_cache in the API, builds without the snapshots of earlier builds",
             )),
         }
     }
 
     pub async fn remove(self, machine: RunningVm<'_>) -> Result<(), Failure> {
         change!(
-            self,
+            self.reach,
             vms.delete_vm,
             DeleteVmRequest {
                 vm: machine.id,
@@ -100,7 +82,7 @@ impl<'a> Cluster<'a> {
         machine.run(tool(&[BUSYBOX, "sync"])).await?;
         for action in [v1::PowerAction::Stop, v1::PowerAction::Start] {
             change!(
-                self,
+                self.reach,
                 vms.set_vm_power,
                 SetVmPowerRequest {
                     vm: machine.id.clone(),
@@ -118,14 +100,51 @@ impl<'a> Cluster<'a> {
             until: v1::WaitFor::Exit.into(),
             port: 0,
         };
-        let ended = async { ask!(self, vms.wait_vm, request.clone()) };
+        let ended = async { ask!(self.reach, vms.wait_vm, request.clone()) };
         matches!(tokio::time::timeout(ENDS_WITHIN, ended).await, Ok(Ok(_)))
+    }
+
+    /// Waits until no other build of the owner works on `name`. Releases the previous lock.
+    pub async fn lock(self, name: &str) -> Result<(), Failure> {
+        let mut request = v1::SetLockRequest {
+            lease: self.lease.id().to_owned(),
+            lock: name.to_owned(),
+            wait: false,
+        };
+        loop {
+            match ask!(self.reach, leases.set_lock, request.clone()) {
+                Err(failure) if failure.reason == Reason::NameTaken => {}
+                // Agents without locks let two builds run the same step, which only takes longer.
+                Err(failure) if failure.reason == Reason::NotSupported => return Ok(()),
+                locked => return locked.map(drop),
+            }
+            if !std::mem::replace(&mut request.wait, true) {
+                eprintln!("    waiting for another build that does the same");
+            }
+        }
+    }
+
+    pub async fn unlock(self) -> Result<(), Failure> {
+        self.lock("").await
+    }
+
+    /// Returns whether one of these nodes is online.
+    pub async fn is_reachable(self, holders: &[String]) -> Result<bool, Failure> {
+        let nodes = ask!(
+            self.reach,
+            nodes.list_nodes,
+            v1::ListNodesRequest::default()
+        )?
+        .nodes;
+        Ok(nodes
+            .iter()
+            .any(|node| holders.contains(&node.name) && node.state() != v1::NodeState::Offline))
     }
 
     /// Finds a snapshot of the build's owner.
     pub async fn snapshot(self, name: &str) -> Result<Option<Snapshot>, Failure> {
         let found = optional(ask!(
-            self,
+            self.reach,
             snapshots.get_snapshot,
             v1::GetSnapshotRequest {
                 snapshot: name.into()
@@ -138,7 +157,7 @@ impl<'a> Cluster<'a> {
     pub async fn capture(self, machine: &RunningVm<'_>) -> Result<String, Failure> {
         let (vm, keep) = (machine.id.clone(), Some(self.lease.keeps()));
         Ok(change!(
-            self,
+            self.reach,
             snapshots.create_snapshot,
             CreateSnapshotRequest {
                 vm: vm,
@@ -150,6 +169,7 @@ impl<'a> Cluster<'a> {
     }
 
     /// Moves a name to a snapshot, and keeps it for `ttl` or for ever. Forks of the replaced snapshot continue.
+    /// The number of prepared forks moves with the name.
     pub async fn name(
         self,
         id: &str,
@@ -160,13 +180,25 @@ impl<'a> Cluster<'a> {
         if let Some(old) = self.snapshot(name).await? {
             self.tag(&old.id, new_name()).await?;
             self.keep(&old.id, Some(REPLACED_TTL)).await?;
+            if old.warm > 0 {
+                for (snapshot, count) in [(&*old.id, 0), (id, old.warm)] {
+                    change!(
+                        self.reach,
+                        snapshots.warm_snapshot,
+                        WarmSnapshotRequest {
+                            snapshot: snapshot.into(),
+                            count: count
+                        }
+                    )?;
+                }
+            }
         }
         self.tag(id, name.to_owned()).await
     }
 
     async fn tag(self, id: &str, name: String) -> Result<Snapshot, Failure> {
         change!(
-            self,
+            self.reach,
             snapshots.tag_snapshot,
             TagSnapshotRequest {
                 snapshot: id.into(),
@@ -181,7 +213,7 @@ impl<'a> Cluster<'a> {
             how_long: Some(HowLong::TtlMs(units::millis(ttl))),
         });
         change!(
-            self,
+            self.reach,
             leases.set_keep,
             SetKeepRequest {
                 object: object,
@@ -193,7 +225,12 @@ impl<'a> Cluster<'a> {
 
     /// Lists the images of the build's owner.
     pub async fn images(self) -> Result<Vec<Image>, Failure> {
-        let mut images = ask!(self, images.list_images, v1::ListImagesRequest::default())?.images;
+        let mut images = ask!(
+            self.reach,
+            images.list_images,
+            v1::ListImagesRequest::default()
+        )?
+        .images;
         images.retain(|image| image.owner == self.lease.owner());
         Ok(images)
     }
@@ -208,7 +245,7 @@ impl<'a> Cluster<'a> {
 
     pub async fn commit(self, snapshot: &str, name: &str) -> Result<Image, Failure> {
         change!(
-            self,
+            self.reach,
             images.commit_image,
             CommitImageRequest {
                 snapshot: snapshot.into(),
@@ -219,7 +256,7 @@ impl<'a> Cluster<'a> {
 
     pub async fn remove_image(self, image: Image) -> Result<(), Failure> {
         optional(change!(
-            self,
+            self.reach,
             images.delete_image,
             DeleteImageRequest { image: image.id }
         ))
@@ -234,12 +271,17 @@ fn optional<T>(answer: Result<T, Failure>) -> Result<Option<T>, Failure> {
     }
 }
 
-pub(super) fn new_name() -> String {
+/// The name of the VM whose snapshot is the result. Forks are named after it.
+pub fn last_vm(name: &str) -> String {
+    format!("{name:.50}-built")
+}
+
+pub fn new_name() -> String {
     format!("{PREFIX}{}", Ulid::new()).to_lowercase()
 }
 
 /// Returns the name under which later builds find the result of `inputs`.
-pub(super) fn cache_name(inputs: &serde_json::Value) -> String {
+pub fn cache_name(inputs: &serde_json::Value) -> String {
     let digest = container::digest::of(inputs.to_string().as_bytes());
     format!(
         "{PREFIX}{}",

@@ -10,23 +10,22 @@ use std::{
     time::Duration,
 };
 
-use client::{failure::Failure, reach::Reach};
+use client::{failure::Failure, progress::Progress, reach::Reach};
 use futures::{Stream, stream};
-use proto::v1::{ImportImageHeader, ImportImageRequest, import_image_request::Part};
+use proto::v1::{Image, ImportImageHeader, ImportImageRequest, import_image_request::Part};
 use tokio::sync::mpsc;
 use tonic::Status;
 
 use self::source::{Piece, UploadSource};
-use crate::{progress::Progress, views::image::ImageView};
 
-pub use self::source::LocalFile;
+pub use self::source::{LocalFile, file_kind_word};
 
 /// Imports an image, and shows the progress.
-pub(super) async fn send(
+pub async fn send(
     reach: &Reach,
     header: &ImportImageHeader,
     files: &[LocalFile],
-) -> Result<ImageView, Failure> {
+) -> Result<Image, Failure> {
     let total = files.iter().map(|file| file.size).sum();
     let progress = Progress::bytes(format!("importing {}", header.name), total);
     // If a file cannot be read, end the call with an error: the agent must never take a part of a
@@ -59,7 +58,7 @@ pub(super) async fn send(
     let imported = imported.await;
     match unreadable.into_inner() {
         Some(failure) => Err(failure),
-        None => imported.map(ImageView::from),
+        None => imported,
     }
 }
 

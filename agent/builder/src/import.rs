@@ -1,28 +1,30 @@
 //! Imports container images: downloads the layers, makes a disk of them, and sends it with our kernel.
 
-use std::{error::Error, fmt::Display, path::Path, sync::Arc, time::Duration};
+use std::path::Path;
 
 use client::{
-    failure::{Failure, FailureKind, chain},
+    failure::{Failure, chain},
     reach::Reach,
 };
 use container::{
-    image::{Image, ImageError, Location, Pull},
+    image::{Image, ImageError, Location, Login, Pull},
     root::Root,
-    scratch::Scratch,
 };
 use guest::container::Config;
-use proto::v1::{ImageFileKind, ImportImageHeader};
-use tokio::{runtime::Handle, task::spawn_blocking};
+use proto::v1::{self, ImageFileKind, ImportImageHeader};
+use tokio::runtime::Handle;
 
-use super::upload::{self, LocalFile};
-use crate::{progress::Progress, signals::Ending, tiny::Tiny, views::image::ImageView};
+use crate::{
+    tiny::Tiny,
+    upload::{self, LocalFile},
+    work::{Work, about, refused},
+};
 
 /// Free space on the disk of an imported image, in bytes. `vm create --disk` adds more.
-pub(super) const FREE_BYTES: u64 = 2 << 30;
+pub const FREE_BYTES: u64 = 2 << 30;
 
 /// Reads the folder with the kernel and the initrd.
-pub(super) fn kernel(folder: &Path) -> Result<Tiny, Failure> {
+pub fn kernel(folder: &Path) -> Result<Tiny, Failure> {
     let tiny = Some(Tiny::read(folder)?).filter(|tiny| tiny.container_word.is_some());
     tiny.ok_or_else(|| {
         Failure::refused(
@@ -36,7 +38,7 @@ pub(super) fn kernel(folder: &Path) -> Result<Tiny, Failure> {
 }
 
 /// Returns how to pull images. Without `mirrors`, uses those of Docker's daemon.
-pub(super) fn pull(mirrors: &[String], refreshes: bool) -> Pull {
+pub fn pull(mirrors: &[String], refreshes: bool) -> Pull {
     let of_docker = || {
         let text = std::fs::read("/etc/docker/daemon.json").ok()?;
         let mut settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
@@ -44,6 +46,7 @@ pub(super) fn pull(mirrors: &[String], refreshes: bool) -> Pull {
     };
     Pull {
         refreshes,
+        login: Login::Stored,
         mirrors: match mirrors {
             [] => of_docker().unwrap_or_default(),
             given => given.to_vec(),
@@ -52,99 +55,8 @@ pub(super) fn pull(mirrors: &[String], refreshes: bool) -> Pull {
     }
 }
 
-/// Drops `work` at SIGINT or SIGTERM, so that its temporary files are deleted.
-pub(super) async fn interruptible<T>(
-    work: impl Future<Output = Result<T, Failure>>,
-) -> Result<T, Failure> {
-    let mut ending = Ending::new()?;
-    tokio::select! {
-        biased;
-        signal = ending.next() => {
-            let code = u8::try_from(client::exec::BY_SIGNAL + signal).unwrap_or(u8::MAX);
-            Err(Failure::new(FailureKind::Guest(code), "interrupted", ""))
-        }
-        done = work => done,
-    }
-}
-
-/// Turns an error with its causes into a failure.
-pub(super) fn refused(error: impl Error) -> Failure {
-    Failure::refused(chain(&error), "")
-}
-
-/// Says what a failure is about.
-pub(super) fn about(what: impl Display, failure: &Failure) -> Failure {
-    Failure::new(failure.kind, format!("{what}: {}", failure.message()), "")
-}
-
-/// A temporary folder. Dropping it stops the threads that work in it.
-pub(super) struct Work(Arc<Scratch>);
-
-impl Work {
-    pub fn new() -> Result<Self, Failure> {
-        let scratch = Scratch::new().map_err(|error| {
-            Failure::refused(
-                format!("cannot create a temporary folder: {error}"),
-                "set TMPDIR to a folder of yours",
-            )
-        })?;
-        Ok(Self(Arc::new(scratch)))
-    }
-
-    pub fn scratch(&self) -> &Scratch {
-        &self.0
-    }
-
-    /// Shows the bytes that `work` processes. `total` is 0 if it is unknown.
-    pub async fn shown<T>(&self, what: &str, total: u64, work: impl Future<Output = T>) -> T {
-        let progress = match total {
-            0 => Progress::spinner(what),
-            _ => Progress::bytes(what, total),
-        };
-        let (before, mut work) = (self.0.done(), std::pin::pin!(work));
-        loop {
-            if let Ok(done) = tokio::time::timeout(Duration::from_millis(100), &mut work).await {
-                return done;
-            }
-            let bytes = self.0.done() - before;
-            match total {
-                0 => progress.say(format!("{what}: {}", units::show_size(bytes))),
-                _ => progress.at(bytes),
-            }
-        }
-    }
-
-    /// Like [`Work::aside`], for work whose errors need no advice.
-    pub async fn run<T: Send + 'static, E: Error + Send + 'static>(
-        &self,
-        what: &str,
-        work: impl FnOnce(&Scratch) -> Result<T, E> + Send + 'static,
-    ) -> Result<T, Failure> {
-        self.aside(what, work).await?.map_err(refused)
-    }
-
-    /// Runs `work` in another thread, and shows its progress.
-    async fn aside<T: Send + 'static>(
-        &self,
-        what: &str,
-        work: impl FnOnce(&Scratch) -> T + Send + 'static,
-    ) -> Result<T, Failure> {
-        let scratch = Arc::clone(&self.0);
-        let done = self
-            .shown(what, 0, spawn_blocking(move || work(&scratch)))
-            .await;
-        done.map_err(refused)
-    }
-}
-
-impl Drop for Work {
-    fn drop(&mut self) {
-        self.0.stop();
-    }
-}
-
 /// A container image that can be imported.
-pub(super) struct Container {
+pub struct Container {
     pub image: Image,
     work: Work,
 }
@@ -186,7 +98,7 @@ impl Container {
         mut header: ImportImageHeader,
         config: &Config,
         free: u64,
-    ) -> Result<ImageView, Failure> {
+    ) -> Result<v1::Image, Failure> {
         let Self { image, work } = self;
         let kernel = LocalFile::check(ImageFileKind::Kernel, &tiny.kernel).await?;
         let initrd = LocalFile::check(ImageFileKind::Initrd, &tiny.initrd).await?;
@@ -232,7 +144,7 @@ fn advised(error: ImageError) -> Failure {
 }
 
 /// Tells the user the ports of `EXPOSE`.
-pub(super) fn name_ports(config: &Config) {
+pub fn name_ports(config: &Config) {
     let ports: Vec<_> = config
         .exposed_ports
         .keys()

@@ -1,31 +1,43 @@
 //! Builds a stage, and the stages and images that it needs.
 
-use std::{collections::BTreeMap, fs, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use client::failure::Failure;
 use container::{
     context::Context,
-    digest,
     dockerfile::{Action, Dockerfile, Instruction, Scope, Stage, Transfer},
-    image::Location,
+    image::{Location, Pull},
 };
-use guest::container::Config;
-use proto::v1::ImportImageHeader;
-use serde_json::json;
-use ulid::Ulid;
 
-use super::{
-    cluster::{Cluster, MARK, cache_name},
-    copy::{self, CopiedFiles},
-    run,
-    secrets::Secrets,
-    steps::Steps,
-};
+use super::{run, secrets::Secrets};
 use crate::{
-    args::build::BuildArgs,
-    commands::container::{Container, about, pull, refused},
+    base,
+    cluster::Cluster,
+    copy::{self, CopiedFiles},
+    import::Container,
+    steps::{CacheOptions, Steps, VmOptions},
     tiny::Tiny,
+    work::{about, refused},
 };
+
+/// All inputs of the build of a Dockerfile.
+pub struct DockerfileBuild {
+    /// The name of the results.
+    pub name: String,
+    pub file: Dockerfile,
+    /// The path of the file, for messages.
+    pub path: String,
+    /// The number of the stage to build.
+    pub target: usize,
+    pub global: Scope,
+    pub files: Arc<Context>,
+    pub secrets: Secrets,
+    pub tiny: Tiny,
+    pub pull: Pull,
+    pub vm: VmOptions,
+    pub cache: CacheOptions,
+    pub ready_timeout: Duration,
+}
 
 /// A stage, as far as it is built.
 pub(super) struct Built<'a> {
@@ -36,42 +48,25 @@ pub(super) struct Built<'a> {
 /// Builds the stages of a Dockerfile.
 pub(super) struct Stages<'a> {
     cluster: Cluster<'a>,
-    args: &'a BuildArgs,
-    file: &'a Dockerfile,
-    global: Scope,
-    files: Arc<Context>,
-    secrets: Secrets,
-    tiny: Tiny,
+    inputs: &'a DockerfileBuild,
     /// The scope and the last snapshot of the stages that others have needed.
     done: BTreeMap<usize, (Scope, String)>,
 }
 
 impl<'a> Stages<'a> {
-    pub fn new(
-        cluster: Cluster<'a>,
-        args: &'a BuildArgs,
-        file: &'a Dockerfile,
-        global: Scope,
-        files: Context,
-        secrets: Secrets,
-        tiny: Tiny,
-    ) -> Self {
+    pub fn new(cluster: Cluster<'a>, inputs: &'a DockerfileBuild) -> Self {
         Self {
             cluster,
-            args,
-            file,
-            global,
-            files: Arc::new(files),
-            secrets,
-            tiny,
+            inputs,
             done: BTreeMap::new(),
         }
     }
 
     pub async fn build(&mut self, index: usize) -> Result<Built<'a>, Failure> {
-        let stage: &Stage = &self.file.stages[index];
+        let stage: &Stage = &self.inputs.file.stages[index];
         let at = |line: usize| move |failure| about(format_args!("line {line}"), &failure);
         let base = self
+            .inputs
             .global
             .base_of(stage)
             .map_err(refused)
@@ -120,7 +115,15 @@ impl<'a> Stages<'a> {
                 for transfer in run::transfers(&work) {
                     files.push(self.files(transfer, index).await?);
                 }
-                run::step(steps, self.cluster, &work, scope, files, &self.secrets).await
+                run::step(
+                    steps,
+                    self.cluster,
+                    &work,
+                    scope,
+                    files,
+                    &self.inputs.secrets,
+                )
+                .await
             }
             Action::Folders(paths) => copy::folders(steps, &paths, &scope.config.user).await,
             Action::Copy(transfer) => {
@@ -136,7 +139,7 @@ impl<'a> Stages<'a> {
     /// Finds the files of a transfer in the stage `index`. Builds their stage if necessary.
     async fn files(&mut self, transfer: Transfer, index: usize) -> Result<CopiedFiles, Failure> {
         let Some(name) = &transfer.from else {
-            return CopiedFiles::here(transfer, &self.files).await;
+            return CopiedFiles::here(transfer, &self.inputs.files).await;
         };
         let snapshot = self.open(name, index).await?.steps.end().await?;
         Ok(CopiedFiles::in_snapshot(transfer, snapshot))
@@ -145,7 +148,7 @@ impl<'a> Stages<'a> {
     /// Returns the result of one of the first `before` stages, or else of booting an image.
     async fn open(&mut self, name: &str, before: usize) -> Result<Built<'a>, Failure> {
         let by_number = name.parse().ok().filter(|number| *number < before);
-        let Some(index) = self.file.stage(name, before).or(by_number) else {
+        let Some(index) = self.inputs.file.stage(name, before).or(by_number) else {
             return self
                 .boot(name)
                 .await
@@ -161,60 +164,29 @@ impl<'a> Stages<'a> {
         let (scope, snapshot) = &self.done[&index];
         Ok(Built {
             scope: scope.inherited(),
-            steps: Steps::after(self.cluster, self.args, snapshot.clone()),
+            steps: Steps::after(self.cluster, self.inputs.cache, snapshot.clone()),
         })
     }
 
     /// Imports an image without its entry point, unless an earlier build has, and boots it.
     async fn boot(&self, name: &str) -> Result<Built<'a>, Failure> {
-        let pull = pull(&self.args.tiny.mirrors, self.args.pull);
+        let DockerfileBuild {
+            pull,
+            tiny,
+            vm,
+            cache,
+            ..
+        } = self.inputs;
+        let pull = pull.clone();
         let container = match Location::parse(name) {
             _ if name == "scratch" => Container::empty()?,
             Some(location) => Container::find(&location, pull).await?,
             None => Container::find(&Location::Registry(name.to_owned()), pull).await?,
         };
-        let config = container.image.config.clone();
-        // The initrd contains the kernel's modules, so it changes with the kernel.
-        let initrd = fs::read(&self.tiny.initrd)
-            .map_err(|error| about(self.tiny.initrd.display(), &refused(error)))?;
-        let name = cache_name(&json!([
-            container.image.id,
-            digest::of(&initrd),
-            self.tiny.cmdline,
-            self.args.disk
-        ]));
-        let image = match self.cluster.image(&name).await? {
-            Some(image) => image.id,
-            None => {
-                let header = ImportImageHeader {
-                    name: name.clone(),
-                    cmdline: MARK.to_owned(),
-                    request_id: Ulid::new().to_string(),
-                    ..ImportImageHeader::default()
-                };
-                let idle = Config {
-                    working_dir: config.working_dir.clone(),
-                    ..Config::default()
-                };
-                match container
-                    .import(
-                        self.cluster.reach,
-                        &self.tiny,
-                        header,
-                        &idle,
-                        self.args.disk,
-                    )
-                    .await
-                {
-                    Ok(image) => image.id,
-                    // Another build may have been faster.
-                    Err(failure) => self.cluster.image(&name).await?.ok_or(failure)?.id,
-                }
-            }
-        };
+        let image = base::import(self.cluster, &container, tiny, vm.free_bytes).await?;
         Ok(Built {
-            scope: self.global.for_image(config),
-            steps: Steps::boot(self.cluster, self.args, image).await?,
+            scope: self.inputs.global.for_image(container.image.config),
+            steps: Steps::boot(self.cluster, *cache, vm, image).await?,
         })
     }
 }

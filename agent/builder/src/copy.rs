@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc};
 
-use client::failure::Failure;
+use client::{failure::Failure, progress::Progress};
 use container::{
     bundle::Bundle,
     context::Context,
@@ -13,26 +13,17 @@ use container::{
 };
 use serde_json::{Value, json};
 
-use super::{
-    cluster::{Cluster, new_name},
-    steps::Steps,
-};
 use crate::{
-    commands::{
-        container::{Work, about, refused},
-        machine::{RunningVm, check, show, tool},
-    },
-    progress::Progress,
+    cluster::{Cluster, new_name},
+    machine::{RunningVm, check, show, tool},
+    steps::Steps,
+    work::{Work, about, refused},
 };
 
 /// The guest's part: deploy/guest/tiny/etc/container/copy.
 const SCRIPT: &str = "/dev/.forkypig/copy";
 
-pub(super) async fn folders(
-    steps: &mut Steps<'_>,
-    paths: &[String],
-    user: &str,
-) -> Result<(), Failure> {
+pub async fn folders(steps: &mut Steps<'_>, paths: &[String], user: &str) -> Result<(), Failure> {
     let create = async |machine: &RunningVm<'_>| {
         let (uid, gid) = machine.owner(user).await?;
         for path in paths {
@@ -46,7 +37,7 @@ pub(super) async fn folders(
 }
 
 /// The files of a `COPY`, an `ADD` or a bind mount.
-pub(super) struct CopiedFiles {
+pub struct CopiedFiles {
     transfer: Transfer,
     origin: Origin,
 }
@@ -239,7 +230,8 @@ async fn pack(
     Ok(all)
 }
 
-async fn unpack(
+/// Writes the files of `bundle` to the destination of `transfer`.
+pub async fn unpack(
     machine: &RunningVm<'_>,
     bundle: Bundle,
     transfer: &Transfer,

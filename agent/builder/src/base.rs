@@ -1,0 +1,105 @@
+//! The images from which builds boot. They are named after a hash of their inputs.
+
+use std::{
+    fs,
+    time::{Duration, SystemTime},
+};
+
+use client::failure::Failure;
+use container::digest;
+use guest::container::Config;
+use proto::v1::{Image, ImportImageHeader, Reason};
+use serde_json::{Value, json};
+use ulid::Ulid;
+
+use crate::{
+    cluster::{Cluster, MARK, PREFIX, cache_name},
+    import::Container,
+    tiny::Tiny,
+    work::{about, refused},
+};
+
+/// A younger base image is not deleted, because another build may be about to boot it.
+const YOUNG: Duration = Duration::from_secs(3600);
+
+/// Imports a container image without its entry point, unless another build has. Returns the image's id.
+pub async fn import(
+    cluster: Cluster<'_>,
+    container: &Container,
+    tiny: &Tiny,
+    free_bytes: u64,
+) -> Result<String, Failure> {
+    // The initrd contains the kernel's modules, so it changes with the kernel.
+    let initrd =
+        fs::read(&tiny.initrd).map_err(|error| about(tiny.initrd.display(), &refused(error)))?;
+    let inputs = json!([
+        container.image.id,
+        digest::of(&initrd),
+        tiny.cmdline,
+        free_bytes
+    ]);
+    let import = async |name: &str| {
+        let header = ImportImageHeader {
+            name: name.to_owned(),
+            cmdline: MARK.to_owned(),
+            request_id: Ulid::new().to_string(),
+            ..ImportImageHeader::default()
+        };
+        let idle = Config {
+            working_dir: container.image.config.working_dir.clone(),
+            ..Config::default()
+        };
+        eprintln!("    importing the image");
+        container
+            .import(cluster.reach, tiny, header, &idle, free_bytes)
+            .await
+    };
+    cached(cluster, &inputs, import).await
+}
+
+/// Returns the id of the image for `inputs`. If there is none, `create` makes it under the given name.
+pub async fn cached(
+    cluster: Cluster<'_>,
+    inputs: &Value,
+    create: impl AsyncFnOnce(&str) -> Result<Image, Failure>,
+) -> Result<String, Failure> {
+    let mut name = cache_name(inputs);
+    cluster.lock(&name).await?;
+    let image = loop {
+        match cluster.image(&name).await? {
+            Some(image) if cluster.is_reachable(&image.nodes).await? => break image,
+            // An image on a lost node keeps its name as long as snapshots need it.
+            Some(_) => name = cache_name(&json!(name)),
+            None => match create(&name).await {
+                Ok(image) => break image,
+                // A build without locks may have been faster.
+                Err(failure) => break cluster.image(&name).await?.ok_or(failure)?,
+            },
+        }
+    };
+    cluster.unlock().await?;
+    Ok(image.id)
+}
+
+pub fn is_built(image: &Image) -> bool {
+    image.cmdline.split(' ').any(|word| word == MARK)
+}
+
+/// Deletes the images of `FROM` whose snapshots have expired. The cluster refuses to delete the others.
+pub async fn remove_unused(cluster: Cluster<'_>) -> Result<(), Failure> {
+    for image in cluster.images().await? {
+        let created = image
+            .created_at
+            .and_then(|time| SystemTime::try_from(time).ok());
+        let is_old = created.is_some_and(|time| time.elapsed().is_ok_and(|age| age > YOUNG));
+        if is_old
+            && is_built(&image)
+            && image.name.starts_with(PREFIX)
+            && let Err(failure) = cluster.remove_image(image).await
+            && failure.reason != Reason::InUse
+        {
+            return Err(failure);
+        }
+    }
+    Ok(())
+}

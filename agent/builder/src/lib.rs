@@ -1,0 +1,16 @@
+//! The build engine. It is a client of the public API, and writes its progress to standard error.
+//!
+//! It has two front ends: [`dockerfile`] for `fpagent image build`, and [`template`] for builds on a node. Both run their
+//! work as cached [`steps`]. docs/internals/containers.md has the design.
+
+mod base;
+pub mod cluster;
+mod copy;
+pub mod dockerfile;
+pub mod import;
+pub mod machine;
+pub mod steps;
+pub mod template;
+pub mod tiny;
+pub mod upload;
+pub mod work;

@@ -1,0 +1,182 @@
+//! The cache of a build: a chain of snapshots, one for each step that changes the VM.
+
+use std::time::Duration;
+
+use client::{failure::Failure, progress::Progress};
+use guest::container::BUSYBOX;
+use prost::Message as _;
+use proto::v1::{Accelerator, CreateVmRequest, EgressPolicy, Network, SnapshotState};
+use serde_json::{Value, json};
+
+use crate::{
+    cluster::{Cluster, cache_name, new_name},
+    machine::{RunningVm, tool},
+};
+
+/// The guest agent mounts a file over this one, which a step could then neither replace nor delete.
+const FREE_MACHINE_ID: &str =
+    "! grep -q ' /etc/machine-id ' /proc/mounts || umount -l /etc/machine-id";
+
+/// The VM of a build, and so of the result's forks.
+pub struct VmOptions {
+    pub cpus: u32,
+    pub memory_bytes: u64,
+    /// Free space on the disk of the base image.
+    pub free_bytes: u64,
+    pub accelerator: Accelerator,
+    pub publish: Vec<u32>,
+    pub egress: Option<EgressPolicy>,
+}
+
+/// How a build uses the snapshots of steps.
+#[derive(Clone, Copy)]
+pub struct CacheOptions {
+    /// Whether unchanged steps run again.
+    pub is_skipped: bool,
+    /// Time for which a snapshot is kept after its last use.
+    pub ttl: Duration,
+}
+
+/// The steps of a stage so far.
+pub(crate) struct Steps<'a> {
+    cluster: Cluster<'a>,
+    pub cache: CacheOptions,
+    /// The id of the snapshot after the last step.
+    snapshot: String,
+    /// A VM in the state of the snapshot. `None` unless this build has run the last step itself.
+    machine: Option<RunningVm<'a>>,
+}
+
+impl<'a> Steps<'a> {
+    /// Continues from a snapshot.
+    pub fn after(cluster: Cluster<'a>, cache: CacheOptions, snapshot: String) -> Self {
+        Self {
+            cluster,
+            cache,
+            snapshot,
+            machine: None,
+        }
+    }
+
+    /// Starts with the boot of an image.
+    pub async fn boot(
+        cluster: Cluster<'a>,
+        cache: CacheOptions,
+        vm: &VmOptions,
+        image: String,
+    ) -> Result<Self, Failure> {
+        let mut steps = Self::after(cluster, cache, String::new());
+        let accelerator = vm.accelerator.into();
+        let mut inputs = vec![
+            json!(image),
+            json!(vm.cpus),
+            json!(vm.memory_bytes),
+            json!(accelerator),
+            json!(vm.publish),
+        ];
+        // All later steps, and the result, inherit the policy.
+        inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
+        let name = cache_name(&inputs.into());
+        if !steps.reuse_or_lock(&name).await? {
+            let _progress = Progress::spinner("booting");
+            let request = CreateVmRequest {
+                image,
+                cpus: vm.cpus,
+                memory_bytes: vm.memory_bytes,
+                accelerator,
+                publish: vm.publish.clone(),
+                network: Some(Network {
+                    egress: vm.egress.clone(),
+                    ..Network::default()
+                }),
+                ..CreateVmRequest::default()
+            };
+            steps.save(cluster.boot(request).await?, &name).await?;
+        }
+        Ok(steps)
+    }
+
+    /// Runs `work` in the VM, unless another build did the same from the same snapshot. `inputs` must contain all
+    /// that `work` depends on.
+    pub async fn step(
+        &mut self,
+        inputs: Value,
+        work: impl AsyncFnOnce(&RunningVm<'a>) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let name = cache_name(&json!([self.snapshot, inputs]));
+        if self.reuse_or_lock(&name).await? {
+            return Ok(());
+        }
+        let machine = match self.machine.take() {
+            Some(machine) => machine,
+            None => self.cluster.fork(&self.snapshot, new_name()).await?,
+        };
+        machine
+            .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
+            .await?;
+        let hint = format!(
+            "`fpagent fork @{}` gives you the machine before this step",
+            self.snapshot
+        );
+        work(&machine).await.map_err(|failure| failure.and(&hint))?;
+        let _progress = Progress::spinner("taking a snapshot");
+        self.save(machine, &name).await
+    }
+
+    /// Deletes the VM, and returns the last snapshot.
+    pub async fn end(mut self) -> Result<String, Failure> {
+        self.remove_machine().await?;
+        Ok(self.snapshot)
+    }
+
+    async fn remove_machine(&mut self) -> Result<(), Failure> {
+        match self.machine.take() {
+            Some(machine) => self.cluster.remove(machine).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Returns `false` if the step has to run. Other builds then wait for its result.
+    async fn reuse_or_lock(&mut self, name: &str) -> Result<bool, Failure> {
+        if self.cache.is_skipped {
+            return Ok(false);
+        }
+        if self.reuse(name).await? {
+            return Ok(true);
+        }
+        self.cluster.lock(name).await?;
+        let is_done = self.reuse(name).await?;
+        if is_done {
+            self.cluster.unlock().await?;
+        }
+        Ok(is_done)
+    }
+
+    async fn reuse(&mut self, name: &str) -> Result<bool, Failure> {
+        let found = self.cluster.snapshot(name).await?;
+        let Some(found) = found.filter(|found| found.state() == SnapshotState::Ready) else {
+            return Ok(false);
+        };
+        if !self.cluster.is_reachable(&found.nodes).await? {
+            return Ok(false);
+        }
+        self.cluster.keep(&found.id, Some(self.cache.ttl)).await?;
+        self.remove_machine().await?;
+        eprintln!("    unchanged");
+        self.snapshot = found.id;
+        Ok(true)
+    }
+
+    async fn save(&mut self, machine: RunningVm<'a>, name: &str) -> Result<(), Failure> {
+        self.snapshot = self.cluster.capture(&machine).await?;
+        self.machine = Some(machine);
+        if self.cache.is_skipped {
+            // Moving the name takes several calls.
+            self.cluster.lock(name).await?;
+        }
+        self.cluster
+            .name(&self.snapshot, name, Some(self.cache.ttl))
+            .await?;
+        self.cluster.unlock().await
+    }
+}

@@ -1,0 +1,120 @@
+//! Templates and their builds.
+
+use proto::v1::{self, BuildState};
+use serde::Serialize;
+
+use super::{TimeView, age, time};
+use crate::output::Row;
+
+/// One tag of a template.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct TagView {
+    pub name: String,
+    pub tag: String,
+    pub owner: String,
+    pub snapshot: String,
+    pub build: String,
+    pub nodes: Vec<String>,
+    pub created_at: Option<TimeView>,
+}
+
+impl TagView {
+    /// The tags of a snapshot. The snapshots of steps are no templates.
+    pub fn all_of(snapshot: &v1::Snapshot) -> impl Iterator<Item = Self> {
+        let name = Some(&snapshot.name)
+            .filter(|name| !name.is_empty() && !name.starts_with(proto::BUILD_PREFIX));
+        name.into_iter()
+            .chain(&snapshot.tags)
+            .map(|text| domain::split_tag(text))
+            .map(|(name, tag)| Self {
+                name: name.to_owned(),
+                tag: tag.to_owned(),
+                owner: snapshot.owner.clone(),
+                snapshot: snapshot.id.clone(),
+                build: snapshot.build.clone(),
+                nodes: snapshot.nodes.clone(),
+                created_at: time(snapshot.created_at),
+            })
+    }
+}
+
+impl Row for TagView {
+    fn header(_wide: bool) -> Vec<&'static str> {
+        vec!["NAME", "TAG", "SNAPSHOT", "NODES", "AGE"]
+    }
+
+    fn cells(&self, _wide: bool) -> Vec<String> {
+        vec![
+            self.name.clone(),
+            self.tag.clone(),
+            self.snapshot.clone(),
+            self.nodes.join(","),
+            age(self.created_at),
+        ]
+    }
+
+    fn owner(&self) -> Option<&str> {
+        Some(&self.owner)
+    }
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct BuildView {
+    pub id: String,
+    pub owner: String,
+    pub template: String,
+    pub tags: Vec<String>,
+    pub node: String,
+    pub state: &'static str,
+    pub snapshot: String,
+    pub error: String,
+    pub created_at: Option<TimeView>,
+    pub ended_at: Option<TimeView>,
+}
+
+impl From<v1::Build> for BuildView {
+    fn from(build: v1::Build) -> Self {
+        Self {
+            state: match build.state() {
+                BuildState::Unspecified => "unknown",
+                BuildState::Waiting => "waiting",
+                BuildState::Running => "running",
+                BuildState::Ready => "ready",
+                BuildState::Failed => "failed",
+                BuildState::Cancelled => "cancelled",
+            },
+            id: build.id,
+            owner: build.owner,
+            template: build.template,
+            tags: build.tags,
+            node: build.node,
+            snapshot: build.snapshot,
+            error: build.error,
+            created_at: time(build.created_at),
+            ended_at: time(build.ended_at),
+        }
+    }
+}
+
+impl Row for BuildView {
+    fn header(_wide: bool) -> Vec<&'static str> {
+        vec!["ID", "TEMPLATE", "TAGS", "STATE", "NODE", "AGE"]
+    }
+
+    fn cells(&self, _wide: bool) -> Vec<String> {
+        vec![
+            self.id.clone(),
+            self.template.clone(),
+            self.tags.join(","),
+            self.state.to_owned(),
+            self.node.clone(),
+            age(self.created_at),
+        ]
+    }
+
+    fn owner(&self) -> Option<&str> {
+        Some(&self.owner)
+    }
+}

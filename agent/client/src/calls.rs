@@ -1,0 +1,22 @@
+//! Short forms of calls through a [`crate::reach::Reach`].
+
+/// Makes a call that is safe to repeat. The request is evaluated for each attempt.
+#[macro_export]
+macro_rules! ask {
+    ($reach:expr, $service:ident.$call:ident, $request:expr) => {
+        $reach
+            .call(async |attempt| attempt.$service().$call(attempt.request($request)).await)
+            .await
+    };
+}
+
+/// Makes a call with a new request id. Other fields that are not named get their defaults.
+#[macro_export]
+macro_rules! change {
+    ($reach:expr, $service:ident.$call:ident, $kind:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        #[allow(clippy::needless_update)]
+        let request = proto::v1::$kind { $($field: $value,)* request_id: ulid::Ulid::new().to_string(), ..Default::default() };
+        let call = async |attempt: $crate::reach::Attempt| attempt.$service().$call(attempt.request(request.clone())).await;
+        $reach.change(&request.request_id, call).await
+    }};
+}

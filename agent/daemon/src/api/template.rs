@@ -1,0 +1,216 @@
+//! Templates: records and cancels their builds, and moves their tags.
+
+use std::sync::Arc;
+
+use domain::{
+    Actor, AdvanceBuild, BuildId, BuildSpec, BuildState, CreateBuild, DEFAULT_TAG, DeleteTemplate,
+    NodeId, Response as Outcome, TagTemplate, names,
+};
+use proto::v1::{
+    Build, CancelBuildRequest, CreateBuildRequest, DeleteTemplateRequest, DeleteTemplateResponse,
+    ListBuildsRequest, ListBuildsResponse, ReadBuildRequest, ReadBuildResponse, Snapshot,
+    StartBuildRequest, TagTemplateRequest, UploadArchiveRequest, UploadArchiveResponse,
+    template_service_server::TemplateService,
+};
+use sha2::{Digest as _, Sha256};
+use tonic::{Request, Response, Status, Streaming};
+use ulid::Ulid;
+
+use super::{
+    build_node::BuildNode,
+    call::{asked, for_owner, request_key, requester, role, unexpected},
+    cluster_access::ClusterAccess,
+    snapshot::SnapshotApi,
+};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    host::Host,
+    node::from_node,
+};
+
+/// The default size of a template, as with E2B.
+const CPUS: u32 = 2;
+const MEMORY_BYTES: u64 = 1 << 30;
+/// Limits for the free space on a template's disk.
+const MIN_FREE_BYTES: u64 = 10 << 30;
+const MAX_FREE_BYTES: u64 = 1 << 40;
+
+from_node! {
+    /// Implements `TemplateService`.
+    TemplateApi {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        builds: BuildNode,
+        snapshots: SnapshotApi,
+    }
+}
+
+#[tonic::async_trait]
+impl TemplateService for TemplateApi {
+    async fn create_build(
+        &self,
+        request: Request<CreateBuildRequest>,
+    ) -> Result<Response<Build>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let requester = role(&request).and_then(requester);
+        let request = request.into_inner();
+        let key = request_key(&request, |request| &mut request.request_id);
+        let CreateBuildRequest {
+            template,
+            tags,
+            cpus,
+            memory_bytes,
+            free_bytes,
+            ..
+        } = request;
+        if free_bytes > MAX_FREE_BYTES {
+            return Err(invalid("freeBytes", "must be at most 1 TiB").into());
+        }
+        let command = CreateBuild {
+            id: BuildId(Ulid::new().0),
+            node: self.node_for(&by.owner, &template),
+            spec: BuildSpec {
+                template,
+                tags: if tags.is_empty() {
+                    vec![DEFAULT_TAG.to_owned()]
+                } else {
+                    tags
+                },
+                cpus: if cpus == 0 { CPUS } else { cpus },
+                memory_bytes: if memory_bytes == 0 {
+                    MEMORY_BYTES
+                } else {
+                    memory_bytes
+                },
+                free_bytes: free_bytes.max(MIN_FREE_BYTES),
+                requester,
+            },
+        };
+        self.build_message(
+            &by,
+            self.cluster
+                .change(&by, key, command.into(), deadline)
+                .await?,
+        )
+    }
+
+    async fn upload_archive(
+        &self,
+        request: Request<Streaming<UploadArchiveRequest>>,
+    ) -> Result<Response<UploadArchiveResponse>, Status> {
+        let (by, _) = asked(&request)?;
+        self.builds.upload(&by, request).await
+    }
+
+    async fn start_build(
+        &self,
+        request: Request<StartBuildRequest>,
+    ) -> Result<Response<Build>, Status> {
+        self.builds.start(&asked(&request)?.0, request).await
+    }
+
+    async fn read_build(
+        &self,
+        request: Request<ReadBuildRequest>,
+    ) -> Result<Response<ReadBuildResponse>, Status> {
+        self.builds.read(&asked(&request)?.0, request).await
+    }
+
+    async fn list_builds(
+        &self,
+        request: Request<ListBuildsRequest>,
+    ) -> Result<Response<ListBuildsResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let state = self.cluster.read(deadline).await?;
+        let seen = state.builds.values().filter(|build| by.sees(&build.owner));
+        Ok(Response::new(ListBuildsResponse {
+            builds: seen.map(|build| convert::build(&state, build)).collect(),
+        }))
+    }
+
+    async fn cancel_build(
+        &self,
+        request: Request<CancelBuildRequest>,
+    ) -> Result<Response<Build>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let command = AdvanceBuild {
+            build: request.into_inner().build,
+            to: BuildState::Cancelled,
+        }
+        .into();
+        self.build_message(
+            &by,
+            self.cluster
+                .change_repeatable(&by, command, deadline)
+                .await?,
+        )
+    }
+
+    async fn tag_template(
+        &self,
+        request: Request<TagTemplateRequest>,
+    ) -> Result<Response<Snapshot>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let key = request_key(request.get_ref(), |request| &mut request.request_id);
+        let TagTemplateRequest {
+            snapshot,
+            template,
+            tags,
+            ..
+        } = request.into_inner();
+        let command = TagTemplate {
+            snapshot,
+            template,
+            tags,
+        }
+        .into();
+        match self.cluster.change(&by, key, command, deadline).await? {
+            Outcome::Snapshot(id) => Ok(Response::new(self.snapshots.snapshot_message(&by, id)?)),
+            other => Err(unexpected(other).into()),
+        }
+    }
+
+    async fn delete_template(
+        &self,
+        request: Request<DeleteTemplateRequest>,
+    ) -> Result<Response<DeleteTemplateResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let key = request_key(request.get_ref(), |request| &mut request.request_id);
+        let DeleteTemplateRequest {
+            template,
+            tags,
+            owner,
+            ..
+        } = request.into_inner();
+        let command = DeleteTemplate { template, tags }.into();
+        self.cluster
+            .change(&for_owner(by, &owner)?, key, command, deadline)
+            .await?;
+        Ok(Response::new(DeleteTemplateResponse {}))
+    }
+}
+
+impl TemplateApi {
+    /// Chooses by rendezvous hashing, so that all builds of a template find its uploads on the same node.
+    fn node_for(&self, owner: &str, template: &str) -> NodeId {
+        let state = self.cluster.state();
+        let online = self
+            .cluster
+            .candidates(self.host.room())
+            .into_iter()
+            .map(|one| one.node);
+        let open = online.filter(|node| state.nodes.get(node).is_some_and(|node| node.schedulable));
+        open.max_by_key(|node| Sha256::digest(format!("{owner}/{template}/{node}")))
+            .unwrap_or(self.cluster.here())
+    }
+
+    fn build_message(&self, by: &Actor, outcome: Outcome) -> Result<Response<Build>, Status> {
+        let Outcome::Build(id) = outcome else {
+            return Err(unexpected(outcome).into());
+        };
+        let state = self.cluster.state();
+        let build = names::build(&state, by, &id.to_string()).map_err(ApiError::from)?;
+        Ok(Response::new(convert::build(&state, build)))
+    }
+}

@@ -1,0 +1,117 @@
+//! The files of builds, in the folder `builds` of the data directory. Only the agent can enter it.
+
+use std::{
+    fs::{self, File, Permissions},
+    io,
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime},
+};
+
+use domain::{BuildId, State};
+use tempfile::{NamedTempFile, TempDir};
+
+/// Limit for the archives of an owner on one node, bytes.
+pub const MAX_ARCHIVES: u64 = 20 << 30;
+/// Time for which an archive is kept after its last use.
+const KEPT: Duration = Duration::from_secs(24 * 3600);
+/// Begins the names of uploads in progress.
+const PARTIAL: &str = ".upload";
+
+#[derive(Debug, Clone)]
+pub struct BuildStore(PathBuf);
+
+impl BuildStore {
+    /// Deletes what the builds of an earlier agent have left. Creates nothing, so it also works on a full disk.
+    pub fn open(data_dir: &Path) -> io::Result<Self> {
+        let store = Self(std::path::absolute(data_dir)?.join("builds"));
+        for folder in entries(&store.0.join("work")) {
+            // A process of that agent may still be writing. The next start tries again.
+            if let Err(error) = fs::remove_dir_all(folder) {
+                tracing::warn!(%error, "cannot delete the files of an interrupted build");
+            }
+        }
+        store
+            .archives()
+            .filter(|file| name_of(file).starts_with(PARTIAL))
+            .try_for_each(fs::remove_file)?;
+        Ok(store)
+    }
+
+    fn folder(&self, relative: &str) -> io::Result<PathBuf> {
+        let folder = self.0.join(relative);
+        fs::create_dir_all(&folder).map(|()| folder)
+    }
+
+    fn archives(&self) -> impl Iterator<Item = PathBuf> {
+        entries(&self.0.join("archives")).flat_map(|owner| entries(&owner))
+    }
+
+    pub fn log(&self, build: BuildId) -> io::Result<PathBuf> {
+        Ok(self.folder("logs")?.join(build.to_string()))
+    }
+
+    pub fn new_work_folder(&self) -> io::Result<TempDir> {
+        TempDir::new_in(self.folder("work")?)
+    }
+
+    /// The path of an uploaded archive. `None` if the name is invalid.
+    pub fn archive(&self, owner: &str, name: &str) -> Option<PathBuf> {
+        let is_valid = (1..=128).contains(&name.len())
+            && name.bytes().all(|byte| byte.is_ascii_alphanumeric());
+        is_valid.then(|| self.0.join("archives").join(owner).join(name))
+    }
+
+    /// Returns whether an archive exists, and keeps it for another day.
+    pub fn touch(archive: &Path) -> bool {
+        File::open(archive)
+            .and_then(|file| file.set_modified(SystemTime::now()))
+            .is_ok()
+    }
+
+    pub fn begin_upload(&self, owner: &str) -> io::Result<NamedTempFile> {
+        let file =
+            NamedTempFile::with_prefix_in(PARTIAL, self.folder(&format!("archives/{owner}"))?)?;
+        // A build reads the file through a hard link in its own folder.
+        file.as_file()
+            .set_permissions(Permissions::from_mode(0o644))?;
+        Ok(file)
+    }
+
+    /// The size of an owner's archives, including uploads in progress.
+    pub fn archive_bytes(&self, owner: &str) -> u64 {
+        let files = entries(&self.0.join("archives").join(owner));
+        files.flat_map(fs::metadata).map(|about| about.len()).sum()
+    }
+
+    /// Deletes unused archives, and the logs of builds that the state has forgotten.
+    pub fn sweep(&self, state: &State) -> io::Result<()> {
+        let is_forgotten = |log: &PathBuf| {
+            name_of(log)
+                .parse()
+                .is_ok_and(|id: BuildId| !state.builds.contains_key(&id))
+        };
+        let is_old = |file: &PathBuf| {
+            let used = fs::metadata(file).and_then(|about| about.modified());
+            used.is_ok_and(|used| used.elapsed().is_ok_and(|age| age > KEPT))
+        };
+        let logs = entries(&self.0.join("logs")).filter(is_forgotten);
+        logs.chain(self.archives())
+            .filter(is_old)
+            .try_for_each(fs::remove_file)
+    }
+}
+
+fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    fs::read_dir(folder)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.path())
+}
+
+fn name_of(file: &Path) -> &str {
+    file.file_name()
+        .and_then(|name| name.to_str())
+        .unwrap_or_default()
+}

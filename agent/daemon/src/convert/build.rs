@@ -1,0 +1,45 @@
+//! Converts builds of templates to messages.
+
+use domain::{Build, BuildState, State};
+use proto::v1;
+
+use super::time::timestamp;
+
+pub fn build(state: &State, build: &Build) -> v1::Build {
+    let mut shown = v1::Build {
+        id: build.id.to_string(),
+        owner: build.owner.clone(),
+        template: build.spec.template.clone(),
+        tags: build.spec.tags.clone(),
+        node: state.node_name(build.node),
+        created_at: Some(timestamp(build.created_at)),
+        ended_at: build.ended_at.map(timestamp),
+        state: v1::BuildState::Failed.into(),
+        ..v1::Build::default()
+    };
+    match &build.state {
+        BuildState::Waiting => shown.set_state(v1::BuildState::Waiting),
+        BuildState::Running => shown.set_state(v1::BuildState::Running),
+        BuildState::Ready(snapshot) => {
+            shown.set_state(v1::BuildState::Ready);
+            shown.snapshot = snapshot.to_string();
+        }
+        BuildState::Cancelled => {
+            shown.set_state(v1::BuildState::Cancelled);
+            shown.error = "the build was cancelled".to_owned();
+        }
+        BuildState::Failed { step, message } => {
+            (shown.failed_step, shown.error) = (step.clone(), message.clone())
+        }
+        BuildState::Expired { has_started: false } => {
+            shown.error = "the client did not start the build within two hours".to_owned()
+        }
+        BuildState::Expired { has_started: true } => {
+            shown.error = format!(
+                "node {} was lost or restarted during the build; build the template again",
+                shown.node
+            );
+        }
+    }
+    shown
+}

@@ -1,0 +1,187 @@
+//! Creates and starts builds, and reports their state and log.
+
+use domain::{BuildId, split_tag};
+use hyper::StatusCode;
+use proto::v1::{
+    BuildLogLine, BuildState, CancelBuildRequest, CreateBuildRequest, ReadBuildRequest,
+    ReadBuildResponse, template_service_client::TemplateServiceClient,
+};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tonic::{Code, Status};
+
+use super::{lookup, recipe::Recipe};
+use crate::{
+    agent::retry,
+    answer::{self, Answer},
+    body::{Query, invalid},
+    caller::change,
+    e2b::team::Team,
+};
+
+/// Default number of lines in a page of the log.
+const PAGE: usize = 100;
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct NewBuild {
+    name: Option<String>,
+    alias: String,
+    tags: Vec<String>,
+    cpu_count: u32,
+    #[serde(rename = "memoryMB")]
+    memory: u32,
+    min_free_disk_mb: u32,
+}
+
+pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
+    let name = new.name.unwrap_or(new.alias).to_ascii_lowercase();
+    let own_tag = name.split_once(':').map(|(_, tag)| tag.to_owned());
+    let request = CreateBuildRequest {
+        template: split_tag(&name).0.to_owned(),
+        tags: own_tag
+            .iter()
+            .chain(&new.tags)
+            .map(|tag| tag.to_ascii_lowercase())
+            .collect(),
+        cpus: new.cpu_count,
+        memory_bytes: u64::from(new.memory) << 20,
+        free_bytes: u64::from(new.min_free_disk_mb) << 20,
+        ..Default::default()
+    };
+    let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
+    let (id, name) = (
+        build.id.parse::<BuildId>().map_err(invalid)?,
+        build.template,
+    );
+    let shown = json!({
+        "templateID": name, "buildID": id.to_uuid(), "public": false, "names": [name], "aliases": [name], "tags": build.tags,
+    });
+    Ok(answer::json(StatusCode::ACCEPTED, &shown))
+}
+
+fn own_id(uuid: &str) -> Result<String, Status> {
+    let id = BuildId::from_uuid(uuid)
+        .ok_or_else(|| Status::not_found(format!("build {uuid:?} was not found")))?;
+    Ok(id.to_string())
+}
+
+pub async fn start(team: &Team, id: &str, mut recipe: Recipe) -> Result<Answer, Status> {
+    let (build, client) = (own_id(id)?, || {
+        TemplateServiceClient::new(team.caller.clone())
+    });
+    let started = async {
+        if let Some(name) = &mut recipe.from_template {
+            *name = lookup::snapshot(
+                &*team.caller.agent.latest().await?,
+                &team.caller.actor(),
+                name,
+            )?
+            .id
+            .to_string();
+        }
+        let request = recipe.into_request(build.clone())?;
+        retry(|| async { client().start_build(request.clone()).await }).await
+    }
+    .await;
+    if started
+        .as_ref()
+        .is_err_and(|status| status.code() != Code::PermissionDenied)
+    {
+        // The clients never try again with the same build.
+        let _expires_otherwise = client().cancel_build(CancelBuildRequest { build }).await;
+    }
+    started.map(|_| answer::json(StatusCode::ACCEPTED, &json!({})))
+}
+
+async fn read(team: &Team, id: &str, offset: u32, limit: u32) -> Result<ReadBuildResponse, Status> {
+    let request = ReadBuildRequest {
+        build: own_id(id)?,
+        offset,
+        limit,
+    };
+    let attempt = || async {
+        TemplateServiceClient::new(team.caller.clone())
+            .read_build(request.clone())
+            .await
+    };
+    Ok(retry(attempt).await?.into_inner())
+}
+
+fn describe(line: &BuildLogLine) -> Value {
+    let level = if line.text.starts_with("warning:") {
+        "warn"
+    } else {
+        "info"
+    };
+    json!({"timestamp": line.time.unwrap_or_default().to_string(), "level": level, "message": line.text})
+}
+
+pub async fn status(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
+    let read = read(
+        team,
+        id,
+        query.parse("logsOffset")?.unwrap_or(0),
+        query.parse("limit")?.unwrap_or(0),
+    )
+    .await?;
+    let build = read.build.unwrap_or_default();
+    let status = match build.state() {
+        BuildState::Waiting => "waiting",
+        BuildState::Running => "building",
+        BuildState::Ready => "ready",
+        BuildState::Failed | BuildState::Cancelled | BuildState::Unspecified => "error",
+    };
+    let mut shown = json!({
+        "templateID": build.template,
+        "buildID": id,
+        "status": status,
+        "logs": read.lines.iter().map(|line| &*line.text).collect::<Value>(),
+        "logEntries": read.lines.iter().map(describe).collect::<Value>(),
+    });
+    if status == "error" {
+        shown["reason"] = match &*build.failed_step {
+            "" => json!({"message": build.error}),
+            step => {
+                json!({"message": format!("{}; see `fpagent template logs {}`", build.error, build.id), "step": step})
+            }
+        };
+    }
+    Ok(answer::json(StatusCode::OK, &shown))
+}
+
+/// Answers with the lines from the time `cursor` on, or up to it.
+pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
+    let mut lines = Vec::new();
+    loop {
+        match read(team, id, lines.len() as u32, 0).await? {
+            part if !part.log_problem.is_empty() => {
+                return Err(Status::unavailable(part.log_problem));
+            }
+            part if part.lines.is_empty() => break,
+            part => lines.extend(part.lines),
+        }
+    }
+    let is_backward = query.get("direction") == Some("backward");
+    if is_backward {
+        lines.reverse();
+    }
+    if let Some(cursor) = query.parse::<i64>("cursor")? {
+        lines.retain(|line| {
+            let at = line
+                .time
+                .map_or(0, |at| at.seconds * 1000 + i64::from(at.nanos / 1_000_000));
+            if is_backward {
+                at <= cursor
+            } else {
+                at >= cursor
+            }
+        });
+    }
+    let page: Value = lines
+        .iter()
+        .take(query.parse("limit")?.unwrap_or(PAGE))
+        .map(describe)
+        .collect();
+    Ok(answer::json(StatusCode::OK, &json!({"logs": page})))
+}

@@ -1,0 +1,116 @@
+import os
+from pathlib import Path
+
+import httpx
+import pytest
+from e2b import BuildException, Sandbox, Template, wait_for_file
+from support import URL, data, fp, new_key, until
+
+
+def output(template, command):
+    with Sandbox.create(template) as box:
+        return box.commands.run(command).stdout.split()
+
+
+def test_steps_keep_their_memory_and_are_cached(image, build, tmp_path):
+    (tmp_path / "src/deep").mkdir(parents=True)
+    (tmp_path / "src/deep/a b").write_text("one\n")
+    (tmp_path / "tool").write_text("echo tool")
+
+    def recipe():
+        return (image().run_cmd("echo first; echo kept >/dev/shm/memory").copy("src/*", "code")
+                .copy("tool", "/usr/bin/renamed", user="root", mode=0o755).set_envs({"A": "x", "B": "$A'$(y)\\z"})
+                .set_user("ann").set_workdir("/app").run_cmd("echo second")
+                .set_start_cmd("echo $$ >pid; busybox sleep 999", wait_for_file("pid")))
+
+    check = "kill -0 $(<pid) && echo $USER $PWD $B $(</dev/shm/memory) $(<~user/code/deep/'a b') $(renamed)"
+    assert {"first", "second"} <= set(build(recipe(), "app"))
+    assert output("app", check) == ["ann", "/app", "x'$(y)\\z", "kept", "one", "tool"]
+    fp("snapshot", "ready", "app", "-n", "1")
+    (tmp_path / "src/deep/a b").write_text("two\n")
+    log = build(recipe(), "app")
+    assert "first" not in log and "second" in log and "Skipping upload of 'tool', already cached" in log
+    assert output("app", check)[3:5] == ["kept", "two"]
+    until(lambda: data("snapshot", "show", "app")["ready"] == 2)
+
+    build(Template().from_template("app").run_cmd("busybox rm pid"), "larger", memory_mb=320, cpu_count=2)
+    assert output("larger", "kill -0 $(<pid) && echo $USER $A $(busybox nproc)") == ["ann", "x", "2"]
+
+
+def test_the_images_user_and_folder_are_the_defaults(image, build):
+    build(image("web"), "web")
+    assert output("web", "echo $USER $PWD $PATH") == ["web", "/srv", "/opt/bin:/usr/bin"]
+    build(image(), "plain")
+    assert "again" in build(Template().from_template("plain").run_cmd("echo again"), "plain", skip_cache=True)
+    assert output("plain", "echo $USER $PWD") == ["user", "/home/user"]
+
+
+def test_tags_lists_sharing_and_deletion(image, build, key):
+    build(image(), "my_api:v1.0", tags=["old"])
+    first = Template.assign_tags("my_api:v1.0", ["default", "latest"]).build_id
+    Template.remove_tags("my_api", "old")
+    assert sorted(one.tag for one in Template.get_tags("my_api")) == ["default", "latest", "v1.0"]
+    assert [Template.exists(f"my_api{tag}") for tag in ["", ":default", ":old"]] == [True, True, False]
+    assert "my_api" in [one.template_id for one in Template.list().next_items()]
+    with Sandbox.create(f"my_api:{first}") as box:
+        assert box.create_snapshot(name="my_api:saved").snapshot_id == "my_api:saved"
+    fp("template", "tag", "my_api:saved", "my_api:v2")
+    assert Sandbox.delete_snapshot("my_api:saved")
+    assert [one.names for one in Sandbox.list_snapshots(name="my_api").next_items()] == [["my_api:v2"]]
+
+    other = new_key("bob")
+    assert not Template.exists("my_api", api_key=other)
+    assert httpx.get(f"{URL}/templates/my_api/builds/{first}/status", headers={"X-API-Key": other}).status_code == 404
+    httpx.patch(f"{URL}/v2/templates/my_api", headers={"X-API-Key": key}, json={"public": True}).raise_for_status()
+    assert Template.exists("admin/my_api", api_key=other)
+    fp("template", "rm", "my_api")
+    assert "my_api" not in fp("template", "ls")
+
+
+def test_failures_name_their_cause(image, build, capsys):
+    for recipe, words in [(image(password="wrong"), "denies access"), (image("none"), "no such image"),
+                          (Template().from_template("none"), "does not exist"),
+                          (image().run_cmd("exit 3"), "'exit 3': exit status 3"),
+                          (image().run_cmd("true", user="nobody1"), "invalid username: 'nobody1'"),
+                          (image().set_start_cmd("exit 4", "false"), "start command ended with exit code 4")]:
+        with pytest.raises(BuildException, match=words):
+            build(recipe, "broken")
+    assert not Template.exists("broken")
+    fp("quota", "set", "poor", "--memory", "128M")
+    with pytest.raises(BuildException, match="quota of owner"):
+        build(image(), "broken", api_key=new_key("poor"))
+    fp("limit", "set", "closed", "--egress", "public")
+    with pytest.raises(BuildException, match="cannot be reached"):
+        build(image(), "broken", api_key=new_key("closed"))
+    assert "refused (limit of the owner: egress public)" in capsys.readouterr().out
+
+
+def test_a_build_has_no_privileges_and_can_be_cancelled(image):
+    info = Template.build_in_background(image().run_cmd("echo asleep; busybox sleep 600"), "slow", cpu_count=1,
+                                        memory_mb=256)
+    until(lambda: "\nasleep" in fp("template", "logs", info.build_id))
+    [folder] = Path(os.environ["FP_DATA_DIR"]).parent.glob("*/builds/work/*")
+    [worker] = [one for one in Path("/proc").glob("[0-9]*") if os.path.realpath(one / "fd/4") == str(folder)]
+    assert worker.stat().st_uid == folder.stat().st_uid != 0
+    assert (worker / "ns/net").readlink() != Path("/proc/self/ns/net").readlink()
+    fp("template", "cancel", info.build_id)
+    assert Template.get_build_status(info).reason.message == "the build was cancelled"
+    until(lambda: not worker.exists() and not folder.exists())
+
+
+def test_an_upload_needs_its_own_url_and_must_be_an_archive(key):
+    api = httpx.Client(base_url=URL, headers={"X-API-Key": key}, timeout=60)
+    created = api.post("/v3/templates", json={"name": "raw", "cpuCount": 1, "memoryMB": 256}).json()
+    path = f"/templates/raw/builds/{created['buildID']}"
+    url = api.get("/templates/raw/files/abc").json()["url"]
+    assert httpx.put(url.replace("archive=abc", "archive=abd"), content=b"").status_code == 401
+    assert api.get("/templates/raw/files/a.b").status_code == 400
+    httpx.put(url, content=b"no archive" * 5_000_000, timeout=60).raise_for_status()
+    api.post(f"/v2{path}", json={
+        "fromImage": f"{os.environ['FP_REGISTRY']}/small",
+        "fromImageRegistry": {"type": "registry", "username": "ann", "password": "sesame"},
+        "steps": [{"type": "COPY", "args": [".", "/"], "filesHash": "abc"}],
+    }).raise_for_status()
+    reason = until(lambda: api.get(f"{path}/status").json().get("reason"))
+    assert reason["step"] == "1" and "the uploaded archive" in reason["message"]
+    assert api.get(f"{path}/logs?direction=backward&limit=1").json()["logs"][0]["message"] == "==> 1/1: COPY . /"

@@ -1,0 +1,121 @@
+//! Builds of templates on nodes. `tests/clients/templates` has the tests with E2B's client.
+
+use std::{fs, process::Command};
+
+use harness::{
+    cluster::TIMEOUT,
+    containers::{self, Registry},
+    gateway::Gateways,
+    repository,
+    soundness::items,
+    wait_for,
+};
+use serde_json::json;
+
+/// A cluster, and a registry with the images `small` and `web`.
+fn start(nodes: usize) -> anyhow::Result<(Gateways, Registry)> {
+    let gateways = Gateways::start(nodes, &[])?;
+    let folder = gateways.cluster.folder();
+    let registry = Registry::start(folder)?;
+    let web = json!({"User": "web", "WorkingDir": "/srv", "Env": ["PATH=/opt/bin:/usr/bin"], "Cmd": ["false"]});
+    for (name, config) in [("small", json!({})), ("web", web)] {
+        containers::save(folder, "image.tar", "amd64", &config)?;
+        registry.push(folder, "image.tar", name)?;
+    }
+    Ok((gateways, registry))
+}
+
+fn pytest(gateways: &Gateways, registry: &Registry, tests: &str) -> Command {
+    let mut command = gateways.python(&["-m", "pytest", &format!("templates/{tests}")]);
+    command.env("FP_REGISTRY", &registry.address);
+    command
+}
+
+fn wait_until_nothing_is_left(gateways: &Gateways) -> anyhow::Result<()> {
+    let cluster = &gateways.cluster;
+    wait_for(
+        "the VMs, leases and folders of builds to be gone",
+        TIMEOUT,
+        || {
+            let mut folders = cluster
+                .agents
+                .iter()
+                .flat_map(|agent| fs::read_dir(agent.data.join("builds/work")))
+                .flatten();
+            let is_clean = items(cluster, "vm")?.is_empty()
+                && items(cluster, "lease")?.is_empty()
+                && folders.next().is_none();
+            Ok(is_clean.then_some(()))
+        },
+    )
+}
+
+#[test]
+fn the_client_of_e2b_builds_tags_and_deletes_templates() -> anyhow::Result<()> {
+    let (gateways, registry) = start(2)?;
+    assert!(
+        pytest(&gateways, &registry, "test_builds.py")
+            .status()?
+            .success()
+    );
+    wait_until_nothing_is_left(&gateways)
+}
+
+#[test]
+fn a_template_of_debian_has_a_user_with_sudo() -> anyhow::Result<()> {
+    let (gateways, registry) = start(1)?;
+    let folder = gateways.cluster.folder();
+    std::os::unix::fs::symlink(
+        repository().join(".local/image/container/debian.tar"),
+        folder.join("debian.tar"),
+    )?;
+    registry.push(folder, "debian.tar", "debian")?;
+    assert!(
+        pytest(&gateways, &registry, "test_debian.py")
+            .status()?
+            .success()
+    );
+    Ok(())
+}
+
+#[test]
+fn builds_share_their_steps_and_end_with_their_node() -> anyhow::Result<()> {
+    let (mut gateways, registry) = start(3)?;
+    assert!(
+        pytest(
+            &gateways,
+            &registry,
+            "test_cluster.py::test_twenty_builds_run_each_step_once"
+        )
+        .status()?
+        .success()
+    );
+    // The client uses the first node.
+    gateways
+        .cluster
+        .node(1)
+        .fp(&["node", "cordon", "node1"])?
+        .success()?;
+    let mut client = pytest(
+        &gateways,
+        &registry,
+        "test_cluster.py::test_a_lost_node_fails_its_build",
+    )
+    .spawn()?;
+    let node = wait_for("the build to reach its endless step", TIMEOUT, || {
+        let builds = gateways.cluster.node(1).json(&["template", "builds"])?;
+        let build = &builds["items"][20];
+        let log = gateways
+            .cluster
+            .node(1)
+            .fp(&["template", "logs", build["id"].as_str().unwrap_or("none")])?
+            .out;
+        Ok(log
+            .contains("\nasleep")
+            .then(|| if build["node"] == "node2" { 2 } else { 3 }))
+    })?;
+    gateways.cluster.node_mut(node).kill()?;
+    assert!(client.wait()?.success());
+    gateways.cluster.node_mut(node).start()?;
+    wait_until_nothing_is_left(&gateways)
+}
