@@ -4,7 +4,7 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--http] [--vms]
+usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--http | --tls] [--vms]
 
 Runs a cluster of agents on this machine, for development and tests.
 
@@ -25,6 +25,9 @@ Options:
                      be changed for an existing cluster
   --http             with `up`: agents that start from now on run HTTP gateways, 100 ports above their
                      own: node1 at http://127.0.0.1:7941
+  --tls              with `up`: like --http, but with TLS and web addresses below vms.localhost. Creates a
+                     certificate in DIR/tls; `env` makes clients trust it. Needs openssl. To switch between
+                     --http and --tls, run `down` first
   --vms              with `down`: first delete all VMs
 
 Environment:
@@ -47,7 +50,7 @@ case "$command" in
     *) wrong "unknown command: $command" ;;
 esac
 
-dir=$repo/.local/cluster nodes="" base_port="" with_vms=0 http=""
+dir=$repo/.local/cluster nodes="" base_port="" with_vms=0 http="" tls=""
 while [ $# -gt 0 ]; do
     case "$1" in
         -h | --help) usage; exit 0 ;;
@@ -55,6 +58,7 @@ while [ $# -gt 0 ]; do
         --nodes) nodes=$(number "$1" "${2:-}"); shift 2 ;;
         --base-port) base_port=$(number "$1" "${2:-}"); shift 2 ;;
         --http) [ "$command" = up ] || wrong "--http can only be used with up"; http=1; shift ;;
+        --tls) [ "$command" = up ] || wrong "--tls can only be used with up"; http=1 tls=1; shift ;;
         --vms) [ "$command" = down ] || wrong "--vms can only be used with down"; with_vms=1; shift ;;
         *) wrong "unknown option: $1" ;;
     esac
@@ -71,7 +75,7 @@ settings=$dir/cluster.env
 # Prints a setting that `up` has stored, so that later commands do not need the options again.
 known() { sed -n "s/^$1=\([0-9]*\)$/\1/p" "$settings" 2>/dev/null || true; }
 known_port=$(known BASE_PORT) known_nodes=$(known NODES)
-http=${http:-$(known HTTP)}
+[ -n "$http" ] || http=$(known HTTP) tls=$(known TLS)
 base_port=${base_port:-${known_port:-7841}}
 [ "$base_port" = "${known_port:-$base_port}" ] || die "the cluster in $dir has base port $known_port, not $base_port"
 nodes=${nodes:-${known_nodes:-3}}
@@ -121,6 +125,34 @@ guest_program=$(target_dir)/x86_64-unknown-linux-gnu/guest/fpguest
 if [ -z "${FPAGENT_GUEST_PROGRAM:-}" ] && [ -x "$guest_program" ]; then export FPAGENT_GUEST_PROGRAM=$guest_program; fi
 [ ! -d "$repo/.local/image/tiny" ] || export FPAGENT_GUEST=${FPAGENT_GUEST:-$repo/.local/image/tiny}
 
+# Clients refuse a certificate for *.localhost, because a wildcard needs two labels after it.
+tls_domain=vms.localhost
+
+# Creates the gateways' certificate, unless it is valid for 30 more days. The authority's key is deleted at once, so
+# that clients which trust the authority accept no other certificate from it.
+create_certificate() {
+    local output request=(openssl req -x509 -config /dev/null -newkey ec -pkeyopt ec_paramgen_curve:P-256 -noenc -days 825)
+    command -v openssl >/dev/null || die "--tls needs the package openssl"
+    if ! openssl x509 -in "$dir/tls/cert.pem" -checkend $((30 * 86400)) >/dev/null 2>&1; then
+        say "creating a certificate for *.$tls_domain"
+        mkdir -p "$dir/tls"
+        output=$(
+            exec 2>&1
+            cd "$dir/tls" || exit
+            trap 'rm -f ca-key.pem' EXIT
+            "${request[@]}" -keyout ca-key.pem -out ca.pem -subj "/CN=Forky Pig local cluster" \
+                -addext basicConstraints=critical,CA:TRUE -addext keyUsage=critical,keyCertSign \
+                -addext subjectKeyIdentifier=hash &&
+                "${request[@]}" -keyout key.pem -out cert.pem -subj "/CN=$tls_domain" -CA ca.pem -CAkey ca-key.pem \
+                    -addext extendedKeyUsage=serverAuth -addext authorityKeyIdentifier=keyid \
+                    -addext "subjectAltName=DNS:*.$tls_domain,DNS:localhost,IP:127.0.0.1"
+        ) || die "cannot create a certificate: $output"
+    fi
+    # SSL_CERT_FILE replaces the system's authorities, so the bundle includes them.
+    cat /etc/ssl/certs/ca-certificates.crt /etc/pki/tls/certs/ca-bundle.crt >"$dir/tls/bundle.pem" 2>/dev/null || true
+    cat "$dir/tls/ca.pem" >>"$dir/tls/bundle.pem"
+}
+
 start() { # NODE
     agent_pid "$1" >/dev/null && return
     local home
@@ -128,6 +160,7 @@ start() { # NODE
     say "starting node$1 on $(listen "$1")"
     # With setsid, the agent keeps running when the terminal is closed. `9>&-` keeps the agent from holding the lock.
     setsid "$fpagent" run --data-dir "$home" --socket "$home/agent.sock" ${http:+--http "$(gateway "$1")"} \
+        ${tls:+--http-domain "$tls_domain" --http-cert "$dir/tls/cert.pem" --http-key "$dir/tls/key.pem"} \
         </dev/null >>"$home/agent.log" 2>&1 9>&- &
     printf '%s\n' $! >"$home/agent.pid"
 }
@@ -166,7 +199,13 @@ up() {
     local n longest
     longest=$(node "$nodes")/agent.sock
     [ ${#longest} -lt 108 ] || die "the path $longest is too long for a socket; choose a shorter --dir"
-    printf 'BASE_PORT=%s\nNODES=%s\nHTTP=%s\n' "$base_port" "$nodes" "$http" >"$settings"
+    if [ "$tls" != "$(known TLS)" ]; then
+        for n in $(seq "$nodes"); do
+            gone "$n" || die "cannot turn TLS on or off while agents run; run \`down\` first, which keeps the VMs"
+        done
+    fi
+    [ -z "$tls" ] || create_certificate
+    printf 'BASE_PORT=%s\nNODES=%s\nHTTP=%s\nTLS=%s\n' "$base_port" "$nodes" "$http" "$tls" >"$settings"
     # Start all existing members before waiting for any of them: a node may answer only once a majority runs.
     for n in $(seq "$nodes"); do
         [ ! -e "$(node "$n")/identity.json" ] || start "$n"
@@ -241,12 +280,17 @@ status() {
 }
 
 env_lines() {
-    local n addresses=""
+    local n variable addresses=""
     for n in $(seq "$nodes"); do addresses+="https://$(listen "$n") "; done
     printf 'export FPAGENT_ADDR=%q\n' "$(address 1)"
     printf 'export FPAGENT_NODES="%s"\n' "${addresses% }"
     printf 'export FPAGENT_CERTS=%q\n' "$(node 1)/certs/admin"
-    [ -z "$http" ] || printf 'export FORKYPIG_URL=http://%s\n' "$(gateway 1)"
+    [ -z "$http" ] || printf 'export FORKYPIG_URL=%s://%s\n' "http${tls:+s}" "$(gateway 1)"
+    if [ -n "$tls" ]; then
+        for variable in SSL_CERT_FILE CURL_CA_BUNDLE REQUESTS_CA_BUNDLE NODE_EXTRA_CA_CERTS; do
+            printf 'export %s=%q\n' "$variable" "$dir/tls/bundle.pem"
+        done
+    fi
     [ ! -d "$repo/.local/image/tiny" ] || printf 'export FPAGENT_GUEST=%q\n' "$repo/.local/image/tiny"
 }
 

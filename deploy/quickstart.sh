@@ -10,7 +10,7 @@ Starts a cluster on this machine and forks a running VM. Skips the steps that ar
   1. installs missing packages (deploy/deps.sh; needs root if any are missing)
   2. builds fpagent
   3. meanwhile builds the tiny guest image in .local/image/tiny (deploy/build-image.sh)
-  4. starts a cluster of three agents (deploy/local-cluster.sh up)
+  4. starts a cluster of three agents with HTTP gateways (deploy/local-cluster.sh up --http)
   5. imports the image as `tiny` and creates the VM `parent` on node 2, with requests to node 1
   6. forks the VM three times, with a request to node 3. Each run of this script adds three forks
 
@@ -48,7 +48,13 @@ say "the guest image is built"
 trap - EXIT
 rm -f "$log"
 export FPAGENT=$fpagent
-"${cluster[@]}" up "${options[@]}"
+gateway=(--http)
+case "$("${cluster[@]}" env "${options[@]}" 2>/dev/null || true)" in
+    "") ;;
+    *FORKYPIG_URL=*) gateway=() ;; # keeps the choice between HTTP and TLS
+    *) "${cluster[@]}" down "${options[@]}" ;; # agents get a gateway only when they start; their VMs keep running
+esac
+"${cluster[@]}" up "${gateway[@]}" "${options[@]}"
 eval "$("${cluster[@]}" env "${options[@]}")"
 read -r -a addresses <<<"$FPAGENT_NODES"
 last=${#addresses[@]}
@@ -113,6 +119,7 @@ Next steps:
   fpagent fork parent -n 5            create five more forks; a fork can be forked, too
   fpagent snapshot create parent s1   create a snapshot to fork from later
   fpagent doctor --boot --guest $image    check this host
+The HTTP gateway is at $FORKYPIG_URL; docs/e2b.md shows how E2B's clients use it.
 To stop:
   deploy/local-cluster.sh down        stop the agents; the VMs keep running
   deploy/local-cluster.sh down --vms  stop everything; then \`rm -r .local\` deletes all files
