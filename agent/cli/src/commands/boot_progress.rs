@@ -2,6 +2,7 @@
 
 use std::{convert::Infallible, time::Duration};
 
+use client::progress::Progress;
 use tokio::time::sleep;
 
 use super::logs;

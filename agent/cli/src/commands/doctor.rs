@@ -76,14 +76,14 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
     let guest = Tiny::read(guest)?;
     let _progress = Progress::spinner("booting and forking a small guest");
     if let Ok(mut checks) = host(&context.reach_for(IS_THERE)?).await {
-        checks.extend(guest.try_out(&Fpagent::of(context)?).await);
+        checks.extend(try_out(&guest, &Fpagent::of(context)?).await);
         return Ok(checks);
     }
     let node = OwnNode::start().await?;
     let checked = async {
         let own = [Address::Unix(node.folder.join(SOCKET))];
         let mut checks = host(&Reach::for_user(&own, None, TIMEOUT)?).await?;
-        checks.extend(guest.try_out(&node.fpagent).await);
+        checks.extend(try_out(&guest, &node.fpagent).await);
         Ok(checks)
     };
     let checked = checked.await;
@@ -91,54 +91,52 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
     checked
 }
 
-impl Tiny {
-    /// Runs the steps until one fails, and deletes what they created.
-    async fn try_out(&self, fpagent: &Fpagent) -> Vec<CheckView> {
-        let name = format!("doctor-{}", std::process::id());
-        let fork = format!("{name}-fork");
-        let file = |path: &Path| path.display().to_string();
-        let (kernel, initrd, disk) = (file(&self.kernel), file(&self.initrd), file(&self.disk));
-        let import = [
-            "image",
-            "import",
-            &name,
-            "--kernel",
-            &kernel,
-            "--initrd",
-            &initrd,
-            "--disk",
-            &disk,
-            "--cmdline",
-            &self.cmdline,
-            "--ready-line",
-            &self.ready_line,
-        ];
-        let create = [
-            "vm", "create", &name, "--image", &name, "--memory", "256M", "--wait",
-        ];
-        let steps: [(&str, &[&str]); 5] = [
-            ("boot: import", &import),
-            ("boot: start", &create),
-            ("boot: exec", &["exec", &name, "--", "true"]),
-            ("boot: fork", &["fork", &name, "--name", &fork]),
-            ("boot: exec in fork", &["exec", &fork, "--", "true"]),
-        ];
-        let mut checks = Vec::new();
-        for (what, words) in steps {
-            let check = fpagent.step(what, words).await;
-            let has_failed = check.result == "failed";
-            checks.push(check);
-            if has_failed {
-                break;
-            }
+/// Runs the steps until one fails, and deletes what they created.
+async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
+    let name = format!("doctor-{}", std::process::id());
+    let fork = format!("{name}-fork");
+    let file = |path: &Path| path.display().to_string();
+    let (kernel, initrd, disk) = (file(&guest.kernel), file(&guest.initrd), file(&guest.disk));
+    let import = [
+        "image",
+        "import",
+        &name,
+        "--kernel",
+        &kernel,
+        "--initrd",
+        &initrd,
+        "--disk",
+        &disk,
+        "--cmdline",
+        &guest.cmdline,
+        "--ready-line",
+        &guest.ready_line,
+    ];
+    let create = [
+        "vm", "create", &name, "--image", &name, "--memory", "256M", "--wait",
+    ];
+    let steps: [(&str, &[&str]); 5] = [
+        ("boot: import", &import),
+        ("boot: start", &create),
+        ("boot: exec", &["exec", &name, "--", "true"]),
+        ("boot: fork", &["fork", &name, "--name", &fork]),
+        ("boot: exec in fork", &["exec", &fork, "--", "true"]),
+    ];
+    let mut checks = Vec::new();
+    for (what, words) in steps {
+        let check = fpagent.step(what, words).await;
+        let has_failed = check.result == "failed";
+        checks.push(check);
+        if has_failed {
+            break;
         }
-        // If a step failed, its VM may not exist. Ignore that.
-        for vm in [&fork, &name] {
-            let _missing = fpagent.call(&["vm", "rm", "--force", vm]).await;
-        }
-        checks.push(fpagent.step("boot: remove", &["image", "rm", &name]).await);
-        checks
     }
+    // If a step failed, its VM may not exist. Ignore that.
+    for vm in [&fork, &name] {
+        let _missing = fpagent.call(&["vm", "rm", "--force", vm]).await;
+    }
+    checks.push(fpagent.step("boot: remove", &["image", "rm", &name]).await);
+    checks
 }
 
 /// Why a command of [`Fpagent`] failed.

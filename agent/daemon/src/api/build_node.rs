@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, future::ready, io, path::PathBuf, sync::Arc, time::Duration};
 
 use domain::{Actor, AdvanceBuild, Build, BuildState, names};
-use futures::{Stream, StreamExt as _, stream};
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
 use proto::v1::{
     self, ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
     UploadArchiveResponse, build_step::Action,
@@ -95,13 +95,12 @@ impl BuildNode {
         let build = self.find(by, &first.build, deadline).await?;
         let path = self.archive(&build, &first.archive)?;
         first.build = build.id.to_string();
-        // A broken stream ends without `complete`.
-        let parts = stream::iter([first])
-            .chain(rest.scan((), |(), part| ready(part.ok())))
-            .boxed();
+        let parts = until_error(first, rest);
         if build.node != self.cluster.here() {
             return self
-                .forward(&build, async |mut node| node.upload_archive(parts).await)
+                .forward(&build, |mut node| {
+                    async move { node.upload_archive(parts).await }.boxed()
+                })
                 .await;
         }
         self.store(&build.owner, parts, path.clone()).await?;
@@ -244,4 +243,12 @@ impl BuildNode {
             lines: lines.unwrap_or_default(),
         }))
     }
+}
+
+/// The parts of an upload. A broken stream ends without `complete`.
+fn until_error(
+    first: UploadArchiveRequest,
+    rest: Streaming<UploadArchiveRequest>,
+) -> impl Stream<Item = UploadArchiveRequest> + Send + Unpin + 'static {
+    stream::iter([first]).chain(rest.scan((), |(), part| ready(part.ok())))
 }
