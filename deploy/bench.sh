@@ -8,6 +8,7 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh raft|state|store|planner|hosts [--quick] [--out DIR]
        deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--out DIR]
        deploy/bench.sh work [--only SCENARIO] [--out DIR]
+       deploy/bench.sh archives [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
        deploy/bench.sh egress --beside PROGRAM [--out DIR]
@@ -43,6 +44,8 @@ Commands:
   work               measures guests that work between their forks, on one node: a Debian guest that runs six
                      commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s
                      (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
+  archives           pushes a guest with PostgreSQL to another cluster, compares export and import with zstd, and
+                     times `diff` of 100,000 files; about ten minutes. Only prints the results
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results
@@ -86,14 +89,14 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | work | failover | http | egress) what=$1; shift ;;
+    raft | state | store | planner | hosts | kvm | work | failover | http | egress | archives) what=$1; shift ;;
 esac
 beside='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
         failover*) usage >&2; exit 2 ;;
-        work--quick) usage >&2; exit 2 ;;
+        work--quick | archives--quick) usage >&2; exit 2 ;;
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only | work--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
@@ -133,6 +136,16 @@ if [ "$what" = work ]; then
     done
     find_fpagent "${FP_PROFILE:-dist}"
     PYTHONPATH=$repo/tests/bench exec python3 -Bu -m work "$fpagent" "$out/images" "$out" "${arguments[@]}"
+fi
+
+if [ "$what" = archives ]; then
+    "$repo/deploy/deps.sh" --test
+    mkdir -p "$out/images"
+    FP_PACKAGES=postgresql "$repo/deploy/build-image.sh" debian "$out/images/postgres"
+    (cd "$out" && apt-get download -qq hello tree)
+    find_fpagent "${FP_PROFILE:-dist}"
+    PATH=$PATH:$repo/.local/docker-registry/usr/bin PYTHONPATH=$repo/tests/bench exec unshare --net \
+        sh -c 'ip link set lo up && exec python3 -Bu -m work.archives "$@"' - "$fpagent" "$out/images/postgres" "$out"
 fi
 
 if [ "$what" = egress ]; then

@@ -15,6 +15,7 @@ exits with status 1.
 Targets:
   frame, host_end, guest_end, pair, messages   the channel between the guest agent and its host
   token                                        join tokens
+  archive                                      exported snapshots
   settings                                     the agent's settings file
   disk                                         disks of images
   stored                                       data on a node's disk

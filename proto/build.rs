@@ -4,7 +4,8 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 20] = [
+const FILES: [&str; 22] = [
+    "forkypig/v1/archive.proto",
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
     "forkypig/v1/egress.proto",
@@ -13,6 +14,7 @@ const FILES: [&str; 20] = [
     "forkypig/v1/event.proto",
     "forkypig/v1/gateway.proto",
     "forkypig/v1/guest.proto",
+    "forkypig/v1/history.proto",
     "forkypig/v1/image.proto",
     "forkypig/v1/layer.proto",
     "forkypig/v1/lease.proto",

@@ -139,4 +139,5 @@ commands! {
     90: DeleteTemplate in "templates",
     91: CreateBuild in "templates",
     92: AdvanceBuild in "templates",
+    93: ImportSnapshot in "history",
 }

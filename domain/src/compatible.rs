@@ -13,6 +13,22 @@ pub fn loads(here: &str, made_by: &str, machine: &str) -> bool {
     }
 }
 
+/// The CPU model `portable`: the instructions of x86-64-v3, and AES. QEMU refuses to start on a host that lacks any.
+/// Without `xsaveopt`, Linux does not boot in software emulation.
+pub const PORTABLE_CPU: &str = "qemu64,enforce=on,svm=off,arat=on,ssse3=on,sse4.1=on,sse4.2=on,popcnt=on,aes=on,pclmulqdq=on,\
+xsave=on,xsaveopt=on,avx=on,avx2=on,bmi1=on,bmi2=on,f16c=on,fma=on,abm=on,movbe=on";
+
+/// Like [`is_same_processor`], but a guest with the portable model needs only the same vendor.
+pub fn runs_on(cpu_model: &str, one: &str, other: &str) -> bool {
+    let have_vendor = |vendor| {
+        [one, other]
+            .iter()
+            .all(|text| text.to_ascii_lowercase().contains(vendor))
+    };
+    is_same_processor(one, other)
+        || (cpu_model == PORTABLE_CPU && ["intel", "amd"].into_iter().any(have_vendor))
+}
+
 /// Major and minor version number.
 fn series(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(str::parse);

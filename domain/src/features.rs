@@ -27,6 +27,9 @@ pub const EGRESS: &str = "egress";
 /// Tags of templates, builds on nodes, and locks. `NAME:default` finds the snapshot `NAME`.
 pub const TEMPLATES: &str = "templates";
 
+/// Snapshots have an author and a message, and can be imported. The portable CPU model runs on other processors.
+pub const HISTORY: &str = "history";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -15,6 +15,7 @@ pub mod egress;
 mod estimates;
 mod events;
 pub mod features;
+pub mod history;
 mod ids;
 mod invariants;
 mod kind;

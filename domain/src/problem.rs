@@ -329,6 +329,8 @@ problems! {
     210: BadTemplateName { shown: String } => "{shown} must be 1 to 200 of a-z, 0-9 and _.-";
     211: BuildEnded => "has ended";
     212: TooManyBuilds { max: usize } => "an owner may have {max} builds that have not ended";
+    213: ImportDoesNotFit { needs: String, node: String, has: String } =>
+        "cannot run in this cluster: it needs {needs}, and {node} has {has}; --disk-only imports its disk as an image";
 }
 
 impl Problem {

@@ -119,6 +119,7 @@ impl Command {
             | Self::TagTemplate(_)
             | Self::DeleteTemplate(_)
             | Self::CreateBuild(_)
+            | Self::ImportSnapshot(_)
             | Self::PutSecret(_)
             | Self::DeleteSecret(_)
             | Self::SetQuota(_)

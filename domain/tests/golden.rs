@@ -282,6 +282,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(container_proposal());
     all.extend(samples::egress::proposals());
     all.extend(samples::templates::proposals());
+    all.extend(samples::history::proposals());
     all
 }
 
@@ -290,7 +291,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 4] {
+fn third_states() -> [(String, State); 5] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -305,6 +306,10 @@ fn third_states() -> [(String, State); 4] {
         (
             features::TEMPLATES.to_owned(),
             samples::templates::added_to(full.clone()),
+        ),
+        (
+            features::HISTORY.to_owned(),
+            samples::history::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

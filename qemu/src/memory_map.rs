@@ -91,6 +91,15 @@ impl MemoryMap {
         }
     }
 
+    /// Returns the map with other names for its files, which must differ from each other. It has no flat base.
+    pub fn renamed(&self, name: impl FnMut(&BaseName) -> BaseName) -> Self {
+        Self {
+            files: self.files.iter().map(name).collect(),
+            flat_base: None,
+            extents: self.extents.clone(),
+        }
+    }
+
     /// The flat base among the files, if there is one.
     pub fn flat_base(&self) -> Option<&BaseName> {
         self.flat_base.as_ref()

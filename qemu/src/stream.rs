@@ -56,6 +56,17 @@ pub fn map_length(footer: &[u8; FOOTER]) -> Option<u32> {
     length.try_into().ok().map(u32::from_be_bytes)
 }
 
+/// Returns the last bytes of a stream with this memory map.
+pub fn map_trailer(map: &MemoryMap) -> Vec<u8> {
+    let text = map.to_string();
+    [
+        text.as_bytes(),
+        &(text.len() as u32).to_be_bytes(),
+        &MAP_MAGIC,
+    ]
+    .concat()
+}
+
 /// A RAM block of QEMU.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Block {
@@ -162,11 +173,7 @@ pub struct Stream<'a> {
 impl Stream<'_> {
     /// Appends the map of the memory over which the stream is loaded.
     pub fn add_map(&mut self, map: &MemoryMap) {
-        let text = map.to_string();
-        self.tail.extend_from_slice(text.as_bytes());
-        self.tail
-            .extend_from_slice(&(text.len() as u32).to_be_bytes());
-        self.tail.extend_from_slice(&MAP_MAGIC);
+        self.tail.extend(map_trailer(map));
     }
 
     /// The stream's bytes, in order.

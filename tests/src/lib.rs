@@ -6,6 +6,7 @@
 //! `deploy/quickstart.sh` builds), and `FP_TEST_IMAGE` the directory with the tiny image (default: `.local/image/tiny`,
 //! created by `deploy/build-image.sh tiny .local/image/tiny`).
 
+pub mod archives;
 pub mod channels;
 pub mod cluster;
 pub mod containers;

@@ -139,7 +139,7 @@ impl Container {
     }
 }
 
-fn advised(error: ImageError) -> Failure {
+pub(crate) fn advised(error: ImageError) -> Failure {
     Failure::refused(chain(&error), error.advice())
 }
 

@@ -24,6 +24,8 @@ pub struct VmOptions {
     /// Free space on the disk of the base image.
     pub free_bytes: u64,
     pub accelerator: Accelerator,
+    /// Empty for the accelerator's best one.
+    pub cpu_model: String,
     pub publish: Vec<u32>,
     pub egress: Option<EgressPolicy>,
 }
@@ -76,6 +78,7 @@ impl<'a> Steps<'a> {
         ];
         // All later steps, and the result, inherit the policy.
         inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
+        inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
         let name = cache_name(&inputs.into());
         if !steps.reuse_or_lock(&name).await? {
             let _progress = Progress::spinner("booting");
@@ -84,6 +87,7 @@ impl<'a> Steps<'a> {
                 cpus: vm.cpus,
                 memory_bytes: vm.memory_bytes,
                 accelerator,
+                cpu_model: vm.cpu_model.clone(),
                 publish: vm.publish.clone(),
                 network: Some(Network {
                     egress: vm.egress.clone(),

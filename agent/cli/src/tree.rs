@@ -113,6 +113,11 @@ impl Forest {
                 parents.insert(key, Some(forest.hide(&snapshot.id)));
                 continue;
             }
+            // An imported snapshot has no VM.
+            if snapshot.vm.is_empty() {
+                parents.insert(key, None);
+                continue;
+            }
             let parent = if gone_back_to.contains(snapshot.id.as_str()) {
                 listed(&snapshot.parent)
             } else {
@@ -130,7 +135,10 @@ impl Forest {
             );
             parents.insert(captured, listed(&snapshot.parent));
         }
-        for vm in vms.iter().filter(|vm| !vm.parent.is_empty()) {
+        for vm in vms
+            .iter()
+            .filter(|vm| !vm.parent.is_empty() && listed(&vm.snapshot).is_none())
+        {
             let parent = Key::Vm(vm.parent.clone());
             forest
                 .entries

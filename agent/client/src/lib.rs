@@ -2,6 +2,7 @@
 //! of maps. The commands of `fpagent` use this crate, and the daemon, which runs the maps that were left to the cluster.
 
 mod calls;
+pub mod diff;
 pub mod exec;
 pub mod failure;
 pub mod map;

@@ -12,10 +12,11 @@ use std::{
 
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
-    ListVmsRequest, Map, Operation, Snapshot, Vm, cluster_service_client::ClusterServiceClient,
-    device_service_client::DeviceServiceClient, egress_service_client::EgressServiceClient,
-    event_service_client::EventServiceClient, gateway_service_client::GatewayServiceClient,
-    guest_service_client::GuestServiceClient, image_service_client::ImageServiceClient,
+    ListVmsRequest, Map, Operation, Snapshot, Vm, archive_service_client::ArchiveServiceClient,
+    cluster_service_client::ClusterServiceClient, device_service_client::DeviceServiceClient,
+    egress_service_client::EgressServiceClient, event_service_client::EventServiceClient,
+    gateway_service_client::GatewayServiceClient, guest_service_client::GuestServiceClient,
+    history_service_client::HistoryServiceClient, image_service_client::ImageServiceClient,
     join_service_client::JoinServiceClient, layer_service_client::LayerServiceClient,
     lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
@@ -151,6 +152,8 @@ impl Attempt {
         /// API keys, public ports and sleep.
         gateway: GatewayServiceClient,
         events: EventServiceClient,
+        archives: ArchiveServiceClient,
+        history: HistoryServiceClient,
         templates: TemplateServiceClient,
     }
 }

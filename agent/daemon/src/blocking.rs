@@ -1,7 +1,11 @@
 //! Blocking file operations.
 
-use std::io;
+use std::{io, sync::Arc, thread};
 
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
 use tokio::task::spawn_blocking;
 
 /// Runs blocking `work` on a thread outside the async runtime. Returns a panic of `work` as an error.
@@ -11,4 +15,24 @@ pub(crate) async fn blocking<T: Send + 'static>(
     spawn_blocking(work)
         .await
         .unwrap_or_else(|panic| Err(io::Error::other(panic)))
+}
+
+/// The number of threads that one call may keep busy.
+pub(crate) fn threads() -> usize {
+    thread::available_parallelism()
+        .map_or(1, usize::from)
+        .clamp(2, 8)
+}
+
+/// Runs `work` for each item, on several threads. The results keep their order.
+pub(crate) fn in_parallel<I: Send + 'static, T: Send + 'static>(
+    items: Vec<I>,
+    work: impl Fn(I) -> io::Result<T> + Send + Sync + 'static,
+) -> BoxStream<'static, io::Result<T>> {
+    let work = Arc::new(work);
+    let started = stream::iter(items).map(move |item| {
+        let work = Arc::clone(&work);
+        blocking(move || work(item))
+    });
+    started.buffered(threads()).boxed()
 }

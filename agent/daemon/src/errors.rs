@@ -71,6 +71,9 @@ pub enum ApiError {
     /// An imported file is invalid.
     #[error("{0}")]
     BadImage(String),
+    /// An exported snapshot cannot be read.
+    #[error("{0}")]
+    BadArchive(String),
     /// The guest's agent cannot be reached, or ended the request early.
     #[error("VM {vm:?}: {problem}")]
     Guest {

@@ -20,6 +20,8 @@ use crate::{
 const TIMEOUT: u32 = 60;
 /// Number of connections that an assistant is shown.
 const CONNECTIONS: usize = 50;
+/// Bytes of differences that an assistant is shown.
+const DIFF_BYTES: usize = 50_000;
 /// Default lifetime of a VM in minutes: assistants often forget to delete theirs.
 const MINUTES: u32 = 60;
 
@@ -35,6 +37,24 @@ struct Create {
     minutes: Option<u32>,
     /// What the VM may connect to.
     network: Option<Network>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Log {
+    /// A VM, or `@` and the name of a snapshot.
+    source: String,
+}
+
+#[derive(Deserialize, JsonSchema)]
+struct Diff {
+    /// A VM, or `@` and the name of a snapshot.
+    after: String,
+    /// The same for the earlier side. Default: the snapshot that `after` comes from.
+    before: Option<String>,
+    /// Compare only this file or folder: an absolute path.
+    path: Option<String>,
+    /// Also return the changed lines of text files.
+    patch: Option<bool>,
 }
 
 /// A rule is an address, a range, a name or `*.name`, with an optional `:port`.
@@ -143,6 +163,38 @@ pub(crate) struct Tools(pub Api);
 
 #[tool_router]
 impl Tools {
+    /// Lists the snapshots that led to a VM or a snapshot, newest first.
+    #[tool(annotations(read_only_hint = true))]
+    async fn log(&self, Parameters(Log { source }): Parameters<Log>) -> Result<String, Error> {
+        Ok(self
+            .0
+            .call("HistoryService/GetHistory", json!({"source": source}))
+            .await?
+            .to_string())
+    }
+
+    /// Compares the files, programs and listening ports of two VMs or snapshots. If `omitted` is not 0, give a path.
+    #[tool(annotations(read_only_hint = true))]
+    async fn diff(&self, Parameters(asked): Parameters<Diff>) -> Result<String, Error> {
+        let request = json!({"after": asked.after, "before": asked.before, "path": asked.path, "patch": asked.patch});
+        let (mut shown, mut room, mut omitted) = (Vec::new(), DIFF_BYTES, 0);
+        let take = |part: Value| {
+            for one in part["differences"].as_array().into_iter().flatten() {
+                match room.checked_sub(one.to_string().len()) {
+                    Some(left) => {
+                        room = left;
+                        shown.push(one.clone());
+                    }
+                    None => omitted += 1,
+                }
+            }
+        };
+        self.0
+            .stream("HistoryService/Diff", &[request], take)
+            .await?;
+        Ok(json!({"differences": shown, "omitted": omitted}).to_string())
+    }
+
     /// Lists the images, VMs and snapshots that you can use.
     #[tool(annotations(read_only_hint = true))]
     async fn list(&self) -> Result<String, Error> {

@@ -16,7 +16,7 @@ from grpclib.events import SendRequest, listen
 from grpclib.exceptions import GRPCError, StreamTerminatedError
 
 from ._results import Error
-from .v1 import egress_grpc, gateway_grpc, guest_grpc, map_grpc, snapshot_grpc, vm_grpc
+from .v1 import archive_grpc, egress_grpc, gateway_grpc, guest_grpc, history_grpc, map_grpc, snapshot_grpc, vm_grpc
 
 Request = TypeVar("Request")
 Answer = TypeVar("Answer")
@@ -48,6 +48,8 @@ class Api:
         self.vms = vm_grpc.VmServiceStub(self.channel)
         self.guests = guest_grpc.GuestServiceStub(self.channel)
         self.snapshots = snapshot_grpc.SnapshotServiceStub(self.channel)
+        self.archives = archive_grpc.ArchiveServiceStub(self.channel)
+        self.history = history_grpc.HistoryServiceStub(self.channel)
         self.maps = map_grpc.MapServiceStub(self.channel)
         self.egress = egress_grpc.EgressServiceStub(self.channel)
         self.gateway = gateway_grpc.GatewayServiceStub(self.channel)

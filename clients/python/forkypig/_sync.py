@@ -77,6 +77,10 @@ class Snapshot(_Object[aio.Snapshot]):
 
     fork = _wrapped(aio.Snapshot.fork, _vms)
     map = _plain(aio.Snapshot.map)
+    log = _plain(aio.Snapshot.log)
+    diff = _plain(aio.Snapshot.diff)
+    export = _plain(aio.Snapshot.export)
+    push = _plain(aio.Snapshot.push)
     warm = _plain(aio.Snapshot.warm)
     delete = _plain(aio.Snapshot.delete)
 
@@ -86,6 +90,8 @@ class Vm(_Object[aio.Vm]):
 
     fork = _wrapped(aio.Vm.fork, _vms)
     map = _plain(aio.Vm.map)
+    log = _plain(aio.Vm.log)
+    diff = _plain(aio.Vm.diff)
     info = _plain(aio.Vm.info)
     run = _plain(aio.Vm.run)
     read = _plain(aio.Vm.read)
@@ -139,6 +145,9 @@ class Cluster:
     vm = _wrapped(aio.Cluster.vm, Vm)
     vms = _wrapped(aio.Cluster.vms, _vms)
     snapshot = _wrapped(aio.Cluster.snapshot, Snapshot)
+    import_snapshot = _wrapped(aio.Cluster.import_snapshot, Snapshot)
+    import_disk = _plain(aio.Cluster.import_disk)
+    pull = _wrapped(aio.Cluster.pull, Snapshot)
     group = _wrapped(aio.Cluster.group, Group)
     create_secret = _plain(aio.Cluster.create_secret)
     secrets = _plain(aio.Cluster.secrets)

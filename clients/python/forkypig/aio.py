@@ -11,16 +11,27 @@ from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Self
+from pathlib import Path
+from typing import Protocol, Self
 
-from . import _egress, _streams
+from . import _archives, _egress, _streams
 from ._api import Api, call
 from ._egress import Egress
 from ._results import CommandError, Error, Output, Result
-from .v1 import egress_pb2, gateway_pb2, guest_pb2, lease_pb2, map_pb2, snapshot_pb2, vm_pb2
+from .v1 import (
+    archive_pb2, egress_pb2, gateway_pb2, guest_pb2, history_pb2, lease_pb2, map_pb2, snapshot_pb2, template_pb2,
+    vm_pb2,
+)
 
 Command = str | Sequence[str]
 """A command line for `sh -c`, or a program with its arguments."""
+
+
+class Identified(Protocol):
+    """A VM or a snapshot, of this client or of the blocking one."""
+
+    @property
+    def id(self) -> str: ...
 
 
 class Cluster:
@@ -73,6 +84,22 @@ class Cluster:
         """Finds a snapshot by its name or id."""
         found = await call(self.api.snapshots.GetSnapshot, snapshot_pb2.GetSnapshotRequest(snapshot=name))
         return Snapshot(self.api, found.id, found.name)
+
+    async def import_snapshot(self, file: str | Path, *, name: str = "") -> Snapshot:
+        """Reads a file of `Snapshot.export`. Its forks have no network access unless they get an `egress`."""
+        made = (await _archives.import_(self.api, archive_pb2.ImportSnapshotRequest(name=name), Path(file))).snapshot
+        return Snapshot(self.api, made.id, made.name)
+
+    async def import_disk(self, file: str | Path, *, name: str = "") -> str:
+        """Makes an image of the disk in a file of `Snapshot.export`, and returns its name."""
+        request = archive_pb2.ImportSnapshotRequest(name=name, disk_only=True)
+        return (await _archives.import_(self.api, request, Path(file))).image.name
+
+    async def pull(self, reference: str, *, name: str = "", login: tuple[str, str] | None = None) -> Snapshot:
+        """Makes the node fetch a snapshot from REGISTRY/NAME:TAG. `login` is a user and a password."""
+        request = archive_pb2.PullSnapshotRequest(reference=reference, name=name, login=_login(login))
+        made = await call(self.api.archives.PullSnapshot, request)
+        return Snapshot(self.api, made.id, made.name)
 
     async def group(self, name: str) -> Group:
         """Finds a group. `create(..., group=name)` makes one."""
@@ -137,6 +164,18 @@ class Source(Object):
         await _all_or_none(vms, (child.error for child in children))
         return vms
 
+    async def log(self) -> history_pb2.History:
+        """Returns the snapshots that led here, newest first, and the image."""
+        return await call(self._api.history.GetHistory, history_pb2.GetHistoryRequest(source=self._PREFIX + self.id))
+
+    async def diff(
+        self, before: Identified | str = "", *, path: str = "", patch: bool = False,
+    ) -> list[history_pb2.Difference]:
+        """Compares files, programs and ports with another VM or snapshot, by default with this one's origin."""
+        other = before if isinstance(before, str) else before.id
+        request = history_pb2.DiffRequest(before=other, after=self._PREFIX + self.id, path=path, patch=patch)
+        return [one for part in await call(self._api.history.Diff, request) for one in part.differences]
+
     async def map(
         self, command: Command, inputs: Iterable[str | bytes], *, parallel: int = 8, spread: bool = False,
         retries: int = 2, timeout: float | None = None, egress: Egress | None = None,
@@ -168,6 +207,20 @@ class Snapshot(Source):
     """A VM's memory, processes and disk at one moment."""
 
     _PREFIX = "@"
+
+    async def export(self, file: str | Path, *, since: Identified | str = "", disk_only: bool = False) -> None:
+        """Writes an archive without what `since` has, or only the disk as qcow2."""
+        if since and disk_only:
+            raise ValueError("since and disk_only exclude each other")
+        request = archive_pb2.ExportSnapshotRequest(snapshot=self.id, disk_only=disk_only)
+        if since:
+            request.since = since if isinstance(since, str) else since.id
+        await _archives.export(self._api, request, Path(file))
+
+    async def push(self, reference: str, *, login: tuple[str, str] | None = None) -> archive_pb2.RegistryTransfer:
+        """Makes the node send the snapshot to REGISTRY/NAME:TAG, with all that was in the guest's memory."""
+        request = archive_pb2.PushSnapshotRequest(snapshot=self.id, reference=reference, login=_login(login))
+        return await call(self._api.archives.PushSnapshot, request)
 
     async def warm(self, count: int) -> None:
         """Keeps this many forks prepared, which makes `fork` and `reset` faster."""
@@ -255,9 +308,9 @@ class Vm(Source):
         parts = await call(self._api.egress.ReadConnections, egress_pb2.ReadConnectionsRequest(vm=self.id))
         return [one for part in parts for one in part.connections]
 
-    async def snapshot(self, name: str, *, ttl: float | None = None) -> Snapshot:
+    async def snapshot(self, name: str, *, ttl: float | None = None, message: str = "") -> Snapshot:
         """Captures the VM, which continues to run."""
-        request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl))
+        request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl), message=message)
         return Snapshot(self._api, (await call(self._api.snapshots.CreateSnapshot, request)).id, name)
 
     async def reset(self, snapshot: Snapshot | str) -> None:
@@ -311,6 +364,10 @@ def _ms(seconds: float | None) -> int:
 
 def _keep(ttl: float | None) -> lease_pb2.Keep | None:
     return None if ttl is None else lease_pb2.Keep(ttl_ms=_ms(ttl))
+
+
+def _login(login: tuple[str, str] | None) -> template_pb2.RegistryLogin | None:
+    return template_pb2.RegistryLogin(user=login[0], password=login[1]) if login else None
 
 
 def _bytes(value: str | bytes) -> bytes:

@@ -4,12 +4,14 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
     expiry,
+    fields::check_note,
     new_operation::{self, NewOperation, Target},
     preconditions::check_capturable,
     replicas,
 };
 use crate::{
     command::CreateSnapshot,
+    features::HISTORY,
     ids::{OperationId, SnapshotId},
     kind::ObjectKind,
     model::{Life, Millis, OperationKind, Snapshot, State, Vm, VmSource},
@@ -34,7 +36,9 @@ pub(super) fn create_snapshot(
         replicas,
         candidates,
         expires_at,
+        note,
     } = command;
+    check_note(note)?;
     new_operation::check_id(state, *operation, 0)?;
     names::check_owner("owner", &by.owner)?;
     expiry::check(state, by, &by.owner, now, *lifetime)?;
@@ -61,7 +65,7 @@ pub(super) fn create_snapshot(
     let outcome = begin(state, now, *operation, &vm, name.clone(), new);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
-        snapshot.life = *lifetime;
+        (snapshot.life, snapshot.note) = (*lifetime, note.clone());
         (snapshot.replicas, snapshot.copies) = (*replicas, copies);
     }
     outcome
@@ -116,6 +120,9 @@ pub(super) fn add_snapshot(
         copies: BTreeSet::new(),
         is_scheduled: false,
         template: Default::default(),
+        note: Default::default(),
+        boot: state.has_feature(HISTORY).then_some(vm.boot),
+        imported: Default::default(),
         life: Life::Unbounded,
         created_at: now,
     };

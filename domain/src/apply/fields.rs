@@ -1,6 +1,10 @@
 //! Checks of the fields that several commands have.
 
-use crate::{model::Labels, problem::Problem, response::Rejection};
+use crate::{
+    model::{Labels, Note},
+    problem::Problem,
+    response::Rejection,
+};
 
 /// Maximum number of labels of an object.
 pub(super) const MAX_LABELS: usize = 64;
@@ -42,6 +46,11 @@ pub(super) fn check_line(field: &str, line: &str) -> Result<(), Rejection> {
         return Err(invalid(field, Problem::ControlCharacters));
     }
     Ok(())
+}
+
+pub(super) fn check_note(note: &Note) -> Result<(), Rejection> {
+    check_line("author", &note.author)?;
+    check_line("message", &note.message)
 }
 
 pub(super) fn check_labels(labels: &Labels) -> Result<(), Rejection> {

@@ -109,6 +109,7 @@ fn capture(
     (operation, expires_at): (OperationId, Millis),
 ) -> Result<(), Rejection> {
     let command = CreateSnapshot {
+        note: Default::default(),
         operation,
         vm: vm.to_owned(),
         name: None,

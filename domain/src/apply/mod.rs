@@ -16,6 +16,7 @@ mod fork;
 mod group;
 mod ha;
 mod image;
+mod import;
 mod keys;
 mod layers;
 mod leaving;
@@ -235,6 +236,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::DeleteTemplate(c) => template::delete(state, by, now, c),
         Command::CreateBuild(c) => build::create(state, by, now, c),
         Command::AdvanceBuild(c) => build::advance(state, by, now, c),
+        Command::ImportSnapshot(c) => import::import(state, by, now, c),
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
 

@@ -60,18 +60,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     } = command;
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
-    if !(1..=MAX_CPUS).contains(&spec.cpus) {
-        return Err(invalid(
-            "cpus",
-            Problem::OutOfRange {
-                min: 1,
-                max: MAX_CPUS,
-            },
-        ));
-    }
-    if spec.memory_bytes < MIN_MEMORY || !spec.memory_bytes.is_multiple_of(MEMORY_UNIT) {
-        return Err(invalid("memory", Problem::BadMemory));
-    }
+    check_size(spec)?;
     if let Some(group) = group {
         names::check_name("group", group)?;
     }
@@ -275,7 +264,23 @@ fn check_limits(limits: &Limits) -> Result<(), Rejection> {
     Ok(())
 }
 
-fn check_cpu_model(model: &str) -> Result<(), Rejection> {
+pub(super) fn check_size(spec: &VmSpec) -> Result<(), Rejection> {
+    if !(1..=MAX_CPUS).contains(&spec.cpus) {
+        return Err(invalid(
+            "cpus",
+            Problem::OutOfRange {
+                min: 1,
+                max: MAX_CPUS,
+            },
+        ));
+    }
+    if spec.memory_bytes < MIN_MEMORY || !spec.memory_bytes.is_multiple_of(MEMORY_UNIT) {
+        return Err(invalid("memory", Problem::BadMemory));
+    }
+    Ok(())
+}
+
+pub(super) fn check_cpu_model(model: &str) -> Result<(), Rejection> {
     check_line("cpuModel", model)?;
     let allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.,=+-".contains(&b);
     if model.is_empty() || !model.bytes().all(allowed) {

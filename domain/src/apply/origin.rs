@@ -144,6 +144,7 @@ impl Origin {
                 (None, MachineModel::Q35) => "pc-q35-",
             },
             version: state.version,
+            cpu_model: placement::deciding_cpu_model(state, &self.spec),
         }
     }
 }

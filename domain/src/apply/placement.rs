@@ -162,6 +162,16 @@ pub(super) struct SourceSnapshot<'a> {
     pub machine: &'a str,
     /// The state's format version: see [`crate::version`].
     pub version: u32,
+    /// The CPU model, once it decides about the processor: see [`deciding_cpu_model`].
+    pub cpu_model: &'a str,
+}
+
+/// Empty until all nodes know that the portable model runs on other processors.
+pub(super) fn deciding_cpu_model<'a>(state: &State, spec: &'a VmSpec) -> &'a str {
+    spec.cpu_model
+        .as_deref()
+        .filter(|_| state.has_feature(crate::features::HISTORY))
+        .unwrap_or_default()
 }
 
 /// Whether a node can load a snapshot with its QEMU and its processor.
@@ -215,7 +225,7 @@ impl SourceSnapshot<'_> {
         }
         Fits {
             qemu: compatible::loads(qemu, &self.qemu_version, self.machine),
-            processor: compatible::is_same_processor(processor, &self.processor),
+            processor: compatible::runs_on(self.cpu_model, processor, &self.processor),
         }
     }
 

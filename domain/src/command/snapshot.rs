@@ -2,12 +2,18 @@
 
 use std::sync::Arc;
 
-use super::fields::{Attach, Candidate, Constraints, ForkSource, Placing, ScheduleChange};
+use super::{
+    fields::{Attach, Candidate, Constraints, ForkSource, Placing, ScheduleChange},
+    image::ImportImage,
+};
 use crate::{
     egress::PolicyChange,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     layout::layouts,
-    model::{CaptureMode, Checksums, ChildResult, Content, FileId, Labels, Life, Millis, Serving},
+    model::{
+        CaptureMode, Checksums, ChildResult, Content, FileId, HistoryStep, Labels, Life, Millis,
+        Note, Serving, VmSpec,
+    },
 };
 
 /// Starts to capture a VM.
@@ -22,6 +28,24 @@ pub struct CreateSnapshot {
     pub replicas: u32,
     pub candidates: Vec<Candidate>,
     pub expires_at: Millis,
+    pub note: Note,
+}
+
+/// Records a snapshot whose files a node has taken from an archive. Nothing that comes from the archive is trusted. Answered
+/// with `Response::Snapshot`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportSnapshot {
+    /// The ids of the snapshot and of its lineage derive from this id. No operation is recorded.
+    pub operation: OperationId,
+    pub name: String,
+    pub spec: VmSpec,
+    pub member: Option<u32>,
+    pub content: Content,
+    /// The image and the application layers of `spec` that the owner does not have yet.
+    pub images: Vec<ImportImage>,
+    pub note: Note,
+    pub history: Vec<HistoryStep>,
+    pub node: NodeId,
 }
 
 /// Starts to set a VM to a snapshot. `to` is the snapshot and, if the user wrote `VM@SNAPSHOT`, the VM's name or
@@ -271,7 +295,8 @@ pub struct SecureSnapshot {
 }
 
 layouts! {
-    struct CreateSnapshot { operation, vm, name, mode, life, replicas, candidates, expires_at }
+    struct CreateSnapshot { operation, vm, name, mode, life, replicas, candidates, expires_at; 1: note in "history" }
+    struct ImportSnapshot { operation, name, spec, member, content, images, note, history, node }
     struct ResetVm { operation, vm, to, paused, expires_at }
     struct SuspendVm { operation, vm, mode, expires_at }
     struct MoveVm { operation, vm, node, candidates, expires_at }

@@ -1,6 +1,6 @@
 //! Snapshots: captured states of VMs.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{Accelerator, Life, Millis, TemplateVersion, VmSpec, split_tag};
 use crate::{
@@ -50,6 +50,27 @@ pub struct Snapshot {
     /// When the snapshot was requested.
     pub created_at: Millis,
     pub template: TemplateVersion,
+    pub note: Note,
+    /// The VM's [boot](crate::Vm::boot) at the capture. `None` before [`crate::features::HISTORY`].
+    pub boot: Option<u64>,
+    /// The history that an imported snapshot claims, newest first.
+    pub imported: Arc<Vec<HistoryStep>>,
+}
+
+/// Who took a snapshot, and why. Both may be empty.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Note {
+    pub author: String,
+    pub message: String,
+}
+
+/// One snapshot in a history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HistoryStep {
+    pub name: String,
+    pub note: Note,
+    pub created_at: Millis,
+    pub added_bytes: u64,
 }
 
 impl Snapshot {
@@ -265,8 +286,10 @@ layouts! {
     struct Snapshot {
         id, name, ownership, vm, parent, nodes, spec, family, member, lineage, operation, content, lost, warm, replicas,
         copies, is_scheduled, life, created_at;
-        1: template in "templates",
+        1: template in "templates", 2: note in "history", 3: boot in "history", 4: imported in "history",
     }
+    struct Note { author, message }
+    struct HistoryStep { name, note, created_at, added_bytes }
     struct Content {
         base, stream, layers, accelerator, cpu_model, processor, qemu_version, machine, devices, agent, base_bytes,
         stream_bytes, stream_checksum, layer_bytes, safety, report;

@@ -40,6 +40,7 @@ fn command() -> impl Strategy<Value = Command> {
             failed: failed.then(|| "hook".to_owned()).into_iter().collect(),
         }.into()),
         2 => (operation(), vm(), option::of(name()), life(), 0..3u32).prop_map(|(operation, vm, name, life, replicas)| CreateSnapshot {
+            note: Note::default(),
             operation,
             vm,
             name,

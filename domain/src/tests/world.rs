@@ -60,9 +60,9 @@ impl World {
             key_hash,
             name: name.into(),
             address: format!("{name}:7000"),
-            newest_version: 1,
+            newest_version: self.state.version,
             start_by: self.now + 1_000,
-            features: Default::default(),
+            features: self.state.features.clone(),
         }) {
             Response::Node(node) => node,
             other => panic!("{other:?}"),
@@ -194,6 +194,7 @@ impl World {
     /// The command that captures a VM.
     pub(super) fn capture_command(&mut self, vm: &str, name: Option<&str>) -> CreateSnapshot {
         CreateSnapshot {
+            note: Default::default(),
             operation: OperationId(self.id()),
             vm: vm.into(),
             name: name.map(Into::into),

@@ -4,6 +4,7 @@ pub mod attachments;
 mod commands;
 pub mod egress;
 pub mod gateway;
+pub mod history;
 pub mod memory_layers;
 mod states;
 pub mod templates;

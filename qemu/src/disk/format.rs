@@ -173,6 +173,19 @@ pub fn read_beginning(file: &mut (impl Read + Seek)) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
+/// Refuses a layer of a disk that is no qcow2 file, or for which QEMU would open another file. The name of a backing file
+/// does no harm, because the agent states each chain itself.
+pub fn check_layer(file: &mut (impl Read + Seek)) -> Result<(), NotADisk> {
+    let head = read_beginning(file)?;
+    if !head.starts_with(&complete::QCOW2_MAGIC) {
+        return Err(NotADisk::Damaged("header"));
+    }
+    match complete::has_data_file(&head)? {
+        true => Err(NotADisk::InOtherFiles),
+        false => Ok(()),
+    }
+}
+
 /// Returns whether a file begins with text in UTF-8.
 fn is_text(head: &[u8]) -> bool {
     let start = &head[..head.len().min(256)];

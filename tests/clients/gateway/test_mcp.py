@@ -42,6 +42,9 @@ def test_an_assistant_tries_a_step_and_goes_back(key):
             ran = await call("run", vm=vm, command="rm -r /root/a*; seq 20000; exit 3")
             assert ran["end"]["code"] == 3 and ran["stdout"].endswith("\n20000\n") and ran["droppedBytes"] > 0
             assert "No such file" in await call("read_file", vm=vm, path=path)
+            assert vm in [step.get("name") for step in (await viewer("log", source=vm))["steps"]]
+            [gone] = (await call("diff", before=f"@{vm}", after=vm, path=path))["differences"]
+            assert (gone["change"], gone["name"]) == ("removed", path)
             await call("reset", vm=vm, snapshot=vm)
             assert "needs the role operator" in await viewer("run", vm=vm, command="true")
             for name in copy["name"], vm:

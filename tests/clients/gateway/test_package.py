@@ -1,6 +1,7 @@
 """The package in clients/python."""
 
 import asyncio
+import os
 import random
 import re
 
@@ -8,7 +9,7 @@ import pytest
 
 import forkypig
 from forkypig import aio
-from support import REPOSITORY, unique
+from support import REPOSITORY, fp, unique
 
 
 @pytest.fixture
@@ -80,3 +81,21 @@ def test_egress_and_secrets(cluster, vm):
         assert fork.run(["bash", "-c", ": </dev/tcp/10.0.2.2/9"], check=False).exit_code == 1
         assert fork.connections()[-1].rule == "deny 10.0.2.2"
     cluster.delete_secret(name)
+
+
+def test_history_and_archives(cluster, vm, tmp_path):
+    vm = cluster.vm(vm)
+    vm.run("echo hello >/root/note")
+    [added] = vm.diff(path="/root", patch=True)
+    assert added.name == "/root/note" and added.patch.endswith("+hello\n")
+    snapshot = vm.snapshot(unique(), message="grüß")
+    assert vm.log().steps[0].message == "grüß"
+    snapshot.export(tmp_path / "a.fps")
+    reference, login = f"{os.environ['FP_REGISTRY']}/a:v1", ("ann", "sesame")
+    fp("limit", "set", "admin", "--egress", "public")
+    with pytest.raises(forkypig.Error, match="egress public"):
+        snapshot.push(reference, login=login)
+    fp("limit", "rm", "admin")
+    assert snapshot.push(reference, login=login).moved_bytes > 0
+    for copy in cluster.import_snapshot(tmp_path / "a.fps", name=unique()), cluster.pull(reference, login=login):
+        assert copy.diff(snapshot, path="/root") == []

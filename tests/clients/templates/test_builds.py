@@ -90,8 +90,9 @@ def test_a_build_has_no_privileges_and_can_be_cancelled(image):
                                         memory_mb=256)
     until(lambda: "\nasleep" in fp("template", "logs", info.build_id))
     [folder] = Path(os.environ["FP_DATA_DIR"]).parent.glob("*/builds/work/*")
-    [worker] = [one for one in Path("/proc").glob("[0-9]*") if os.path.realpath(one / "fd/4") == str(folder)]
-    assert worker.stat().st_uid == folder.stat().st_uid != 0
+    of_user = [one for one in Path("/proc").glob("[0-9]*") if one.stat().st_uid == folder.stat().st_uid]
+    [worker] = [one for one in of_user if os.path.realpath(one / "fd/4") == str(folder)]
+    assert worker.stat().st_uid != 0
     assert (worker / "ns/net").readlink() != Path("/proc/self/ns/net").readlink()
     fp("template", "cancel", info.build_id)
     assert Template.get_build_status(info).reason.message == "the build was cancelled"

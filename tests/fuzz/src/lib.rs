@@ -1,10 +1,11 @@
 //! Fuzz targets for all code that reads untrusted bytes: the channel between a guest's agent and its host, join tokens,
-//! settings files, disks of images, data on a node's disk, messages between nodes, and snapshot streams. Each target
-//! accepts any bytes and panics if a property does not hold.
+//! settings files, disks of images, data on a node's disk, messages between nodes, snapshot streams, and
+//! exported snapshots. Each target accepts any bytes and panics if a property does not hold.
 //!
 //! `deploy/fuzz.sh` runs the targets with an engine that chooses the bytes by the code that they reach. The tests of
 //! this crate run the targets with the inputs in `corpus`.
 
+mod archive;
 mod disk;
 mod end;
 mod frame;
@@ -22,7 +23,7 @@ mod token;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 11] = [
+pub const TARGETS: [Target; 12] = [
     ("frame", frame::run),
     ("host_end", end::host),
     ("guest_end", end::guest),
@@ -34,4 +35,5 @@ pub const TARGETS: [Target; 11] = [
     ("stored", records::stored),
     ("peers", records::peers),
     ("stream", stream::run),
+    ("archive", archive::run),
 ];

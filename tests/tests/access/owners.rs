@@ -131,6 +131,8 @@ const NAMELESS: &[&str] = &[
     "MapService/ListMaps",
     "TemplateService/CreateBuild",
     "TemplateService/ListBuilds",
+    "ArchiveService/ImportSnapshot",
+    "ArchiveService/PullSnapshot",
     // Only for administrators.
     "GatewayService/CreateKey",
     "GatewayService/ListKeys",
@@ -215,6 +217,12 @@ fn naming(call: &str, theirs: &Theirs) -> Vec<Value> {
         "TemplateService/TagTemplate" => {
             vec![json!({"snapshot": of_vm, "template": "t", "tags": ["v1"]})]
         }
+        "ArchiveService/ExportSnapshot" => vec![json!({"snapshot": of_vm})],
+        "ArchiveService/PushSnapshot" => {
+            vec![json!({"snapshot": of_vm, "reference": "127.0.0.1:1/a:b"})]
+        }
+        "HistoryService/GetHistory" => vec![json!({"source": vm}), json!({"source": of_vm})],
+        "HistoryService/Diff" => vec![json!({"after": vm}), json!({"before": vm, "after": "mine"})],
         "TemplateService/DeleteTemplate" => vec![json!({"template": vm})],
         "TemplateService/UploadArchive"
         | "TemplateService/StartBuild"

@@ -11,6 +11,7 @@ mod authority;
 mod captures;
 mod devices;
 mod forks;
+mod imports;
 mod node;
 mod transfers;
 
@@ -185,7 +186,9 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
             trigger(&name).is_none_or(has_fixed),
             "FIXED has no failpoint with the trigger of {name}"
         );
-        let is_tested = trigger(&name).is_some() || devices::STEPS.contains(&name.as_str());
+        let is_tested = trigger(&name).is_some()
+            || devices::STEPS.contains(&name.as_str())
+            || name.starts_with(imports::PREFIX);
         assert!(is_tested, "no test reaches {name}");
     }
     Ok(())

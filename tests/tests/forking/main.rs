@@ -1,6 +1,7 @@
 //! Forks and snapshots, on one host and between hosts.
 
 mod across_hosts;
+mod archives;
 mod chains;
 mod density;
 mod early;

@@ -8,7 +8,10 @@ use std::{
 };
 
 use anyhow::Context as _;
-use harness::{cluster::TIMEOUT, gateway::Gateways, guests::amount, image::Image, wait_for};
+use harness::{
+    cluster::TIMEOUT, containers::Registry, gateway::Gateways, guests::amount, image::Image,
+    wait_for,
+};
 
 fn with_debian() -> anyhow::Result<Gateways> {
     let gateways = Gateways::start(2, &[])?;
@@ -29,7 +32,16 @@ fn the_clients_of_e2b_work_unchanged() -> anyhow::Result<()> {
 
 #[test]
 fn json_ports_sleep_the_python_package_and_mcp_work() -> anyhow::Result<()> {
-    with_debian()?.pytest(&["gateway"])
+    let gateways = with_debian()?;
+    let registry = Registry::start(gateways.cluster.folder())?;
+    assert!(
+        gateways
+            .python(&["-m", "pytest", "gateway"])
+            .env("FP_REGISTRY", &registry.address)
+            .status()?
+            .success()
+    );
+    Ok(())
 }
 
 #[test]

@@ -18,6 +18,7 @@ mod first_process;
 mod forks;
 mod gateway;
 mod halts;
+mod history;
 mod hostile;
 mod identity;
 mod initrd;

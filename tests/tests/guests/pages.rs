@@ -82,6 +82,21 @@ fn network() -> anyhow::Result<()> {
 }
 
 #[test]
+fn history() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(1)?;
+    let registry = harness::containers::Registry::start(cluster.folder())?;
+    let printed = Page::read("guides/history.md")?
+        .before("fpagent push", "export DOCKER_CONFIG=$PWD")?
+        .replace(&[
+            ("registry.example.com", &registry.address),
+            ("-n 10", "-n 1"),
+        ])?
+        .run(&cluster)?;
+    assert!(printed.contains("\n+hello\n"), "{printed}");
+    Ok(())
+}
+
+#[test]
 fn groups() -> anyhow::Result<()> {
     let printed = Page::read("guides/groups.md")?
         .replace(&[("-n 3", "-n 1")])?

@@ -63,6 +63,7 @@ impl<'a> Recipe<'a> {
             memory_bytes: job.memory_bytes,
             free_bytes: job.free_bytes,
             accelerator: v1::Accelerator::Unspecified,
+            cpu_model: String::new(),
             publish: Vec::new(),
             egress: job.public_only.then(|| v1::EgressPolicy {
                 scope: v1::EgressScope::Public.into(),

@@ -85,6 +85,9 @@ pub struct BuildArgs {
     /// Accelerator that runs the guest's code.
     #[arg(long, value_enum, default_value_t)]
     pub accel: Accel,
+    /// QEMU's CPU model. With `portable`, the result also runs on other processors of the same vendor.
+    #[arg(long, value_name = "MODEL")]
+    pub cpu_model: Option<String>,
     /// TCP port that the VM and each of its forks publish on a free port of their node; repeatable.
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u32).range(1..=65535))]
     pub publish: Vec<u32>,

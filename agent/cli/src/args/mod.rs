@@ -1,6 +1,7 @@
 //! Command-line arguments, read with clap. Scripts depend on the names of commands and options:
 //! never rename or remove one.
 
+pub mod archive;
 pub mod build;
 pub mod choices;
 pub mod cluster;
@@ -13,6 +14,7 @@ pub mod fork;
 pub mod gateway;
 pub mod group;
 pub mod guest;
+pub mod history;
 pub mod image;
 pub mod keep;
 pub mod layer;
@@ -224,7 +226,7 @@ Runs in the data directory. Expects a listening socket as file descriptor 3."
         #[arg(long, value_name = "GID")]
         qemu_group: u32,
     },
-    /// Build a template. The agent starts this command.
+    /// Build a template, or push or pull a snapshot. The agent starts this command.
     #[command(
         hide = true,
         after_help = "\
@@ -319,6 +321,21 @@ means that a check failed.")]
     /// Show which VM was forked from which, as a tree.
     #[command(after_help = snapshot::TREE_EXAMPLES)]
     Tree(TreeArgs),
+    /// Show the snapshots that led to a VM or a snapshot, back to its image.
+    #[command(after_help = history::LOG_EXAMPLES)]
+    Log {
+        /// VM, @SNAPSHOT or VM@SNAPSHOT.
+        source: String,
+    },
+    /// Compare the files, programs and listening ports of two VMs or snapshots.
+    #[command(after_help = history::DIFF_EXAMPLES)]
+    Diff(history::DiffArgs),
+    /// Send a snapshot to a container registry. It contains all that was in the guest's memory.
+    #[command(after_help = archive::PUSH_EXAMPLES)]
+    Push(archive::PushArgs),
+    /// Fetch a snapshot from a container registry.
+    #[command(after_help = archive::PULL_EXAMPLES)]
+    Pull(archive::PullArgs),
     /// Set how long a VM or a snapshot is kept.
     #[command(after_help = keep::KEEP_EXAMPLES)]
     Keep(KeepCommand),

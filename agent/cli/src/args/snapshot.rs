@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use super::{Change, keep::KeepArgs, owner::OwnerArg};
+use super::{Change, archive, keep::KeepArgs, owner::OwnerArg};
 use crate::args::choices::Mode;
 
 /// Help of `snapshot`.
@@ -34,6 +34,9 @@ Examples:
         /// Name of the snapshot.
         #[arg(default_value = "", hide_default_value = true)]
         name: String,
+        /// Why the snapshot is taken: one line, which `fpagent log` shows.
+        #[arg(short, long, value_name = "TEXT")]
+        message: Option<String>,
         /// Whether the VM is copied while it runs or while it is paused.
         #[arg(long, value_enum, default_value_t)]
         mode: Mode,
@@ -58,6 +61,12 @@ Examples:
 ADDED is the disk space that the snapshot took when it was captured. FREES is what deleting
 only this snapshot would free now. Both are for one copy.")]
     Ls,
+    /// Write a snapshot to a file, with its image and layers. The file contains all that was in the guest's memory.
+    #[command(after_help = archive::EXPORT_EXAMPLES)]
+    Export(archive::ExportArgs),
+    /// Read an exported snapshot. It has no network access until a fork gets some with --egress or --allow.
+    #[command(after_help = archive::IMPORT_EXAMPLES)]
+    Import(archive::ImportArgs),
     /// Show one snapshot.
     #[command(
         after_help = "Examples:\n  fpagent snapshot show golden\n  fpagent snapshot show demo@before-test"

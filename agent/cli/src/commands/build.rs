@@ -60,6 +60,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             memory_bytes: args.memory,
             free_bytes: args.disk,
             accelerator: args.accel.into(),
+            cpu_model: args.cpu_model.unwrap_or_default(),
             publish: args.publish,
             egress: args.policy.policy(),
         },

@@ -1,6 +1,7 @@
 //! Implements the commands: one file for each command, or for all commands about one kind of
 //! object.
 
+mod archive;
 pub mod authority;
 pub mod backup;
 mod boot_progress;
@@ -19,6 +20,7 @@ pub mod fork;
 pub mod forward;
 mod gateway;
 pub mod group;
+mod history;
 pub mod image;
 pub mod init;
 pub mod join;
@@ -91,6 +93,10 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Group(command) => group::run(&context, command).await,
         CliCommand::Snapshot(command) => snapshot::run(&context, command).await,
         CliCommand::Tree(args) => tree::run(&context, args).await,
+        CliCommand::Log { source } => history::log(&context, source).await,
+        CliCommand::Diff(args) => history::diff(&context, args).await,
+        CliCommand::Push(args) => archive::push(&context, args).await,
+        CliCommand::Pull(args) => archive::pull(&context, args).await,
         CliCommand::Keep(args) => keep::keep(&context, args).await,
         CliCommand::Lease(command) => keep::lease(&context, command).await,
         CliCommand::Share(args) => owner::share(&context, args).await,
@@ -98,7 +104,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Limit(command) => egress::limit(&context, command).await,
         CliCommand::Secret(command) => secret::run(&context, command).await,
         CliCommand::Template(command) => template::run(&context, command).await,
-        CliCommand::BuildWorker => builder::template::work().await,
+        CliCommand::BuildWorker => builder::worker::run().await,
         CliCommand::Op(command) => operation::run(&context, command).await,
         CliCommand::Events(args) => events::run(&context, args).await,
         CliCommand::Logs(args) => logs::run(&context, args).await,

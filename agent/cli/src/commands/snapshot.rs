@@ -14,6 +14,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         SnapshotCommand::Create {
             vm,
             name,
+            message,
             mode,
             replicas,
             wait,
@@ -31,6 +32,7 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 keep: keep.keep(),
                 replicas: replicas.unwrap_or_default(),
                 wait,
+                message: message.unwrap_or_default(),
                 request_id: change.id(),
             };
             let created = reach.change(&request.request_id, async |attempt| {
@@ -41,6 +43,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
             });
             context.one(SnapshotView::from(created.await?))
         }
+        SnapshotCommand::Export(args) => super::archive::export(context, args).await,
+        SnapshotCommand::Import(args) => super::archive::import(context, args).await,
         SnapshotCommand::Ls => {
             let listed = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
             context.list(&listed.await?)

@@ -10,6 +10,7 @@ pub mod event;
 pub mod fork;
 pub mod group;
 pub mod guest;
+pub mod history;
 pub mod image;
 pub mod layer;
 pub mod lease;

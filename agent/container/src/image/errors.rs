@@ -28,6 +28,10 @@ pub enum ImageError {
     /// The registry answers with the status 429.
     #[error("the registry limits the number of requests")]
     RateLimit,
+    #[error("the registry has lost the blob {0}")]
+    LostBlob(String),
+    #[error("the registry has altered the blob {0}")]
+    AlteredBlob(String),
     /// A download broke off.
     #[error("a download was interrupted")]
     Interrupted(#[source] io::Error),
@@ -94,9 +98,9 @@ impl ImageError {
             Self::Interrupted(_) => "repeat the command, which continues the download",
             Self::Unknown => "check the name and the tag",
             Self::Denied(_) => "check the image's name, and log in with `docker login REGISTRY`",
-            Self::WrongLogin => {
-                "check the image's name, and the user name and password of the build"
-            }
+            Self::WrongLogin => "check the image's name, and the user name and the password",
+            Self::LostBlob(_) => "push the snapshot again",
+            Self::AlteredBlob(_) => "delete this blob in the registry, and push the snapshot again",
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",
             Self::Tags(_) => "add one of them after a colon",
             Self::Missing(_) => {

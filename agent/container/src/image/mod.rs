@@ -5,6 +5,7 @@ mod documents;
 mod errors;
 mod files;
 mod registry;
+mod repository;
 
 use std::path::PathBuf;
 
@@ -22,6 +23,7 @@ pub use self::{
     errors::ImageError,
     files::Blob,
     registry::{Login, Pull},
+    repository::Repository,
 };
 
 /// Number of layers that are downloaded at a time.

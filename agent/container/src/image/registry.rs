@@ -108,14 +108,27 @@ impl Registry {
                 let (scheme, host) = mirror.split_once("://").unwrap_or(("https", mirror));
                 let mut image = self.image.clone();
                 image.set_mirror_registry(host.trim_end_matches('/').to_owned());
-                match Connection::open(&image, scheme == "http", &self.pull.login.for_mirror())
-                    .await
+                match Connection::open(
+                    &image,
+                    scheme == "http",
+                    &self.pull.login.for_mirror(),
+                    RegistryOperation::Pull,
+                )
+                .await
                 {
                     Ok(connection) => return Ok(connection),
                     Err(error) => (self.pull.warn)(&format!("{mirror} is skipped"), &error),
                 }
             }
-            let attempt = async || Connection::open(&self.image, false, &self.pull.login).await;
+            let attempt = async || {
+                Connection::open(
+                    &self.image,
+                    false,
+                    &self.pull.login,
+                    RegistryOperation::Pull,
+                )
+                .await
+            };
             http::repeat(ImageError::may_pass, attempt).await
         };
         self.connection.get_or_try_init(connect).await
@@ -169,18 +182,23 @@ fn is_whole(file: &Path, wanted: &Descriptor) -> std::io::Result<bool> {
     Ok(http::digest_of(file)? == wanted.digest && file.metadata()?.len() == wanted.size)
 }
 
-/// A registry that has the image.
-struct Connection {
-    client: Client,
-    image: Reference,
-    login: RegistryAuth,
-    /// The image's manifest or index.
-    top: Vec<u8>,
+/// A registry that has or takes the image.
+pub(super) struct Connection {
+    pub client: Client,
+    pub image: Reference,
+    pub login: RegistryAuth,
+    /// The image's manifest or index. Empty if it is yet to be pushed.
+    pub top: Vec<u8>,
 }
 
 impl Connection {
     /// Like Docker, accepts a registry without TLS on loopback, and else only if `is_plain`.
-    async fn open(image: &Reference, is_plain: bool, source: &Login) -> Result<Self, ImageError> {
+    pub async fn open(
+        image: &Reference,
+        is_plain: bool,
+        source: &Login,
+        operation: RegistryOperation,
+    ) -> Result<Self, ImageError> {
         http::prepare_tls();
         let host = image.resolve_registry();
         let (login, authorities) = (source.find(host), http::more_authorities(host)?);
@@ -192,6 +210,7 @@ impl Connection {
             let mut connection = Self {
                 client: Client::try_from(ClientConfig {
                     protocol,
+                    use_monolithic_push: true,
                     extra_root_certificates: authorities.collect(),
                     connect_timeout: Some(http::CONNECT_TIMEOUT),
                     read_timeout: Some(http::READ_TIMEOUT),
@@ -204,8 +223,11 @@ impl Connection {
             };
             // Other calls would hide a failure of the token server.
             let Self { client, login, .. } = &connection;
-            client.auth(image, login, RegistryOperation::Pull).await?;
-            connection.top = connection.document(image).await?;
+            client.auth(image, login, operation).await?;
+            connection.top = match connection.document(image).await {
+                Err(ImageError::Unknown) if operation == RegistryOperation::Push => Vec::new(),
+                top => top?,
+            };
             Ok(connection)
         };
         let connected = match is_plain {
@@ -227,7 +249,7 @@ impl Connection {
     }
 
     /// The library compares a document with the digest in `image`.
-    async fn document(&self, image: &Reference) -> Result<Vec<u8>, ImageError> {
+    pub async fn document(&self, image: &Reference) -> Result<Vec<u8>, ImageError> {
         let pulled = self
             .client
             .pull_manifest_raw(image, &self.login, &MANIFEST_TYPES);

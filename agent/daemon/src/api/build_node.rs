@@ -81,7 +81,7 @@ impl BuildNode {
     }
 
     fn archive(&self, build: &Build, name: &str) -> Result<PathBuf, ApiError> {
-        let path = self.builds.store.archive(&build.owner, name);
+        let path = self.builds.workers.store.archive(&build.owner, name);
         path.ok_or_else(|| invalid("archive", "must be 1 to 128 letters and digits"))
     }
 
@@ -117,11 +117,11 @@ impl BuildNode {
     ) -> Result<(), ApiError> {
         let failed =
             |error: io::Error| ApiError::WorkFailed(format!("cannot store the archive: {error}"));
-        let store = &self.builds.store;
+        let store = &self.builds.workers.store;
         let (file, temporary) = store.begin_upload(owner).map_err(failed)?.into_parts();
         let (mut file, mut unchecked) = (tokio::fs::File::from_std(file), 0);
         while let Some(part) = parts.next().await {
-            has_room(&self.builds.host)?;
+            has_room(&self.builds.workers.host)?;
             file.write_all(&part.chunk).await.map_err(failed)?;
             unchecked += part.chunk.len();
             if unchecked > CHECKED_EVERY || part.complete {
@@ -173,7 +173,7 @@ impl BuildNode {
                 .await?;
             self.tasks.spawn_on(
                 Arc::clone(&self.builds).run(build, recipe, archives),
-                &self.builds.runtime,
+                &self.builds.workers.runtime,
             );
         }
         let build = self.find(by, &id, deadline).await?;
@@ -221,7 +221,7 @@ impl BuildNode {
             } else {
                 MAX_LINES
             };
-            let path = self.builds.store.log(build.id);
+            let path = self.builds.workers.store.log(build.id);
             blocking(move || log::read(&path?, request.offset, limit as usize))
                 .await
                 .map_err(|error| error.to_string())

@@ -73,6 +73,14 @@ pub(super) fn requester(role: &PeerRole) -> Option<Requester> {
     }
 }
 
+/// Returns the caller's name. Empty for the Unix socket.
+pub(super) fn author<T>(request: &Request<T>) -> String {
+    role(request)
+        .and_then(requester)
+        .map(|user| user.name)
+        .unwrap_or_default()
+}
+
 /// Deadline of a call without `grpc-timeout`.
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 

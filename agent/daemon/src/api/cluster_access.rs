@@ -96,6 +96,22 @@ impl ClusterAccess {
         Ok(self.propose_for(by, None, command, deadline).await??)
     }
 
+    /// Applies a command to a copy of the state. This refuses a taken name or an exceeded quota before any data is copied.
+    pub(super) fn try_out(
+        &self,
+        by: &Actor,
+        request: Option<RequestKey>,
+        command: Command,
+    ) -> Result<Response, ApiError> {
+        let trial = domain::Proposal {
+            request,
+            by: by.clone(),
+            now: self.now(),
+            command,
+        };
+        Ok(domain::apply(&mut State::clone(&self.state()), &trial)?)
+    }
+
     /// Returns true if this node knows that the request was already carried out. Then there is nothing to prepare.
     pub(super) fn is_repeated(&self, by: &Actor, key: &RequestKey) -> bool {
         let state = self.state();

@@ -1,7 +1,7 @@
 //! Images: imports, commits, lists, changes and deletes them.
 
-mod commit;
-mod upload;
+pub(super) mod commit;
+pub(super) mod upload;
 
 use std::sync::Arc;
 

@@ -3,6 +3,7 @@
 //! Each service is a type of its own, and names the parts of the node that it uses.
 
 pub mod access;
+mod archive;
 pub mod authority;
 mod build_node;
 mod call;
@@ -26,6 +27,7 @@ mod gateway;
 mod group;
 mod guest;
 mod heartbeat;
+mod history;
 mod image;
 mod join;
 mod layer;
@@ -57,9 +59,10 @@ use std::sync::Arc;
 use proto::{
     peer::peer_service_server::PeerServiceServer,
     v1::{
-        cluster_service_server::ClusterServiceServer, device_service_server::DeviceServiceServer,
-        egress_service_server::EgressServiceServer, event_service_server::EventServiceServer,
-        gateway_service_server::GatewayServiceServer, guest_service_server::GuestServiceServer,
+        archive_service_server::ArchiveServiceServer, cluster_service_server::ClusterServiceServer,
+        device_service_server::DeviceServiceServer, egress_service_server::EgressServiceServer,
+        event_service_server::EventServiceServer, gateway_service_server::GatewayServiceServer,
+        guest_service_server::GuestServiceServer, history_service_server::HistoryServiceServer,
         image_service_server::ImageServiceServer, join_service_server::JoinServiceServer,
         layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
@@ -116,6 +119,12 @@ pub fn routes(
         .add_service(TemplateServiceServer::new(
             template::TemplateApi::from_node(node),
         ))
+        .add_service(ArchiveServiceServer::new(archive::ArchiveApi::from_node(
+            node,
+        )))
+        .add_service(HistoryServiceServer::new(history::HistoryApi::from_node(
+            node,
+        )))
         .add_service(reflection)
         .add_service(health_service)
         .add_service(JoinServiceServer::new(join::JoinApi::from_node(node)))

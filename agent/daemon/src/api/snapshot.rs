@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use domain::{
-    Actor, Candidate, CreateSnapshot, DeleteSnapshot, ObjectId, ObjectKind, OperationId, Rejection,
-    ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot, WarmSnapshot,
-    names,
+    Actor, Candidate, CreateSnapshot, DeleteSnapshot, Note, ObjectId, ObjectKind, OperationId,
+    Rejection, ReplicateSnapshot, Response as Outcome, SnapshotId, SnapshotSpace, TagSnapshot,
+    WarmSnapshot, features::HISTORY, names,
 };
 use proto::v1::{
     CreateSnapshotRequest, DeleteSnapshotRequest, DeleteSnapshotResponse, GetSnapshotRequest,
@@ -18,7 +18,7 @@ use trust::audit;
 use ulid::Ulid;
 
 use super::{
-    call::{asked, for_owner, request_key, unexpected, vm_and_name},
+    call::{asked, author, for_owner, request_key, unexpected, vm_and_name},
     carry::Answers,
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
@@ -50,6 +50,10 @@ impl SnapshotService for SnapshotApi {
         request: Request<CreateSnapshotRequest>,
     ) -> Result<Response<Snapshot>, Status> {
         let (by, deadline) = asked(&request)?;
+        // Older agents cannot store an author, which must not keep users from taking snapshots.
+        let author = Some(author(&request))
+            .filter(|_| self.cluster.state().has_feature(HISTORY))
+            .unwrap_or_default();
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         has_room(&self.host)?;
@@ -78,6 +82,10 @@ impl SnapshotService for SnapshotApi {
             replicas: request.replicas,
             candidates: self.candidates_for(request.replicas),
             expires_at,
+            note: Note {
+                author,
+                message: request.message,
+            },
         }
         .into();
         let operation = match self.cluster.change(&by, key, command, deadline).await? {

@@ -94,6 +94,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         Command::DeleteTemplate(command) => made(by, format!("template {}", command.template)),
         Command::CreateBuild(command) => format!("build {} of template {}", command.id, command.spec.template),
         Command::AdvanceBuild(command) => format!("build {}", command.build),
+        Command::ImportSnapshot(command) => format!("snapshot {}", command.name),
         Command::SetLife(SetLife { object, .. }) => called(object),
         Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
             format!("quota of {owner}")

@@ -1,4 +1,4 @@
-//! The process that runs one build. It unpacks images and archives from users, so it is not trusted: it has a user and a
+//! The process that runs one build, push or pull. It reads files from users, so it is not trusted: it has a user and a
 //! folder of its own, and reaches only two sockets of the agent.
 
 use std::{
@@ -19,7 +19,7 @@ use os::{
     sys::spawn::{FIRST_FD, Spawn},
 };
 use prost::Message as _;
-use proto::peer::{BuildJob, BuildResult};
+use proto::peer::{WorkerJob, WorkerResult, worker_job::Work};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, UnixListener, UnixStream, unix::pipe},
@@ -39,8 +39,8 @@ pub struct WorkerSetup {
     /// An empty folder.
     pub folder: PathBuf,
     pub user: u32,
-    /// The folder with the tiny image.
-    pub guest: PathBuf,
+    /// The folder with the tiny image, if the work needs it.
+    pub guest: Option<PathBuf>,
     pub archives: Vec<PathBuf>,
     /// Whether the agent may create namespaces.
     pub is_isolated: bool,
@@ -61,7 +61,7 @@ pub struct WorkerSockets {
 }
 
 /// The path under which the worker finds a file of its folder. It may not enter the folders above.
-fn inside(name: &str) -> String {
+pub fn inside(name: &str) -> String {
     format!("/proc/self/fd/{}/{name}", FIRST_FD + 1)
 }
 
@@ -129,8 +129,11 @@ impl WorkerSetup {
 
     fn fill_folder(&self) -> io::Result<()> {
         let give = |path: &Path| chown(path, Some(self.user), Some(self.user));
-        for name in GUEST_FILES {
-            let (from, to) = (self.guest.join(name), self.folder.join(name));
+        for (from, to) in self
+            .guest
+            .iter()
+            .flat_map(|guest| GUEST_FILES.map(|name| (guest.join(name), self.folder.join(name))))
+        {
             fs::copy(&from, &to).map_err(|error| {
                 io::Error::other(format!(
                     "cannot copy {}: {error}; `fpagent run --guest` must name the tiny image",
@@ -155,12 +158,10 @@ impl WorkerSetup {
 
 impl Worker {
     /// Sends the job, and logs the output until the process ends.
-    pub async fn run(&mut self, job: BuildJob, log: &BuildLog) -> io::Result<BuildResult> {
-        let job = BuildJob {
+    pub async fn run(&mut self, work: Work, log: &BuildLog) -> io::Result<WorkerResult> {
+        let job = WorkerJob {
             socket: inside("api.sock"),
-            guest: inside(""),
-            archives: inside("archives"),
-            ..job
+            work: Some(work),
         }
         .encode_to_vec();
         let mut answer = Vec::new();
@@ -179,6 +180,6 @@ impl Worker {
                 self.process.wait().await?
             )));
         }
-        Ok(BuildResult::decode(&*answer)?)
+        Ok(WorkerResult::decode(&*answer)?)
     }
 }

@@ -68,12 +68,14 @@ pub fn snapshot(
         Some(_) if snapshot.nodes.is_empty() => v1::SnapshotState::Failed,
         Some(_) => v1::SnapshotState::Ready,
     };
-    let seen_vm = Some(&snapshot.vm).filter(|one| one.is_seen_by(state, by));
+    let vm_hidden = !snapshot.vm.is_seen_by(state, by);
+    // An imported snapshot has no VM in this cluster.
+    let seen_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
     v1::Snapshot {
         id: snapshot.id.to_string(),
         owner: snapshot.ownership.owner.clone(),
         sharing: sharing(&snapshot.ownership, by),
-        vm_hidden: seen_vm.is_none(),
+        vm_hidden,
         name: snapshot.name.clone().unwrap_or_default(),
         vm: seen_vm.map_or_else(String::new, |one| one.vm.to_string()),
         vm_name: seen_vm.map_or_else(String::new, |one| one.name.clone()),

@@ -49,7 +49,11 @@ pub fn of_request(
         disk_bytes: request.disk_bytes,
         machine: machine(request.machine()).unwrap_or(default.machine),
         accelerator: accelerator(request.accelerator()),
-        cpu_model: Some(request.cpu_model.clone()).filter(|model| !model.is_empty()),
+        cpu_model: match request.cpu_model.as_str() {
+            "" => None,
+            "portable" => Some(domain::compatible::PORTABLE_CPU.to_owned()),
+            model => Some(model.to_owned()),
+        },
         cmdline: request.cmdline.clone(),
         limits: limits(request.limits.unwrap_or_default()),
         restart: restart_policy(request.restart()),

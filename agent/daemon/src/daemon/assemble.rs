@@ -28,7 +28,7 @@ use super::{
     options::RunOptions,
 };
 use crate::{
-    builds::{Builds, store::BuildStore},
+    builds::{Builds, store::BuildStore, workers::Workers},
     cluster::{Cluster, clock::Clock, peers::Peers},
     helpers::{
         egress_proxy, fence::Fence, lazy_files::Arriving, supervisor::HelperProcess, switch::Switch,
@@ -230,18 +230,22 @@ pub(super) async fn assemble(
         tasks: tasks.clone(),
     };
     let builds = Arc::new(Builds {
-        store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
         cluster: cluster.clone(),
-        host: host.clone(),
-        calls: own_calls,
-        runtime: Handle::current(),
-        guest: options.guest.clone(),
+        workers: Workers {
+            store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
+            cluster: cluster.clone(),
+            host: host.clone(),
+            calls: own_calls,
+            runtime: Handle::current(),
+            guest: options.guest.clone(),
+
+            upstream: options.egress_proxy.clone(),
+            first_user: switch_user + 2,
+            can_isolate,
+            cancel: cancel.clone(),
+            slots: Default::default(),
+        },
         mirrors: options.registry_mirror.clone(),
-        upstream: options.egress_proxy.clone(),
-        first_user: switch_user + 2,
-        can_isolate,
-        cancel: cancel.clone(),
-        slots: Default::default(),
         running: Default::default(),
     });
     let node = Arc::new(Node {

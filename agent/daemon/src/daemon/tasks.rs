@@ -1,6 +1,6 @@
 //! Starts the background tasks of a node.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::{runtime::Handle, sync::mpsc};
 use trust::{authority::Credentials, identity::DataDir};
@@ -8,12 +8,14 @@ use trust::{authority::Credentials, identity::DataDir};
 use super::{introduce::introduce, spare};
 use crate::{
     api,
+    blocking::blocking,
     cluster::rotation,
     helpers::fence,
     host::{density, devices},
     leader::{newcomers, upgrade, upkeep},
     node::{FromNode as _, Node},
     reconcile::{self, draining, schedules, sleep},
+    storage::archive::staging,
     vms::{egress::EgressDriver, guest, pool::Refill},
 };
 
@@ -65,7 +67,11 @@ pub(super) fn work(
     tasks.spawn(refill.run(move || operations.in_flight().is_empty()));
     let (vms, cancel) = (node.vms.clone(), node.cancel.clone());
     tasks.spawn(cancel.run_until_cancelled_owned(async move { vms.secrets.expire().await }));
-    tasks.spawn(Arc::clone(&node.builds).sweep_periodically());
+    tasks.spawn(
+        node.cancel
+            .clone()
+            .run_until_cancelled_owned(sweep_uploads(Arc::clone(node))),
+    );
     tasks.spawn(draining::run(Arc::clone(node)));
     tasks.spawn(schedules::run(Arc::clone(node)));
     let sleep = sleep::run(Arc::clone(node));
@@ -83,6 +89,24 @@ pub(super) fn work(
     );
     tasks.spawn(node.cancel.clone().run_until_cancelled_owned(report));
     tasks.spawn(api::GuestRequests::from_node(node).run(requests));
+}
+
+/// Deletes the old files of builds and of interrupted imports.
+async fn sweep_uploads(node: Arc<Node>) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(600)).await;
+        let (store, state, layout) = (
+            node.builds.workers.store.clone(),
+            node.cluster.state(),
+            node.vms.engine().layout.clone(),
+        );
+        if node.cluster.has_caught_up()
+            && let Err(error) =
+                blocking(move || store.sweep(&state).and(staging::sweep(&layout))).await
+        {
+            tracing::warn!(%error, "cannot delete old files of builds and imports");
+        }
+    }
 }
 
 /// Restores the VMs of lost nodes while this node is the leader.

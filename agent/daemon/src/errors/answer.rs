@@ -105,6 +105,11 @@ impl ApiError {
                 Reason::NotSupported,
                 "leave out the part that is not supported, or upgrade the agents or the image",
             ),
+            Self::BadArchive(_) => Answer::new(
+                InvalidArgument,
+                Reason::BadImage,
+                "export or copy the snapshot again",
+            ),
             Self::BadImage(_) => Answer::new(
                 InvalidArgument,
                 Reason::BadImage,

@@ -78,6 +78,14 @@ impl Incoming {
         })
     }
 
+    /// Moves a complete file to this one's place.
+    pub fn replace_by(&mut self, file: &Path) -> io::Result<()> {
+        fs::rename(file, &self.path)?;
+        self.file = File::open(&self.path)?;
+        self.is_hash_of_file = false;
+        Ok(())
+    }
+
     /// Appends `bytes`.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all(bytes)?;

@@ -36,6 +36,15 @@ impl Storage {
         Ok(())
     }
 
+    /// Like [`Self::fetch_image`], but also waits for a disk that forks already use while it arrives.
+    pub async fn complete_image(self: &Arc<Self>, image: &Image) -> Result<(), StorageError> {
+        self.fetch_image(image.id).await?;
+        for blob in blobs_of(image) {
+            self.ensure_blob(image, blob, None).await?;
+        }
+        Ok(())
+    }
+
     /// Fetches what a fork needs of an image first: the disk. The other files, which the guest needs only for a reboot,
     /// follow in the background.
     pub async fn fetch_image_disk(self: &Arc<Self>, id: ImageId) -> Result<(), StorageError> {

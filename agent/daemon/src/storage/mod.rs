@@ -1,5 +1,6 @@
 //! This node's files of images and snapshots, and their transfer between nodes.
 
+pub mod archive;
 pub mod blobs;
 pub mod errors;
 pub mod files;

@@ -8,6 +8,7 @@ use crate::samples::{content, labels, settings};
 pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
     let capture = |name: Option<&str>, mode| {
         CreateSnapshot {
+            note: Default::default(),
             operation,
             vm: "a".into(),
             name: name.map(Into::into),

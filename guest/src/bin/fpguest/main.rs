@@ -7,6 +7,7 @@ mod agent;
 mod ask;
 mod init;
 mod options;
+mod survey;
 
 use std::{
     os::unix::process::CommandExt as _,
@@ -65,6 +66,7 @@ fn main() -> ExitCode {
         options::Command::Agent => agent::run(),
         options::Command::Entrypoint => init::entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
+        options::Command::Survey => survey::run(rest),
         options::Command::Up => ask::wait_until_known(),
     });
     match outcome {

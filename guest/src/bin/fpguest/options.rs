@@ -13,6 +13,8 @@ pub enum Command {
     Ask(Ask),
     /// `fpguest up`
     Up,
+    /// `fpguest survey`, which reads its own arguments
+    Survey,
 }
 
 /// An invalid command line.
@@ -44,6 +46,7 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
         _ => Err(needs(command, what)),
     };
     let ask = match command {
+        "survey" => return Ok(Command::Survey),
         "fork" => parse_fork(words)?,
         "exit" => {
             let code = one("CODE")?;

@@ -15,6 +15,8 @@ fn a_snapshot_is_printed() {
         ..Default::default()
     };
     let snapshot = SnapshotView::from(v1::Snapshot {
+        build: String::new(),
+        tags: Vec::new(),
         id: "01C".into(),
         name: "golden".into(),
         vm: "01B".into(),

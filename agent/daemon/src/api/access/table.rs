@@ -195,6 +195,19 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("DeleteTemplate", OPERATOR),
         ],
     ),
+    (
+        "forkypig.v1.HistoryService",
+        &[("GetHistory", VIEWER), ("Diff", OPERATOR)],
+    ),
+    (
+        "forkypig.v1.ArchiveService",
+        &[
+            ("ExportSnapshot", OPERATOR),
+            ("ImportSnapshot", OPERATOR),
+            ("PushSnapshot", OPERATOR),
+            ("PullSnapshot", OPERATOR),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",

@@ -5,7 +5,7 @@ use std::{error::Error, fs::File, io, sync::Arc};
 use client::failure::chain;
 use domain::{
     Actor, Blob, Content, DiskBlob, Image, ImageId, ImportImage, ObjectKind, Owned as _, Problem,
-    Proposal, Rejection, Response as Outcome, Snapshot, State, apply, names,
+    Rejection, Response as Outcome, Snapshot, names,
 };
 use proto::v1::CommitImageRequest;
 use tokio::time::Instant;
@@ -25,7 +25,7 @@ use crate::{
     node::from_node,
     storage::{
         Storage,
-        blobs::{Incoming, blobs_of, hex},
+        blobs::{Incoming, hex},
         errors::StorageError,
         names::layer_name,
     },
@@ -45,7 +45,7 @@ from_node! {
 
 impl Committer {
     /// Stores the disk of a snapshot as one file on this node, and proposes an image with that disk.
-    pub(super) async fn commit(
+    pub async fn commit(
         &self,
         by: &Actor,
         request: &CommitImageRequest,
@@ -90,17 +90,14 @@ impl Committer {
             }
             .into()
         };
-        // A trial on a copy of the state refuses a taken name or an exceeded quota before any data is copied.
-        let trial = Proposal {
-            request: Some(key.clone()),
-            by: by.clone(),
-            now: self.cluster.now(),
-            command: import(Blob {
+        self.cluster.try_out(
+            by,
+            Some(key.clone()),
+            import(Blob {
                 sha256: [0; 32],
                 size_bytes: 0,
             }),
-        };
-        apply(&mut State::clone(&state), &trial)?;
+        )?;
 
         let disk = self.flatten(snapshot, content, image).await?;
         // The snapshot may have been deleted, or may not be shared with the caller any more.
@@ -117,7 +114,7 @@ impl Committer {
     }
 
     /// Fetches a snapshot's layers and its image, and writes the snapshot's disk into one new file.
-    async fn flatten(
+    pub async fn flatten(
         &self,
         snapshot: &Snapshot,
         content: &Content,
@@ -127,11 +124,7 @@ impl Committer {
         let storage = &self.storage;
         let fetch = async {
             let layers = storage.borrow_layers(snapshot, content).await?;
-            storage.fetch_image(image.id).await?;
-            // A disk that forks already use may still be incomplete.
-            for blob in blobs_of(image) {
-                storage.ensure_blob(image, blob, None).await?;
-            }
+            storage.complete_image(image).await?;
             Ok(layers)
         };
         let fetched = self.uploads.while_there_is_room(fetch).await?;
@@ -152,9 +145,14 @@ impl Committer {
             .map(|disk| layout.image(&hex(&disk.blob.sha256)));
         let files: io::Result<Vec<File>> = layers.chain(below).map(File::open).collect();
         let files = files.map_err(|error| failed(&error))?;
+        self.merge(files, snapshot.spec.disk_bytes).await
+    }
+
+    /// Writes a chain of qcow2 files, topmost first, into one new file.
+    pub async fn merge(&self, files: Vec<File>, bytes: u64) -> Result<Incoming, ApiError> {
         let (scratch, mut disk) = (self.uploads.new_file()?, self.uploads.new_file()?);
         disk.is_written_by_others();
-        let (importer, bytes) = (self.uploads.importer(), snapshot.spec.disk_bytes);
+        let importer = self.uploads.importer();
         let conversion = importer.flatten(files, bytes, scratch.path(), disk.path());
         let converted = self.uploads.while_there_is_room(conversion).await?;
         converted.map_err(|error| failed(&error))?;
@@ -163,7 +161,7 @@ impl Committer {
 }
 
 /// Returns the content of a snapshot whose disk can be read.
-fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
+pub fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
     let problem = match &snapshot.content {
         _ if snapshot.spec.disk_bytes == 0 => {
             "has no disk: use a snapshot of a VM that was created with --disk"

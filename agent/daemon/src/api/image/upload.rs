@@ -34,19 +34,19 @@ const CONVERSION_CHECK: Duration = Duration::from_millis(200);
 
 /// The files of an image that is being imported.
 #[derive(Debug, Default)]
-pub(super) struct UploadedFiles {
-    pub(super) kernel: Option<Blob>,
-    pub(super) initrd: Option<Blob>,
-    pub(super) disk: Option<DiskBlob>,
+pub struct UploadedFiles {
+    pub kernel: Option<Blob>,
+    pub initrd: Option<Blob>,
+    pub disk: Option<DiskBlob>,
     /// The firmware that can start the disk. `None` if the disk has no boot loader.
-    pub(super) firmware: Option<Firmware>,
+    pub firmware: Option<Firmware>,
     /// Hash of the disk's upload.
-    pub(super) received_disk: Option<[u8; 32]>,
+    pub received_disk: Option<[u8; 32]>,
     /// True if `disk` is an application layer.
-    pub(super) is_layer: bool,
+    pub is_layer: bool,
 }
 
-fn write_failed(error: io::Error) -> ApiError {
+pub fn write_failed(error: io::Error) -> ApiError {
     let cause = error
         .raw_os_error()
         .map(rustix::io::Errno::from_raw_os_error);
@@ -78,7 +78,7 @@ from_node! {
 }
 
 impl Uploads {
-    pub(super) async fn take_files(
+    pub async fn take_files(
         &self,
         parts: &mut Streaming<ImportImageRequest>,
     ) -> Result<UploadedFiles, ApiError> {
@@ -126,19 +126,20 @@ impl Uploads {
         }
     }
 
-    pub(super) fn importer(&self) -> Importer {
+    pub fn importer(&self) -> Importer {
         Importer {
             qemu_img: self.settings.qemu_img.clone(),
             user: self.settings.helper_user,
         }
     }
 
-    pub(super) fn new_file(&self) -> Result<Incoming, ApiError> {
+    pub fn new_file(&self) -> Result<Incoming, ApiError> {
         let name = format!("import-{}", Ulid::new());
         Incoming::begin(&self.vms.engine().layout, &name).map_err(write_failed)
     }
 
-    async fn finish_file(
+    /// Checks a complete file, keeps it, and adds it to `files`.
+    pub async fn finish_file(
         &self,
         files: &mut UploadedFiles,
         current: Option<(ImageFileKind, Incoming)>,
@@ -238,7 +239,7 @@ impl Uploads {
 
     /// Runs work that writes files, and returns its result. Fails before the work takes the disk space that is reserved
     /// for the log.
-    pub(super) async fn while_there_is_room<T, E>(
+    pub async fn while_there_is_room<T, E>(
         &self,
         work: impl Future<Output = Result<T, E>>,
     ) -> Result<Result<T, E>, ApiError> {
@@ -259,7 +260,7 @@ impl Uploads {
         }
     }
 
-    pub(super) async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
+    pub async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
         if self.host.free_bytes().map_err(write_failed)? < self.host.reserves.disk {
             has_room(&self.host)?;
         }

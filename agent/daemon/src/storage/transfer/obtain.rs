@@ -157,6 +157,20 @@ impl Storage {
         Ok((kept, reserved))
     }
 
+    /// Protects the files of a snapshot that is about to be imported, and reserves a group for its lineage.
+    pub async fn expect_import(
+        self: &Arc<Self>,
+        id: SnapshotId,
+        lineage: VmId,
+        content: &Content,
+    ) -> Result<(SnapshotPin, Reserved), StorageError> {
+        let mut files = FileSet::default();
+        files.add_content(content);
+        let pin = SnapshotPin::begin(self, id, &files);
+        self.until_collected().await;
+        Ok((pin, self.reserve_lineage(&self.cluster.state(), lineage)?))
+    }
+
     /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody would
     /// fetch them again.
     async fn until_let_go(&self, id: SnapshotId) {

@@ -127,7 +127,7 @@ pub fn snapshot_hardware(
     let accelerator = match content.accelerator {
         Accelerator::Kvm => {
             fitness.kvm.clone().map_err(Incompatible::Kvm)?;
-            if !compatible::is_same_processor(&content.processor, &fitness.processor) {
+            if !compatible::runs_on(&content.cpu_model, &content.processor, &fitness.processor) {
                 return Err(Incompatible::Processor {
                     made_on: content.processor.clone(),
                     here: fitness.processor.to_string(),

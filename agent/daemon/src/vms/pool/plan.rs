@@ -133,6 +133,9 @@ mod tests {
             copies: Default::default(),
             is_scheduled: false,
             template: Default::default(),
+            note: Default::default(),
+            boot: None,
+            imported: Default::default(),
             life: Default::default(),
             created_at: 0,
         }

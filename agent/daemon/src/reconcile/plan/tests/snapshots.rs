@@ -66,6 +66,9 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         copies: BTreeSet::new(),
         is_scheduled: false,
         template: Default::default(),
+        note: Default::default(),
+        boot: None,
+        imported: Default::default(),
         life: Default::default(),
         created_at: 0,
     }

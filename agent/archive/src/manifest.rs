@@ -1,0 +1,324 @@
+//! The description of an exported snapshot. It has no field for rights: ports, policies and devices never travel.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
+
+use os::PAGE;
+use qemu::{
+    memory_map::{MemoryMap, PageSource},
+    page_set::PageSet,
+    sparse,
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{errors::BadArchive, part};
+
+/// Limit for the JSON of a manifest, bytes. It is enough for 700 GiB of data.
+pub const MAX_BYTES: usize = 32 << 20;
+/// Number of bits of a [`Key`].
+pub const KEY_BITS: u32 = 40;
+/// Number of parts that a segment covers.
+pub const SEGMENT_PARTS: u32 = 32;
+const MAX_FILE: u64 = 8 << 40;
+const MAX_MEMORY: u64 = 4 << 40;
+const MAX_STREAM: u64 = 1 << 30;
+const MAX_EXTENTS: usize = 1 << 16;
+const MAX_DISK_LAYERS: usize = 64;
+const MAX_FILES: usize = 400;
+
+/// Names a file. A file keeps its key in all clusters, so that a receiver can find the parts that it already has.
+pub type Key = u64;
+
+/// Names the parts of 64 MiB of a file. A segment is sent or left out as a whole.
+pub fn segment(file: Key, part: u32) -> String {
+    format!("{file}-{}", part / SEGMENT_PARTS)
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Manifest {
+    /// The snapshot's name. May be empty.
+    pub name: String,
+    pub machine: Machine,
+    /// Its files are named by their keys.
+    pub memory: MemoryMap,
+    /// QEMU's migration stream, without a memory map.
+    pub stream: Key,
+    /// The layers of the disk, newest first.
+    pub disk: Vec<Key>,
+    pub image: Image,
+    /// Application layers by their slots.
+    pub layers: BTreeMap<u32, Key>,
+    pub mounts: BTreeMap<String, Mount>,
+    /// The steps that led to the snapshot, newest first.
+    pub history: Vec<Step>,
+    pub files: BTreeMap<Key, FileEntry>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Machine {
+    pub cpus: u32,
+    pub disk_bytes: u64,
+    /// The VM's addition to the image's kernel command line.
+    pub cmdline: String,
+    /// The VM's number in its group.
+    pub member: Option<u32>,
+    pub kvm: bool,
+    pub cpu_model: String,
+    pub processor: String,
+    pub qemu_version: String,
+    pub machine_type: String,
+    pub devices: Vec<String>,
+    /// Whether the guest's agent answered at the capture.
+    pub agent_answers: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Image {
+    pub kernel: Option<Key>,
+    pub initrd: Option<Key>,
+    pub disk: Option<Key>,
+    pub cmdline: String,
+    pub ready_line: Option<String>,
+    pub boot_timeout_ms: u64,
+    pub guest_agent: GuestAgent,
+    /// Whether an image without a kernel boots with UEFI.
+    pub uefi: bool,
+}
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum GuestAgent {
+    ForkyPig,
+    Qemu,
+    None,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Mount {
+    /// Lowest first.
+    pub slots: Vec<u32>,
+    pub read_only: bool,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Step {
+    pub name: String,
+    pub author: String,
+    pub message: String,
+    pub time_ms: u64,
+    pub added_bytes: u64,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct FileEntry {
+    pub size: u64,
+    /// The size of the pages in all parts.
+    pub data_bytes: u64,
+    /// Set for the files of the image and of application layers.
+    pub sha256: Option<String>,
+    /// The hashes of the parts that are not empty.
+    pub parts: BTreeMap<u32, String>,
+}
+
+/// The pages that a snapshot uses of its files of memory. It uses all pages of its other files.
+pub struct UsedPages(BTreeMap<Key, Vec<Range<u32>>>);
+
+impl UsedPages {
+    /// The used pages of a part, counted from its start.
+    pub fn of(&self, file: Key, index: u32) -> Vec<Range<u32>> {
+        let (start, end) = (index * part::PAGES, (index + 1) * part::PAGES);
+        let Some(runs) = self.0.get(&file) else {
+            return std::iter::once(0..part::PAGES).collect();
+        };
+        let within = runs[runs.partition_point(|run| run.end <= start)..]
+            .iter()
+            .take_while(|run| run.start < end);
+        within
+            .map(|run| run.start.max(start) - start..run.end.min(end) - start)
+            .collect()
+    }
+}
+
+impl Manifest {
+    /// Reads a manifest. Each key in the result has an entry in `files`, and one purpose.
+    pub fn parse(json: &[u8]) -> Result<Self, BadArchive> {
+        let manifest: Self = serde_json::from_slice(json)
+            .map_err(|error| BadArchive::Manifest(error.to_string()))?;
+        manifest
+            .check()
+            .map_err(|problem| BadArchive::Manifest(problem.to_owned()))?;
+        Ok(manifest)
+    }
+
+    fn check(&self) -> Result<(), &'static str> {
+        let require = |holds: bool, problem| if holds { Ok(()) } else { Err(problem) };
+        require(
+            self.files.len() <= MAX_FILES && self.disk.len() <= MAX_DISK_LAYERS,
+            "it has too many files",
+        )?;
+        require(
+            self.layers.len() <= 32 && self.mounts.len() <= 32,
+            "it has too many application layers",
+        )?;
+        require(
+            self.memory_bytes() <= MAX_MEMORY && self.memory.extents().len() <= MAX_EXTENTS,
+            "its memory is too large",
+        )?;
+        let count = self.memory.files().len();
+        require(
+            count > 0 && self.memory_files().count() == count,
+            "its memory has no valid files",
+        )?;
+        let layers: BTreeSet<Key> = self.layers.values().copied().collect();
+        let mut named: Vec<Key> = self
+            .snapshot_files()
+            .chain(self.image_files())
+            .chain(layers)
+            .collect();
+        named.sort_unstable();
+        require(
+            named.iter().eq(self.files.keys()),
+            "each file must be listed, and have one purpose",
+        )?;
+        for (key, file) in &self.files {
+            require(
+                key >> KEY_BITS == 0 && file.size <= MAX_FILE,
+                "a file or its key is too large",
+            )?;
+            require(
+                file.parts
+                    .keys()
+                    .all(|index| u64::from(*index) * part::BYTES < file.size),
+                "a part is outside its file",
+            )?;
+            require(
+                file.data_bytes <= file.parts.len() as u64 * part::BYTES,
+                "a file has more data than parts",
+            )?;
+        }
+        for (key, runs) in self.used_pages().0 {
+            let size = self.files[&key].size;
+            let is_inside = runs.iter().all(|run| sparse::bytes(run.end) <= size);
+            require(
+                is_inside && size.is_multiple_of(PAGE as u64),
+                "its memory is outside its files",
+            )?;
+            require(
+                runs.is_sorted_by(|one, next| one.end <= next.start),
+                "its memory uses a page twice",
+            )?;
+            require(
+                size <= 2 * self.memory_bytes(),
+                "a file is larger than its memory",
+            )?;
+        }
+        require(
+            self.files[&self.stream].size <= MAX_STREAM,
+            "its stream is too large",
+        )?;
+        require(
+            self.machine.disk_bytes <= 8 * MAX_FILE,
+            "its disk is too large",
+        )?;
+        require(
+            self.disk.is_empty() || self.machine.disk_bytes > 0,
+            "its disk has no size",
+        )?;
+        let is_known = |mount: &Mount| {
+            mount.slots.len() <= self.layers.len()
+                && mount
+                    .slots
+                    .iter()
+                    .all(|slot| self.layers.contains_key(slot))
+        };
+        require(
+            self.mounts.values().all(is_known),
+            "a mount has an unknown layer",
+        )
+    }
+
+    pub fn memory_bytes(&self) -> u64 {
+        sparse::bytes(self.memory.pages())
+    }
+
+    /// The files of the memory, oldest first.
+    pub fn memory_files(&self) -> impl Iterator<Item = Key> {
+        self.memory
+            .files()
+            .iter()
+            .filter_map(|name| name.0.parse().ok())
+    }
+
+    /// The files of memory, stream and disk layers.
+    pub fn snapshot_files(&self) -> impl Iterator<Item = Key> {
+        self.memory_files()
+            .chain([self.stream])
+            .chain(self.disk.iter().copied())
+    }
+
+    pub fn image_files(&self) -> impl Iterator<Item = Key> {
+        [self.image.kernel, self.image.initrd, self.image.disk]
+            .into_iter()
+            .flatten()
+    }
+
+    pub fn used_pages(&self) -> UsedPages {
+        // Runs are not joined: in an unchecked manifest they may overlap.
+        let mut used = vec![Vec::new(); self.memory.files().len()];
+        for extent in self.memory.extents() {
+            if let Some(PageSource { file, page }) = extent.source {
+                used[file as usize].push(page..page + extent.pages.len() as u32);
+            }
+        }
+        used.iter_mut()
+            .for_each(|runs| runs.sort_by_key(|run| run.start));
+        UsedPages(self.memory_files().zip(used).collect())
+    }
+
+    /// All parts, each as its file and its index.
+    pub fn parts(&self) -> impl Iterator<Item = (Key, u32)> {
+        self.files
+            .iter()
+            .flat_map(|(key, file)| file.parts.keys().map(|index| (*key, *index)))
+    }
+
+    pub fn hash(&self, file: Key, index: u32) -> Option<&str> {
+        self.files.get(&file)?.parts.get(&index).map(String::as_str)
+    }
+
+    pub fn segments(&self) -> BTreeSet<String> {
+        self.parts()
+            .map(|(file, index)| segment(file, index))
+            .collect()
+    }
+
+    /// The segments that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from a
+    /// snapshot that used more of its pages.
+    pub fn segments_beyond(&self, earlier: &Self) -> BTreeSet<String> {
+        let (ours, theirs) = (self.used_pages(), earlier.used_pages());
+        let is_there = |(file, index): (Key, u32)| {
+            let has_more = || {
+                let [mut needed, there] =
+                    [&ours, &theirs].map(|used| PageSet::of(&used.of(file, index)));
+                let is_larger = there.len() > needed.len();
+                needed.subtract(&there);
+                is_larger && needed.is_empty()
+            };
+            earlier
+                .hash(file, index)
+                .is_some_and(|hash| Some(hash) == self.hash(file, index) || has_more())
+        };
+        self.parts()
+            .filter(|part| !is_there(*part))
+            .map(|(file, index)| segment(file, index))
+            .collect()
+    }
+}

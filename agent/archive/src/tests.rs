@@ -1,0 +1,103 @@
+//! Tests of the format. `v1.json` and the bytes here are version 1, and never change.
+
+use std::fs;
+
+use os::PAGE;
+use proptest::prelude::*;
+
+use crate::{
+    manifest::Manifest,
+    part::{self, Part},
+    record::{Decoder, Record},
+};
+
+const FIRST: &str = include_str!("v1.json");
+
+fn changed(from: &str, to: &str) -> Result<Manifest, crate::BadArchive> {
+    assert!(FIRST.contains(from));
+    Manifest::parse(FIRST.replace(from, to).as_bytes())
+}
+
+#[test]
+fn records_and_parts_keep_their_bytes() {
+    let record = Record::Part {
+        file: 2,
+        index: 3,
+        frame: "x".into(),
+    }
+    .encode()
+    .unwrap();
+    assert_eq!(
+        record,
+        b"P*M\x18\x18\0\0\0FORKPIGP\x02\0\0\0\0\0\0\0\x03\0\0\0\x01\0\0\0x"[..]
+    );
+    let raw = [&[2][..], &[0; 63], &[7; PAGE]].concat();
+    let part = Part::decompress(&zstd::bulk::compress(&raw, 3).unwrap(), &[0..1, 1..2]).unwrap();
+    assert_eq!(part.hash(), blake3::hash(&raw).to_string());
+    let (mut decoder, mut records) = (Decoder::default(), Vec::new());
+    for byte in [Record::Manifest(FIRST.into()).encode().unwrap(), record].concat() {
+        decoder.push(&[byte]);
+        records.extend(decoder.take().unwrap());
+    }
+    assert!(
+        matches!(&records[..], [Record::Manifest(json), Record::Part { file: 2, index: 3, .. }] if json == FIRST.as_bytes())
+    );
+}
+
+#[test]
+fn a_manifest_cannot_point_outside_its_files() {
+    for (from, to, words) in [
+        ("512@0:0", "512@0:1", "outside its files"),
+        ("512@0:0", "2@0:0 2@0:1", "a page twice"),
+        ("1;512", "../x;512", "memory map is damaged"),
+        ("7680", "4000000000", "too large"),
+        (r#""stream": 2"#, r#""stream": 4"#, "one purpose"),
+        (
+            r#""0": "hash3""#,
+            r#""4294967295": "hash3""#,
+            "outside its file",
+        ),
+        (r#""slots": [1]"#, r#""slots": [2]"#, "unknown layer"),
+    ] {
+        let problem = changed(from, to).unwrap_err().to_string();
+        assert!(problem.contains(words), "{to}: {problem}");
+    }
+}
+
+#[test]
+fn a_snapshot_needs_only_the_segments_with_new_pages() {
+    let (old, mut new) = (
+        changed("", "").unwrap(),
+        changed("512@0:0", "500@0:0 12").unwrap(),
+    );
+    for key in [1, 3] {
+        new.files
+            .get_mut(&key)
+            .unwrap()
+            .parts
+            .insert(0, "other".into());
+    }
+    assert!(new.segments_beyond(&old).iter().eq(["3-0"]));
+    assert!(old.segments_beyond(&new).iter().eq(["1-0", "3-0"]));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(32))]
+    #[test]
+    fn a_part_restores_exactly_the_used_pages(pages in prop::collection::vec((0..3u8, any::<bool>()), 1..40), cut in 0..PAGE) {
+        let content = |keeps_all: bool| {
+            let mut all = pages.iter().map(|(byte, used)| [*byte * u8::from(*used || keeps_all); PAGE]).collect::<Vec<_>>().concat();
+            all.truncate(all.len() - cut);
+            all
+        };
+        let used: Vec<_> = (0..).zip(&pages).filter(|(_, page)| page.1).map(|(number, _)| number..number + 1).collect();
+        let ([from, to], size) = ([(); 2].map(|()| tempfile::NamedTempFile::new().unwrap()), (pages.len() * PAGE - cut) as u64);
+        fs::write(&from, content(true)).unwrap();
+        let whole = Part::read(from.as_file(), size, 0, &[0..1, 1..part::PAGES]).unwrap();
+        let part = Part::decompress(&whole.compress().unwrap(), &used).unwrap();
+        prop_assert_eq!(part.hash(), Part::read(from.as_file(), size, 0, &used).unwrap().hash());
+        to.as_file().set_len(size).unwrap();
+        part.write(to.as_file(), size, 0).unwrap();
+        prop_assert!(fs::read(&to).unwrap() == content(false));
+    }
+}

@@ -1,0 +1,231 @@
+//! Pushes snapshots to container registries, and pulls them. Neither stores anything on this machine.
+
+use std::{
+    cell::Cell,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use archive::{manifest::Manifest, record::Record};
+use bytes::Bytes;
+use client::{ask, failure::Failure, progress::Progress, reach::Reach};
+use container::{
+    digest,
+    image::{Login, Repository},
+};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use proto::v1::{GetSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection};
+use tokio::task::spawn_blocking;
+
+use super::{
+    artifact::{Artifact, Descriptor},
+    calls::{self, Import},
+};
+use crate::{import::advised, work::refused};
+
+/// Number of layers that are transferred at a time. Each is held in memory.
+const AT_ONCE: usize = 4;
+/// Number of tags in which a push looks for its layers.
+const SEARCHED_TAGS: usize = 20;
+
+/// The tag is set last, so an interrupted push shows nothing. The next one finds the layers that have arrived.
+pub async fn push(
+    reach: &Reach,
+    snapshot: &str,
+    reference: &str,
+    login: &Login,
+) -> Result<RegistryTransfer, Failure> {
+    let host = reference.split_once('/').map_or("", |(host, _)| host);
+    if !host.contains(['.', ':']) && host != "localhost" {
+        // A typing error must not publish a machine's memory.
+        return Err(Failure::usage(
+            format!("{reference:?} names no registry"),
+            "write REGISTRY/NAME:TAG, with docker.io for Docker Hub",
+        ));
+    }
+    let reading = Progress::spinner(format!("reading {snapshot}"));
+    let snapshot = ask!(
+        reach,
+        snapshots.get_snapshot,
+        GetSnapshotRequest {
+            snapshot: snapshot.to_owned()
+        }
+    )?;
+    let repository = Repository::open(reference, login, true)
+        .await
+        .map_err(advised)?;
+    let export = async |selection| {
+        let parts = calls::export(reach, &snapshot.id, Some(selection)).await?;
+        parts
+            .try_fold(Vec::new(), async |mut all, part| {
+                all.extend_from_slice(&part.chunk);
+                Ok(all)
+            })
+            .await
+            .map(Bytes::from)
+    };
+    let json = export(Selection::ManifestOnly(true)).await?;
+    let manifest = Manifest::parse(&json).map_err(refused)?;
+    let (known, segments) = (
+        known_layers(&repository, &manifest).await,
+        manifest.segments(),
+    );
+    drop(reading);
+    let (progress, moved) = (
+        Progress::things("pushing layer", segments.len() as u64),
+        Cell::new(0),
+    );
+    let upload = async |blob: Bytes, segment| {
+        let hashed = blob.clone();
+        let layer = spawn_blocking(move || Descriptor::of(&hashed, segment))
+            .await
+            .map_err(refused)?;
+        if !repository.has_blob(&layer.digest).await.map_err(advised)? {
+            repository
+                .push_blob(&layer.digest, &blob)
+                .await
+                .map_err(advised)?;
+            moved.set(moved.get() + blob.len() as u64);
+            progress.say(format!(
+                "{} sent; pushing layer",
+                units::show_size(moved.get())
+            ));
+        }
+        Ok::<_, Failure>(layer)
+    };
+    let ensure = async |segment: String| match known.get(&segment) {
+        Some(layer) if repository.has_blob(&layer.digest).await.map_err(advised)? => {
+            Ok(layer.clone())
+        }
+        _ => {
+            upload(
+                export(Selection::Segment(segment.clone())).await?,
+                Some(segment),
+            )
+            .await
+        }
+    };
+    let layers = stream::iter(segments).map(ensure).buffered(AT_ONCE);
+    let layers = layers.inspect(|_| progress.another()).try_collect().await?;
+    let moved_bytes = moved.get();
+    let artifact = Artifact {
+        layers,
+        config: upload(json, None).await?,
+    };
+    let text = artifact.encode();
+    repository
+        .push_manifest(text.as_bytes())
+        .await
+        .map_err(advised)?;
+    Ok(RegistryTransfer {
+        id: snapshot.id.clone(),
+        name: snapshot.name.clone(),
+        digest: digest::of(text.as_bytes()),
+        total_bytes: artifact.bytes(),
+        moved_bytes,
+    })
+}
+
+/// Finds the layers of earlier pushes that have segments of `manifest`. Tags that cannot be read only make a push larger.
+async fn known_layers(
+    repository: &Repository,
+    manifest: &Manifest,
+) -> BTreeMap<String, Descriptor> {
+    let mut tags = repository.tags().await.unwrap_or_default();
+    // Registries do not say which tags are new. This order puts `v10` after `v9`.
+    tags.sort_by_key(|tag| (Some(&**tag) == repository.name().1, tag.len(), tag.clone()));
+    let wanted = manifest.segments();
+    let usable = async |tag| {
+        let Artifact { config, mut layers } =
+            Artifact::parse(&repository.manifest_of(tag).await.ok()?).ok()?;
+        layers
+            .iter()
+            .find(|layer| wanted.contains(layer.segment()))?;
+        let earlier =
+            Manifest::parse(&repository.blob(&config.digest, config.size).await.ok()?).ok()?;
+        let new = manifest.segments_beyond(&earlier);
+        layers.retain(|layer| !new.contains(layer.segment()));
+        Some(layers)
+    };
+    let found = stream::iter(tags.split_off(tags.len().saturating_sub(SEARCHED_TAGS)))
+        .map(usable)
+        .buffered(AT_ONCE);
+    let layers = found
+        .collect::<Vec<_>>()
+        .await
+        .into_iter()
+        .flatten()
+        .flatten();
+    layers
+        .map(|layer| (layer.segment().to_owned(), layer))
+        .collect()
+}
+
+/// Downloads only the layers that the node lacks. An empty `name` is made of the reference.
+pub async fn pull(
+    reach: &Reach,
+    reference: &str,
+    name: String,
+    disk_only: bool,
+    login: &Login,
+) -> Result<RegistryTransfer, Failure> {
+    let reading = Progress::spinner(format!(
+        "comparing {reference} with the cluster's snapshots"
+    ));
+    let repository = Repository::open(reference, login, false)
+        .await
+        .map_err(advised)?;
+    let mut artifact = Artifact::parse(repository.manifest())?;
+    let download = async |blob: &Descriptor| {
+        repository
+            .blob(&blob.digest, blob.size)
+            .await
+            .map_err(advised)
+    };
+    let manifest = Record::Manifest(download(&artifact.config).await?.into()).encode()?;
+    let name = if name.is_empty() {
+        default_name(repository.name())
+    } else {
+        name
+    };
+    let mut import = Import::open(reach, name.clone(), disk_only).await?;
+    let (mut missing, total_bytes) = (
+        BTreeSet::from_iter(import.offer(manifest).await?),
+        artifact.bytes(),
+    );
+    artifact
+        .layers
+        .retain(|layer| missing.remove(layer.segment()));
+    drop(reading);
+    let (progress, mut moved_bytes) = (Progress::bytes("pulling", artifact.bytes()), 0);
+    let layers = stream::iter(&artifact.layers)
+        .map(download)
+        .buffer_unordered(AT_ONCE)
+        .inspect_ok(|blob| {
+            moved_bytes += blob.len() as u64;
+            progress.at(moved_bytes);
+        });
+    let result = import
+        .finish(layers.chain(stream::iter([Ok(Record::End.encode()?)])))
+        .await?;
+    let id = result
+        .snapshot
+        .map(|one| one.id)
+        .or(result.image.map(|one| one.id))
+        .unwrap_or_default();
+    Ok(RegistryTransfer {
+        id,
+        name,
+        digest: digest::of(repository.manifest()),
+        total_bytes,
+        moved_bytes,
+    })
+}
+
+fn default_name((name, tag): (&str, Option<&str>)) -> String {
+    let whole = tag
+        .filter(|tag| *tag != "latest")
+        .map_or_else(|| name.to_owned(), |tag| format!("{name}-{tag}"));
+    format!("{whole:.63}")
+        .to_lowercase()
+        .replace(['_', '.'], "-")
+}

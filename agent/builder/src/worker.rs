@@ -1,0 +1,73 @@
+//! The process `fpagent build-worker`. An agent starts one without privileges for each build, push and pull.
+
+use std::{
+    io::{self, Read as _, Write as _},
+    os::unix::net::UnixStream,
+    process, thread,
+};
+
+use client::{
+    failure::Failure,
+    reach::{Address, Reach},
+};
+use container::image::Login;
+use prost::Message as _;
+use proto::{
+    peer::{WorkerJob, WorkerResult, worker_job::Work},
+    v1::RegistryLogin,
+};
+
+use crate::{cluster::CALL_TIMEOUT, snapshots::registry, template, work::refused};
+
+/// Reads a job from the socket that the process was given, and answers with its result.
+pub async fn run() -> Result<(), Failure> {
+    let mut agent = UnixStream::from(os::sys::spawn::given_descriptor()?);
+    let mut length = [0; 4];
+    agent.read_exact(&mut length)?;
+    let mut job = vec![0; u32::from_be_bytes(length) as usize];
+    agent.read_exact(&mut job)?;
+    let job = WorkerJob::decode(&*job).map_err(refused)?;
+    let mut watched = agent.try_clone()?;
+    thread::spawn(move || {
+        let _agent_has_ended = io::copy(&mut watched, &mut io::sink());
+        process::exit(1)
+    });
+    let mut result = WorkerResult::default();
+    if let Err(failure) = carry_out(job, &mut result).await {
+        result.error = format!("{:.1500}", failure.message());
+    }
+    Ok(agent.write_all(&result.encode_to_vec())?)
+}
+
+async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Failure> {
+    let reach = Reach::for_user(&[Address::Unix(job.socket.into())], None, CALL_TIMEOUT)?;
+    let given = |login: Option<RegistryLogin>| {
+        Login::Given(login.map(|login| (login.user, login.password)))
+    };
+    match job
+        .work
+        .ok_or_else(|| Failure::refused("the job is empty", ""))?
+    {
+        Work::Build(build) => {
+            result.snapshot = template::build(&reach, &build, &mut result.failed_step).await?
+        }
+        Work::Push(push) => {
+            result.transfer = Some(
+                registry::push(&reach, &push.snapshot, &push.reference, &given(push.login)).await?,
+            )
+        }
+        Work::Pull(pull) => {
+            result.transfer = Some(
+                registry::pull(
+                    &reach,
+                    &pull.reference,
+                    pull.name,
+                    pull.disk_only,
+                    &given(pull.login),
+                )
+                .await?,
+            )
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,202 @@
+//! `fpagent snapshot export`, `snapshot import`, `push` and `pull`.
+
+use std::{
+    fs::File,
+    io::{self, IsTerminal as _, Read as _, Write as _},
+    os::fd::AsFd as _,
+    path::Path,
+    thread,
+};
+
+use builder::{
+    snapshots::{
+        calls::{self, CHUNK, Import},
+        registry,
+    },
+    work::{about, refused},
+};
+use bytes::Bytes;
+use client::{failure::Failure, progress::Progress};
+use container::image::Login;
+use futures::TryStreamExt as _;
+use proto::v1::{RegistryTransfer, export_snapshot_request::Selection};
+use serde_json::json;
+use tempfile::NamedTempFile;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use units::show_size;
+
+use super::image::COPIED_WITHIN;
+use crate::{
+    args::archive::{ExportArgs, ImportArgs, PullArgs, PushArgs},
+    context::Context,
+    signals::interruptible,
+    views::{image::ImageView, snapshot::SnapshotView},
+};
+
+const NO_NETWORK: &str = "its forks have no network access unless you give --egress or --allow";
+
+pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Failure> {
+    let in_file = |error: io::Error| about(args.file.display(), &refused(error));
+    let path = args
+        .file
+        .canonicalize()
+        .unwrap_or_else(|_| args.file.clone());
+    // An ordinary file gets its name only when it is complete.
+    let (mut file, temporary) = if args.file == Path::new("-") {
+        (standard(io::stdout().as_fd())?, None)
+    } else if path.exists() && !path.is_file() {
+        (File::create(&path).map_err(in_file)?, None)
+    } else {
+        let (file, name) =
+            NamedTempFile::with_prefix_in(".fpagent-export", path.parent().unwrap_or(&path))
+                .map_err(in_file)?
+                .into_parts();
+        (file, Some(name))
+    };
+    let (reach, progress) = (
+        context.reach_for(COPIED_WITHIN)?,
+        Progress::spinner(format!("reading {}", args.snapshot)),
+    );
+    let selection = args
+        .since
+        .clone()
+        .map(Selection::Since)
+        .or(args.disk_only.then_some(Selection::DiskOnly(true)));
+    let mut bytes = 0;
+    let writing = async {
+        let mut parts = calls::export(&reach, &args.snapshot, selection).await?;
+        while let Some(part) = parts.try_next().await? {
+            file.write_all(&part.chunk).map_err(in_file)?;
+            bytes += part.chunk.len() as u64;
+            progress.say(format!(
+                "exporting: {:.0} %, {} written",
+                part.progress * 100.0,
+                show_size(bytes)
+            ));
+        }
+        Ok(())
+    };
+    let Some(temporary) = temporary else {
+        return writing.await;
+    };
+    interruptible(writing).await?;
+    file.sync_data()
+        .and_then(|()| Ok(temporary.persist(&path)?))
+        .map_err(in_file)?;
+    drop(progress);
+    match context.for_people() {
+        true => context.say(format_args!(
+            "{} exported to {}: {}",
+            args.snapshot,
+            args.file.display(),
+            show_size(bytes)
+        )),
+        false => context.data(&json!({"file": args.file.to_string_lossy(), "bytes": bytes})),
+    }
+}
+
+/// Returns standard input or output as a file without a buffer.
+fn standard(stream: std::os::fd::BorrowedFd<'_>) -> Result<File, Failure> {
+    match stream.is_terminal() {
+        true => Err(Failure::usage(
+            "an archive cannot pass through a terminal",
+            "name a file, or use a pipe",
+        )),
+        false => Ok(stream.try_clone_to_owned()?.into()),
+    }
+}
+
+pub(super) async fn import(
+    context: &Context,
+    ImportArgs { file: path, result }: ImportArgs,
+) -> Result<(), Failure> {
+    let in_file = |error: io::Error| about(path.display(), &refused(error));
+    let file = if path == Path::new("-") {
+        standard(io::stdin().as_fd())?
+    } else {
+        File::open(&path).map_err(in_file)?
+    };
+    let (reach, size) = (context.reach()?, file.metadata().map_err(in_file)?.len());
+    let (progress, mut sent) = (Progress::flow("importing"), 0);
+    let chunks = read_aside(file).map_err(in_file).inspect_ok(|chunk| {
+        sent += chunk.len() as u64;
+        progress.at_of(sent, size, String::new());
+    });
+    let imported = Import::open(&reach, result.name.unwrap_or_default(), result.disk_only)
+        .await?
+        .finish(chunks)
+        .await?;
+    drop(progress);
+    match imported.snapshot {
+        Some(snapshot) => {
+            eprintln!("{} imported; {NO_NETWORK}", snapshot.name);
+            context.one(SnapshotView::from(snapshot))
+        }
+        None => context.one(ImageView::from(imported.image.unwrap_or_default())),
+    }
+}
+
+/// Reads on a thread that does not keep the program from ending, even if a pipe stays silent.
+fn read_aside(file: File) -> ReceiverStream<io::Result<Bytes>> {
+    let (chunks, read) = mpsc::channel(2);
+    thread::spawn(move || {
+        loop {
+            let mut chunk = Vec::with_capacity(CHUNK);
+            let count = (&file).take(CHUNK as u64).read_to_end(&mut chunk);
+            if matches!(count, Ok(0)) || chunks.blocking_send(count.map(|_| chunk.into())).is_err()
+            {
+                return;
+            }
+        }
+    });
+    ReceiverStream::new(read)
+}
+
+pub(super) async fn push(context: &Context, args: PushArgs) -> Result<(), Failure> {
+    eprintln!(
+        "note: a snapshot contains all that was in the guest's memory, also keys and passwords; everybody who can pull it can read them"
+    );
+    let pushed = registry::push(
+        &context.reach_for(COPIED_WITHIN)?,
+        &args.snapshot,
+        &args.reference,
+        &Login::Stored,
+    )
+    .await?;
+    report(context, &pushed, &format!("{} pushed", args.reference))
+}
+
+pub(super) async fn pull(
+    context: &Context,
+    PullArgs { reference, result }: PullArgs,
+) -> Result<(), Failure> {
+    let pulled = registry::pull(
+        &context.reach()?,
+        &reference,
+        result.name.unwrap_or_default(),
+        result.disk_only,
+        &Login::Stored,
+    )
+    .await;
+    let pulled = pulled.map_err(|failure| about(&reference, &failure))?;
+    report(context, &pulled, &format!("{} pulled", pulled.name))?;
+    if !result.disk_only {
+        eprintln!("fork it with `fpagent fork @{}`; {NO_NETWORK}", pulled.name);
+    }
+    Ok(())
+}
+
+fn report(context: &Context, transfer: &RegistryTransfer, what: &str) -> Result<(), Failure> {
+    let RegistryTransfer {
+        id,
+        name,
+        digest,
+        total_bytes,
+        moved_bytes,
+    } = transfer;
+    match context.for_people() {
+        true => context.say(format_args!("{what}: {} of {} moved, {digest}", show_size(*moved_bytes), show_size(*total_bytes))),
+        false => context.data(&json!({"id": id, "name": name, "digest": digest, "totalBytes": total_bytes, "movedBytes": moved_bytes})),
+    }
+}

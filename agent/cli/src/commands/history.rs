@@ -1,0 +1,71 @@
+//! `fpagent log` and `fpagent diff`.
+
+use client::{ask, failure::Failure, progress::Progress};
+use proto::v1::{DiffRequest, GetHistoryRequest};
+use serde_json::json;
+
+use crate::{
+    args::history::DiffArgs,
+    context::Context,
+    views::history::{DifferenceView, HistoryStepView},
+};
+
+pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure> {
+    let history = ask!(
+        context.reach()?,
+        history.get_history,
+        GetHistoryRequest {
+            source: source.clone()
+        }
+    )?;
+    let steps: Vec<_> = history
+        .steps
+        .into_iter()
+        .map(HistoryStepView::from)
+        .collect();
+    if !context.for_people() {
+        return context.data(&json!({"items": steps, "image": history.image}));
+    }
+    context.list(&steps)?;
+    match &*history.image {
+        "" => Ok(()),
+        image => context.say(format_args!("from the image {image}")),
+    }
+}
+
+pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failure> {
+    let DiffArgs {
+        first,
+        mut second,
+        path,
+        patch,
+    } = args;
+    let path = path
+        .or_else(|| second.take_if(|word| word.starts_with('/')))
+        .unwrap_or_default();
+    let (before, after) = match second {
+        Some(second) => (first, second),
+        None => (String::new(), first),
+    };
+    let (request, progress) = (
+        DiffRequest {
+            before,
+            after,
+            path,
+            patch,
+        },
+        Progress::spinner("comparing"),
+    );
+    let reach = context.reach()?;
+    let mut parts = reach
+        .call(async |attempt| attempt.history().diff(request.clone()).await)
+        .await?;
+    while let Some(part) = parts.message().await? {
+        let mut all = part.differences.into_iter().map(DifferenceView::from);
+        progress.aside(|| match context.for_people() {
+            true => all.try_for_each(|one| context.say(one.text())),
+            false => context.stream(all, DifferenceView::text),
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,110 @@
+//! Steps of a history, and differences between machines.
+
+use proto::v1;
+use serde::Serialize;
+
+use super::{TimeView, age, time, time_text};
+use crate::output::{Row, printable};
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct HistoryStepView {
+    pub snapshot: String,
+    pub name: String,
+    pub vm: String,
+    pub author: String,
+    pub message: String,
+    pub created_at: Option<TimeView>,
+    pub added_bytes: u64,
+}
+
+impl From<v1::HistoryStep> for HistoryStepView {
+    fn from(step: v1::HistoryStep) -> Self {
+        Self {
+            snapshot: step.snapshot,
+            name: step.name,
+            vm: step.vm,
+            author: step.author,
+            message: step.message,
+            created_at: time(step.created_at),
+            added_bytes: step.added_bytes,
+        }
+    }
+}
+
+impl Row for HistoryStepView {
+    fn header(wide: bool) -> Vec<&'static str> {
+        vec![
+            "SNAPSHOT",
+            "NAME",
+            "VM",
+            "AUTHOR",
+            if wide { "TIME" } else { "AGE" },
+            "ADDED",
+            "MESSAGE",
+        ]
+    }
+
+    fn cells(&self, wide: bool) -> Vec<String> {
+        let when = if wide {
+            time_text(self.created_at)
+        } else {
+            age(self.created_at)
+        };
+        vec![
+            self.snapshot.clone(),
+            self.name.clone(),
+            self.vm.clone(),
+            self.author.clone(),
+            when,
+            units::show_size(self.added_bytes),
+            self.message.clone(),
+        ]
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub struct DifferenceView {
+    pub kind: String,
+    pub change: String,
+    pub name: String,
+    pub detail: String,
+    pub patch: String,
+}
+
+impl From<v1::Difference> for DifferenceView {
+    fn from(one: v1::Difference) -> Self {
+        Self {
+            kind: one.kind,
+            change: one.change,
+            name: one.name,
+            detail: one.detail,
+            patch: one.patch,
+        }
+    }
+}
+
+impl DifferenceView {
+    /// One line, and those of the patch. Of the guest's control characters, only tabs in a patch stay.
+    pub fn text(&self) -> String {
+        let mut text = format!(
+            "{:8} {:8} {}",
+            self.change,
+            self.kind,
+            printable(&self.name)
+        );
+        if !self.detail.is_empty() {
+            text += &format!(" ({})", self.detail);
+        }
+        for line in self.patch.lines() {
+            text += &format!(
+                "\n{}",
+                line.split('\t')
+                    .map(printable)
+                    .collect::<Vec<_>>()
+                    .join("\t")
+            );
+        }
+        text
+    }
+}

@@ -1,0 +1,186 @@
+//! Exports, imports, pushes and pulls snapshots.
+
+mod command;
+mod export;
+mod import;
+
+use std::sync::Arc;
+
+use domain::names;
+use futures::StreamExt as _;
+use proto::{
+    peer::worker_job::Work,
+    v1::{
+        ExportSnapshotRequest, ExportSnapshotResponse, ImportSnapshotRequest,
+        ImportSnapshotResponse, PullSnapshotRequest, PushSnapshotRequest, RegistryTransfer,
+        archive_service_server::ArchiveService,
+    },
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::{Request, Response, Status, Streaming};
+use trust::{audit, authority::User};
+
+use self::{
+    export::Exporter,
+    import::{ImportCall, SnapshotImporter},
+};
+use super::{
+    call::{asked, author, requester, role},
+    carry::{Answers, first},
+    cluster_access::ClusterAccess,
+};
+use crate::{
+    builds::{
+        Builds,
+        log::{self, BuildLog},
+        workers::user_for,
+    },
+    errors::{ApiError, invalid},
+    node::from_node,
+};
+
+from_node! {
+    /// Implements `ArchiveService`.
+    ArchiveApi {
+        cluster: ClusterAccess,
+        exporter: Exporter,
+        importer: SnapshotImporter,
+        builds: Arc<Builds>,
+        tasks: TaskTracker,
+        cancel: CancellationToken,
+    }
+}
+
+#[tonic::async_trait]
+impl ArchiveService for ArchiveApi {
+    type ExportSnapshotStream = Answers<ExportSnapshotResponse>;
+
+    async fn export_snapshot(
+        &self,
+        request: Request<ExportSnapshotRequest>,
+    ) -> Result<Response<Self::ExportSnapshotStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        audit::about(|| format!("snapshot {}", request.get_ref().snapshot));
+        self.cluster.read(deadline).await?;
+        Ok(Response::new(
+            self.exporter.export(&by, request.into_inner()).await?,
+        ))
+    }
+
+    type ImportSnapshotStream = Answers<ImportSnapshotResponse>;
+
+    async fn import_snapshot(
+        &self,
+        request: Request<Streaming<ImportSnapshotRequest>>,
+    ) -> Result<Response<Self::ImportSnapshotStream>, Status> {
+        let ((by, deadline), author) = (asked(&request)?, author(&request));
+        let mut requests = request.into_inner();
+        let first = first(&mut requests).await?;
+        audit::about(|| format!("snapshot {}", first.name));
+        check_optional_name(&first.name)?;
+        self.cluster.read(deadline).await?;
+        let ((answers, answered), importer) = (mpsc::channel(2), self.importer.clone());
+        let call = ImportCall {
+            by,
+            author,
+            first,
+            requests,
+            answers: answers.clone(),
+        };
+        // A task of its own: the files must stay protected until the state has them, even if the caller leaves.
+        let importing = async move {
+            let _caller_may_be_gone = answers
+                .send(importer.import(call).await.map_err(Status::from))
+                .await;
+        };
+        self.tasks.spawn_on(
+            self.cancel.clone().run_until_cancelled_owned(importing),
+            &self.builds.workers.runtime,
+        );
+        Ok(Response::new(ReceiverStream::new(answered).boxed()))
+    }
+
+    async fn push_snapshot(
+        &self,
+        request: Request<PushSnapshotRequest>,
+    ) -> Result<Response<RegistryTransfer>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let request = request.into_inner();
+        audit::about(|| format!("snapshot {} to {}", request.snapshot, request.reference));
+        names::snapshot(&*self.cluster.read(deadline).await?, &by, &request.snapshot)
+            .map_err(ApiError::from)?;
+        self.in_worker(user, Work::Push(request)).await
+    }
+
+    async fn pull_snapshot(
+        &self,
+        request: Request<PullSnapshotRequest>,
+    ) -> Result<Response<RegistryTransfer>, Status> {
+        let user = user_for(
+            &asked(&request)?.0.owner,
+            role(&request).and_then(requester).as_ref(),
+        );
+        let request = request.into_inner();
+        audit::about(|| format!("snapshot from {}", request.reference));
+        check_optional_name(&request.name)?;
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte);
+        if !(1..=512).contains(&request.reference.len())
+            || !request.reference.bytes().all(is_plain)
+            || request.reference.contains("..")
+        {
+            return Err(invalid("reference", "must be REGISTRY/NAME:TAG").into());
+        }
+        self.in_worker(user, Work::Pull(request)).await
+    }
+}
+
+impl ArchiveApi {
+    /// Runs a transfer in a worker, which ends if the caller leaves.
+    async fn in_worker(
+        &self,
+        user: User,
+        work: Work,
+    ) -> Result<Response<RegistryTransfer>, Status> {
+        let (builds, left) = (Arc::clone(&self.builds), CancellationToken::new());
+        let _cancels = left.clone().drop_guard();
+        let transfer = async move {
+            let folder = builds.workers.store.new_work_folder()?;
+            let path = folder.path().join("log");
+            let result = builds
+                .workers
+                .run(
+                    &user,
+                    work,
+                    Vec::new(),
+                    &BuildLog::create(&path)?,
+                    left.cancelled(),
+                )
+                .await?;
+            let warning = log::read(&path, 0, 100)?
+                .pop()
+                .map(|line| format!(" ({})", line.text))
+                .unwrap_or_default();
+            result
+                .transfer
+                .ok_or_else(|| std::io::Error::other(result.error + &warning))
+        };
+        let done = self
+            .tasks
+            .spawn_on(transfer, &self.builds.workers.runtime)
+            .await
+            .unwrap_or_else(|panic| Err(panic.into()));
+        Ok(Response::new(done.map_err(|error| {
+            ApiError::WorkFailed(error.to_string())
+        })?))
+    }
+}
+
+fn check_optional_name(name: &str) -> Result<(), ApiError> {
+    match name {
+        "" => Ok(()),
+        _ => Ok(names::check_name("name", name)?),
+    }
+}

@@ -1,0 +1,495 @@
+//! Answers `ImportSnapshot`. One command records the snapshot with its images, after all files are in place.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io,
+    sync::Arc,
+    time::Duration,
+};
+
+use archive::{
+    BadArchive,
+    manifest::{Key, Manifest},
+    record::{Decoder, Record},
+};
+use client::failure::chain;
+use domain::{Actor, Command, DiskBlob, ImportImage, Snapshot, features::HISTORY, names};
+use os::failpoint;
+use proto::v1::{ImageFileKind, ImportSnapshotRequest, ImportSnapshotResponse};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, timeout},
+};
+use tonic::{Status, Streaming};
+
+use super::command::Draft;
+use crate::{
+    api::{
+        call::DEFAULT_TIMEOUT,
+        cluster_access::ClusterAccess,
+        disk_space::has_room,
+        image::{
+            commit::Committer,
+            upload::{UploadedFiles, Uploads, write_failed},
+        },
+        snapshot::SnapshotApi,
+    },
+    blocking::{blocking, threads},
+    convert,
+    errors::{ApiError, invalid},
+    host::Host,
+    node::from_node,
+    storage::{
+        Storage,
+        archive::{keys::key_of, staging::Staging},
+        blobs::hex,
+        snapshots::files_of,
+        transfer::{FileName, Until},
+    },
+};
+
+/// Time limit for a client that sends nothing.
+const IDLE: Duration = Duration::from_secs(3600);
+/// Number of local files in which the parts of one file are looked for.
+const SIMILAR: usize = 8;
+
+from_node! {
+    /// Takes archives.
+    SnapshotImporter {
+        cluster: ClusterAccess,
+        host: Arc<Host>,
+        storage: Arc<Storage>,
+        uploads: Uploads,
+        committer: Committer,
+        snapshots: SnapshotApi,
+    }
+}
+
+pub struct ImportCall {
+    pub by: Actor,
+    pub author: String,
+    pub first: ImportSnapshotRequest,
+    pub requests: Streaming<ImportSnapshotRequest>,
+    pub answers: mpsc::Sender<Result<ImportSnapshotResponse, Status>>,
+}
+
+struct Records {
+    requests: Streaming<ImportSnapshotRequest>,
+    decoder: Decoder,
+    /// True once the input has ended too early.
+    is_interrupted: bool,
+}
+
+impl Records {
+    async fn next(&mut self) -> Result<Record, ApiError> {
+        loop {
+            if let Some(record) = self.decoder.take().map_err(failed)? {
+                return Ok(record);
+            }
+            let Ok(Ok(Some(request))) = timeout(IDLE, self.requests.message()).await else {
+                self.is_interrupted = true;
+                return Err(failed(BadArchive::Truncated));
+            };
+            self.decoder.push(&request.chunk);
+        }
+    }
+}
+
+impl SnapshotImporter {
+    pub async fn import(&self, call: ImportCall) -> Result<ImportSnapshotResponse, ApiError> {
+        let ImportCall {
+            by,
+            author,
+            first,
+            requests,
+            answers,
+        } = call;
+        let mut records = Records {
+            requests,
+            decoder: Decoder::default(),
+            is_interrupted: false,
+        };
+        records.decoder.push(&first.chunk);
+        let Record::Manifest(json) = records.next().await? else {
+            return Err(failed(BadArchive::Foreign));
+        };
+        let (manifest, json) = blocking(|| Ok((Manifest::parse(&json)?, json)))
+            .await
+            .map_err(failed)?;
+        let name = [&first.name, &manifest.name]
+            .into_iter()
+            .find(|name| !name.is_empty());
+        let name = name
+            .ok_or_else(|| {
+                invalid(
+                    "name",
+                    "the exported snapshot has none: give one with --name",
+                )
+            })?
+            .clone();
+        let importing = self.storage.begin_import();
+        let blobs = self.known_blobs(&by, &manifest).await;
+        let mut draft = Draft {
+            name,
+            owner: by.owner.clone(),
+            author,
+            node: self.cluster.here(),
+            blobs,
+        };
+        let wanted = self.admit(&by, &draft, &manifest, first.disk_only)?;
+        let similar = self.similar_files(&by, &wanted).await;
+        let (layout, owner) = (self.host.engine.layout.clone(), by.owner.clone());
+        let staging = Arc::new(
+            blocking(move || Staging::open(&layout, &owner, &json, manifest, &wanted))
+                .await
+                .map_err(failed)?,
+        );
+        let imported = async {
+            self.uploads
+                .while_there_is_room(Arc::clone(&staging).reuse(similar))
+                .await?
+                .map_err(failed)?;
+            let missing = staging.missing_segments().into_iter().collect();
+            let _input_ends_too = answers
+                .send(Ok(ImportSnapshotResponse {
+                    missing,
+                    ..Default::default()
+                }))
+                .await;
+            failpoint::reached("import.planned");
+            self.receive(&mut records, &staging).await?;
+            failpoint::reached("import.received");
+            self.keep_blobs(&mut draft, &staging, first.disk_only)
+                .await?;
+            failpoint::reached("import.images-kept");
+            match first.disk_only {
+                true => self.record_image(&by, &draft, &staging).await,
+                false => self.record_snapshot(&by, &draft, &staging).await,
+            }
+        }
+        .await;
+        if !records.is_interrupted
+            && let Err(error) = blocking(move || staging.remove()).await
+        {
+            tracing::warn!(%error, "cannot delete the folder of an import");
+        }
+        drop(importing);
+        self.storage.left_over.notify_one();
+        imported
+    }
+
+    /// Refuses what would be refused at the end. Returns the files to collect.
+    fn admit(
+        &self,
+        by: &Actor,
+        draft: &Draft,
+        manifest: &Manifest,
+        is_disk_only: bool,
+    ) -> Result<BTreeSet<Key>, ApiError> {
+        let state = self.cluster.state();
+        let (command, mut wanted): (Command, BTreeSet<Key>) = match is_disk_only {
+            true if manifest.disk.is_empty() && manifest.image.disk.is_none() => {
+                return Err(invalid("diskOnly", "the snapshot has no disk"));
+            }
+            true => {
+                let image = ImportImage {
+                    name: draft.name.clone(),
+                    ..draft.image(&manifest.image)
+                };
+                (
+                    image.into(),
+                    manifest
+                        .image_files()
+                        .chain(manifest.disk.iter().copied())
+                        .collect(),
+                )
+            }
+            false if state.has_feature(HISTORY) => (
+                draft.snapshot(&state, manifest).into(),
+                manifest.files.keys().copied().collect(),
+            ),
+            false => {
+                return Err(ApiError::Unsupported(
+                    "snapshots cannot be imported before all agents are upgraded and running"
+                        .to_owned(),
+                ));
+            }
+        };
+        self.cluster.try_out(by, None, command)?;
+        wanted.retain(|key| !draft.blobs.contains_key(key));
+        // The files of images are hashed with their holes, so their whole size is limited.
+        let sparse: BTreeSet<Key> = manifest.snapshot_files().collect();
+        let size = |key| {
+            if sparse.contains(key) {
+                manifest.files[key].data_bytes
+            } else {
+                manifest.files[key].size
+            }
+        };
+        let needed: u64 = wanted.iter().map(size).sum();
+        let free = self
+            .host
+            .free_bytes()
+            .map_err(failed)?
+            .saturating_sub(self.host.reserves.disk);
+        if needed > free {
+            let [needed, free] = [needed, free].map(units::show_size);
+            return Err(ApiError::DiskFull(format!(
+                "the import needs {needed} of disk space, and node {} has {free}",
+                self.host.name
+            )));
+        }
+        Ok(wanted)
+    }
+
+    /// Finds the archive's files of images among the images that `by` may see, and fetches them to this node.
+    async fn known_blobs(&self, by: &Actor, manifest: &Manifest) -> BTreeMap<Key, DiskBlob> {
+        let (state, mut known) = (self.cluster.state(), BTreeMap::new());
+        for (kind, key) in blob_kinds(manifest) {
+            let matching = state
+                .images
+                .values()
+                .filter(|image| image.ownership.is_seen_by(by) && !image.nodes.is_empty())
+                .find_map(|image| {
+                    let file = match kind {
+                        ImageFileKind::Kernel => no_disk(image.kernel.clone()?),
+                        ImageFileKind::Initrd => no_disk(image.initrd.clone()?),
+                        _ => image
+                            .disk
+                            .clone()
+                            .filter(|_| image.is_layer == (kind == ImageFileKind::Layer))?,
+                    };
+                    (manifest.files[&key].sha256 == Some(hex(&file.blob.sha256)))
+                        .then(|| (Arc::clone(image), file))
+                });
+            // If the image's nodes are lost, the archive must deliver the file.
+            if let Some((image, file)) = matching
+                && self
+                    .storage
+                    .ensure_blob(&image, &file.blob, None)
+                    .await
+                    .is_ok()
+            {
+                known.insert(key, file);
+            }
+        }
+        known
+    }
+
+    /// Opens the files with wanted keys, of the snapshots that `by` may see. Fetches the snapshot that has most of them.
+    async fn similar_files(&self, by: &Actor, wanted: &BTreeSet<Key>) -> BTreeMap<Key, Vec<File>> {
+        let state = self.cluster.state();
+        let shared = |one: &Snapshot| -> Vec<FileName> {
+            one.content
+                .iter()
+                .flat_map(files_of)
+                .filter(|file| wanted.contains(&key_of(*file)))
+                .collect()
+        };
+        let mut related: Vec<_> = state
+            .snapshots
+            .values()
+            .filter(|one| one.ownership.is_seen_by(by) && !shared(one).is_empty())
+            .cloned()
+            .collect();
+        related.sort_by_cached_key(|one| {
+            (shared(one).len(), one.nodes.contains(&self.cluster.here()))
+        });
+        let _pin = match related
+            .last()
+            .and_then(|best| Some((best.id, best.content.clone()?)))
+        {
+            Some((id, content)) => self.storage.obtain(id, &content, Until::Whole).await.ok(),
+            None => None,
+        };
+        let (mut similar, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+        for name in related
+            .iter()
+            .rev()
+            .flat_map(|one| shared(one))
+            .filter(|name| seen.insert(*name))
+        {
+            let files = similar.entry(key_of(name)).or_default();
+            if files.len() < SIMILAR {
+                files.extend(self.storage.open_file(name));
+            }
+        }
+        similar
+    }
+
+    async fn receive(&self, records: &mut Records, staging: &Arc<Staging>) -> Result<(), ApiError> {
+        let (mut writes, most) = (JoinSet::new(), threads());
+        loop {
+            let has_ended = match records.next().await? {
+                Record::Part { file, index, frame } => {
+                    has_room(&self.host)?;
+                    let staging = Arc::clone(staging);
+                    writes.spawn_blocking(move || staging.receive(file, index, &frame));
+                    false
+                }
+                Record::Manifest(_) | Record::End => true,
+            };
+            while (has_ended || writes.len() > most)
+                && let Some(written) = writes.join_next().await
+            {
+                written.map_err(failed)?.map_err(failed)?;
+            }
+            if has_ended {
+                return match staging.missing_segments().len() {
+                    0 => Ok(()),
+                    count => Err(invalid(
+                        "archive",
+                        &format!(
+                            "it lacks {count} segments; if it was exported with --since, import that snapshot first"
+                        ),
+                    )),
+                };
+            }
+        }
+    }
+
+    /// Checks and stores the files of images, like those of any other image.
+    async fn keep_blobs(
+        &self,
+        draft: &mut Draft,
+        staging: &Staging,
+        is_disk_only: bool,
+    ) -> Result<(), ApiError> {
+        for (kind, key) in blob_kinds(&staging.manifest) {
+            if draft.blobs.contains_key(&key) || (is_disk_only && kind == ImageFileKind::Layer) {
+                continue;
+            }
+            let (mut incoming, mut kept) = (self.uploads.new_file()?, UploadedFiles::default());
+            incoming.replace_by(&staging.path(key)).map_err(failed)?;
+            self.uploads
+                .finish_file(&mut kept, Some((kind, incoming)))
+                .await?;
+            draft.blobs.extend(
+                kept.kernel
+                    .or(kept.initrd)
+                    .map(no_disk)
+                    .or(kept.disk)
+                    .map(|file| (key, file)),
+            );
+        }
+        Ok(())
+    }
+
+    async fn record_snapshot(
+        &self,
+        by: &Actor,
+        draft: &Draft,
+        staging: &Arc<Staging>,
+    ) -> Result<ImportSnapshotResponse, ApiError> {
+        let mut command = draft.snapshot(&self.cluster.state(), &staging.manifest);
+        let (id, content) = (command.operation.snapshot(), command.content.clone());
+        let expected = self
+            .storage
+            .expect_import(id, command.operation.child(0), &content)
+            .await;
+        let (_pin, lineage) = expected.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
+        let (staging, layout, group) = (
+            Arc::clone(staging),
+            self.host.engine.layout.clone(),
+            lineage.group(),
+        );
+        command.content = blocking(move || staging.install(&layout, content, group))
+            .await
+            .map_err(failed)?;
+        failpoint::reached("import.installed");
+        self.propose(by, command.into()).await?;
+        failpoint::reached("import.recorded");
+        Ok(ImportSnapshotResponse {
+            snapshot: Some(self.snapshots.snapshot_message(by, id)?),
+            ..Default::default()
+        })
+    }
+
+    async fn record_image(
+        &self,
+        by: &Actor,
+        draft: &Draft,
+        staging: &Staging,
+    ) -> Result<ImportSnapshotResponse, ApiError> {
+        let mut command = ImportImage {
+            name: draft.name.clone(),
+            ..draft.image(&staging.manifest.image)
+        };
+        let mut files = staging
+            .disk_layers(self.host.engine.layout.readers())
+            .map_err(failed)?;
+        if let Some(below) = &command.disk {
+            files.push(
+                self.storage
+                    .open_file(FileName::Image(below.blob.sha256))
+                    .map_err(failed)?,
+            );
+        }
+        let virtual_bytes = staging.manifest.machine.disk_bytes;
+        let blob = self
+            .uploads
+            .keep(self.committer.merge(files, virtual_bytes).await?)
+            .await?;
+        command.disk = Some(DiskBlob {
+            blob,
+            virtual_bytes,
+        });
+        self.propose(by, command.into()).await?;
+        let state = self.cluster.state();
+        Ok(ImportSnapshotResponse {
+            image: Some(convert::image(
+                &state,
+                by,
+                names::image(&state, by, &draft.name)?,
+            )),
+            ..Default::default()
+        })
+    }
+
+    async fn propose(&self, by: &Actor, command: Command) -> Result<(), ApiError> {
+        let key = domain::RequestKey {
+            id: ulid::Ulid::new().to_string(),
+            body: [0; 32],
+        };
+        self.cluster
+            .propose_for(by, Some(key), command, Instant::now() + DEFAULT_TIMEOUT)
+            .await??;
+        Ok(())
+    }
+}
+
+/// The files of the image and of the application layers.
+fn blob_kinds(manifest: &Manifest) -> Vec<(ImageFileKind, Key)> {
+    let image = &manifest.image;
+    let own = [
+        (ImageFileKind::Kernel, image.kernel),
+        (ImageFileKind::Initrd, image.initrd),
+        (ImageFileKind::Disk, image.disk),
+    ];
+    let own = own.into_iter().filter_map(|(kind, key)| Some((kind, key?)));
+    own.chain(
+        manifest
+            .layers
+            .values()
+            .map(|key| (ImageFileKind::Layer, *key)),
+    )
+    .collect()
+}
+
+fn no_disk(blob: domain::Blob) -> DiskBlob {
+    DiskBlob {
+        blob,
+        virtual_bytes: 0,
+    }
+}
+
+fn failed(error: impl Into<io::Error>) -> ApiError {
+    match error.into() {
+        error if error.kind() == io::ErrorKind::InvalidData => {
+            ApiError::BadArchive(error.to_string())
+        }
+        error => write_failed(error),
+    }
+}

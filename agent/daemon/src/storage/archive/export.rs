@@ -1,0 +1,247 @@
+//! Reads the files of a snapshot as the parts of an archive.
+
+use std::{collections::BTreeMap, fs::File, io, sync::Arc};
+
+use archive::{
+    manifest::{self, FileEntry, Key, Machine, Manifest, UsedPages},
+    part::{self, Part},
+    record::Record,
+};
+use bytes::Bytes;
+use domain::{
+    Accelerator, Blob, Content, Firmware, GuestAgent, Image, ImageId, Snapshot, State, VmId,
+};
+use futures::{TryStreamExt as _, stream::BoxStream};
+use os::PAGE;
+use qemu::{checksum, memory_map::MemoryMap, names::BaseName, stream::map_trailer};
+use rustix::{
+    fs::{SeekFrom, seek},
+    io::Errno,
+};
+
+use super::keys::key_of;
+use crate::{
+    blocking::in_parallel,
+    storage::{
+        Storage,
+        blobs::{blobs_of, hex},
+        names::{base_name, stream_name},
+        snapshots::files_of,
+        transfer::FileName,
+    },
+};
+
+/// The open files of a snapshot.
+pub struct Export {
+    /// Has no parts and no history.
+    outline: Manifest,
+    used: UsedPages,
+    files: BTreeMap<Key, File>,
+}
+
+impl Storage {
+    pub fn open_file(&self, name: FileName) -> io::Result<File> {
+        match name {
+            FileName::Base(id) => self.host.engine.bases.read(&base_name(id)),
+            _ => File::open(name.path(&self.layout)),
+        }
+    }
+}
+
+impl Export {
+    /// Opens a snapshot whose files and images are on this node. Blocks.
+    pub fn open(
+        storage: &Storage,
+        state: &State,
+        snapshot: &Snapshot,
+        content: &Content,
+    ) -> io::Result<Arc<Self>> {
+        let image = |id: ImageId| {
+            state
+                .images
+                .get(&id)
+                .ok_or_else(|| io::Error::other("an image of the snapshot is gone"))
+        };
+        let images = snapshot
+            .spec
+            .images()
+            .map(image)
+            .collect::<io::Result<Vec<_>>>()?;
+        let blobs = images
+            .iter()
+            .flat_map(|image| blobs_of(image))
+            .map(|blob| FileName::Image(blob.sha256));
+        let map = storage
+            .host
+            .engine
+            .bases
+            .map_of(&stream_name(content.stream))?;
+        let (mut files, mut entries) = (BTreeMap::new(), BTreeMap::new());
+        for name in files_of(content).chain(blobs) {
+            let file = storage.open_file(name)?;
+            let mut entry = FileEntry {
+                size: file.metadata()?.len(),
+                ..FileEntry::default()
+            };
+            match name {
+                FileName::Stream(_)
+                    if checksum::of_open_file(&file)? != content.stream_checksum =>
+                {
+                    return Err(io::Error::other("the snapshot's stream is damaged"));
+                }
+                FileName::Stream(_) => {
+                    entry.size -= map.as_ref().map_or(0, |map| map_trailer(map).len() as u64)
+                }
+                FileName::Image(hash) => entry.sha256 = Some(hex(&hash)),
+                FileName::Base(_) | FileName::Layer(_) => {}
+            }
+            entries.insert(key_of(name), entry);
+            files.insert(key_of(name), file);
+        }
+        let map = map.unwrap_or_else(|| {
+            MemoryMap::of_base(
+                base_name(content.base),
+                (snapshot.spec.memory_bytes / PAGE as u64) as u32,
+            )
+        });
+        let layers = &snapshot.spec.attachments.layers;
+        let mount = |one: &domain::Mount| manifest::Mount {
+            slots: one
+                .layers
+                .iter()
+                .filter_map(|id| layers.slot_of(*id))
+                .collect(),
+            read_only: one.is_read_only,
+        };
+        let outline = Manifest {
+            name: snapshot.name.clone().unwrap_or_default(),
+            machine: machine(snapshot, content),
+            memory: map.renamed(|name| {
+                BaseName(
+                    key_of(FileName::Base(name.0.parse().map_or(0, |id: VmId| id.0))).to_string(),
+                )
+            }),
+            stream: key_of(FileName::Stream(content.stream)),
+            disk: content
+                .layers
+                .iter()
+                .map(|id| key_of(FileName::Layer(*id)))
+                .collect(),
+            image: describe(images[0]),
+            layers: layers
+                .slots
+                .keys()
+                .copied()
+                .zip(images[1..].iter().filter_map(|layer| describe(layer).disk))
+                .collect(),
+            mounts: layers
+                .mounts
+                .iter()
+                .map(|(path, one)| (path.clone(), mount(one)))
+                .collect(),
+            history: Vec::new(),
+            files: entries,
+        };
+        Ok(Arc::new(Self {
+            used: outline.used_pages(),
+            outline,
+            files,
+        }))
+    }
+
+    /// The parts that may have data. Blocks.
+    pub fn candidates(&self) -> io::Result<Vec<(Key, u32)>> {
+        let mut all = Vec::new();
+        for (key, file) in &self.files {
+            let mut next = 0;
+            loop {
+                let index = match seek(file, SeekFrom::Data(next * part::BYTES)) {
+                    Ok(data) if data < self.outline.files[key].size => data / part::BYTES,
+                    Ok(_) | Err(Errno::NXIO) => break,
+                    Err(error) => return Err(error.into()),
+                };
+                all.push((*key, index as u32));
+                next = index + 1;
+            }
+        }
+        Ok(all)
+    }
+
+    fn read(&self, (file, index): (Key, u32)) -> io::Result<Option<Part>> {
+        let part = Part::read(
+            &self.files[&file],
+            self.outline.files[&file].size,
+            index,
+            &self.used.of(file, index),
+        )?;
+        Ok(Some(part).filter(|part| part.bytes() > 0))
+    }
+
+    /// Reads all `candidates`, for their hashes.
+    pub async fn manifest(self: Arc<Self>, candidates: Vec<(Key, u32)>) -> io::Result<Manifest> {
+        let mut manifest = self.outline.clone();
+        let mut hashed = in_parallel(candidates, move |at| {
+            Ok(self.read(at)?.map(|part| (at, part.hash(), part.bytes())))
+        });
+        while let Some(next) = hashed.try_next().await? {
+            if let Some(((file, index), hash, bytes)) = next {
+                let entry = manifest.files.entry(file).or_default();
+                entry.parts.insert(index, hash);
+                entry.data_bytes += bytes;
+            }
+        }
+        Ok(manifest)
+    }
+
+    /// The record of each part. An empty part has no bytes.
+    pub fn records(
+        self: Arc<Self>,
+        parts: Vec<(Key, u32)>,
+    ) -> BoxStream<'static, io::Result<Bytes>> {
+        in_parallel(parts, move |(file, index)| {
+            match self.read((file, index))? {
+                Some(part) => Record::Part {
+                    file,
+                    index,
+                    frame: part.compress()?.into(),
+                }
+                .encode(),
+                None => Ok(Bytes::new()),
+            }
+        })
+    }
+}
+
+fn machine(snapshot: &Snapshot, content: &Content) -> Machine {
+    Machine {
+        cpus: snapshot.spec.cpus,
+        disk_bytes: snapshot.spec.disk_bytes,
+        cmdline: snapshot.spec.cmdline.clone(),
+        member: snapshot.member,
+        kvm: content.accelerator == Accelerator::Kvm,
+        cpu_model: content.cpu_model.clone(),
+        processor: content.processor.clone(),
+        qemu_version: content.qemu_version.clone(),
+        machine_type: content.machine.clone(),
+        devices: content.devices.clone(),
+        agent_answers: content.agent,
+    }
+}
+
+fn describe(image: &Image) -> manifest::Image {
+    let key = |blob: &Blob| key_of(FileName::Image(blob.sha256));
+    manifest::Image {
+        kernel: image.kernel.as_ref().map(key),
+        initrd: image.initrd.as_ref().map(key),
+        disk: image.disk.as_ref().map(|disk| key(&disk.blob)),
+        cmdline: image.cmdline.clone(),
+        ready_line: image.ready_line.clone(),
+        boot_timeout_ms: image.boot_timeout_ms,
+        guest_agent: match image.guest_agent {
+            GuestAgent::ForkyPig => manifest::GuestAgent::ForkyPig,
+            GuestAgent::Qemu => manifest::GuestAgent::Qemu,
+            GuestAgent::None => manifest::GuestAgent::None,
+        },
+        uefi: image.firmware == Some(Firmware::Uefi),
+    }
+}

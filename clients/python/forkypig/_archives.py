@@ -1,0 +1,41 @@
+"""Streams exported snapshots to and from files."""
+
+import asyncio
+import os
+import tempfile
+from pathlib import Path
+
+from ._api import Api, translated
+from ._results import Error
+from .v1 import archive_pb2
+
+CHUNK = 1 << 20
+
+
+async def export(api: Api, request: archive_pb2.ExportSnapshotRequest, path: Path) -> None:
+    """The file gets its name only when it is complete."""
+    with tempfile.TemporaryDirectory(prefix=".fpagent-export", dir=path.parent) as folder:
+        with tempfile.NamedTemporaryFile(dir=folder, delete=False) as file, translated():
+            async with api.archives.ExportSnapshot.open() as stream:
+                await stream.send_message(request, end=True)
+                async for part in stream:
+                    await asyncio.to_thread(file.write, part.chunk)
+            file.flush()
+            await asyncio.to_thread(os.fsync, file.fileno())
+        os.replace(file.name, path)
+
+
+async def import_(api: Api, first: archive_pb2.ImportSnapshotRequest, path: Path) -> archive_pb2.ImportSnapshotResponse:
+    with path.open("rb") as file, translated():
+        async with api.archives.ImportSnapshot.open() as stream:
+            # After a refusal, leaving the block raises its reason.
+            await stream.send_message(first)
+            chunk = await asyncio.to_thread(file.read, CHUNK)
+            while following := await asyncio.to_thread(file.read, CHUNK):
+                await stream.send_message(archive_pb2.ImportSnapshotRequest(chunk=chunk))
+                chunk = following
+            await stream.send_message(archive_pb2.ImportSnapshotRequest(chunk=chunk), end=True)
+            results = [answer async for answer in stream if answer.HasField("snapshot") or answer.HasField("image")]
+    if not results:
+        raise Error("the agent has ended the import without a result", "UNAVAILABLE")
+    return results[0]
