@@ -4,7 +4,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 22] = [
+const FILES: [&str; 23] = [
     "forkypig/v1/archive.proto",
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
@@ -15,6 +15,7 @@ const FILES: [&str; 22] = [
     "forkypig/v1/gateway.proto",
     "forkypig/v1/guest.proto",
     "forkypig/v1/history.proto",
+    "forkypig/v1/session.proto",
     "forkypig/v1/image.proto",
     "forkypig/v1/layer.proto",
     "forkypig/v1/lease.proto",

@@ -140,4 +140,5 @@ commands! {
     91: CreateBuild in "templates",
     92: AdvanceBuild in "templates",
     93: ImportSnapshot in "history",
+    94: RedeemLink in "sessions",
 }

@@ -30,6 +30,9 @@ pub const TEMPLATES: &str = "templates";
 /// Snapshots have an author and a message, and can be imported. The portable CPU model runs on other processors.
 pub const HISTORY: &str = "history";
 
+/// Sign-in links and sessions of the web console.
+pub const SESSIONS: &str = "sessions";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -108,4 +108,9 @@ impl OperationId {
     pub fn child(self, index: u32) -> VmId {
         VmId(self.0 + 2 + u128::from(index))
     }
+
+    /// The inverse of [`Self::child`].
+    pub fn of_child(child: VmId, index: u32) -> Self {
+        Self(child.0.wrapping_sub(2 + u128::from(index)))
+    }
 }

@@ -331,6 +331,9 @@ problems! {
     212: TooManyBuilds { max: usize } => "an owner may have {max} builds that have not ended";
     213: ImportDoesNotFit { needs: String, node: String, has: String } =>
         "cannot run in this cluster: it needs {needs}, and {node} has {has}; --disk-only imports its disk as an image";
+    214: LinkSpent => "was used or has expired: `fpagent open` prints a new one";
+    215: NoSessionParent => "needs a valid certificate or API key: a session cannot start another one";
+    216: TooManySessions { max: usize } => "a certificate or key may start {max} in 12 hours";
 }
 
 impl Problem {

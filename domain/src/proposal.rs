@@ -113,6 +113,7 @@ impl Command {
             | Self::SetLife(_)
             | Self::Share(_)
             | Self::CreateKey(_)
+            | Self::RedeemLink(_)
             | Self::SetServing(_)
             | Self::SetEgress(_)
             | Self::SetEgressLimit(_)

@@ -283,6 +283,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::egress::proposals());
     all.extend(samples::templates::proposals());
     all.extend(samples::history::proposals());
+    all.extend(samples::gateway::sessions());
     all
 }
 

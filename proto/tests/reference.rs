@@ -41,6 +41,9 @@ as strings. Answers leave out empty fields. Unknown fields in requests are refus
 
 Streams use Connect's envelopes with `application/connect+json`. With `application/json`, they have one message in each
 line instead. If such a stream fails after it has begun, its last line is `{"error": …}`.
+
+Each call also works over a WebSocket at its path, with one JSON message in each frame. Offer two subprotocols:
+`forkypig.v1`, and the key. Closing the socket cancels the call.
 "#;
 
 /// Numbers of fields in the descriptors' own descriptor, of which paths to comments consist.

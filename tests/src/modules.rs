@@ -226,7 +226,9 @@ fn no_files_import_each_other() {
 fn crates_use_only_those_above_them_in_the_architecture() {
     let crates = crates();
     let siblings = fs::read_dir(repository().join("agent")).unwrap();
-    siblings.for_each(|entry| assert!(crates.contains(&entry.unwrap().path())));
+    for folder in siblings.map(|entry| entry.unwrap().path()) {
+        assert_eq!(crates.contains(&folder), folder.join("Cargo.toml").exists());
+    }
     for (at, folder) in crates.iter().enumerate() {
         let manifest = fs::read_to_string(folder.join("Cargo.toml")).unwrap();
         let uses = |name: &str| {

@@ -1,7 +1,7 @@
 //! Reaches agents and prints results as the global options say.
 
 use std::{
-    io::{self, Write as _},
+    io::{self, IsTerminal as _, Write as _},
     time::Duration,
 };
 
@@ -10,7 +10,7 @@ use serde::Serialize;
 
 use crate::{
     args::{Format, Global},
-    output::{self, Row},
+    output::{self, Row, Summary},
 };
 
 /// What every command gets: the global options.
@@ -56,8 +56,11 @@ impl Context {
         }
     }
 
-    /// Prints one object with all of its fields.
-    pub(crate) fn show<T: Serialize>(&self, item: &T) -> Result<(), Failure> {
+    /// Prints one object with all of its fields, or its summary on a terminal.
+    pub(crate) fn show<T: Summary>(&self, item: &T) -> Result<(), Failure> {
+        if self.format() == Format::Table && io::stdout().is_terminal() {
+            return Ok(output::summary(&mut io::stdout().lock(), item)?);
+        }
         Ok(output::object(
             &mut io::stdout().lock(),
             self.format(),

@@ -5,8 +5,10 @@ pub mod args;
 mod commands;
 pub mod config;
 mod context;
+mod diagram;
 mod first_boot;
 mod follow;
+mod help;
 mod map;
 pub mod offline;
 pub mod output;
@@ -23,7 +25,6 @@ use agent::{
     daemon::{self, options::RunOptions},
     helpers::{fence, lazy_files, log::say, switch},
 };
-use clap::Parser as _;
 use client::failure::chain;
 use tokio::runtime::{Builder, Runtime};
 
@@ -34,7 +35,7 @@ const WRONG_USAGE: u8 = 2;
 
 /// Runs the command given on the command line.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = Cli::parse();
+    let Cli { global, command } = help::parse();
     match command {
         CliCommand::Run(options) => match &options.config {
             None => serve(*options),

@@ -2,6 +2,7 @@
 
 use std::{
     borrow::Cow,
+    collections::BTreeMap,
     io::{self, Write},
     iter,
 };
@@ -22,6 +23,56 @@ pub trait Row {
     fn owner(&self) -> Option<&str> {
         None
     }
+}
+
+/// An object that `show` can print briefly.
+pub trait Summary: Serialize {
+    /// By default, the fields that have a value, with a group for each nested object.
+    fn groups(&self) -> Vec<Group> {
+        let (mut fields, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
+        describe(
+            "",
+            &serde_norway::to_value(self).unwrap_or_default(),
+            &mut fields,
+        );
+        for (name, value) in fields.iter().filter(|(_, value)| value != "-") {
+            let (group, name) = name.rsplit_once('.').unwrap_or(("", name));
+            groups.entry(group).or_default().push((name, value.clone()));
+        }
+        groups
+            .into_iter()
+            .map(|(title, facts)| Group::new(title, facts))
+            .collect()
+    }
+}
+
+/// The lines of related facts under a title. Empty if no fact has a value.
+#[derive(Debug)]
+pub struct Group(String);
+
+impl Group {
+    pub fn new<'a>(
+        title: impl AsRef<str>,
+        facts: impl IntoIterator<Item = (&'a str, String)>,
+    ) -> Self {
+        let lines: String = facts
+            .into_iter()
+            .filter(|(_, value)| !value.trim().is_empty())
+            .map(|(name, value)| {
+                let width = if name.is_empty() { 0 } else { 15 };
+                format!("  {:width$} {}\n", printable(name), printable(value.trim()))
+            })
+            .collect();
+        Self(match title.as_ref() {
+            title if title.is_empty() || lines.is_empty() => lines,
+            title => format!("{}\n{lines}", printable(title)),
+        })
+    }
+}
+
+pub fn summary(to: &mut impl Write, object: &impl Summary) -> io::Result<()> {
+    let text: String = object.groups().into_iter().map(|group| group.0).collect();
+    writeln!(to, "{text}\nAll fields: -o wide")
 }
 
 #[derive(Serialize)]
@@ -190,7 +241,7 @@ mod tests {
         tags: Vec<&'static str>,
         #[serde(skip)]
         owner: &'static str,
-        inner: std::collections::BTreeMap<&'static str, bool>,
+        inner: BTreeMap<&'static str, bool>,
     }
 
     impl Row for Thing {
@@ -214,7 +265,7 @@ mod tests {
     }
 
     fn things() -> [Thing; 2] {
-        let inner = std::collections::BTreeMap::from([("on", true)]);
+        let inner = BTreeMap::from([("on", true)]);
         [
             Thing {
                 name: "a",

@@ -1,7 +1,7 @@
 //! Standard input, and the terminal's size and raw mode.
 
 use std::{
-    io::{self, Read as _},
+    io::{self, Read as _, Write as _},
     thread,
 };
 
@@ -67,5 +67,29 @@ impl Drop for Raw {
         if let Err(error) = tcsetattr(io::stdin(), OptionalActions::Now, &self.0) {
             eprintln!("cannot restore the terminal's settings ({error}): run `stty sane`");
         }
+    }
+}
+
+/// The terminal's second screen, in raw mode and without a cursor. Ends when this is dropped.
+pub struct FullScreen {
+    _raw: Raw,
+}
+
+impl FullScreen {
+    pub fn enter() -> io::Result<Self> {
+        let screen = Self {
+            _raw: Raw::enter()?,
+        };
+        io::stdout()
+            .write_all(b"\x1b[?1049h\x1b[?25l")
+            .map(|()| screen)
+    }
+}
+
+impl Drop for FullScreen {
+    fn drop(&mut self) {
+        let _terminal_is_gone = io::stdout()
+            .write_all(b"\x1b[?25h\x1b[?1049l")
+            .and_then(|()| io::stdout().flush());
     }
 }

@@ -413,7 +413,7 @@ fn draw_children(branch: &Branch, indent: &str, strokes: LinePieces, text: &mut 
     }
 }
 
-fn title(branch: &Branch) -> String {
+pub(crate) fn title(branch: &Branch) -> String {
     let name = if branch.name.is_empty() {
         &branch.id
     } else {

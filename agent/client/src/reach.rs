@@ -20,8 +20,9 @@ use proto::v1::{
     join_service_client::JoinServiceClient, layer_service_client::LayerServiceClient,
     lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
-    owner_service_client::OwnerServiceClient, snapshot_service_client::SnapshotServiceClient,
-    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
+    owner_service_client::OwnerServiceClient, session_service_client::SessionServiceClient,
+    snapshot_service_client::SnapshotServiceClient, template_service_client::TemplateServiceClient,
+    vm_service_client::VmServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -154,6 +155,7 @@ impl Attempt {
         events: EventServiceClient,
         archives: ArchiveServiceClient,
         history: HistoryServiceClient,
+        sessions: SessionServiceClient,
         templates: TemplateServiceClient,
     }
 }
@@ -172,7 +174,11 @@ impl Attempt {
     /// # Errors
     /// The agent's status.
     pub async fn list_local_vms<T: From<Vm>>(&self) -> Result<Response<Vec<T>>, Status> {
-        self.vms_of(ListVmsRequest { local: true }).await
+        self.vms_of(ListVmsRequest {
+            local: true,
+            ids: Vec::new(),
+        })
+        .await
     }
 
     async fn vms_of<T: From<Vm>>(&self, which: ListVmsRequest) -> Result<Response<Vec<T>>, Status> {

@@ -78,6 +78,7 @@ pub struct Settings {
     pub guest: PathBuf,
     /// Path of `qemu-img`.
     pub qemu_img: PathBuf,
+    pub gateway: gateway::Options,
     /// User and group id for programs that read files from users.
     pub helper_user: Option<(u32, u32)>,
     /// Time within which a new node's agent must start after the join.

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use domain::{CertificateId, State, VmId};
+use domain::{Certificate, CertificateId, State, VmId};
 use governor::{DefaultKeyedRateLimiter, Quota, RateLimiter};
 use hyper::HeaderMap;
 use tonic::Status;
@@ -55,6 +55,8 @@ pub fn key_in(headers: &HeaderMap) -> Option<&str> {
 pub struct Visit<'a> {
     pub admission: &'a Admission,
     pub from: SocketAddr,
+    /// Whether the key of a sign-in link counts.
+    pub accepts_link: bool,
 }
 
 impl Visit<'_> {
@@ -90,7 +92,18 @@ impl Visit<'_> {
             .find(identify)
             .await?
             .ok_or_else(|| self.refuse("unknown API key or access token"))?;
-        let user = holder(&agent.state(), key, agent.now());
+        let state = agent.state();
+        if !self.accepts_link
+            && state
+                .certificates
+                .get(&key)
+                .is_some_and(Certificate::is_link)
+        {
+            return Err(
+                self.refuse("this key belongs to a sign-in link: open the link in a browser")
+            );
+        }
+        let user = holder(&state, key, agent.now());
         let user = user
             .ok_or_else(|| self.refuse(&format!("the API key {key} has expired or was revoked")))?;
         Ok(Caller {

@@ -37,6 +37,15 @@ pub fn authority<B>(request: &hyper::Request<B>) -> Option<Authority> {
         .or_else(|| header(request.headers(), "host").parse().ok())
 }
 
+/// True if a browser sends the request for a page of another origin.
+pub fn is_cross_origin(request: &Request) -> bool {
+    let from = header(request.headers(), "origin").split_once("://");
+    request.headers().contains_key("origin")
+        && from
+            .zip(authority(request))
+            .is_none_or(|((_, from), to)| to != from)
+}
+
 /// The credentials in the header `Authorization`, if they are of this scheme.
 pub fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
     let (given, credentials) = header(headers, "authorization").split_once(' ')?;

@@ -12,8 +12,8 @@ use crate::tls::TlsError;
 /// The options of the HTTP gateway.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
-    /// Start the HTTP gateway at this address: the API as JSON, E2B's API, and web addresses of ports. Any address but
-    /// loopback needs --http-cert and --http-key.
+    /// Start the HTTP gateway at this address: the web console, the API as JSON, E2B's API, and web addresses of ports.
+    /// Any address but loopback needs --http-cert and --http-key.
     #[arg(long, value_name = "HOST:PORT", value_parser = address)]
     pub http: Option<SocketAddr>,
     /// The gateway's TLS certificate with its chain, as PEM. Reloaded when it changes.
@@ -54,6 +54,17 @@ pub enum StartError {
 }
 
 impl Options {
+    /// The address of the gateway for browsers. A certificate for web addresses covers the names below the domain, but not
+    /// always the domain itself.
+    pub fn url(&self) -> Option<String> {
+        let address = self.http?;
+        Some(match (&self.http_cert, &*self.http_domain) {
+            (None, _) => format!("http://{address}"),
+            (Some(_), "localhost") => format!("https://localhost:{}", address.port()),
+            (Some(_), domain) => format!("https://console.{domain}:{}", address.port()),
+        })
+    }
+
     /// Checks the options together. clap cannot do this, because some may come from the configuration file.
     ///
     /// # Errors

@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use hyper::{StatusCode, header::ORIGIN};
+use hyper::StatusCode;
 use prost_reflect::{DescriptorError, DescriptorPool};
 use tokio::time::sleep;
 
@@ -11,8 +11,8 @@ use crate::{
     admission::{Admission, Visit},
     agent::Agent,
     answer::{self, Answer},
-    body::Request,
-    connect, e2b, limits, openapi,
+    body::{Request, is_cross_origin},
+    connect, console, e2b, limits, openapi,
     options::Options,
     ports::{Address, Ports},
 };
@@ -66,6 +66,7 @@ impl Gateway {
         let visit = Visit {
             admission: &self.admission,
             from,
+            accepts_link: false,
         };
         // The host name comes first: on a guest's address, every path belongs to the guest.
         match Address::of(&request, &self.domain) {
@@ -84,9 +85,11 @@ impl Gateway {
             None if path == "/openapi.json" => {
                 answer::whole(StatusCode::OK, answer::JSON, self.openapi.clone())
             }
-            None if request.headers().contains_key(ORIGIN) => {
-                answer::problem(StatusCode::FORBIDDEN, "web pages cannot call this API")
-            }
+            None if console::has(path) => console::answer(&request).await,
+            None if is_cross_origin(&request) => answer::problem(
+                StatusCode::FORBIDDEN,
+                "web pages cannot call this API, except the console",
+            ),
             None if path.starts_with("/forkypig.") => {
                 connect::answer(visit, &self.api, request).await
             }

@@ -117,6 +117,7 @@ mod tests {
                 revoked_at: None,
                 authority: [0; 32],
                 key_hash: Some([byte; 32]),
+                session: None,
             };
             state.certificates.insert(id, record);
         }

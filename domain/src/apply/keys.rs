@@ -2,12 +2,17 @@
 
 use super::{fields::invalid, membership};
 use crate::{
-    command::{CreateKey, IssueCertificate},
+    command::{CreateKey, IssueCertificate, RedeemLink},
     ids::CertificateId,
-    model::{Millis, State},
+    model::{Certificate, Millis, Session, State},
     problem::Problem,
-    response::Outcome,
+    response::{Outcome, Response},
 };
+
+/// Time within which a sign-in link must be used.
+const LINK_LIFETIME: Millis = 15 * 60_000;
+/// Number of sessions of one parent that have not expired. It limits what a viewer can add to the state.
+const MAX_SESSIONS: usize = 100;
 
 pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Outcome {
     let &CreateKey {
@@ -17,6 +22,28 @@ pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Out
     } = command;
     if state.key(&hash).is_some() {
         return Err(invalid("sha256", Problem::KeyTaken));
+    }
+    let mut authority = record.authority;
+    if let Some(Session {
+        parent: Some(parent),
+        ..
+    }) = record.session
+    {
+        let valid = state
+            .certificates
+            .get(&parent)
+            .filter(|one| one.revoked_at.is_none() && one.session.is_none());
+        // The session must end with its parent's authority, even if a new one signs already.
+        authority = valid
+            .ok_or_else(|| invalid("session", Problem::NoSessionParent))?
+            .authority;
+        let is_sibling = |one: &&Certificate| one.parent() == Some(parent) && one.expires_at > now;
+        if state.certificates.values().filter(is_sibling).count() >= MAX_SESSIONS {
+            return Err(invalid(
+                "session",
+                Problem::TooManySessions { max: MAX_SESSIONS },
+            ));
+        }
     }
     let issue = IssueCertificate {
         id,
@@ -28,10 +55,30 @@ pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Out
         replace: false,
     };
     let issued = membership::issue_certificate(state, now, &issue)?;
-    if let Some(record) = state.certificates.get_mut(&id) {
-        record.key_hash = Some(hash);
+    if let Some(key) = state.certificates.get_mut(&id) {
+        (key.key_hash, key.session, key.authority) = (Some(hash), record.session, authority);
     }
     Ok(issued)
+}
+
+pub(super) fn redeem(
+    state: &mut State,
+    now: Millis,
+    &RedeemLink { id, hash }: &RedeemLink,
+) -> Outcome {
+    if state.key(&hash).is_some() {
+        return Err(invalid("sha256", Problem::KeyTaken));
+    }
+    let link = state.certificates.get_mut(&id).filter(|one| {
+        one.is_link() && one.revoked_at.is_none() && now < one.created_at + LINK_LIFETIME
+    });
+    let link = link.ok_or_else(|| invalid("link", Problem::LinkSpent))?;
+    link.key_hash = Some(hash);
+    link.session = Some(Session {
+        parent: link.parent(),
+        is_link: false,
+    });
+    Ok(Response::Certificate(id))
 }
 
 impl State {

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     command::{CreateToken, IssueCertificate, Join},
-    ids::{ClusterId, NodeId},
+    ids::{CertificateId, ClusterId, NodeId},
     kind::ObjectKind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
     names,
@@ -125,10 +125,12 @@ pub(super) fn issue_certificate(
         });
     }
     authority::check(state, of)?;
-    for before in state.certificates.values_mut() {
-        if is_in_the_way(before) {
-            before.revoked_at = Some(now);
-        }
+    while let Some((&before, _)) = state
+        .certificates
+        .iter()
+        .find(|(_, one)| is_in_the_way(one))
+    {
+        revoke(state, now, before);
     }
     // Expired certificates are rejected everywhere. Delete them here, so that they do not accumulate.
     state.certificates.retain(|_, one| one.expires_at > now);
@@ -144,6 +146,7 @@ pub(super) fn issue_certificate(
             revoked_at: None,
             authority: *of,
             key_hash: None,
+            session: None,
         },
     );
     Ok(Response::Certificate(id))
@@ -151,11 +154,17 @@ pub(super) fn issue_certificate(
 
 pub(super) fn revoke_certificate(state: &mut State, now: Millis, certificate: &str) -> Outcome {
     let (id, _) = names::certificate(state, certificate)?;
-    if let Some(one) = state.certificates.get_mut(&id) {
-        // A repeated revocation keeps the first time.
-        one.revoked_at.get_or_insert(now);
-    }
+    revoke(state, now, id);
     Ok(Response::Certificate(id))
+}
+
+/// Revokes a certificate or key with its sessions. A repeated revocation keeps the first time.
+fn revoke(state: &mut State, now: Millis, revoked: CertificateId) {
+    for (id, one) in &mut state.certificates {
+        if *id == revoked || one.parent() == Some(revoked) {
+            one.revoked_at.get_or_insert(now);
+        }
+    }
 }
 
 pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {

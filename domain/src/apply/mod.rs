@@ -166,6 +166,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ReleaseDevice(c) => devices::release(state, &c.node, &c.address, &c.name),
         Command::ReclaimDevice(c) => devices::reclaim(state, &c.node, &c.address),
         Command::CreateKey(c) => keys::create(state, now, c),
+        Command::RedeemLink(c) => keys::redeem(state, now, c),
         Command::SetServing(c) => serving::change(state, by, now, &c.vm, c.change),
         Command::ReportPorts(c) => published::report(state, c.vm, &c.ports),
         Command::ReportVms(c) => vm::report(state, c.node, &c.reports),

@@ -8,7 +8,7 @@ use std::{
 use super::{Accelerator, HostDevice, Labels, Millis, Released};
 use crate::{
     authority::{Fingerprint, NodeTrust},
-    ids::{ImageId, NodeId, SnapshotId, VmId},
+    ids::{CertificateId, ImageId, NodeId, SnapshotId, VmId},
     layout::layouts,
 };
 
@@ -186,6 +186,29 @@ pub struct Certificate {
     pub authority: Fingerprint,
     /// For the record of an API key, the SHA-256 of the key.
     pub key_hash: Option<[u8; 32]>,
+    /// Set if the key is that of a browser.
+    pub session: Option<Session>,
+}
+
+impl Certificate {
+    /// See [`Session::parent`].
+    pub fn parent(&self) -> Option<CertificateId> {
+        self.session?.parent
+    }
+
+    /// See [`Session::is_link`].
+    pub fn is_link(&self) -> bool {
+        self.session.is_some_and(|session| session.is_link)
+    }
+}
+
+/// What makes an API key a session of the web console.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Session {
+    /// The certificate or key whose rights the session has, and with which it ends. `None` for the Unix socket.
+    pub parent: Option<CertificateId>,
+    /// True until the key in the link is exchanged for the browser's own. It permits nothing else.
+    pub is_link: bool,
 }
 
 layouts! {
@@ -203,5 +226,6 @@ layouts! {
     }
     struct Token { key_hash, created_at, expires_at, node, authority }
     enum Role { 0: Viewer, 1: Operator, 2: Admin }
-    struct Certificate { name, owner, role, created_at, expires_at, revoked_at, authority; 1: key_hash in base }
+    struct Certificate { name, owner, role, created_at, expires_at, revoked_at, authority; 1: key_hash in base, 2: session in "sessions" }
+    struct Session { parent, is_link }
 }

@@ -28,6 +28,7 @@ mod restore_backup;
 mod samples;
 mod schedule;
 mod serving;
+mod sessions;
 mod settings;
 mod space;
 mod templates;

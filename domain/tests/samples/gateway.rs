@@ -34,6 +34,7 @@ pub fn commands() -> impl Iterator<Item = (&'static str, Command)> {
         revoked_at: None,
         authority: [3; 32],
         key_hash: None,
+        session: None,
     };
     let set = |change| {
         SetServing {
@@ -75,4 +76,27 @@ pub fn sandbox_options() -> Option<(String, Proposal)> {
             sandbox.host_mask = Some("localhost:${PORT}".into());
             Some(("sandbox-options".to_owned(), proposal))
         })
+}
+
+/// Proposals that use the feature `sessions`.
+pub fn sessions() -> [(String, Proposal); 2] {
+    let (id, hash) = (CertificateId(9), [9; 32]);
+    let mut record = super::state().certificates.into_values().next().unwrap();
+    record.session = Some(Session {
+        parent: Some(CertificateId(8)),
+        is_link: true,
+    });
+    [
+        ("sessions-link", CreateKey { id, record, hash }.into()),
+        ("sessions-redeem", RedeemLink { id, hash }.into()),
+    ]
+    .map(|(name, command)| {
+        (
+            name.to_owned(),
+            Proposal {
+                command,
+                ..super::proposals().remove(0).1
+            },
+        )
+    })
 }

@@ -91,6 +91,7 @@ pub fn state() -> State {
             revoked_at,
             authority: [id as u8; 32],
             key_hash: None,
+            session: None,
         };
         state.certificates.insert(CertificateId(id), certificate);
     }

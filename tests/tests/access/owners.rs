@@ -119,6 +119,7 @@ const NAMELESS: &[&str] = &[
     "NodeService/",
     "DeviceService/",
     "JoinService/",
+    "SessionService/",
     "ImageService/ImportImage",
     "ImageService/ListImages",
     "VmService/ListVms",

@@ -321,6 +321,26 @@ means that a check failed.")]
     /// Show which VM was forked from which, as a tree.
     #[command(after_help = snapshot::TREE_EXAMPLES)]
     Tree(TreeArgs),
+    /// Watch the hosts and the tree of forks in the terminal.
+    #[command(after_help = "\
+Examples:
+  fpagent top
+
+Keys: arrows or j and k scroll, Page Up and Page Down turn pages, g and G go to the ends, q quits.
+In a pipe, prints everything once.")]
+    Top,
+    /// Print a link that signs a browser in to the web console, with your role.
+    #[command(after_help = "\
+Examples:
+  fpagent open
+  fpagent open --url https://console.vms.example.net
+
+The link works once, within 15 minutes. The session lasts 12 hours.")]
+    Open {
+        /// Address of an HTTP gateway [default: that of the agent].
+        #[arg(long, env = "FORKYPIG_URL")]
+        url: Option<String>,
+    },
     /// Show the snapshots that led to a VM or a snapshot, back to its image.
     #[command(after_help = history::LOG_EXAMPLES)]
     Log {

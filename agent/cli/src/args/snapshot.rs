@@ -18,7 +18,8 @@ pub const TREE_EXAMPLES: &str = "\
 Examples:
   fpagent tree
   fpagent tree demo
-  fpagent tree @golden -o json";
+  fpagent tree @golden -o json
+  fpagent tree --format mermaid";
 
 /// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
@@ -139,4 +140,15 @@ pub struct TreeArgs {
     /// Show only the descendants of this VM or snapshot.
     #[arg(value_name = "VM|SNAPSHOT")]
     pub root: Option<String>,
+    /// Print the source of a diagram.
+    #[arg(long, value_enum, value_name = "LANGUAGE")]
+    pub format: Option<DiagramLanguage>,
+}
+
+#[derive(Debug, Clone, Copy, clap::ValueEnum)]
+pub enum DiagramLanguage {
+    /// For Graphviz.
+    Dot,
+    /// For Markdown on GitHub and GitLab.
+    Mermaid,
 }

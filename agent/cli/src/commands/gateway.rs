@@ -1,9 +1,12 @@
-//! Commands for the HTTP gateway: `key`, `mcp`, `vm expose` and `vm sleep`.
+//! Commands for the HTTP gateway: `key`, `open`, `mcp`, `vm expose` and `vm sleep`.
 
-use client::failure::{Failure, FailureKind, chain};
+use client::{
+    ask,
+    failure::{Failure, FailureKind, chain},
+};
 use proto::v1::{
-    self, CreateKeyRequest, ListKeysRequest, RevokeKeyRequest, SetServingRequest,
-    set_serving_request::Change as Serving,
+    self, CreateKeyRequest, CreateLinkRequest, GetSessionRequest, ListKeysRequest,
+    RevokeKeyRequest, SetServingRequest, set_serving_request::Change as Serving,
 };
 use serde::Serialize;
 use ulid::Ulid;
@@ -23,6 +26,39 @@ struct NewKey {
     key: String,
     #[serde(flatten)]
     record: CertificateView,
+}
+
+/// The key is in the link's fragment, which browsers send to no server.
+pub(super) async fn open(context: &Context, url: Option<String>) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let url = match url {
+        Some(url) if url.starts_with("http://") || url.starts_with("https://") => url,
+        Some(url) => {
+            return Err(Failure::usage(
+                format!("{url:?} is not the address of a gateway"),
+                "begin it with https:// or http://",
+            ));
+        }
+        None => ask!(reach, sessions.get_session, GetSessionRequest {})?.url,
+    };
+    if url.is_empty() {
+        return Err(Failure::refused(
+            "this agent runs no HTTP gateway",
+            "start it with --http, or name another gateway with --url",
+        ));
+    }
+    let key = gateway::secret::new_key()?;
+    let request = CreateLinkRequest {
+        sha256: gateway::secret::sha256(key.as_bytes()).to_vec().into(),
+        request_id: Ulid::new().to_string(),
+    };
+    ask!(reach, sessions.create_link, request.clone())?;
+    let link = format!("{}/#/?link={key}", url.trim_end_matches('/'));
+    if !context.for_people() {
+        return context.data(&serde_json::json!({"url": link}));
+    }
+    eprintln!("Open this link in a browser. It works once, within 15 minutes.");
+    context.say(link)
 }
 
 pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Failure> {

@@ -38,6 +38,7 @@ pub mod snapshot;
 pub mod status;
 mod template;
 pub mod token;
+mod top;
 pub mod tree;
 pub mod vm;
 pub mod wait;
@@ -93,6 +94,8 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Group(command) => group::run(&context, command).await,
         CliCommand::Snapshot(command) => snapshot::run(&context, command).await,
         CliCommand::Tree(args) => tree::run(&context, args).await,
+        CliCommand::Top => top::run(&context).await,
+        CliCommand::Open { url } => gateway::open(&context, url).await,
         CliCommand::Log { source } => history::log(&context, source).await,
         CliCommand::Diff(args) => history::diff(&context, args).await,
         CliCommand::Push(args) => archive::push(&context, args).await,

@@ -8,18 +8,23 @@ use serde_json::json;
 use crate::{
     args::snapshot::TreeArgs,
     context::Context,
+    diagram,
     tree::{Forest, LinePieces, RootError, draw},
     views::{snapshot::SnapshotView, vm::VmView},
 };
 use client::{failure::Failure, reach::Reach};
 
-pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure> {
-    let reach = context.reach()?;
+pub(super) async fn forest(reach: &Reach) -> Result<Forest, Failure> {
     let vms = reach.call(async |attempt| attempt.list_vms::<VmView>().await);
     let vms = vms.await?;
     let snapshots = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
     let snapshots = snapshots.await?;
-    let forest = Forest::new(&vms, &snapshots);
+    Ok(Forest::new(&vms, &snapshots))
+}
+
+pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let forest = forest(&reach).await?;
     let (trees, one) = match &args.root {
         Some(root) => {
             // With a single owner, no name can be ambiguous between owners.
@@ -31,6 +36,9 @@ pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure
         }
         None => (forest.whole(), false),
     };
+    if let Some(language) = args.format {
+        return context.say(diagram::write(&trees, language));
+    }
     if context.for_people() {
         let drawn = draw(&trees, LinePieces::for_locale());
         return Ok(std::io::stdout().lock().write_all(drawn.as_bytes())?);

@@ -372,6 +372,7 @@ fn admit_admin(
             revoked_at: None,
             authority: authority.fingerprint(),
             key_hash: None,
+            session: None,
         },
     );
     Ok(admin)

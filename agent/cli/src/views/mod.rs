@@ -21,6 +21,7 @@ pub mod operation;
 pub mod owner;
 pub mod recovery;
 pub mod snapshot;
+mod summary;
 pub mod template;
 pub mod vm;
 

@@ -150,6 +150,14 @@ pub(super) fn request_key<M: Message + Clone>(
     }
 }
 
+/// Builds a key for a request that clients cannot repeat. The agent itself may repeat its proposal.
+pub(super) fn new_request_key() -> RequestKey {
+    RequestKey {
+        id: Ulid::new().to_string(),
+        body: [0; 32],
+    }
+}
+
 /// Returns an error for a response that does not match the command.
 pub(super) fn unexpected(response: Response) -> ApiError {
     ApiError::Internal(format!("unexpected response of the state: {response:?}"))

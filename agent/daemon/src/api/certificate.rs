@@ -33,6 +33,13 @@ pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
     }
 }
 
+/// Reads the field `sha256` of a request for a key.
+pub(super) fn key_hash(bytes: &[u8]) -> Result<[u8; 32], ApiError> {
+    bytes
+        .try_into()
+        .map_err(|_| crate::errors::invalid("sha256", "must be 32 bytes"))
+}
+
 /// Checks this node's clock before it signs a certificate. With a wrong clock, other nodes would see a certificate
 /// that is not valid yet.
 pub(super) fn can_sign(cluster: &ClusterAccess) -> Result<(), ApiError> {

@@ -16,7 +16,7 @@ use ulid::Ulid;
 
 use super::{
     call::{asked, deadline, request_key, unexpected},
-    certificate::{change_certificate, lifetime, unexpired},
+    certificate::{change_certificate, key_hash, lifetime, unexpired},
     cluster_access::ClusterAccess,
     observe::Observer,
 };
@@ -43,9 +43,7 @@ impl GatewayService for GatewayApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let hash = request.sha256[..]
-            .try_into()
-            .map_err(|_| invalid("sha256", "must be 32 bytes"))?;
+        let hash = key_hash(&request.sha256)?;
         self.cluster
             .require_version(SECOND, deadline, "there are no API keys")
             .await?;
@@ -62,6 +60,7 @@ impl GatewayService for GatewayApi {
             revoked_at: None,
             authority: self.cluster.authority().fingerprint(),
             key_hash: None,
+            session: None,
         };
         let id = CertificateId(Ulid::new().0);
         let command = CreateKey { id, record, hash }.into();

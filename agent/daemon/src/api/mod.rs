@@ -43,6 +43,7 @@ mod owner;
 mod peer;
 mod replicate;
 mod secrets;
+mod session;
 mod snapshot;
 mod subjects;
 mod template;
@@ -67,6 +68,7 @@ use proto::{
         layer_service_server::LayerServiceServer, lease_service_server::LeaseServiceServer,
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
+        session_service_server::SessionServiceServer,
         snapshot_service_server::SnapshotServiceServer,
         template_service_server::TemplateServiceServer, vm_service_server::VmServiceServer,
     },
@@ -120,6 +122,9 @@ pub fn routes(
             template::TemplateApi::from_node(node),
         ))
         .add_service(ArchiveServiceServer::new(archive::ArchiveApi::from_node(
+            node,
+        )))
+        .add_service(SessionServiceServer::new(session::SessionApi::from_node(
             node,
         )))
         .add_service(HistoryServiceServer::new(history::HistoryApi::from_node(

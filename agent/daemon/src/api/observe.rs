@@ -199,13 +199,13 @@ fn observe_here(observer: &Observer, wanted: &[String]) -> ObserveResponse {
     }
 }
 
-/// Returns what this node knows of one of its VMs. Contains its memory use only if `with_memory` is true.
+/// Returns what this node knows of one of its VMs. Contains its use of memory and processor only if `with_usage` is true.
 fn observed_vm(
     observer: &Observer,
     state: &State,
     id: VmId,
     handle: &VmHandle,
-    with_memory: bool,
+    with_usage: bool,
 ) -> ObservedVm {
     let pid = handle.pid();
     ObservedVm {
@@ -216,9 +216,14 @@ fn observed_vm(
             Some(vm) if pid != 0 => warnings(observer, vm, handle, pid),
             _ => Vec::new(),
         },
+        cpu_seconds: with_usage
+            .then(|| os::process::cpu_time(pid).ok())
+            .flatten()
+            .unwrap_or_default()
+            .as_secs_f64(),
         guest: None,
         ports: observer.ports.of(id),
-        memory_use: (with_memory && pid != 0)
+        memory_use: (with_usage && pid != 0)
             .then(|| density::memory_of(pid))
             .flatten(),
     }

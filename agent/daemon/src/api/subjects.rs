@@ -27,7 +27,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
                 false => format!("certificate {id} of {name}, {role}, owner {owner}"),
             }
         }
-        Command::CreateKey(CreateKey { id, record, .. }) => {
+        Command::RedeemLink(link) => format!("key {}", link.id), Command::CreateKey(CreateKey { id, record, .. }) => {
             let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
             format!("key {id} of {name}, {role}, owner {owner}")
         }

@@ -173,6 +173,13 @@ impl VmService for VmApi {
         request: Request<ListVmsRequest>,
     ) -> Result<Response<Self::ListVmsStream>, Status> {
         let (by, deadline) = asked(&request)?;
+        let ids = request
+            .get_ref()
+            .ids
+            .iter()
+            .map(|id| id.parse())
+            .collect::<Result<BTreeSet<VmId>, _>>();
+        let ids = ids.map_err(|_| crate::errors::invalid("ids", "must be complete ids of VMs"))?;
         let only_here = request.get_ref().local.then(|| self.cluster.here());
         let state = match only_here {
             Some(_) => self.cluster.state(),
@@ -187,6 +194,7 @@ impl VmService for VmApi {
         let seen = state.vms.by_name();
         let seen = seen.filter(|vm| vm.ownership.is_seen_by(&by));
         let seen = seen.filter(|vm| only_here.is_none_or(|node| vm.node == node));
+        let seen = seen.filter(|vm| ids.is_empty() || ids.contains(&vm.id));
         let seen: Vec<Arc<model::Vm>> = seen.cloned().collect();
         let shown = move |vm: &Arc<_>| Some(message(&state, &by, vm, &fresh, online.as_ref()));
         let part_of = |vms| ListVmsResponse { vms };

@@ -1,12 +1,18 @@
 //! Converts VMs.
 
-use domain::{Actor, Ha, Phase, Power, State, Vm, VmSource};
+use domain::{Actor, Ha, OperationId, Phase, Power, State, Vm, VmSource};
 use proto::{peer::ObservedVm, v1};
 
 use super::{
     attach, ending_message, image_name, life, sharing, snapshot::snapshot_id, spec, timestamp,
 };
 use crate::vms::{guest::identity, status::VmPhase};
+
+fn fork_ms(state: &State, vm: &Vm) -> Option<f64> {
+    let index = vm.place?.index;
+    let fork = state.operations.get(&OperationId::of_child(vm.id, index))?;
+    Some(super::ms(fork.results.get(&index)?.running_us))
+}
 
 /// Converts a VM to a message for `by`. `observed` is its node's current report. `online` is true if the node is online.
 pub fn vm(
@@ -104,6 +110,8 @@ pub fn vm(
         warnings: observed.map_or_else(Vec::new, |observed| observed.warnings.clone()),
 
         memory_use: observed.and_then(|observed| observed.memory_use),
+        cpu_seconds: observed.map_or(0.0, |observed| observed.cpu_seconds),
+        fork_ms: fork_ms(state, vm).unwrap_or_default(),
 
         ending: vm.ending.as_ref().map(ending_message),
         restarts: vm.restarts,

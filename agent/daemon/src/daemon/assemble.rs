@@ -267,6 +267,7 @@ pub(super) async fn assemble(
             guest_program: options.guest_program.clone(),
             guest: options.guest.clone(),
             qemu_img: options.qemu_img.clone(),
+            gateway: options.gateway.clone(),
             helper_user: Some(helper),
             first_start_timeout: options.first_start_timeout,
             lost_after: options.lost_after,

@@ -1,36 +1,34 @@
 //! The API `forkypig.v1` by the Connect protocol (<https://connectrpc.com/docs/protocol>). Calls are translated with the
 //! protobuf descriptors, so a new call needs no code here. gRPC requests are passed on as they are.
 
+mod call;
 mod codec;
+mod socket;
 pub mod wire;
 
-use std::{future::pending, time::Duration};
-
-use bytes::Bytes;
-use futures::{
-    FutureExt as _, StreamExt as _, TryStreamExt as _,
-    stream::{self, BoxStream},
-};
 use hyper::{Method, StatusCode};
 use prost_reflect::{DescriptorPool, MethodDescriptor};
-use tokio::sync::mpsc;
-use tonic::{Status, body::Body, client::Grpc};
+use tonic::{Status, body::Body};
 
-use self::{
-    codec::{Dynamic, Encoding},
-    wire::Framing,
-};
+use self::{call::call, codec::Encoding, wire::Framing};
 use crate::{
     admission::Visit,
     answer::{self, Answer},
-    body::{Request, header, invalid},
-    caller::Caller,
+    body::{Request, header},
 };
 
 /// The package whose services are offered.
 pub const PACKAGE: &str = "forkypig.v1";
 
-pub async fn answer(visit: Visit<'_>, api: &DescriptorPool, request: Request) -> Answer {
+pub async fn answer(mut visit: Visit<'_>, api: &DescriptorPool, request: Request) -> Answer {
+    visit.accepts_link = request.uri().path() == "/forkypig.v1.SessionService/RedeemLink";
+    if header(request.headers(), "upgrade").eq_ignore_ascii_case("websocket") {
+        let accepted =
+            async { socket::accept(visit, method(api, request.uri().path())?, request).await };
+        return accepted
+            .await
+            .unwrap_or_else(|status| wire::failure(&status));
+    }
     let kind = header(request.headers(), "content-type")
         .split(';')
         .next()
@@ -66,12 +64,16 @@ pub async fn answer(visit: Visit<'_>, api: &DescriptorPool, request: Request) ->
             );
         }
     };
-    framing
-        .answer(
-            kind,
-            call(caller, &method, encoding, framing, request).await,
-        )
-        .await
+    let called = async {
+        let timeout = wire::timeout(request.headers())?;
+        let messages = match framing {
+            // A single request may be spread over several lines.
+            Framing::Lines if !method.is_client_streaming() => Framing::Whole.read(request)?,
+            framing => framing.read(request)?,
+        };
+        call(caller, &method, encoding, messages, timeout).await
+    };
+    framing.answer(kind, called.await).await
 }
 
 fn method(api: &DescriptorPool, path: &str) -> Result<MethodDescriptor, Status> {
@@ -85,64 +87,4 @@ fn method(api: &DescriptorPool, path: &str) -> Result<MethodDescriptor, Status> 
             service.methods().find(|method| method.name() == name)
         });
     found.ok_or_else(|| Status::unimplemented("there is no such call: /openapi.json lists all"))
-}
-
-async fn call(
-    caller: Caller,
-    method: &MethodDescriptor,
-    encoding: Encoding,
-    framing: Framing,
-    request: Request,
-) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
-    let (path, timeout) = (
-        request.uri().path().parse().map_err(invalid)?,
-        wire::timeout(request.headers())?,
-    );
-    let messages = match framing {
-        // A single request may be spread over several lines.
-        Framing::Lines if !method.is_client_streaming() => Framing::Whole.read(request)?,
-        framing => framing.read(request)?,
-    };
-    // A broken request must abort the call. If its stream just ended, a part of the input would look complete.
-    let (report, mut reports) = mpsc::unbounded_channel();
-    let input = method.input();
-    let requests = messages.then(move |message| {
-        let decoded = message
-            .and_then(|bytes| encoding.decode(&input, bytes))
-            .map_err(|status| report.send(status));
-        async move {
-            match decoded {
-                Ok(message) => message,
-                Err(_) => pending().await,
-            }
-        }
-    });
-    let mut broken = async move {
-        match reports.recv().await {
-            Some(status) => status,
-            None => pending().await,
-        }
-    }
-    .boxed();
-    let mut requests = tonic::Request::new(requests);
-    if let Some(timeout) = timeout {
-        requests.set_timeout(Duration::from_millis(timeout));
-    }
-    let mut client = Grpc::new(caller).max_decoding_message_size(usize::MAX);
-    let answers = tokio::select! {
-        called = client.streaming(requests, path, Dynamic(method.output())) => called?.into_inner(),
-        status = &mut broken => return Err(status),
-    };
-    let answers = stream::try_unfold(
-        (answers, broken),
-        move |(mut answers, mut broken)| async move {
-            let next = tokio::select! {
-                next = answers.try_next() => next?,
-                status = &mut broken => return Err(status),
-            };
-            next.map(|message| Ok((encoding.encode(&message)?, (answers, broken))))
-                .transpose()
-        },
-    );
-    Ok(answers.boxed())
 }

@@ -141,7 +141,7 @@ pub fn failure(status: &Status) -> Answer {
     answer::json(meaning(status.code()).1, &error(status))
 }
 
-fn error(status: &Status) -> Value {
+pub fn error(status: &Status) -> Value {
     let details = pb::Status::decode(status.details()).unwrap_or_default().details.into_iter().map(|detail| {
         let kind = detail.type_url.rsplit('/').next().unwrap_or_default();
         let mut shown = json!({"type": kind, "value": BASE64_STANDARD_NO_PAD.encode(&detail.value)});

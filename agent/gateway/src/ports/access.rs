@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use super::Address;
 use crate::{
     admission::{Visit, key_in},
-    body::{Request, authority, basic, header},
+    body::{Request, basic, header, is_cross_origin},
     caller::Caller,
     sandbox::{Sandbox, is_id, vm_of},
     secret::{Purpose, is_credential},
@@ -83,14 +83,7 @@ fn forbid(status: Status) -> Status {
 /// counts only for the port's own pages, and when the user opens the address.
 fn key_of(request: &Request) -> Option<String> {
     let headers = request.headers();
-    let is_own = |origin: &str| {
-        origin
-            .split_once("://")
-            .zip(authority(request))
-            .is_some_and(|((_, from), to)| to == from)
-    };
-    let origin = header(headers, "origin");
-    let is_foreign = !(origin.is_empty() || is_own(origin))
+    let is_foreign = is_cross_origin(request)
         || !matches!(
             header(headers, "sec-fetch-site"),
             "" | "none" | "same-origin"

@@ -208,6 +208,15 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("PullSnapshot", OPERATOR),
         ],
     ),
+    (
+        "forkypig.v1.SessionService",
+        &[
+            ("CreateLink", VIEWER),
+            ("RedeemLink", VIEWER),
+            ("GetSession", VIEWER),
+            ("EndSession", VIEWER),
+        ],
+    ),
     ("forkypig.v1.EventService", &[("ReadEvents", VIEWER)]),
     (
         "forkypig.v1.JoinService",

@@ -27,7 +27,7 @@ use tonic::{Status, Streaming};
 use super::command::Draft;
 use crate::{
     api::{
-        call::DEFAULT_TIMEOUT,
+        call::{DEFAULT_TIMEOUT, new_request_key},
         cluster_access::ClusterAccess,
         disk_space::has_room,
         image::{
@@ -449,10 +449,7 @@ impl SnapshotImporter {
     }
 
     async fn propose(&self, by: &Actor, command: Command) -> Result<(), ApiError> {
-        let key = domain::RequestKey {
-            id: ulid::Ulid::new().to_string(),
-            body: [0; 32],
-        };
+        let key = new_request_key();
         self.cluster
             .propose_for(by, Some(key), command, Instant::now() + DEFAULT_TIMEOUT)
             .await??;

@@ -1,0 +1,31 @@
+// Runs small scripts in a guest.
+
+import { decode, decodeText, encode } from "./bytes";
+import { stream } from "./client";
+
+/** Returns the output of `script`, which gets `path` as $1. Stops reading when the output exceeds `limit` bytes. */
+export async function runScript(
+  vm: string,
+  script: string,
+  path: string,
+  limit: number,
+  signal?: AbortSignal,
+): Promise<Blob> {
+  const start = { vm, argv: ["sh", "-c", script, "sh", path].map(encode), user: "root", timeoutMs: "300000" };
+  const parts: BlobPart[] = [];
+  let size = 0;
+  let errors = "";
+  for await (const reply of stream("GuestService/Exec", { start }, { signal })) {
+    if (reply.output) {
+      const output = decode(reply.output);
+      parts.push(output);
+      size += output.length;
+    }
+    if (size > limit) break;
+    errors = (errors + decodeText(reply.errors)).slice(0, 500);
+    if (reply.end && reply.end.code !== 0)
+      throw new Error(reply.end.notStarted || errors || "the guest's program failed");
+  }
+  // With any other type, a browser could open the guest's data as a page of the console's origin.
+  return new Blob(parts, { type: "application/octet-stream" });
+}

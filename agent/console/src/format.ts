@@ -1,0 +1,31 @@
+// Values as people read them.
+
+export function size(bytes: string | number = 0): string {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, Number(bytes))) / 10));
+  const value = Number(bytes) / 1024 ** power;
+  return `${Number(value.toFixed(value < 10 ? 1 : 0))} ${["B", "KiB", "MiB", "GiB", "TiB"][power]}`;
+}
+
+export const duration = (ms: number): string =>
+  ms < 1000 ? `${ms.toFixed(ms < 10 ? 1 : 0)} ms` : `${(ms / 1000).toFixed(1)} s`;
+
+const TIME = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "medium" });
+export const time = (text?: string): string => (text ? TIME.format(new Date(text)) : "");
+
+/** The last word of an enumeration's value: "running" for VM_STATE_RUNNING. */
+export const word = (value = ""): string => value.slice(value.lastIndexOf("_") + 1).toLowerCase();
+
+export const count = (number: number, noun: string): string => `${number} ${noun}${number === 1 ? "" : "s"}`;
+
+export const pairs = (labels: Record<string, string> = {}): string[] =>
+  Object.entries(labels).map((pair) => pair.join("="));
+
+/** A line that is safe to paste into Bash, whatever a guest has put into its words. */
+export function commandLine(words: string[]): string {
+  const hex = (character: string): string => `\\x${character.charCodeAt(0).toString(16).padStart(2, "0")}`;
+  const quote = (text: string): string => {
+    if (/^[\w@%+=:,./-]+$/.test(text)) return text;
+    return /[\p{Cc}']/u.test(text) ? `$'${text.replace(/[\p{Cc}'\\]/gu, hex)}'` : `'${text}'`;
+  };
+  return ["fpagent", ...words.map(quote)].join(" ");
+}

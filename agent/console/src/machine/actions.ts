@@ -1,0 +1,143 @@
+// What can be done with a VM or a snapshot.
+
+import { ArrowRightLeft, Camera, GitFork, Moon, Play, RotateCcw, Trash2 } from "lucide-preact";
+import { type Api, call } from "../api/client";
+import { hosts, snapshots, vms } from "../api/cluster";
+import { isOperator, mayChange, nameOf } from "../api/session";
+import { word } from "../format";
+import { href } from "../route";
+import { type Action, action, type Field, option } from "../ui/action";
+
+type Vm = Api["Vm"];
+
+export function vmActions(vm: Vm): (Action | false)[] {
+  const state = word(vm.state);
+  const hasProcess = ["running", "paused"].includes(state);
+  const own = [...snapshots.value.values()].filter((one) => one.id === vm.snapshot || (one.name && one.vm === vm.id));
+  const using = [hasProcess && fork(nameOf(vm), `${vm.id}`), hasProcess && capture(vm)];
+  const changing = [
+    ["paused", "suspended"].includes(state) && power(vm, "Resume"),
+    ["stopped", "failed"].includes(state) && power(vm, "Start"),
+    own.length > 0 && reset(vm, own),
+    hasProcess && suspend(vm),
+    hosts.value.length > 1 && move(vm),
+    remove(
+      nameOf(vm),
+      "Its memory and disk are lost. Its forks and named snapshots stay.",
+      ["vm", "rm", "--force"],
+      () => call("VmService/DeleteVm", { vm: vm.id, force: true }),
+    ),
+  ];
+  return [...(isOperator() ? using : []), ...(mayChange(vm) ? changing : [])];
+}
+
+export function snapshotActions(snapshot: Api["Snapshot"]): (Action | false)[] {
+  const vm = vms.value.get(snapshot.vm ?? "");
+  return [
+    isOperator() && fork(`@${nameOf(snapshot)}`, `@${snapshot.id}`),
+    vm !== undefined && mayChange(vm) && reset(vm, [snapshot]),
+    mayChange(snapshot) &&
+      remove(nameOf(snapshot), "Nobody can fork it any more. Its forks stay.", ["snapshot", "rm"], () =>
+        call("SnapshotService/DeleteSnapshot", { snapshot: snapshot.id }),
+      ),
+  ];
+}
+
+function hostField(except?: string): Field {
+  const usable = hosts.value.filter(
+    ({ name, state, schedulable }) => name !== except && schedulable && state === "NODE_STATE_ONLINE",
+  );
+  return { label: "Host", optional: true, choices: ["", ...usable.map(({ name = "" }) => name)] };
+}
+
+const fork = (object: string, source: string): Action =>
+  action({
+    verb: "Fork",
+    object,
+    icon: GitFork,
+    style: "primary",
+    effect: "Each fork is a running copy with the same memory and disk.",
+    fields: {
+      count: { label: "Number of forks", value: "1", min: 1 },
+      name: { label: "Name", optional: true },
+      node: hostField(),
+    },
+    command: ({ count, name, node }) => [
+      "fork",
+      object,
+      "-n",
+      count,
+      ...option("--name", name),
+      ...option("--node", node),
+    ],
+    async run({ count, name, node }) {
+      const { children = [] } = await call("VmService/Fork", { source, count: Number(count), name, node });
+      const failed = children.filter(({ error }) => error);
+      if (failed[0]) throw new Error(`${failed.length} of ${children.length} forks failed: ${failed[0].error}`);
+    },
+  });
+
+const capture = (vm: Vm): Action =>
+  action({
+    verb: "Snapshot",
+    object: nameOf(vm),
+    icon: Camera,
+    effect: "Saves memory and disk, to fork or return to later. The VM continues.",
+    fields: { name: { label: "Name" }, message: { label: "Message", optional: true } },
+    command: ({ name, message }) => ["snapshot", "create", nameOf(vm), name, ...option("-m", message)],
+    run: (values) => call("SnapshotService/CreateSnapshot", { vm: vm.id, ...values }),
+  });
+
+const reset = (vm: Vm, targets: Api["Snapshot"][]): Action =>
+  action({
+    verb: "Reset",
+    object: nameOf(vm),
+    icon: RotateCcw,
+    effect: "The VM continues from the snapshot. All later changes are lost.",
+    fields: { snapshot: { label: "Snapshot", choices: targets.map((one) => `@${nameOf(one)}`).reverse() } },
+    command: ({ snapshot }) => ["vm", "reset", nameOf(vm), "--to", snapshot],
+    run: ({ snapshot }) => call("VmService/ResetVm", { vm: vm.id, snapshot }),
+  });
+
+const suspend = (vm: Vm): Action => ({
+  verb: "Suspend",
+  object: nameOf(vm),
+  icon: Moon,
+  effect: "Writes the VM's memory to disk and ends its process.",
+  command: () => ["vm", "suspend", nameOf(vm)],
+  run: () => call("VmService/SuspendVm", { vm: vm.id }),
+});
+
+const power = (vm: Vm, verb: "Start" | "Resume"): Action => ({
+  verb,
+  object: nameOf(vm),
+  icon: Play,
+  effect: verb === "Start" ? "The VM boots from its disk." : "The VM continues where it was.",
+  command: () => ["vm", verb.toLowerCase(), nameOf(vm)],
+  run: () =>
+    call("VmService/SetVmPower", {
+      vm: vm.id,
+      action: verb === "Start" ? "POWER_ACTION_START" : "POWER_ACTION_RESUME",
+    }),
+});
+
+const move = (vm: Vm): Action =>
+  action({
+    verb: "Move",
+    object: nameOf(vm),
+    icon: ArrowRightLeft,
+    effect: "The VM continues on another host. Its open connections break.",
+    fields: { node: hostField(vm.node) },
+    command: ({ node }) => ["vm", "move", nameOf(vm), ...option("--node", node)],
+    run: ({ node }) => call("VmService/MoveVm", { vm: vm.id, node }),
+  });
+
+const remove = (object: string, effect: string, words: string[], run: () => Promise<unknown>): Action => ({
+  verb: "Delete",
+  object,
+  effect,
+  icon: Trash2,
+  style: "danger",
+  command: () => [...words, object],
+  run: () => run().then(() => location.assign(href("#/"))),
+});

@@ -1,0 +1,100 @@
+// The panel of the selected VM or snapshot.
+
+import { signal } from "@preact/signals";
+import { X } from "lucide-preact";
+import type { VNode } from "preact";
+import type { Api } from "../api/client";
+import { snapshots, vms } from "../api/cluster";
+import { isOperator, nameOf } from "../api/session";
+import { href, parameter, route } from "../route";
+import { snapshotName } from "../tree/forest";
+import { Actions } from "../ui/action";
+import { Empty, IconButton, State } from "../ui/parts";
+import { snapshotActions, vmActions } from "./actions";
+import { ConsoleLog } from "./console-log";
+import { Files } from "./files";
+import { Diff, Log } from "./history";
+import { Connections, Ports } from "./network";
+import { SnapshotOverview, VmOverview } from "./overview";
+import { Terminal } from "./terminal";
+
+/** These tabs run programs in the guest or in its forks. */
+const ACTIVE = ["Terminal", "Files", "Ports", "Diff"];
+
+/** A guest's page can send the browser to any URL of the console, so a URL alone must not run anything. */
+const hasClicked = signal(false);
+addEventListener("click", () => {
+  hasClicked.value = true;
+});
+
+const historyTabs = (source: string): Record<string, VNode> => ({
+  Log: <Log source={source} />,
+  Diff: <Diff key={parameter("path")} source={source} path={parameter("path")} />,
+});
+
+const vmTabs = (vm: Api["Vm"]): Record<string, VNode> => ({
+  Overview: <VmOverview vm={vm} />,
+  Terminal: <Terminal vm={vm} />,
+  Console: <ConsoleLog vm={vm} />,
+  Files: <Files key={parameter("path")} vm={vm} path={parameter("path") || "/"} />,
+  Ports: <Ports vm={vm} />,
+  Connections: <Connections vm={vm} />,
+  ...historyTabs(nameOf(vm)),
+});
+
+export function Panel(): VNode {
+  const { id } = route.value;
+  const [vm, snapshot] = [vms.value.get(id), snapshots.value.get(id)];
+  return (
+    <section class="panel" aria-labelledby="selected">
+      <header class="spread">
+        <h2 id="selected">{snapshot ? `@${snapshotName(snapshot) ?? id}` : (vm?.name ?? "Not found")}</h2>
+        <State of={(vm ?? snapshot)?.state} />
+        <IconButton icon={X} label="Close the panel" onClick={() => location.assign(href("#/"))} />
+      </header>
+      {vm && (
+        <>
+          <Actions of={vmActions(vm)} />
+          <Tabs of={vmTabs(vm)} />
+        </>
+      )}
+      {snapshot && (
+        <>
+          <Actions of={snapshotActions(snapshot)} />
+          <Tabs of={{ Overview: <SnapshotOverview snapshot={snapshot} />, ...historyTabs(`@${nameOf(snapshot)}`) }} />
+        </>
+      )}
+      {!vm && !snapshot && <Empty>It was deleted, or you may not see it.</Empty>}
+    </section>
+  );
+}
+
+function Tabs({ of }: { of: Record<string, VNode> }): VNode {
+  const { page, id, tab } = route.value;
+  const titles = Object.keys(of).filter((title) => isOperator() || !ACTIVE.includes(title));
+  const current = titles.find((title) => title.toLowerCase() === tab) ?? "Overview";
+  return (
+    <>
+      <nav class="tabs" aria-label="Views">
+        {titles.map((title) => (
+          <a
+            key={title}
+            href={href(`#/${page}/${id}/${title.toLowerCase()}`)}
+            aria-current={title === current && "page"}
+          >
+            {title}
+          </a>
+        ))}
+      </nav>
+      <div class="view stack">
+        {ACTIVE.includes(current) && !hasClicked.value ? (
+          <Empty>
+            This view runs a program in the guest. <button type="button">Continue</button>
+          </Empty>
+        ) : (
+          of[current]
+        )}
+      </div>
+    </>
+  );
+}

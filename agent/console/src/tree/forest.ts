@@ -1,0 +1,92 @@
+// Arranges VMs and named snapshots by their ancestry. Pure.
+
+import type { Api } from "../api/client";
+import { duration, pairs, size, word } from "../format";
+
+export interface Branch {
+  kind: "vm" | "snapshot" | "group";
+  id: string;
+  name: string;
+  state: string;
+  detail: string;
+  /** How long the fork took. */
+  took?: string;
+  /** What a search looks at, in lower case. */
+  text: string;
+  /** For a group, the states of all that it stands for. */
+  states?: string[];
+  children: Branch[];
+}
+
+/** Few of the VMs change between two trees. */
+const described = new WeakMap<Api["Vm"], Branch>();
+
+export const snapshotName = ({ name, tags }: Api["Snapshot"]): string | undefined => name ?? tags?.[0];
+
+function ofVm(id: string, vm: Api["Vm"]): Branch {
+  const state = word(vm.state);
+  const text = [id, vm.name, vm.owner, vm.node, state, ...pairs(vm.labels)].join(" ").toLowerCase();
+  return {
+    kind: "vm",
+    id,
+    name: vm.name ?? id,
+    state,
+    detail: `${state} · ${vm.node}`,
+    took: vm.forkMs ? duration(vm.forkMs) : "",
+    text,
+    children: [],
+  };
+}
+
+function ofSnapshot(id: string, snapshot: Api["Snapshot"]): Branch {
+  const [name, state] = [`@${snapshotName(snapshot)}`, word(snapshot.state)];
+  const detail = `snapshot · ${state === "ready" ? size(snapshot.addedBytes) : state}`;
+  return {
+    kind: "snapshot",
+    id,
+    name,
+    state,
+    detail,
+    text: [id, name, snapshot.owner, detail].join(" ").toLowerCase(),
+    children: [],
+  };
+}
+
+/** Each branch hangs on its nearest ancestor that is shown and older. Resets could otherwise make a cycle. */
+export function forest(vms: Map<string, Api["Vm"]>, snapshots: Map<string, Api["Snapshot"]>): Branch[] {
+  const roots: Branch[] = [];
+  const placed = new Map<string | undefined, Branch>();
+  const nearest = (id = ""): Branch | undefined => {
+    const snapshot = snapshots.get(id);
+    return snapshot && (placed.get(id) ?? placed.get(snapshot.vm) ?? nearest(snapshot.parent));
+  };
+  const all: Branch[] = [
+    ...[...vms].map(([id, vm]) => {
+      const branch = described.get(vm) ?? ofVm(id, vm);
+      described.set(vm, branch);
+      return { ...branch, children: [] };
+    }),
+    // The steps of builds are a cache.
+    ...[...snapshots]
+      .filter(([, one]) => snapshotName(one)?.startsWith("fpbuild-") === false)
+      .map(([id, one]) => ofSnapshot(id, one)),
+  ];
+  // Ids are ULIDs, so their order is that of creation.
+  for (const branch of all.sort((one, other) => (one.id < other.id ? -1 : 1))) {
+    const vm = vms.get(branch.id);
+    const parent = vm ? (nearest(vm.snapshot) ?? placed.get(vm.parent)) : nearest(branch.id);
+    (parent?.children ?? roots).push(branch);
+    placed.set(branch.id, branch);
+  }
+  return roots;
+}
+
+/** Keeps the branches that have all words of `query`, and their ancestors. */
+export function search(branches: Branch[], query: string): Branch[] {
+  const words = query.toLowerCase().split(" ").filter(Boolean);
+  const keep = (branch: Branch): Branch[] => {
+    const children = branch.children.flatMap(keep);
+    return children.length > 0 || words.every((one) => branch.text.includes(one)) ? [{ ...branch, children }] : [];
+  };
+  return words.length > 0 ? branches.flatMap(keep) : branches;
+}

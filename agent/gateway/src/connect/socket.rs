@@ -1,0 +1,136 @@
+//! Calls over WebSockets, with one JSON message in each text frame. Browsers have no other streams in both directions.
+
+use std::{sync::Arc, time::Duration};
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures::{SinkExt as _, StreamExt as _, TryStreamExt as _};
+use hyper::{
+    StatusCode, header,
+    upgrade::{self, Upgraded},
+};
+use hyper_util::rt::TokioIo;
+use prost_reflect::MethodDescriptor;
+use ring::digest;
+use serde_json::json;
+use tokio::{
+    sync::{OwnedSemaphorePermit, mpsc},
+    time::timeout,
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Message,
+        protocol::{Role, WebSocketConfig},
+    },
+};
+use tonic::Status;
+
+use super::{call::call, codec::Encoding, wire};
+use crate::{
+    admission::Visit,
+    answer::{self, Answer},
+    body::{self, Request, invalid},
+    caller::Caller,
+    limits,
+    secret::is_credential,
+};
+
+/// RFC 6455, section 1.3.
+const HANDSHAKE_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
+/// Time for the last message and the client's confirmation of the end.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A page cannot set headers for a WebSocket, so the key comes as a subprotocol.
+pub async fn accept(
+    visit: Visit<'_>,
+    method: MethodDescriptor,
+    mut request: Request,
+) -> Result<Answer, Status> {
+    let key = body::header(request.headers(), "sec-websocket-protocol")
+        .split(',')
+        .map(str::trim)
+        .find(|word| is_credential(word));
+    let key =
+        key.ok_or_else(|| visit.refuse("offer two subprotocols: forkypig.v1, and an API key"))?;
+    let caller = visit.count(visit.with_key(key).await?)?;
+    let challenge = format!(
+        "{}{HANDSHAKE_SUFFIX}",
+        body::header(request.headers(), "sec-websocket-key")
+    );
+    let proof = BASE64_STANDARD.encode(digest::digest(
+        &digest::SHA1_FOR_LEGACY_USE_ONLY,
+        challenge.as_bytes(),
+    ));
+    let mut answer = Answer::default();
+    *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    answer.headers_mut().insert(
+        header::SEC_WEBSOCKET_ACCEPT,
+        proof.parse().map_err(invalid)?,
+    );
+    answer::set(&mut answer, header::CONNECTION, "upgrade");
+    answer::set(&mut answer, header::UPGRADE, "websocket");
+    answer::set(&mut answer, header::SEC_WEBSOCKET_PROTOCOL, "forkypig.v1");
+    let (upgraded, connection) = (
+        upgrade::on(&mut request),
+        request
+            .extensions_mut()
+            .remove::<Arc<OwnedSemaphorePermit>>(),
+    );
+    tokio::spawn(async move {
+        let _counted = connection;
+        if let Ok(upgraded) = upgraded.await {
+            carry(caller, method, upgraded).await;
+        }
+    });
+    Ok(answer)
+}
+
+/// Closing the socket cancels the call.
+async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
+    let config = WebSocketConfig::default()
+        .max_message_size(Some(limits::MESSAGE))
+        .max_frame_size(Some(limits::MESSAGE));
+    let (mut sink, mut frames) =
+        WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config))
+            .await
+            .split();
+    let (requests, messages) = mpsc::channel(1);
+    let messages = ReceiverStream::new(messages).take(if method.is_client_streaming() {
+        usize::MAX
+    } else {
+        1
+    });
+    let reading = async {
+        while let Some(frame) = frames.try_next().await.map_err(invalid)? {
+            if frame.is_text() || frame.is_binary() {
+                let _answers_say_why = requests.send(Ok(frame.into_data())).await;
+            }
+        }
+        Ok::<_, Status>(())
+    };
+    let writing = async {
+        let mut answers = call(caller, &method, Encoding::Json, messages.boxed(), None).await?;
+        while let Some(json) = answers.try_next().await? {
+            sink.send(Message::Text(json.try_into().map_err(invalid)?))
+                .await
+                .map_err(invalid)?;
+        }
+        Ok(())
+    };
+    let outcome = tokio::select! {
+        outcome = reading => outcome,
+        outcome = writing => outcome,
+    };
+    let closing = async {
+        if let Err(status) = outcome {
+            sink.send(Message::text(
+                json!({"error": wire::error(&status)}).to_string(),
+            ))
+            .await?;
+        }
+        sink.close().await?;
+        frames.try_for_each(|_| std::future::ready(Ok(()))).await
+    };
+    let _client_may_be_gone = timeout(CLOSE_TIMEOUT, closing).await;
+}
