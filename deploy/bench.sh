@@ -45,7 +45,7 @@ Commands:
                      commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s
                      (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
   archives           pushes a guest with PostgreSQL to another cluster, compares export and import with zstd, and
-                     times `diff` of 100,000 files; about ten minutes. Only prints the results
+                     times `diff` of 100,000 files; about 20 minutes. Only prints the results
   failover           measures how long writes are interrupted when an agent fails: kills the leader 30
                      times and stops a follower for 5 s 10 times, with three agents in network namespaces;
                      about four minutes. Only prints the results

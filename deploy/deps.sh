@@ -21,7 +21,7 @@ Options:
            QEMU versions, GRUB and OVMF for cloud disks, skopeo and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
-           tests/clients/node_modules)
+           tests/clients/node_modules). Installs Chromium for the web console
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
 USAGE
@@ -53,6 +53,8 @@ if [ "$with_all_tests" = 1 ]; then
         mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
+    # Ubuntu has Chromium only as a snap.
+    [ "$(codename)" = noble ] || needed+=(chromium:chromium /usr/share/doc/fonts-inter/copyright:fonts-inter)
 fi
 if [ "$with_bench" = 1 ]; then needed+=(wrk:wrk); fi
 
@@ -95,6 +97,10 @@ install_clients() (
         say "installing E2B's TypeScript client"
         npm install --prefix tests/clients --loglevel error --ignore-scripts --no-package-lock --no-audit --no-fund >/dev/null
         touch "tests/clients/node_modules/.clients-$sum"
+    fi
+    if has_node && ! cmp -s agent/console/{package-lock.json,node_modules/.installed}; then
+        say "installing the tools of the web console"
+        (cd agent/console && npm ci --loglevel error >/dev/null && cp package-lock.json node_modules/.installed)
     fi
 )
 

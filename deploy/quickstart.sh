@@ -14,8 +14,8 @@ Starts a cluster on this machine and forks a running VM. Skips the steps that ar
   5. imports the image as `tiny` and creates the VM `parent` on node 2, with requests to node 1
   6. forks the VM three times, with a request to node 3. Each run of this script adds three forks
 
-Then shows the nodes, the tree of VMs and how long the fork took. The options are passed to
-deploy/local-cluster.sh, whose --help describes them.
+Then shows the nodes, the tree of VMs, how long the fork took, and a link to the web console. The options
+are passed to deploy/local-cluster.sh, whose --help describes them.
 USAGE
 }
 
@@ -115,6 +115,7 @@ Next steps:
   export PATH="$(dirname "$fpagent"):\$PATH"
   eval "\$(deploy/local-cluster.sh env ${options[*]})"
   fpagent vm ls                       list the VMs and their nodes
+  fpagent top                         watch the hosts and the tree
   fpagent logs parent                 show its console; each fork prints different pulse records
   fpagent fork parent -n 5            create five more forks; a fork can be forked, too
   fpagent snapshot create parent s1   create a snapshot to fork from later
@@ -124,3 +125,6 @@ To stop:
   deploy/local-cluster.sh down        stop the agents; the VMs keep running
   deploy/local-cluster.sh down --vms  stop everything; then \`rm -r .local\` deletes all files
 NEXT
+
+printf '\nThe web console (`fpagent open` prints another link):\n'
+through 1 open

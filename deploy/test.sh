@@ -95,6 +95,7 @@ lint_scripts() {
     git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
     git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
     (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client")
+    if has_node; then (cd agent/console && npm run --silent check); fi
 }
 
 image=$repo/.local/image/tiny debian=$repo/.local/image/debian cloud=$repo/.local/image/cloud
@@ -215,6 +216,10 @@ fi
 if is_complete && ! has_node; then
     skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
     export FP_TEST_WITHOUT_NODE=1
+fi
+has_node || skip "the checks of the web console's source: they need Node.js 20.18 or newer, with npm"
+if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
+    skip "the web console in a browser: it needs Node.js and /usr/bin/chromium" 'test(/^web_console::/)'
 fi
 if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of control groups: cgroup v2 is not mounted"; fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi

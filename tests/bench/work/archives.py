@@ -71,7 +71,7 @@ def beside_zstd(sender: Node, snapshot: str, logs: Path) -> None:
         unpack = timed(shell, "zstd -qd a.fps -o plain")
         os.sync()
         rounds.append((timed(shell, "zstd -q -1 plain -o a.zst") / export, unpack / import_))
-    export, import_ = map(statistics.median, zip(*rounds))
+    export, import_ = (statistics.median(one[column] for one in rounds) for column in (0, 1))
     print(f"{Path('plain').stat().st_size // MIB} MiB, speed beside zstd -1: export {export:.2f}, import {import_:.2f}")
 
 

@@ -1,6 +1,11 @@
 //! Snapshots travel between clusters, as files and through a registry.
 
-use std::{fs, io::Write as _, os::unix::fs::MetadataExt as _, process::Stdio};
+use std::{
+    fs,
+    io::{Read as _, Write as _},
+    os::unix::fs::MetadataExt as _,
+    process::Stdio,
+};
 
 use anyhow::Context as _;
 use archive::record::{Decoder, Record};
@@ -252,7 +257,7 @@ fn only_missing_layers_pass_through_a_registry() -> anyhow::Result<()> {
     let mut bytes = fs::read(&blob)?;
     bytes[1000] ^= 1;
     fs::write(&blob, &bytes)?;
-    fp(&receiver, "pull REGISTRY/web:v1")?.refused(&["digest"])?;
+    fp(&receiver, "pull REGISTRY/web:v1")?.refused(&["altered the blob"])?;
     fs::remove_file(&blob)?;
     fp(&receiver, "pull REGISTRY/web:v1")?.refused(&["push"])?;
     is_empty(&receiver)?;
@@ -289,4 +294,56 @@ fn only_missing_layers_pass_through_a_registry() -> anyhow::Result<()> {
     )?;
     assert!(moved(&receiver, "pull REGISTRY/copy")? < 24 * MIB);
     memory::check(&receiver, 1, "copy", &second)
+}
+
+#[test]
+fn a_push_continues_after_its_client_or_its_agent_was_killed() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    let (folder, registry) = (
+        &cluster.folder().to_owned(),
+        Registry::start(cluster.folder())?,
+    );
+    boot(&cluster, 1, &[("web", &[])])?;
+    let digest = memory::write(&cluster, "web", "a", 64)?;
+    memory::snapshot(&cluster, "web", "warm")?;
+    for victim in ["client", "agent"] {
+        let reference = format!("{}/{victim}", registry.address);
+        let push = format!("push warm {reference} -o json");
+        let mut client = command(&cluster, folder, &push).spawn()?;
+        let layers = folder.join(format!(
+            "registry/docker/registry/v2/repositories/{victim}/_layers/sha256"
+        ));
+        wait_for("two layers to arrive", TIMEOUT, || {
+            Ok(fs::read_dir(&layers).into_iter().flatten().nth(1).map(drop))
+        })?;
+        if victim == "client" {
+            client.kill()?;
+        } else {
+            cluster.node_mut(1).kill()?;
+            cluster.node_mut(1).start()?;
+            cluster.node_mut(1).wait_answers()?;
+            cluster.wait_online(1)?;
+        }
+        client.wait()?;
+        let pushed = run(&cluster, folder, &push)?.json()?;
+        assert!(
+            pushed["movedBytes"].as_u64() < pushed["totalBytes"].as_u64(),
+            "{pushed}"
+        );
+        let receiver = Cluster::start(1)?;
+        run(&receiver, folder, &format!("pull {reference}"))?.success()?;
+        memory::check(&receiver, 1, victim, &digest)?;
+    }
+
+    let mut export = command(&cluster, folder, "snapshot export warm -")
+        .stdout(Stdio::piped())
+        .spawn()?;
+    export
+        .stdout
+        .as_mut()
+        .context("no output")?
+        .read_exact(&mut [0])?;
+    cluster.node_mut(1).kill()?;
+    assert!(!export.wait_with_output()?.status.success());
+    Ok(())
 }

@@ -32,3 +32,5 @@ mod reconnecting;
 mod registries;
 mod selffork;
 mod templates;
+mod terminal;
+mod web_console;

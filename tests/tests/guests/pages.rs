@@ -97,6 +97,17 @@ fn history() -> anyhow::Result<()> {
 }
 
 #[test]
+fn console() -> anyhow::Result<()> {
+    let Gateways { cluster, addresses } = Gateways::start(1, &[])?;
+    let printed = Page::read("guides/console.md")?.run(&cluster)?;
+    assert!(
+        printed.starts_with(&format!("http://{}/#/?link=fp_", addresses[0])),
+        "{printed}"
+    );
+    Ok(())
+}
+
+#[test]
 fn groups() -> anyhow::Result<()> {
     let printed = Page::read("guides/groups.md")?
         .replace(&[("-n 3", "-n 1")])?
