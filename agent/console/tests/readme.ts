@@ -12,7 +12,7 @@ const COMMANDS = [
   "fpagent diff try-2",
 ];
 
-test.use({ viewport: { width: 1560, height: 600 }, deviceScaleFactor: 1.5 });
+test.use({ viewport: { width: 1560, height: 630 }, deviceScaleFactor: 1.5 });
 
 test("the first screen", async ({ page }) => {
   fp("vm create web --image tiny --node node1 --wait");
