@@ -152,17 +152,12 @@ impl Incoming {
 
     /// Moves the file among the images, under its hash. The file is synced to disk when this returns.
     pub fn keep(mut self, layout: &Layout) -> io::Result<Taken> {
-        // The disk writes while the processor hashes.
-        let mut synced = Ok(());
-        let sha256 = std::thread::scope(|scope| {
-            scope.spawn(|| synced = self.file.sync_all());
-            match self.is_hash_of_file {
-                true => Ok(self.hash.value()),
-                false => Sha256::of_file(&self.file),
-            }
-        });
+        self.file.sync_all()?;
         let taken = Taken {
-            sha256: synced.and(sha256)?,
+            sha256: match self.is_hash_of_file {
+                true => self.hash.value(),
+                false => Sha256::of_file(&self.file)?,
+            },
             bytes: self.file.metadata()?.len(),
         };
         layout.share_image(&self.path)?;
