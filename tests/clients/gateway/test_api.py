@@ -123,7 +123,7 @@ def test_ten_thousand_idle_connections_do_not_stop_requests(api, web):
     with ExitStack() as stack:
         idle = [stack.enter_context(socket.create_connection(ADDRESSES[-1].split(":"), 60)) for _ in range(10_000)]
         for connection in idle[::2]:
-            connection.sendall(b"GET / HTTP/1.1\r\n")
+            connection.sendall(b"GET /v2/sandboxes HTTP/1.1\r\n")
         assert api.get("/v2/sandboxes").is_success and web.get("/").is_success
         idle[-2].sendall(b"Host: localhost\r\n\r\n")
         assert idle[-2].recv(12) == b"HTTP/1.1 401"

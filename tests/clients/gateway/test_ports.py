@@ -60,7 +60,7 @@ def test_another_owner_can_neither_reach_a_vm_nor_take_its_address(web, vm):
     for named in vm, vm_id, f"admin/{vm}":
         routed = {"host": "localhost", "e2b-sandbox-id": named, "e2b-sandbox-port": "8000"}
         for headers in {"host": f"8000-{named}.localhost"}, routed:
-            assert web.get("/", headers={**stranger, **headers}).status_code in (404, 501)
+            assert web.get("/page", headers={**stranger, **headers}).status_code in (404, 501)
     fp("vm", "expose", vm, 8000)
     theirs = [data("fork", "@base", "--name", name, "--owner", "mallory")["children"][0]["id"] for name in (vm, vm_id)]
     with pytest.raises(AssertionError, match=f"8000-{vm}"):
