@@ -78,11 +78,11 @@ impl Incoming {
         })
     }
 
-    /// Moves a complete file to this one's place.
-    pub fn replace_by(&mut self, file: &Path) -> io::Result<()> {
+    /// Moves a complete file to this one's place, with its hash if that is known.
+    pub fn replace_by(&mut self, file: &Path, hash: Option<Sha256>) -> io::Result<()> {
         fs::rename(file, &self.path)?;
         self.file = File::open(&self.path)?;
-        self.is_hash_of_file = false;
+        (self.is_hash_of_file, self.hash) = (hash.is_some(), hash.unwrap_or_default());
         Ok(())
     }
 

@@ -18,10 +18,15 @@ impl Sha256 {
 
     /// Returns the hash of a whole file. Does not move the file's position.
     pub fn of_file(file: &File) -> io::Result<[u8; 32]> {
+        Self::read(file).map(|hash| hash.value())
+    }
+
+    /// Like [`Self::of_file`], but returns the state.
+    pub fn read(file: &File) -> io::Result<Self> {
         let (mut hash, mut buffer, mut at) = (Self::default(), vec![0; 256 << 10], 0);
         loop {
             match file.read_at(&mut buffer, at) {
-                Ok(0) => return Ok(hash.value()),
+                Ok(0) => return Ok(hash),
                 Ok(count) => {
                     hash.add(&buffer[..count]);
                     at += count as u64;

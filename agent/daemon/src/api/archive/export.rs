@@ -195,10 +195,12 @@ impl Exporter {
                 || manifest.segments(),
                 |earlier| manifest.segments_beyond(&earlier),
             );
-            let parts: Vec<_> = manifest
+            let mut parts: Vec<_> = manifest
                 .parts()
                 .filter(|(file, index)| segments.contains(&segment(*file, *index)))
                 .collect();
+            // The receiver hashes the image while the rest arrives.
+            parts.sort_by_key(|(file, _)| manifest.files[file].sha256.is_none());
             let (head, pieces) = in_pieces(&Record::Manifest(json).encode()?);
             let count = pieces + parts.len() + 1;
             Ok((

@@ -362,7 +362,9 @@ impl SnapshotImporter {
                 continue;
             }
             let (mut incoming, mut kept) = (self.uploads.new_file()?, UploadedFiles::default());
-            incoming.replace_by(&staging.path(key)).map_err(failed)?;
+            incoming
+                .replace_by(&staging.path(key), staging.take_hash(key))
+                .map_err(failed)?;
             self.uploads
                 .finish_file(&mut kept, Some((kind, incoming)))
                 .await?;

@@ -7,7 +7,10 @@ use std::{
     io,
     os::unix::fs::{FileExt as _, MetadataExt as _},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, SystemTime},
 };
 
@@ -47,6 +50,10 @@ pub struct Staging {
     missing: Mutex<BTreeSet<(Key, u32)>>,
     /// The bytes of data that each file may still get. The quota was checked with the manifest's figures.
     allowance: Mutex<BTreeMap<Key, u64>>,
+    /// For each file of the image, the number of parts that are not written yet.
+    unwritten: BTreeMap<Key, AtomicUsize>,
+    /// The hashes of those that are complete. SHA-256 is slow and has one thread, so it runs while the rest arrives.
+    hashes: Mutex<BTreeMap<Key, Sha256>>,
 }
 
 impl Staging {
@@ -74,6 +81,11 @@ impl Staging {
         }
         Ok(Self {
             used: manifest.used_pages(),
+            unwritten: manifest
+                .image_files()
+                .map(|key| (key, manifest.files[&key].parts.len().into()))
+                .collect(),
+            hashes: Mutex::default(),
             missing: Mutex::new(
                 manifest
                     .parts()
@@ -157,7 +169,20 @@ impl Staging {
                 "a file has more data than its manifest says",
             ))?;
         }
-        part.write(&self.files[&file], self.manifest.files[&file].size, index)
+        part.write(&self.files[&file], self.manifest.files[&file].size, index)?;
+        if self
+            .unwritten
+            .get(&file)
+            .is_some_and(|left| left.fetch_sub(1, Ordering::AcqRel) == 1)
+        {
+            let hash = Sha256::read(&self.files[&file])?;
+            self.hashes.lock().insert(file, hash);
+        }
+        Ok(())
+    }
+
+    pub fn take_hash(&self, file: Key) -> Option<Sha256> {
+        self.hashes.lock().remove(&file)
     }
 
     pub fn missing_segments(&self) -> BTreeSet<String> {
