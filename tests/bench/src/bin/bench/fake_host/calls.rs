@@ -12,8 +12,10 @@ use futures::Stream;
 use proto::{
     peer::{peer_service_server::PeerService, *},
     v1::{
-        ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
-        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, VmState,
+        Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
+        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
+        ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
+        UploadArchiveResponse, VmState,
     },
 };
 use raft::node::Handle;
@@ -154,6 +156,24 @@ impl PeerService for Calls {
         &self,
         _: Request<EnforceEgressRequest>,
     ) -> Result<Response<EnforceEgressResponse>, Status> {
+        without_guests()
+    }
+
+    async fn upload_archive(
+        &self,
+        _: Request<Streaming<UploadArchiveRequest>>,
+    ) -> Result<Response<UploadArchiveResponse>, Status> {
+        without_guests()
+    }
+
+    async fn start_build(&self, _: Request<StartBuildRequest>) -> Result<Response<Build>, Status> {
+        without_guests()
+    }
+
+    async fn read_build(
+        &self,
+        _: Request<ReadBuildRequest>,
+    ) -> Result<Response<ReadBuildResponse>, Status> {
         without_guests()
     }
 
