@@ -14,6 +14,7 @@ macro_rules! ask {
 #[macro_export]
 macro_rules! change {
     ($reach:expr, $service:ident.$call:ident, $kind:ident { $($field:ident: $value:expr),* $(,)? }) => {{
+        // Some callers name every field.
         #[allow(clippy::needless_update)]
         let request = proto::v1::$kind { $($field: $value,)* request_id: ulid::Ulid::new().to_string(), ..Default::default() };
         let call = async |attempt: $crate::reach::Attempt| attempt.$service().$call(attempt.request(request.clone())).await;
