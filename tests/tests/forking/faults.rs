@@ -178,6 +178,8 @@ fn a_full_disk_fails_only_the_capture() -> anyhow::Result<()> {
     for at in ["capture.base-kept", "capture.stream-written"] {
         full(at)?;
     }
+    // More than a stream takes, so the next capture stores both the sealed memory and a layer.
+    harness::memory::write(&cluster, "parent", "sealed", 8)?;
     node.fp(&["snapshot", "create", "parent", "kept"])?
         .success()?;
     let ground = Ground::of(&cluster, "parent", "@kept")?;

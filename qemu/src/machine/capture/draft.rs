@@ -8,7 +8,7 @@ use os::{PAGE, failpoint};
 use super::plan::{self, ALLOWANCE};
 use crate::{
     bases::Bases,
-    layout::{Layout, share},
+    layout::{Layout, remove_if_there, share},
     memory::{Changes, Memory},
     memory_map::MemoryMap,
     names::BaseName,
@@ -270,11 +270,12 @@ impl Draft {
 
     fn create(&self) -> io::Result<File> {
         let path = self.target.layout.base(&self.target.name);
+        // An earlier preparation of this capture may have left a link to the guest's own memory under this name.
+        remove_if_there(&path)?;
         let file = File::options()
             .read(true)
             .write(true)
-            .create(true)
-            .truncate(true)
+            .create_new(true)
             .open(&path)?;
         share(&path, self.target.lineage)?;
         failpoint::write("capture.base-made")?;

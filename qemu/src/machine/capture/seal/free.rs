@@ -1,9 +1,10 @@
 //! Frees the pages of a machine's sealed memory that nothing needs.
 
-use std::sync::Arc;
+use std::{ops::Range, sync::Arc};
 
 use os::{PAGE, failpoint};
 use tokio::time::Instant;
+use ulid::Ulid;
 
 use super::{FREEING_INTERVAL, Seal, WORTH_FREEING};
 use crate::{
@@ -17,6 +18,7 @@ use crate::{
             tasks::{blocking, lock},
             write,
         },
+        in_thread,
     },
     memory_map::MemoryMap,
     names::BaseName,
@@ -26,39 +28,72 @@ use crate::{
 };
 
 impl Machine {
-    /// Makes the shared memory the base `name`. Returns its map, and what is left to do in the pause. Nothing is left if
-    /// an earlier capture sealed the memory and then failed.
+    /// Makes the shared memory a base. Returns its map, and what is left to do in the pause. `name` is the name for the
+    /// capture's new file.
     pub(crate) async fn begin_seal(
         &mut self,
         name: &BaseName,
     ) -> Result<(MemoryMap, Option<Seal>), CaptureError> {
         let shared = self.open_shared_memory()?;
+        let (is_shared, holes) = self.examine_shared_memory().await?;
+        if !is_shared {
+            return Ok((self.name_sealed_memory(&shared, &holes)?, None));
+        }
+
         self.engine
             .bases
             .keep(name, &shared)
             .map_err(write("base"))?;
         failpoint::write("capture.base-kept").map_err(write("base"))?;
-        let (library, pages) = (self.library(), self.record.memory_pages());
-        let mut map = MemoryMap::of_base(name.clone(), pages);
-        blocking(move || {
-            let cannot = || memory("examine the guest's shared memory");
-            let is_shared = library.status().map_err(cannot())?.is_shared;
-            let holes = large_holes(sparse::holes(&shared, 0..pages).map_err(cannot())?);
-            if !is_shared {
-                map.zero(&holes);
-                return Ok((map, None));
-            }
-            Ok((
-                map.clone(),
-                Some(Seal {
-                    memory: shared,
-                    library,
-                    map,
-                    holes,
-                }),
-            ))
-        })
-        .await
+
+        let map = MemoryMap::of_base(name.clone(), self.record.memory_pages());
+        let seal = Seal {
+            memory: shared,
+            library: self.library(),
+            map: map.clone(),
+            holes,
+        };
+        Ok((map, Some(seal)))
+    }
+
+    /// Returns whether the guest still writes to its shared memory, and the large holes of that memory.
+    pub(crate) async fn examine_shared_memory(
+        &mut self,
+    ) -> Result<(bool, Vec<Range<u32>>), CaptureError> {
+        let shared = self.open_shared_memory()?;
+        let library = self.library();
+        let pages = self.record.memory_pages();
+
+        Ok(
+            in_thread("cannot examine the guest's shared memory", move || {
+                let is_shared = library.status()?.is_shared;
+                Ok((is_shared, large_holes(sparse::holes(&shared, 0..pages)?)))
+            })
+            .await?,
+        )
+    }
+
+    /// Makes memory a base that was sealed without a complete capture. The base gets a name of its own, because the
+    /// capture needs its name for a layer with the guest's later writes.
+    fn name_sealed_memory(
+        &mut self,
+        shared: &Arc<SharedMemory>,
+        holes: &[Range<u32>],
+    ) -> Result<MemoryMap, CaptureError> {
+        let name = BaseName(Ulid::new().to_string());
+        let mut map = MemoryMap::of_base(name.clone(), self.record.memory_pages());
+        map.zero(holes);
+
+        // The record comes first: the garbage collection would remove a base that nothing refers to.
+        self.update_record(|record| {
+            record.sealed_as = Some(name.clone());
+            record.captured = Some(map.clone());
+        })?;
+        self.engine
+            .bases
+            .keep(&name, shared)
+            .map_err(write("base"))?;
+        Ok(map)
     }
 
     /// Returns pages of the sealed memory to the host that the guest has overwritten or freed, if there are many.
