@@ -205,6 +205,8 @@ async fn read(
     waiting: Arc<Waiting>,
     events: mpsc::Sender<Event>,
 ) -> io::Result<()> {
+    // Answers to an earlier session all come before the first answer to this one.
+    let mut is_established = false;
     loop {
         let line = next_line(&mut lines).await?;
         let heard: QmpLine = serde_json::from_str(&line)?;
@@ -223,8 +225,17 @@ async fn read(
             (None, None) => Ok(heard.done.unwrap_or_default()),
         };
         match waiting.take(heard.id) {
-            // The send fails if the caller has stopped waiting.
-            Some(waits) => drop(waits.send(answer)),
+            Some(caller) => {
+                is_established = true;
+                // The send fails if the caller has stopped waiting.
+                drop(caller.send(answer));
+            }
+            // QEMU could not parse a command, so the real answer will never come.
+            None if heard.id.is_none() || is_established => {
+                let reason = answer.err().map(|refusal| refusal.desc);
+                tracing::warn!(id = ?heard.id, reason, "QEMU's answer belongs to no command; ending the QMP session");
+                return Err(io::ErrorKind::InvalidData.into());
+            }
             None => {
                 tracing::debug!(id = ?heard.id, "received an answer to a command of an earlier session")
             }
@@ -455,5 +466,25 @@ mod tests {
             matches!(later, Err(QmpError::Connection { .. })),
             "{later:?}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_garbled_command_fails_without_a_timeout() {
+        let unparsed = r#"{"error": {"class": "GenericError", "desc": "JSON parse error"}}"#;
+        let other_id = r#"{"return": {}, "id": 200000002}"#;
+        for answer in [unparsed, other_id, GREETING] {
+            let (qmp, _events, mut peer) = session().await;
+            let qemu = async {
+                peer.hear().await;
+                peer.say(answer).await;
+            };
+
+            let (stopped, ()) = tokio::join!(qmp.run(Stop), qemu);
+
+            assert!(
+                matches!(stopped, Err(QmpError::Connection { .. })),
+                "{answer}"
+            );
+        }
     }
 }

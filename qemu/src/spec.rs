@@ -188,9 +188,12 @@ pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
         .into_iter()
         .chain(line.fds.port.map(|fd| ("port", fd)))
     {
+        // QEMU must accept the agent before it creates the monitor. A connection that arrives while the monitor moves to
+        // its own thread can get garbled commands.
+        let wait = if name == "qmp" { "on" } else { "off" };
         add(
             "chardev",
-            format!("socket,id={name},fd={fd},server=on,wait=off"),
+            format!("socket,id={name},fd={fd},server=on,wait={wait}"),
         );
     }
     // `-mon` is deprecated since QEMU 11.1.

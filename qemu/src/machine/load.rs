@@ -71,16 +71,15 @@ impl Machine {
                 None => Ok(()),
             }
         };
-        // QEMU reads the second command while it executes the first. The first error causes the second.
-        let (added, made, mapped) = tokio::join!(
-            biased;
-            add,
-            self.qmp.run(ExitPreconfig),
-            self.map_ahead(shape.stream)
-        );
-        added?;
-        made?;
-        self.mapped_ahead = mapped?;
+        let create_devices = async {
+            // QEMU reads the second command while it executes the first. The first error causes the second.
+            let (added, created) = tokio::join!(biased; add, self.qmp.run(ExitPreconfig));
+            added.and(created).map_err(MachineError::from)
+        };
+
+        // The library answers only once the devices exist, so a failure of QMP must end the wait for it.
+        (_, self.mapped_ahead) =
+            tokio::try_join!(biased; create_devices, self.map_ahead(shape.stream))?;
         failpoint::reached("shape.taken");
         Ok(())
     }

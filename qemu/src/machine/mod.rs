@@ -397,6 +397,8 @@ fn log_tail(dir: &VmDir) -> String {
     text.trim()
         .lines()
         .map(str::trim)
+        // Every process says this at its start.
+        .filter(|line| !line.contains("QEMU waiting for connection"))
         .collect::<Vec<_>>()
         .join("; ")
 }

@@ -1,6 +1,6 @@
 //! Loads the children of an operation on this node, and waits for their guests.
 
-use std::{sync::Arc, time::Duration};
+use std::{mem, sync::Arc, time::Duration};
 
 use domain::{ChildResult, Content, Power, VmId};
 use tokio::{
@@ -21,6 +21,7 @@ use crate::vms::{
         pending_identities::{self, PendingIdentity},
     },
     launch::{self, Child},
+    launcher::STALL,
 };
 
 /// How long [work on files](crate::storage::snapshots::work) still pauses after a fork.
@@ -46,13 +47,71 @@ impl Loaded {
     }
 }
 
-/// Loads the children: takes ready forks, and starts new processes for the rest. Returns the loaded children, and the
-/// results of those that failed.
+/// The children of an operation on this node, while their processes load the snapshot.
+pub(super) struct Loading {
+    tasks: JoinSet<(u32, Result<Loaded, OperationError>)>,
+    loaded: Vec<Loaded>,
+    failures: Vec<(u32, ChildResult)>,
+}
+
+impl Loading {
+    /// Waits for the children that can start together: all that remain, or those that are loaded when the others stall.
+    /// Returns them, and the results of the children that failed.
+    pub async fn next_batch(
+        &mut self,
+        job: &Job<'_>,
+    ) -> Result<(Vec<Loaded>, Vec<(u32, ChildResult)>), OperationError> {
+        // The engine limits the time of each load, so a child that hangs ends with an error.
+        loop {
+            let next = tokio::select! {
+                next = self.tasks.join_next() => next,
+                () = sleep(STALL), if !self.loaded.is_empty() => None,
+                () = job.cancel.cancelled() => {
+                    // No process may start once the children are deleted: nothing would end it.
+                    self.tasks.shutdown().await;
+                    None
+                }
+            };
+            match next.transpose()? {
+                Some((_, Ok(child))) => self.loaded.push(child),
+                Some((number, Err(problem))) => {
+                    self.failures.push((number, failed(problem.reason())))
+                }
+                None => return Ok((mem::take(&mut self.loaded), mem::take(&mut self.failures))),
+            }
+        }
+    }
+
+    /// True if the last batch has left no child behind.
+    pub fn is_complete(&self) -> bool {
+        self.tasks.is_empty()
+    }
+}
+
+/// Loads all children, however long one of them takes. Returns the loaded children, and the results of the others.
 pub(super) async fn load(
     job: &Job<'_>,
     prepared: &mut Prepared,
     content: &Content,
 ) -> Result<(Vec<Loaded>, Vec<(u32, ChildResult)>), OperationError> {
+    let mut loading = begin_loading(job, prepared, content).await;
+    let (mut loaded, mut failures) = loading.next_batch(job).await?;
+    prepared.parent_priority = None;
+
+    while !loading.is_complete() {
+        let (late, late_failures) = loading.next_batch(job).await?;
+        loaded.extend(late);
+        failures.extend(late_failures);
+    }
+    Ok((loaded, failures))
+}
+
+/// Takes ready forks for the children, and starts new processes for the rest.
+pub(super) async fn begin_loading(
+    job: &Job<'_>,
+    prepared: &mut Prepared,
+    content: &Content,
+) -> Loading {
     let services = job.services;
     let hardware =
         launch::snapshot_hardware(&job.snapshot.spec, content, &services.host.fitness.now());
@@ -104,17 +163,12 @@ pub(super) async fn load(
             (number, load.await.map(with))
         });
     }
-    // The engine limits the time of each load, so a child that hangs ends with an error.
-    while let Ok(Some(next)) = job.unless_cancelled(loading.join_next()).await {
-        match next? {
-            (_, Ok(child)) => loaded.push(child),
-            (number, Err(problem)) => results.push((number, failed(problem.reason()))),
-        }
+
+    Loading {
+        tasks: loading,
+        loaded,
+        failures: results,
     }
-    // After a cancellation, no process may start once the children are deleted: nothing would end it.
-    loading.shutdown().await;
-    prepared.parent_priority = None;
-    Ok((loaded, results))
 }
 
 /// Returns the result of a guest that has run since `started`. With `pending`, first waits until the guest has applied its

@@ -14,7 +14,7 @@ use super::{
     prepare::Prepared,
 };
 use crate::{
-    storage::snapshots::IoPriority,
+    storage::{snapshots::IoPriority, transfer::SnapshotPin},
     vms::{
         attach::{devices, layers},
         errors::OperationError,
@@ -88,13 +88,7 @@ impl Fork<'_> {
         }
         job.log("captured");
         job.check_cancelled()?;
-        let results = self.create_children(&content).await?;
-        // The children now protect the fetched files.
-        if let Some(pin) = pin
-            && results.iter().any(|(_, result)| result.error.is_empty())
-        {
-            pin.keep_downloading();
-        }
+        let results = self.create_children(&content, pin).await?;
         if let Some(reporting) = reporting {
             // The operation must not be completed before its snapshot is ready. A refusal means that the operation has
             // ended.
@@ -124,11 +118,12 @@ impl Fork<'_> {
         }
     }
 
-    /// Loads all children, and then starts them together, because running children would slow down those that are still
-    /// loading.
+    /// Loads the children, and then starts them together, because running children would slow down those that are still
+    /// loading. Children that stall follow later. Returns the results that are not reported yet.
     async fn create_children(
         &mut self,
         content: &Content,
+        mut pin: Option<SnapshotPin>,
     ) -> Result<Vec<(u32, ChildResult)>, OperationError> {
         let job = self.job;
         // All children have the same layers.
@@ -136,16 +131,38 @@ impl Fork<'_> {
         if let Some(child) = job.children().into_iter().find_map(vm) {
             job.fetch_layers(&child.spec.attachments.layers).await?;
         }
-        let (loaded, mut results) = children::load(job, self.prepared, content).await?;
-        job.log("loaded");
-        failpoint::reached("operation.children-loaded");
-        job.check_cancelled()?;
-        let this = &*self;
+
+        let mut loading = children::begin_loading(job, self.prepared, content).await;
+        loop {
+            let (loaded, mut results) = loading.next_batch(job).await?;
+            self.prepared.parent_priority = None;
+            job.log("loaded");
+            failpoint::reached("operation.children-loaded");
+            job.check_cancelled()?;
+
+            results.extend(self.start_all(&loaded, content).await);
+
+            // A child that runs protects the fetched files.
+            if let Some(pin) =
+                pin.take_if(|_| results.iter().any(|(_, result)| result.error.is_empty()))
+            {
+                pin.keep_downloading();
+            }
+            if loading.is_complete() {
+                return Ok(results);
+            }
+            job.report(results).await;
+        }
+    }
+
+    /// Starts loaded children, and returns their results.
+    async fn start_all(&self, loaded: &[Loaded], content: &Content) -> Vec<(u32, ChildResult)> {
+        let job = self.job;
         let starting = loaded.iter().map(|child| {
             // Count all guests before the first one starts.
             let pending = job.services.vms.pending_identities().one();
             async move {
-                match this.start(child, content, pending).await {
+                match self.start(child, content, pending).await {
                     Ok(result) => (child.number, result),
                     Err(problem) => {
                         child.handle.destroy().await;
@@ -154,8 +171,7 @@ impl Fork<'_> {
                 }
             }
         });
-        results.extend(join_all(starting).await);
-        Ok(results)
+        join_all(starting).await
     }
 
     /// Starts a loaded child, and waits until it has its identity, its layers and its devices.

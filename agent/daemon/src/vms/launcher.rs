@@ -1,6 +1,6 @@
 //! Starts QEMU processes for the children of a snapshot, loads the snapshot into them, and starts their guests.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use domain::{Content, State, VmId};
 use futures::future::{BoxFuture, FutureExt as _, Shared};
@@ -11,7 +11,7 @@ use qemu::{
     names::{LayerName, StreamName},
 };
 use tokio::{
-    sync::{Semaphore, SemaphorePermit},
+    sync::Semaphore,
     time::{Instant, timeout},
 };
 use tokio_util::task::AbortOnDropHandle;
@@ -33,6 +33,8 @@ use crate::{
 
 /// How long a killed process may take to end.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which other processes no longer wait for one that is being started or loaded.
+pub const STALL: Duration = Duration::from_secs(2);
 
 /// The lineage and the disk with which a child's process is started. It gets its memory with its stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -131,8 +133,19 @@ impl Launcher {
         backing: &Backing,
         stream: Option<StreamName>,
     ) -> Result<(), OperationError> {
-        let _permit = self.permit().await?;
-        let (state, fitness) = (self.cluster.state(), self.host.fitness.now());
+        self.limited(self.assign_or_spawn(child, hardware, backing, stream))
+            .await
+    }
+
+    async fn assign_or_spawn(
+        &self,
+        child: &Child,
+        hardware: Hardware,
+        backing: &Backing,
+        stream: Option<StreamName>,
+    ) -> Result<(), OperationError> {
+        let state = self.cluster.state();
+        let fitness = self.host.fitness.now();
         let kind = ProcessProfile::of(
             &state,
             &child.spec,
@@ -160,8 +173,7 @@ impl Launcher {
         hardware: Hardware,
         backing: &Backing,
     ) -> Result<(), OperationError> {
-        let _permit = self.permit().await?;
-        self.spawn(&self.cluster.state(), child, hardware, backing)
+        self.limited(self.spawn(&self.cluster.state(), child, hardware, backing))
             .await
     }
 
@@ -182,7 +194,15 @@ impl Launcher {
             Some(starting)
                 if starting.backing == *backing && starting.disk_bytes == child.spec.disk_bytes =>
             {
-                matches!(starting.started.await, Ok(Ok(())))
+                let started = starting
+                    .started
+                    .await
+                    .map_err(OperationError::from)
+                    .flatten();
+                if let Err(problem) = &started {
+                    tracing::warn!(vm = %child.id, problem = problem.reason(), "a child's process did not start; starting another");
+                }
+                started.is_ok()
             }
             Some(starting) => {
                 // The captured files differ from the expected ones, so the process that was started in advance is useless.
@@ -207,9 +227,7 @@ impl Launcher {
                 .vms
                 .get(child.id)
                 .ok_or("it was deleted while it was being made")?;
-            let _permit = self.permit().await?;
-            handle
-                .ask(|done| VmCommand::Load { stream, done })
+            self.limited(handle.ask(|done| VmCommand::Load { stream, done }))
                 .await??;
             Ok(handle)
         };
@@ -248,11 +266,17 @@ impl Launcher {
             .await??)
     }
 
-    async fn permit(&self) -> Result<SemaphorePermit<'_>, OperationError> {
-        self.starts
-            .acquire()
-            .await
-            .map_err(|_| OperationError::AgentEnds)
+    /// Runs a start or a load when few others do. After [`STALL`] it no longer counts, so that it cannot block them.
+    async fn limited<T>(&self, work: impl Future<Output = T>) -> T {
+        // The semaphore is never closed.
+        let permit = self.starts.acquire().await;
+        let mut work = pin!(work);
+        if let Ok(result) = timeout(STALL, &mut work).await {
+            return result;
+        }
+
+        drop(permit);
+        work.await
     }
 
     /// Turns a waiting process into a child's process.
