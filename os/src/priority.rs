@@ -15,7 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     process::{ProcessId, is_alive},
-    sys::spawn::{GUEST_NICE, set_nice},
+    sys::spawn::{GUEST_NICE, LAST_NICE, set_nice},
 };
 
 /// Nice value of a process with raised priority. The agent's priority is still higher.
@@ -163,13 +163,19 @@ impl Drop for RaisedPriority {
     }
 }
 
-/// Gives a new process's control group the smallest share of processor time, until [`Priorities::first`] raises it.
-pub fn last(group: Option<&Path>) {
+/// Gives a new process the smallest share of processor time, until [`Priorities::first`] raises it.
+pub fn last(process: ProcessId, group: Option<&Path>) {
+    set(process, LAST_NICE);
     set_weight(group, LAST_WEIGHT);
 }
 
+/// The nice value of the calling thread, which a new process may keep without any privilege.
+pub fn own_nice() -> i32 {
+    rustix::process::getpriority_process(None).unwrap_or(0)
+}
+
 /// Sets the nice value of a process, unless it has ended.
-fn set(process: ProcessId, nice: i32) {
+pub fn set(process: ProcessId, nice: i32) {
     if is_alive(process)
         && let Err(error) = set_nice(process.pid, nice)
     {

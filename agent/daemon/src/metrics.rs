@@ -25,6 +25,7 @@ metrics! { counter -> IntCounterVec;
     CAPTURE_BYTES: "capture_bytes_total" ["when"], "memory copied by captures, ahead of the pause and while paused";
     CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
     EGRESS: "egress_decisions_total" ["protocol", "outcome"], "connections and DNS queries of guests, allowed and refused";
+    OPERATIONS: "operations_total" ["kind", "outcome"], "operations that have ended on this node, by outcome";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
 }
 
@@ -33,6 +34,8 @@ metrics! { histogram -> HistogramVec;
     COMMIT_TIME: "raft_commit_seconds" [], "time until a change was committed and applied";
     PLAN_TIME: "reconcile_seconds" [], "time to observe the VMs and plan the next steps";
     CAPTURE_TIME: "capture_seconds" ["phase"], "duration of captures, by phase; pause is the time that the guest is paused";
+    OPERATION_TIME: "operation_seconds" ["kind"], "duration of operations on this node";
+    PHASE_TIME: "operation_phase_seconds" ["kind", "phase"], "duration of the phases of operations on this node";
     CHILD_TIME: "fork_child_seconds" ["step"], "time from a fork's request until a child is running or ready";
 }
 
@@ -43,6 +46,7 @@ metrics! { gauge -> GaugeVec;
     APPLIED: "raft_applied_index" [], "index of the last log entry that this node has applied";
     LAG: "raft_lag_entries" [], "log entries that this node has stored but not yet applied";
     VMS: "vms" ["state"], "VMs on this node, by the state of their process";
+    OPEN_OPERATIONS: "operations" [], "operations that run on this node or wait for their turn";
     READY: "ready_forks" [], "forks that are kept ready for future requests";
     PRIVATE: "guest_memory_private_bytes" [], "private memory of QEMU processes";
     SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";
@@ -169,4 +173,15 @@ pub fn egress(counts: &egress::control::Counts) {
 /// Records bytes of a file that came from another node.
 pub fn fetched(bytes: usize) {
     FETCHED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}
+
+/// Records an operation that has ended.
+pub fn operation(kind: &str, outcome: &str, took: Duration) {
+    OPERATIONS.with_label_values(&[kind, outcome]).inc();
+    observe(&OPERATION_TIME, &[kind], took);
+}
+
+/// Records a phase of an operation that has ended.
+pub fn operation_phase(kind: &str, phase: &str, took: Duration) {
+    observe(&PHASE_TIME, &[kind, phase], took);
 }

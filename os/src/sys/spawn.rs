@@ -31,7 +31,7 @@ pub struct Spawn {
     pub user: Option<(u32, u32)>,
     /// Supplementary groups. Ignored if `user` is `None`.
     pub cgroups: Vec<u32>,
-    /// Nice value, 0 to 19.
+    /// Nice value. One below the caller's own needs a privilege.
     pub nice: i32,
     /// Whether the process may use transparent huge pages.
     pub huge_pages: bool,

@@ -30,6 +30,8 @@ impl Machine {
     pub fn strike(&mut self) -> Result<(), MachineError> {
         self.process.kill().map_err(system("cannot kill QEMU"))?;
         self.asked_to_end = true;
+        // A killed process needs a processor to free its memory.
+        self.raised_priority = Some(self.raise_priority());
         Ok(())
     }
 

@@ -33,8 +33,8 @@ pub struct Launch {
     pub start: Start,
     /// Content of a disk that is attached only while the guest boots for the first time.
     pub seed: Option<Arc<Vec<u8>>>,
-    /// Whether nobody waits for the process. It then starts with the lowest priority, which [`Machine::shape`] raises.
-    pub in_reserve: bool,
+    /// The priority of the process until its guest runs.
+    pub priority: StartPriority,
     /// Layers of the disk, the writable one first. Empty without a disk.
     pub layers: Vec<LayerName>,
     /// Size of the disk, bytes.
@@ -51,4 +51,15 @@ pub struct Launch {
     pub network: NetworkLine,
     /// Receives the connection to the agent in the guest. With `None` the port is not connected.
     pub port: Option<Line>,
+}
+
+/// How urgent the start of a process is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartPriority {
+    /// A caller waits for the process, so it comes before all guests.
+    Awaited,
+    /// Like a guest.
+    Normal,
+    /// Nobody waits for the process. It has the lowest priority until it gets its disk.
+    Reserve,
 }

@@ -227,6 +227,7 @@ impl Machine {
     /// Starts the guest. From now on the process is the VM, and an agent that restarts keeps it. Returns the time at
     /// which the guest started.
     pub async fn resume(&mut self) -> Result<Instant, MachineError> {
+        self.raised_priority = Some(self.raise_priority());
         let runs = self.claim_and_resume().await;
         self.raised_priority = None;
         runs

@@ -66,7 +66,13 @@ use crate::{
 
 pub use self::errors::MachineError;
 
-pub use self::{end::Ending, launch::Launch, load::Shape, rescue::Rescue, rest::freeze_disk};
+pub use self::{
+    end::Ending,
+    launch::{Launch, StartPriority},
+    load::Shape,
+    rescue::Rescue,
+    rest::freeze_disk,
+};
 
 /// How long to wait for the process to end after its QMP session has failed.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(1);
@@ -213,6 +219,7 @@ impl Machine {
 
     /// Pauses the guest.
     pub async fn pause(&self) -> Result<(), MachineError> {
+        let _priority = self.raise_priority();
         self.qmp.run(Stop).await?;
         Ok(())
     }

@@ -3,7 +3,7 @@
 use std::{
     ffi::OsString,
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -11,14 +11,15 @@ use std::{
 use os::{
     failpoint,
     jail::NetworkJail,
-    oom, priority,
+    oom,
+    priority::{self, RaisedPriority},
     process::Process,
-    sys::spawn::{FIRST_FD, GUEST_NICE, LAST_NICE, Spawn},
+    sys::spawn::{FIRST_FD, GUEST_NICE, Spawn},
 };
 use tokio::sync::mpsc;
 
 use super::{
-    Engine, Machine, MachineError, block_nodes,
+    Engine, Machine, MachineError, StartPriority, block_nodes,
     capture::{Early, Freeing},
     denied, in_thread, initrd,
     launch::Launch,
@@ -123,6 +124,8 @@ impl Machine {
             tmpfs,
         )?;
         let pid = process.id().pid;
+        let raised_priority =
+            set_start_priority(engine, launch.priority, &process, group.as_deref());
         failpoint::reached_by("restore.process-started", pid);
         record.process = Some(process.id());
         record.save(&dir)?;
@@ -140,6 +143,7 @@ impl Machine {
         failpoint::reached_by("restore.connected", pid);
         match connected {
             Ok(session) => Ok(Self {
+                raised_priority,
                 layer_disk: Some(Default::default()),
                 supports: program.supports,
                 known_disk_bytes: launch.new_layer.then_some(launch.disk_bytes),
@@ -295,6 +299,21 @@ impl Machine {
     }
 }
 
+/// Gives a new process its priority. `group` is its control group.
+fn set_start_priority(
+    engine: &Engine,
+    priority: StartPriority,
+    process: &Process,
+    group: Option<&Path>,
+) -> Option<RaisedPriority> {
+    match priority {
+        StartPriority::Awaited => return Some(engine.priorities.first(process.id(), group)),
+        StartPriority::Normal => priority::set(process.id(), GUEST_NICE),
+        StartPriority::Reserve => priority::last(process.id(), group),
+    }
+    None
+}
+
 /// Connections to a QEMU process.
 type Session = (Console, Option<Port>, (Qmp, mpsc::Receiver<Event>));
 
@@ -432,9 +451,7 @@ fn start_process(
         .prepare(&launch.vm.0, &launch.limits)
         .map_err(system(cannot_group))?;
     let procs = group.as_ref().map(|group| group.procs.try_clone());
-    if launch.in_reserve {
-        priority::last(group.as_ref().map(|group| group.path.as_path()));
-    }
+
     let process = Process::start(Spawn {
         program: program.path.clone(),
         args: arguments.into_iter().map(OsString::from).collect(),
@@ -449,11 +466,8 @@ fn start_process(
             .into_iter()
             .chain(kvm_group)
             .collect(),
-        nice: if launch.in_reserve {
-            LAST_NICE
-        } else {
-            GUEST_NICE
-        },
+        // This thread waits until the program is executed, so the process must not wait for guests until then.
+        nice: priority::own_nice(),
         // Only for booted guests: they run faster with huge pages, and their page tables are scanned faster. The memory
         // of a fork is a private file mapping, which has no huge pages. In the rest of a fork's process huge pages
         // would waste the memory that copy-on-write saves.

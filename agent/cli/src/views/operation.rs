@@ -27,6 +27,28 @@ pub struct OperationView {
     pub transfers: Vec<TransferView>,
     pub to: String,
     pub pause_ms: f64,
+    pub phases: Vec<PhaseView>,
+}
+
+/// The time that an operation has spent in one phase on one node.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PhaseView {
+    pub node: String,
+    pub name: String,
+    pub duration_ms: f64,
+    pub current: bool,
+}
+
+impl From<v1::OperationPhase> for PhaseView {
+    fn from(phase: v1::OperationPhase) -> Self {
+        Self {
+            node: phase.node,
+            name: phase.name,
+            duration_ms: (phase.duration_ms * 10.0).round() / 10.0,
+            current: phase.current,
+        }
+    }
 }
 
 /// The progress of a node that fetches data for an operation.
@@ -87,6 +109,7 @@ impl From<v1::Operation> for OperationView {
                 .collect(),
             to: operation.to,
             pause_ms: operation.pause_ms,
+            phases: operation.phases.into_iter().map(PhaseView::from).collect(),
         }
     }
 }

@@ -35,6 +35,10 @@ pub async fn text(node: &Node) -> String {
     }
     let ready: u32 = node.pool.ready().iter().map(|(_, count)| count).sum();
     set(&READY, ready.into());
+    set(
+        &metrics::OPEN_OPERATIONS,
+        node.operations.running().len() as u64,
+    );
     match node.host.memory(node.vms.pids()).await {
         Ok(memory) => {
             let guests = memory.guests.unwrap_or_default();

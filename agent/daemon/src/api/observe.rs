@@ -15,7 +15,7 @@ use domain::{self as model, Actor, NodeId, ObjectKind, Rejection, State, VmId};
 use futures::future::join_all;
 use proto::{
     peer::{ObserveRequest, ObserveResponse, ObservedPool, ObservedTransfer, ObservedVm},
-    v1::{Transfer, Vm, VmState},
+    v1::{OperationPhase, Transfer, Vm, VmState},
 };
 use tokio::time::timeout;
 
@@ -26,6 +26,7 @@ use crate::{
     errors::ApiError,
     host::density,
     node::from_node,
+    operations::Operations,
     storage::Storage,
     vms::{
         VmHandle, Vms,
@@ -47,6 +48,7 @@ from_node! {
         storage: Arc<Storage>,
         vms: Arc<Vms>,
         pool: Arc<Pool>,
+        operations: Arc<Operations>,
         networks: Arc<Networks>,
         ports: Arc<Ports>,
     }
@@ -88,31 +90,39 @@ impl Observer {
             None => state.vms.nodes().collect(),
         };
         let vms = only.map(|vm| vm.id.to_string()).into_iter().collect();
-        let answers = self.ask_nodes(nodes, vms).await;
+        let answers = self
+            .ask_nodes(
+                nodes,
+                ObserveRequest {
+                    vms,
+                    ..Default::default()
+                },
+            )
+            .await;
         let all = answers.into_iter().flat_map(|answer| answer.vms);
         all.filter_map(|observed| Some((observed.id.parse().ok()?, observed)))
             .collect()
     }
 
-    /// Asks nodes for their current observations of `vms`, or of all VMs if `vms` is empty. Nodes that are offline or
-    /// do not answer are left out: the answer then lacks what only they know.
+    /// Asks nodes for their current observations. Nodes that are offline or do not answer are left out: the answer then
+    /// lacks what only they know.
     pub(super) async fn ask_nodes(
         &self,
         nodes: BTreeSet<NodeId>,
-        vms: Vec<String>,
+        request: ObserveRequest,
     ) -> Vec<ObserveResponse> {
         let online = self.cluster.heartbeats.online().unwrap_or_default();
         let reachable = nodes
             .into_iter()
             .filter(|node| *node == self.cluster.here() || online.contains(node));
         let answers = reachable.map(|node| {
-            let vms = vms.clone();
+            let request = request.clone();
             async move {
                 if node == self.cluster.here() {
-                    return Some(observe_with_guests(self, &vms).await);
+                    return Some(observe_with_guests(self, &request).await);
                 }
                 let mut client = self.cluster.peers.client(node).await.ok()?;
-                let answer = timeout(OBSERVE_TIMEOUT, client.observe(ObserveRequest { vms }));
+                let answer = timeout(OBSERVE_TIMEOUT, client.observe(request));
                 Some(answer.await.ok()?.ok()?.into_inner())
             }
         });
@@ -133,11 +143,14 @@ pub(super) fn message(
     convert::vm(state, by, vm, observed.get(&vm.id), is_online)
 }
 
-/// Returns this node's observations of the VMs in `wanted`, with the reports of their guests. If `wanted` is empty,
+/// Returns this node's observations of the requested VMs, with the reports of their guests. If none is named,
 /// returns its observations of all VMs, without reports of guests.
-pub(super) async fn observe_with_guests(observer: &Observer, wanted: &[String]) -> ObserveResponse {
-    let mut response = observe_here(observer, wanted);
-    if wanted.is_empty() {
+pub(super) async fn observe_with_guests(
+    observer: &Observer,
+    request: &ObserveRequest,
+) -> ObserveResponse {
+    let mut response = observe_here(observer, request);
+    if request.vms.is_empty() {
         return response;
     }
     let reports = response.vms.iter_mut().map(|observed| async {
@@ -166,19 +179,39 @@ fn oom_warning(guest: &proto::v1::GuestInfo) -> Option<String> {
     })
 }
 
-/// Returns what this node knows of the VMs in `wanted`, or of all its VMs if `wanted` is empty.
-fn observe_here(observer: &Observer, wanted: &[String]) -> ObserveResponse {
+/// Returns what this node knows of the requested VMs, or of all its VMs if none is named.
+fn observe_here(observer: &Observer, request: &ObserveRequest) -> ObserveResponse {
     let state = observer.cluster.state();
-    let vms = observer.vms.all().into_iter().filter_map(|(id, handle)| {
-        let is_named = wanted.contains(&id.to_string());
-        (is_named || wanted.is_empty())
-            .then(|| observed_vm(observer, &state, id, &handle, is_named))
+    let is_named = !request.vms.is_empty();
+    let handles = if is_named {
+        let ids = request.vms.iter().filter_map(|id| id.parse().ok());
+        ids.filter_map(|id| Some((id, observer.vms.get(id)?)))
+            .collect()
+    } else {
+        observer.vms.all()
+    };
+    let vms = handles
+        .iter()
+        .map(|(id, handle)| observed_vm(observer, &state, *id, handle, is_named));
+
+    let phases = request
+        .operation
+        .parse()
+        .map(|id| observer.operations.phases(id))
+        .unwrap_or_default();
+    let phases = phases.into_iter().map(|time| OperationPhase {
+        node: observer.cluster.identity.name.clone(),
+        name: time.phase.name().to_owned(),
+        duration_ms: time.duration.as_secs_f64() * 1e3,
+        current: time.is_current,
     });
+
     let pools = observer.pool.ready().into_iter();
     let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let transfers = observer.storage.transfers.progress().into_iter();
     ObserveResponse {
         vms: vms.collect(),
+        phases: phases.collect(),
         pools: pools
             .map(|(snapshot, ready)| ObservedPool {
                 snapshot: snapshot.to_string(),

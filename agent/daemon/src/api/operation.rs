@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use domain::{CancelOperation, Operation, OperationState, Response as Outcome, State, names};
-use proto::v1::{
-    self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest,
-    ListOperationsResponse, operation_service_server::OperationService,
+use proto::{
+    peer::ObserveRequest,
+    v1::{
+        self, CancelOperationRequest, GetOperationRequest, ListOperationsRequest,
+        ListOperationsResponse, operation_service_server::OperationService,
+    },
 };
 use tonic::{Request, Response, Status};
 use trust::audit;
@@ -28,24 +31,36 @@ from_node! {
 }
 
 impl OperationApi {
-    /// Returns the downloads that the nodes currently do for an operation.
-    async fn transfers_for(&self, state: &State, operation: &Operation) -> Vec<v1::Transfer> {
-        let children = 0..operation.count;
-        let nodes = children.map(|number| state.node_of_child(operation, number));
-        let nodes = nodes.chain(operation.to);
-        // Name one VM: an empty list would ask for all.
-        let one = vec![operation.id.child(0).to_string()];
-        let answers = self
+    /// Adds what only the nodes know of an operation: its phases, and its current downloads.
+    async fn add_progress(
+        &self,
+        state: &State,
+        operation: &Operation,
+        message: &mut v1::Operation,
+    ) {
+        let request = ObserveRequest {
+            // Name one VM: an empty list would ask for all.
+            vms: vec![operation.id.child(operation.count).to_string()],
+            operation: message.id.clone(),
+        };
+
+        // All nodes are asked: the state does not say where deleted children ran, or where a moved VM came from.
+        for answer in self
             .observer
-            .ask_nodes(nodes.collect(), one)
+            .ask_nodes(state.nodes.keys().copied().collect(), request)
             .await
-            .into_iter();
-        let snapshot = operation.snapshot.to_string();
-        answers
-            .flat_map(|answer| answer.transfers)
-            .filter(|one| one.snapshot == snapshot)
-            .filter_map(|one| one.transfer)
-            .collect()
+        {
+            message.phases.extend(answer.phases);
+            if operation.state == OperationState::Open {
+                let transfers = answer
+                    .transfers
+                    .into_iter()
+                    .filter(|one| one.snapshot == message.snapshot);
+                message
+                    .transfers
+                    .extend(transfers.filter_map(|one| one.transfer));
+            }
+        }
     }
 }
 
@@ -78,9 +93,7 @@ impl OperationService for OperationApi {
         let state = self.cluster.read(deadline).await?;
         let operation = names::operation(&state, &by, &named).map_err(ApiError::from)?;
         let mut shown = convert::operation(&state, &by, operation);
-        if operation.state == OperationState::Open {
-            shown.transfers = self.transfers_for(&state, operation).await;
-        }
+        self.add_progress(&state, operation, &mut shown).await;
         Ok(Response::new(shown))
     }
 

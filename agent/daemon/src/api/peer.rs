@@ -85,8 +85,7 @@ impl PeerService for PeerApi {
         &self,
         request: Request<ObserveRequest>,
     ) -> Result<Response<ObserveResponse>, Status> {
-        let wanted = request.into_inner().vms;
-        let observed = observe::observe_with_guests(&self.observer, &wanted).await;
+        let observed = observe::observe_with_guests(&self.observer, request.get_ref()).await;
         Ok(Response::new(observed))
     }
 

@@ -277,7 +277,7 @@ impl SnapshotApi {
         let name = id.to_string();
         message.ready = self
             .observer
-            .ask_nodes(nodes, vec![])
+            .ask_nodes(nodes, Default::default())
             .await
             .into_iter()
             .flat_map(|answer| answer.pools)

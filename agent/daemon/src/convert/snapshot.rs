@@ -188,6 +188,7 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
         done: operation.results.len() as u32 + u32::from(capture && captured),
         total: operation.count + u32::from(capture),
         transfers: Vec::new(),
+        phases: Vec::new(),
         to: operation
             .to
             .map_or_else(String::new, |to| state.node_name(to)),

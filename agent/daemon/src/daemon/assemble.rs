@@ -39,7 +39,7 @@ use crate::{
         fitness::HostFitness,
     },
     node::{Node, Settings},
-    operations::{Operations, Services},
+    operations::{Operations, Services, Turns},
     storage::{Storage, lineages, snapshots::Store, transfer::Transfers},
     vms::{
         Vms,
@@ -220,6 +220,8 @@ pub(super) async fn assemble(
         tasks: tasks.clone(),
     };
     let services = Services {
+        turns: Turns::for_this_host(),
+        starting_guests: Turns::for_this_host(),
         cluster: cluster.clone(),
         host: host.clone(),
         storage: storage.clone(),

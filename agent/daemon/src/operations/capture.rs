@@ -8,6 +8,7 @@ use qemu::{
 
 use super::{
     job::Job,
+    phases::Phase,
     prepare::{Prepared, engine_mode, fresh_file},
 };
 use crate::{
@@ -23,6 +24,7 @@ pub(super) async fn capture(
     after_capture: AfterCapture,
     with: Option<Ticket>,
 ) -> Result<Content, OperationError> {
+    job.enter(Phase::Capture);
     job.check_cancelled()?;
     let (vm, id) = (job.vm()?, job.operation.id);
     let handle = job.services.vms.get(vm.id).ok_or("the VM has no process")?;

@@ -1,6 +1,6 @@
 //! Loads the children of an operation on this node, and waits for their guests.
 
-use std::{mem, sync::Arc, time::Duration};
+use std::{convert::Infallible, mem, sync::Arc, time::Duration};
 
 use domain::{ChildResult, Content, Power, VmId};
 use tokio::{
@@ -10,6 +10,7 @@ use tokio::{
 
 use super::{
     job::{Job, failed, running},
+    phases::Phase,
     prepare::Prepared,
 };
 use crate::vms::{
@@ -26,6 +27,8 @@ use crate::vms::{
 
 /// How long [work on files](crate::storage::snapshots::work) still pauses after a fork.
 const FIRST_REQUESTS: Duration = Duration::from_secs(1);
+/// How long a guest has priority while it applies its identity. A hostile guest never finishes.
+const HEAD_START: Duration = Duration::from_secs(3);
 
 /// A child whose process has loaded the snapshot.
 pub(super) struct Loaded {
@@ -61,6 +64,7 @@ impl Loading {
         &mut self,
         job: &Job<'_>,
     ) -> Result<(Vec<Loaded>, Vec<(u32, ChildResult)>), OperationError> {
+        job.enter(Phase::Load);
         // The engine limits the time of each load, so a child that hangs ends with an error.
         loop {
             let next = tokio::select! {
@@ -186,11 +190,11 @@ pub(super) async fn result(
             identity::incarnation(id, boot),
             Instant::now() + pending_identities::TIMEOUT,
         );
-        match handle
-            .guest()
-            .identity_applied(&incarnation, deadline)
-            .await
-        {
+        let applied = tokio::select! {
+            applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
+            never = run_first(job, handle) => match never {},
+        };
+        match applied {
             Some((at, failed_steps)) => {
                 result.ready_us = (at - job.begun).as_micros() as u64;
                 result.failed_steps = failed_steps;
@@ -202,6 +206,24 @@ pub(super) async fn result(
         }
     }
     result
+}
+
+/// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have this
+/// priority at once: hundreds together would take the processors from the agent.
+async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
+    if let Some(process) = handle.process() {
+        let _turn = job
+            .services
+            .starting_guests
+            .take(&job.operation.owner)
+            .await;
+        let engine = job.services.vms.engine();
+        let _priority = engine
+            .priorities
+            .first(process, engine.cgroups.of(process.pid).as_deref());
+        sleep(HEAD_START).await;
+    }
+    std::future::pending().await
 }
 
 /// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.

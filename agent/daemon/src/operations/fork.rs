@@ -10,11 +10,12 @@ use qemu::machine::capture::AfterCapture;
 use super::{
     capture::capture,
     children::{self, Loaded},
-    job::{Job, Services, failed, running},
+    job::{Job, Precedence, Services, failed, running},
+    phases::Phase,
     prepare::Prepared,
 };
 use crate::{
-    storage::{snapshots::IoPriority, transfer::SnapshotPin},
+    storage::transfer::SnapshotPin,
     vms::{
         attach::{devices, layers},
         errors::OperationError,
@@ -31,7 +32,7 @@ pub(super) struct Fork<'a> {
 }
 
 impl Fork<'_> {
-    pub async fn run(mut self, io: IoPriority<'_>) -> Result<(), OperationError> {
+    pub async fn run(mut self, precedence: Precedence<'_>) -> Result<(), OperationError> {
         let Job {
             services,
             operation,
@@ -40,14 +41,15 @@ impl Fork<'_> {
         } = *self.job;
         let (job, here) = (self.job, services.cluster.here());
         // Dropped while the operation waits for other nodes.
-        let mut io = Some(io);
+        let mut precedence = Some(precedence);
         let count = job.children().len();
         job.admit()?;
         let mut reporting = None;
         let content = match &snapshot.content {
             Some(content) => content.clone(),
             None if operation.node != here => {
-                io = None;
+                precedence = None;
+                job.enter(Phase::Peer);
                 self.captured_elsewhere().await?
             }
             None => {
@@ -61,6 +63,7 @@ impl Fork<'_> {
                 }
                 .into();
                 if operation.kind == OperationKind::Snapshot {
+                    job.enter(Phase::Report);
                     services.cluster.report(ready).await;
                     failpoint::reached("operation.snapshot-reported");
                     return Ok(());
@@ -77,18 +80,30 @@ impl Fork<'_> {
         };
         let mut pin = None;
         if reporting.is_none() && count > 0 {
-            io = io.filter(|_| snapshot.nodes.contains(&here));
+            if !snapshot.nodes.contains(&here) {
+                precedence = None;
+                job.enter(Phase::Transfer);
+            }
             pin = job.fetch_snapshot(&content).await?;
         }
-        let _io = io.unwrap_or_else(|| services.storage.store.pause_background_io());
+        let precedence = match precedence {
+            Some(precedence) => precedence,
+            None => {
+                job.unless_cancelled(services.precedence(&operation.owner, job.timeline))
+                    .await?
+            }
+        };
         if operation.vm.is_none() && self.prepared.ready.is_none() {
             // The operation was not announced to this node.
             let missing = count.saturating_sub(self.prepared.starting.len()) as u32;
             self.prepared.ready = Some((snapshot.id, services.pool.take(snapshot.id, missing)));
         }
-        job.log("captured");
+
         job.check_cancelled()?;
         let results = self.create_children(&content, pin).await?;
+        drop(precedence);
+
+        job.enter(Phase::Report);
         if let Some(reporting) = reporting {
             // The operation must not be completed before its snapshot is ready. A refusal means that the operation has
             // ended.
@@ -126,6 +141,7 @@ impl Fork<'_> {
         mut pin: Option<SnapshotPin>,
     ) -> Result<Vec<(u32, ChildResult)>, OperationError> {
         let job = self.job;
+        job.enter(Phase::Load);
         // All children have the same layers.
         let vm = |number| job.state.vms.get(&job.operation.id.child(number));
         if let Some(child) = job.children().into_iter().find_map(vm) {
@@ -136,10 +152,11 @@ impl Fork<'_> {
         loop {
             let (loaded, mut results) = loading.next_batch(job).await?;
             self.prepared.parent_priority = None;
-            job.log("loaded");
+
             failpoint::reached("operation.children-loaded");
             job.check_cancelled()?;
 
+            job.enter(Phase::Start);
             results.extend(self.start_all(&loaded, content).await);
 
             // A child that runs protects the fetched files.

@@ -16,6 +16,7 @@ use super::{
     capture::capture,
     children::{self, Loaded},
     job::{Job, Services, failed, measure},
+    phases::Phase,
     prepare::{Parent, Prepared},
 };
 use crate::{host::admission::Need, vms::errors::OperationError};
@@ -89,6 +90,7 @@ impl<'a> GroupFork<'a> {
             reporting.await?.transpose()?;
         }
         jobs.iter().try_for_each(Job::check_cancelled)?;
+        jobs[0].enter(Phase::Start);
         let (numbers, copies): (Vec<_>, Vec<_>) = copies.into_iter().unzip();
         let started = join_all(copies.into_iter().map(|copy| self.start(copy, &contents))).await;
         let mut results = vec![Vec::new(); jobs.len()];
@@ -98,6 +100,7 @@ impl<'a> GroupFork<'a> {
             }
         }
         failpoint::reached("group.runs");
+        jobs[0].enter(Phase::Report);
         children::expect_requests(&jobs[0]);
         results.iter().for_each(|results| measure(results));
         let results = ids.into_iter().zip(results).collect();

@@ -10,12 +10,17 @@ use os::failpoint;
 use tokio::time::Instant;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use super::{
+    phases::{Phase, Timeline},
+    turns::{Turn, Turns},
+};
 use crate::{
     cluster::Cluster,
     host::{Host, admission::Need},
     metrics,
     storage::{
         Storage,
+        snapshots::IoPriority,
         transfer::{SnapshotPin, Until},
     },
     vms::{
@@ -40,7 +45,28 @@ pub struct Services {
     pub launcher: Arc<Launcher>,
     pub pool: Arc<Pool>,
     pub networks: Arc<Networks>,
+    /// The turns of operations.
+    pub turns: Turns,
+    /// The turns of new guests to run before all other guests.
+    pub starting_guests: Turns,
     pub tasks: TaskTracker,
+}
+
+/// Precedence over other work of the node. An operation drops it before it waits for something else than processors.
+pub(super) struct Precedence<'a> {
+    _turn: Turn,
+    _io: IoPriority<'a>,
+}
+
+impl Services {
+    /// Waits for the turn of an operation of `owner`, and pauses background work on files.
+    pub(super) async fn precedence(&self, owner: &str, timeline: &Timeline) -> Precedence<'_> {
+        timeline.enter(Phase::Queue);
+        Precedence {
+            _turn: self.turns.take(owner).await,
+            _io: self.storage.store.pause_background_io(),
+        }
+    }
 }
 
 /// An open operation, as it was when this node started it.
@@ -51,6 +77,7 @@ pub(super) struct Job<'a> {
     pub snapshot: &'a Snapshot,
     /// When this node learned of the operation.
     pub begun: Instant,
+    pub timeline: &'a Timeline,
     pub cancel: &'a CancellationToken,
 }
 
@@ -60,7 +87,7 @@ impl<'a> Job<'a> {
         services: &'a Services,
         state: &'a State,
         id: OperationId,
-        begun: Instant,
+        timeline: &'a Timeline,
         cancel: &'a CancellationToken,
     ) -> Result<Option<Self>, OperationError> {
         let Some(operation) = state
@@ -79,7 +106,8 @@ impl<'a> Job<'a> {
             state,
             operation,
             snapshot,
-            begun,
+            begun: timeline.begun,
+            timeline,
             cancel,
         }))
     }
@@ -154,6 +182,7 @@ impl<'a> Job<'a> {
 
     /// Reports the results of children, or of the VM itself.
     pub async fn report(&self, results: Vec<(u32, ChildResult)>) {
+        self.enter(Phase::Report);
         measure(&results);
         let operation = self.operation.id;
         self.services
@@ -163,10 +192,9 @@ impl<'a> Job<'a> {
         failpoint::reached("operation.children-reported");
     }
 
-    /// Logs the progress of the operation, with the time since this node learned of it.
-    pub fn log(&self, what: &'static str) {
-        let ms = self.begun.elapsed().as_secs_f64() * 1e3;
-        tracing::debug!(operation = %self.operation.id, ms, "{what}");
+    /// Begins the next phase of the operation.
+    pub fn enter(&self, phase: Phase) {
+        self.timeline.enter(phase);
     }
 
     /// Returns an error if the operation was cancelled. Also reads the latest state, because a fork can end before the

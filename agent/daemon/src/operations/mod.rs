@@ -15,14 +15,17 @@ mod inbox;
 mod job;
 mod move_source;
 mod move_target;
+mod phases;
 mod prepare;
 mod reset;
 mod runner;
 mod suspend;
+mod turns;
 
 pub use self::{
     inbox::{Arrival, Delivery},
     job::Services,
     prepare::Parent,
     runner::Operations,
+    turns::Turns,
 };

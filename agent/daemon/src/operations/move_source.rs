@@ -21,11 +21,12 @@ use tonic::{Code, Status};
 
 use super::{
     capture::capture,
-    job::Job,
+    job::{Job, Precedence},
+    phases::Phase,
     prepare::{Prepared, fresh_file},
 };
 use crate::{
-    storage::{names, snapshots::IoPriority},
+    storage::names,
     vms::{Vms, command::VmCommand, errors::OperationError, status::VmPhase, vm_name},
 };
 
@@ -67,11 +68,12 @@ impl<'a> MoveSource<'a> {
         })
     }
 
-    pub async fn run(self, io: IoPriority<'_>) -> Result<(), OperationError> {
+    pub async fn run(self, precedence: Precedence<'_>) -> Result<(), OperationError> {
         if self.vm.power != Power::Suspended && self.job.services.vms.pid_of(self.vm.id) != 0 {
-            return self.send_running(io).await;
+            return self.send_running(precedence).await;
         }
-        drop(io);
+        drop(precedence);
+        self.job.enter(Phase::Peer);
         match self.vm.power {
             // The target fetches the VM's snapshot from the nodes that hold it.
             Power::Suspended => self.wait_for_arrival(SNAPSHOT_TIMEOUT).await,
@@ -79,7 +81,7 @@ impl<'a> MoveSource<'a> {
         }
     }
 
-    async fn send_running(mut self, io: IoPriority<'_>) -> Result<(), OperationError> {
+    async fn send_running(mut self, precedence: Precedence<'_>) -> Result<(), OperationError> {
         let (job, is_running) = (self.job, self.vm.power == Power::Running);
         if is_running
             && matches!(
@@ -94,12 +96,13 @@ impl<'a> MoveSource<'a> {
             );
         }
         job.admit()?;
-        let mut io = Some(io);
+        let mut precedence = Some(precedence);
         for _ in 0..MAX_ROUNDS {
             let begun = Instant::now();
             let content = capture(job, self.prepared, AfterCapture::Resume, None).await?;
             failpoint::reached("move.captured-ahead");
-            drop(io.take());
+            drop(precedence.take());
+            job.enter(Phase::Peer);
             self.console.read_new().await;
             self.send(Some(content), None, None, TIMEOUT).await?;
             failpoint::reached("move.sent-ahead");
@@ -118,7 +121,7 @@ impl<'a> MoveSource<'a> {
             .checked_sub(before)
             .filter(|_| is_running)
             .unwrap_or(captured);
-        job.log("captured for the last time");
+        job.enter(Phase::Peer);
         tracing::debug!(snapshot = %job.snapshot.id, bytes = content.stream_bytes, "a VM is stopped to be moved");
         self.console.read_new().await;
         let handover = async {

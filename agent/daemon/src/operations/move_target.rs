@@ -17,6 +17,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use super::{
     inbox::{Arrival, Delivery, Inboxes},
     job::{Job, Services, failed, running},
+    phases::Phase,
 };
 use crate::{
     host::admission::Need,
@@ -74,9 +75,11 @@ impl<'a> MoveTarget<'a> {
             console: Vec::new(),
         };
         if job.operation.has_arrived() {
+            job.enter(Phase::Load);
             this.finish(agent).await;
             return Ok(());
         }
+        job.enter(Phase::Transfer);
         this.wait_for_cleanup().await?;
         job.unless_cancelled(job.services.storage.fetch_image_disk(vm.spec.image))
             .await??;
@@ -84,6 +87,7 @@ impl<'a> MoveTarget<'a> {
         if let (Power::Suspended, VmSource::Snapshot(snapshot)) = (vm.power, vm.source) {
             return this.receive_suspended(snapshot).await;
         }
+        job.enter(Phase::Peer);
         let received = this.receive(inboxes.open(job.operation.id)).await;
         if received.is_err() {
             job.services.vms.destroy(temporary).await;
@@ -135,6 +139,7 @@ impl<'a> MoveTarget<'a> {
             tasks,
             ..
         } = self.job.services;
+        self.job.enter(Phase::Transfer);
         let Some(content) = &arrival.content else {
             let moved = MovedFiles::Disk(arrival.disk.as_deref().unwrap_or_default());
             self.fetch_files(moved).await?;
@@ -145,15 +150,16 @@ impl<'a> MoveTarget<'a> {
         if !arrival.last {
             self.fetch_files(MovedFiles::Ahead(content)).await?;
             storage.layers_on_disk(MovedFiles::Ahead(content)).await?;
-            self.job.log("the files sent ahead are here");
+            self.job.enter(Phase::Load);
             failpoint::reached("move.ahead-here");
             if self.waiting.is_none() {
                 self.waiting = Some(self.start_waiting_process(content, hardware).await?);
             }
+            self.job.enter(Phase::Peer);
             return Ok(None);
         }
         self.fetch_files(MovedFiles::Moment(content)).await?;
-        self.job.log("its snapshot is here");
+        self.job.enter(Phase::Load);
         failpoint::reached("move.snapshot-here");
         let (backing, disk_bytes) = (launcher.backing(content)?, self.vm.spec.disk_bytes);
         let starting = self.waiting.take().map(|handle| {
@@ -171,7 +177,7 @@ impl<'a> MoveTarget<'a> {
             storage.layers_on_disk(MovedFiles::Moment(content))
         );
         synced?;
-        self.job.log("loaded");
+        self.job.enter(Phase::Report);
         let handle = loaded?;
         self.save_console().await;
         Ok(Some(handle))
@@ -225,7 +231,7 @@ impl<'a> MoveTarget<'a> {
         handle
             .ask(|done| VmCommand::Prestart { launch, done })
             .await??;
-        self.job.log("a process is waiting for it");
+
         Ok(handle)
     }
 
@@ -268,7 +274,7 @@ impl<'a> MoveTarget<'a> {
         failpoint::reached("move.ready");
         self.report_arrival(arrival.content.clone(), arrival.disk.clone())
             .await?;
-        self.job.log("it lives here");
+        self.job.enter(Phase::Start);
         failpoint::reached("move.arrived");
         if let Some(handle) = handle {
             let result = self.resume(&handle, arrival.stopped).await;

@@ -12,6 +12,7 @@ use os::failpoint;
 use super::{
     children,
     job::{Job, Services, failed, running},
+    phases::Phase,
     prepare::Prepared,
 };
 use crate::{
@@ -61,6 +62,7 @@ impl<'a> Reset<'a> {
             job.report(vec![(0, running(Duration::ZERO))]).await;
             return Ok(());
         }
+        job.enter(Phase::Load);
         job.fetch_layers(&job.state.layers_in(self.vm, self.boot))
             .await?;
         let handle = match self.load().await {
@@ -75,7 +77,7 @@ impl<'a> Reset<'a> {
                 return Ok(());
             }
         };
-        job.log("loaded");
+        job.enter(Phase::Stop);
         failpoint::reached("reset.loaded");
         let result = match self.kill_old_process().await {
             Ok(()) => self.resume(&handle).await.map_err(|problem| lost(&problem)),
@@ -155,6 +157,7 @@ impl<'a> Reset<'a> {
             vms,
             ..
         } = job.services;
+        job.enter(Phase::Start);
         vms.replace(self.temporary, id);
         let started = launcher
             .resume(handle, id, self.boot, AfterLoad::unless_paused(paused))

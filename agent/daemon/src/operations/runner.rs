@@ -18,6 +18,7 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
 
 use super::{
     fork::Fork,
@@ -26,17 +27,17 @@ use super::{
     job::{Job, Services, failed, open_children},
     move_source::MoveSource,
     move_target::MoveTarget,
+    phases::{PhaseTime, Timeline, Timelines},
     prepare::{Parent, Prepared},
     reset::Reset,
     suspend::Suspend,
 };
-use crate::{
-    storage::snapshots::{Integrity, IoPriority},
-    vms::errors::OperationError,
-};
+use crate::{storage::snapshots::Integrity, vms::errors::OperationError};
 
 /// How long preparations are kept for an operation that is not committed.
 const PREPARATION_TTL: Duration = Duration::from_secs(10);
+/// A preparation that is older probably belongs to a refused request.
+const COMMIT_TIME: Duration = Duration::from_secs(1);
 
 /// Operations that are running on this node, and preparations for others.
 #[derive(Debug)]
@@ -45,6 +46,7 @@ pub struct Operations {
     running: Mutex<BTreeMap<OperationId, CancellationToken>>,
     preparing: Mutex<BTreeMap<OperationId, Preparation>>,
     inboxes: Inboxes,
+    timelines: Timelines,
     /// Wakes the reconciler.
     wake: Arc<Notify>,
     /// Cancelled when the agent ends.
@@ -65,6 +67,7 @@ impl Operations {
             running: Mutex::default(),
             preparing: Mutex::default(),
             inboxes: Inboxes::default(),
+            timelines: Timelines::default(),
             wake,
             cancel,
         }
@@ -73,6 +76,11 @@ impl Operations {
     /// The operations that are running.
     pub fn running(&self) -> BTreeSet<OperationId> {
         self.running.lock().keys().copied().collect()
+    }
+
+    /// The phases of an operation on this node so far.
+    pub fn phases(&self, operation: OperationId) -> Vec<PhaseTime> {
+        self.timelines.of(operation)
     }
 
     /// Operations whose files must not be collected: running and prepared ones.
@@ -116,6 +124,15 @@ impl Operations {
         {
             return;
         }
+
+        // In a burst, preparations would begin all requests at once, ahead of their turns.
+        let recent = preparing
+            .values()
+            .filter(|preparation| preparation.begun.elapsed() < COMMIT_TIME);
+        if recent.count() + self.running.lock().len() >= self.services.turns.count() {
+            return;
+        }
+
         let this = Arc::clone(self);
         let work = async move {
             let services = &this.services;
@@ -226,7 +243,10 @@ impl Operations {
     /// Starts an operation, unless it runs. The operations of a group's fork run together.
     pub fn start(self: &Arc<Self>, id: OperationId) {
         let state = self.services.cluster.state();
-        let group = state.operations.get(&id).and_then(|it| it.group);
+        let Some(operation) = state.operations.get(&id).cloned() else {
+            return;
+        };
+        let group = operation.group;
         let ids = group.map_or_else(|| vec![id], |_| state.parts_of_group(group));
         let cancel = self.cancel.child_token();
         {
@@ -240,58 +260,96 @@ impl Operations {
             .is_none()
             .then(|| self.preparing.lock().remove(&id))
             .flatten();
+
         let this = Arc::clone(self);
         let work = async move {
-            let services = &this.services;
-            let io = services.storage.store.pause_background_io();
-            services.cluster.catch_up().await;
-            let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
-            let begun = preparation
-                .as_ref()
-                .map_or_else(Instant::now, |it| it.begun);
-            if let Some(preparation) = preparation {
-                prepared[0] = preparation.work.await.unwrap_or_default();
-            }
-            let outcome = this.run(&ids, &mut prepared, begun, &cancel, io).await;
-            for (id, prepared) in ids.iter().zip(&mut prepared) {
-                prepared.discard_children(services, *id).await;
-            }
-            if let Err(problem) = &outcome
-                && !this.cancel.is_cancelled()
-            {
-                // The failure of a group's first operation fails all of its operations.
-                this.report_failure(group.unwrap_or(id), problem, cancel.is_cancelled())
-                    .await;
-            }
-            for prepared in &mut prepared {
-                prepared.release_capture(services).await;
-            }
-            this.running.lock().retain(|id, _| !ids.contains(id));
-            if outcome.is_err() {
-                // Files that were fetched for the operation may now be unused.
-                services.storage.left_over.notify_one();
-            }
-            services.pool.wake();
-            this.wake.notify_one();
+            this.see_through(&operation, &ids, preparation, &cancel)
+                .await
         };
+        let work = work.instrument(tracing::info_span!(parent: None, "operation", %id));
         self.services
             .tasks
             .spawn_on(work, self.services.vms.threads());
     }
 
-    /// Carries out one operation, or those of a group. Background work on files pauses until `io` is dropped.
+    /// Runs `operation`, or all operations `ids` of its group, reports a failure, and cleans up.
+    async fn see_through(
+        &self,
+        operation: &Operation,
+        ids: &[OperationId],
+        preparation: Option<Preparation>,
+        cancel: &CancellationToken,
+    ) {
+        let services = &self.services;
+        let begun = preparation
+            .as_ref()
+            .map_or_else(Instant::now, |preparation| preparation.begun);
+        let timeline = Arc::new(Timeline::new(operation.kind, begun));
+        for id in ids {
+            self.timelines.add(*id, &timeline);
+        }
+
+        services.cluster.catch_up().await;
+        let mut prepared: Vec<_> = ids.iter().map(|_| Prepared::default()).collect();
+        if let Some(preparation) = preparation {
+            prepared[0] = preparation.work.await.unwrap_or_default();
+        }
+
+        let outcome = tokio::select! {
+            outcome = self.run(&operation.owner, ids, &mut prepared, &timeline, cancel) => outcome,
+            never = timeline.log_while_slow() => match never {},
+        };
+        timeline.finish(match &outcome {
+            Ok(()) => "complete",
+            Err(_) if cancel.is_cancelled() => "cancelled",
+            Err(_) => "failed",
+        });
+
+        for (id, prepared) in ids.iter().zip(&mut prepared) {
+            prepared.discard_children(services, *id).await;
+        }
+        if let Err(problem) = &outcome
+            && !self.cancel.is_cancelled()
+        {
+            // The failure of a group's first operation fails all of its operations.
+            self.report_failure(
+                operation.group.unwrap_or(operation.id),
+                problem,
+                cancel.is_cancelled(),
+            )
+            .await;
+        }
+        for prepared in &mut prepared {
+            prepared.release_capture(services).await;
+        }
+
+        self.running.lock().retain(|id, _| !ids.contains(id));
+        if outcome.is_err() {
+            // Files that were fetched for the operation may now be unused.
+            services.storage.left_over.notify_one();
+        }
+        services.pool.wake();
+        self.wake.notify_one();
+    }
+
+    /// Waits for the owner's turn, and carries out one operation, or those of a group.
     async fn run(
         &self,
+        owner: &str,
         ids: &[OperationId],
         prepared: &mut [Prepared],
-        begun: Instant,
+        timeline: &Timeline,
         cancel: &CancellationToken,
-        io: IoPriority<'_>,
     ) -> Result<(), OperationError> {
+        let precedence = cancel
+            .run_until_cancelled(self.services.precedence(owner, timeline))
+            .await
+            .ok_or(OperationError::Cancelled)?;
+
         let state = self.services.cluster.state();
         let jobs = ids
             .iter()
-            .map(|id| Job::new(&self.services, &state, *id, begun, cancel));
+            .map(|id| Job::new(&self.services, &state, *id, timeline, cancel));
         let jobs = jobs
             .collect::<Result<Option<Vec<_>>, _>>()?
             .unwrap_or_default();
@@ -301,19 +359,21 @@ impl Operations {
         if job.operation.group.is_some() {
             return GroupFork::new(&self.services, &jobs, prepared).run().await;
         }
-        job.log("it is committed");
+
         failpoint::reached("operation.begun");
         let prepared = &mut prepared[0];
         match job.operation.kind {
-            OperationKind::Snapshot | OperationKind::Fork => Fork { job, prepared }.run(io).await,
+            OperationKind::Snapshot | OperationKind::Fork => {
+                Fork { job, prepared }.run(precedence).await
+            }
             OperationKind::Reset => Reset::new(job, prepared)?.run().await,
-            OperationKind::Suspend => Suspend { job, prepared }.run(io, &self.wake).await,
+            OperationKind::Suspend => Suspend { job, prepared }.run(precedence).await,
             OperationKind::Move if job.operation.to == Some(self.services.cluster.here()) => {
-                // The source works now, so background work on files may continue here.
-                drop(io);
+                // The source works first.
+                drop(precedence);
                 MoveTarget::run(job, &self.inboxes, &self.cancel).await
             }
-            OperationKind::Move => MoveSource::new(job, prepared)?.run(io).await,
+            OperationKind::Move => MoveSource::new(job, prepared)?.run(precedence).await,
         }
     }
 

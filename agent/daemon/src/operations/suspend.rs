@@ -1,20 +1,20 @@
 //! Suspends a VM: captures it, syncs the snapshot to disk, then kills the process. The guest is stopped from the
 //! capture on. If anything fails before the process is killed, the reconciler resumes the guest.
 
-use std::time::Duration;
+use std::{pin::pin, time::Duration};
 
 use domain::{Safety, SnapshotReady};
 use os::failpoint;
 use qemu::machine::capture::AfterCapture;
-use tokio::sync::Notify;
 
 use super::{
     capture::capture,
-    job::{Job, Services, failed, running},
+    job::{Job, Precedence, Services, failed, running},
+    phases::Phase,
     prepare::Prepared,
 };
 use crate::{
-    storage::snapshots::IoPriority,
+    storage::snapshots::work,
     vms::{command::VmCommand, errors::OperationError},
 };
 
@@ -27,8 +27,7 @@ pub(super) struct Suspend<'a> {
 }
 
 impl Suspend<'_> {
-    /// `reconciler` is notified when the snapshot can be synced.
-    pub async fn run(self, io: IoPriority<'_>, reconciler: &Notify) -> Result<(), OperationError> {
+    pub async fn run(self, precedence: Precedence<'_>) -> Result<(), OperationError> {
         let job = self.job;
         let Services {
             cluster, host, vms, ..
@@ -49,18 +48,20 @@ impl Suspend<'_> {
                 .await
                 .transpose()?;
         }
-        job.log("captured");
+
         failpoint::reached("suspend.reported");
-        // Background work on files may now continue, because it includes the sync of this snapshot.
-        drop(io);
-        reconciler.notify_one();
-        let synced = self.wait_until_synced().await;
+        drop(precedence);
+
+        job.enter(Phase::Sync);
+        let synced = self.sync().await;
         job.check_cancelled()?;
         if let Err(problem) = synced {
             job.report(vec![(0, failed(problem.reason()))]).await;
             return Ok(());
         }
         failpoint::reached("suspend.secured");
+
+        job.enter(Phase::Stop);
         if let Some(handle) = vms.get(id) {
             handle.ask(|done| VmCommand::EndSuspended { done }).await?;
         }
@@ -69,7 +70,19 @@ impl Suspend<'_> {
         Ok(())
     }
 
-    /// Waits until the snapshot is on disk. The reconciler syncs this snapshot before others.
+    /// Syncs the snapshot at full speed, and without waiting for other snapshots.
+    async fn sync(&self) -> Result<(), OperationError> {
+        let storage = &self.job.services.storage;
+        let _hurry = storage.store.hurry();
+
+        let mut synced = pin!(self.wait_until_synced());
+        tokio::select! {
+            synced = &mut synced => synced,
+            () = work::secure_now(storage, self.job.snapshot.id) => synced.await,
+        }
+    }
+
+    /// Waits until the state says that the snapshot is on disk, or lost.
     async fn wait_until_synced(&self) -> Result<(), OperationError> {
         let id = self.job.snapshot.id;
         let synced = self.job.wait_for(SYNC_TIMEOUT, |state| {

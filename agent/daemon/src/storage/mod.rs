@@ -43,6 +43,8 @@ pub struct Storage {
     /// File transfers from and to other nodes.
     pub transfers: Transfers,
     known_sums: KnownSums,
+    /// Locked while a base is copied from shared memory to disk.
+    saving_base: tokio::sync::Mutex<()>,
     /// Images that are being fetched.
     fetching: Mutex<BTreeSet<ImageId>>,
     /// Number of image imports under way. Their files are complete before anything refers to them, so file collection
@@ -86,6 +88,7 @@ impl Storage {
             store,
             transfers,
             known_sums: KnownSums::default(),
+            saving_base: tokio::sync::Mutex::default(),
             fetching: Mutex::default(),
             importing: AtomicUsize::new(0),
             collecting: AtomicBool::new(false),

@@ -40,6 +40,12 @@ impl Storage {
         if !bases.is_in_memory(&name) {
             return self.sync_file(&self.layout.base(&name)).await;
         }
+
+        // Many suspensions can need the same base at once. One of them copies it.
+        let _only_copier = self.saving_base.lock().await;
+        if !bases.is_in_memory(&name) {
+            return Ok(());
+        }
         let step = |base: &mut Saving| Ok(base.step()?.then_some(()));
         self.in_pieces(move || Saving::begin(&bases, &name), step)
             .await
@@ -58,11 +64,14 @@ impl Storage {
         name: &BaseName,
         pages: Vec<Range<u32>>,
     ) -> io::Result<Checksum> {
-        let sums = match self.known_sums.take(name) {
+        let sums = match self.known_sums.get(name) {
             Some(sums) => sums,
-            None => Arc::new(self.read_sums(name).await?),
+            None => {
+                let sums = Arc::new(self.read_sums(name).await?);
+                self.known_sums.put(name, Arc::clone(&sums));
+                sums
+            }
         };
-        self.known_sums.put(name, Arc::clone(&sums));
         blocking(move || Ok(sums.sum(&pages))).await
     }
 
@@ -93,12 +102,12 @@ impl Storage {
         let mut work = blocking(begin).await?;
         loop {
             self.store.is_io_idle().await;
-            let has_new_forks = self.store.has_new_forks();
+            let yields_to_forks = self.store.yields_to_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {
                 let begun = thread_time();
                 let result = step(&mut work)?;
-                let rest = (has_new_forks && is_host_busy()?)
+                let rest = (yields_to_forks && is_host_busy()?)
                     .then(|| thread_time().saturating_sub(begun) * REST);
                 Ok((work, result, rest))
             })

@@ -15,17 +15,23 @@ impl KnownSums {
         self.0.lock()
     }
 
-    /// Removes and returns the checksums of a file.
-    pub(super) fn take(&self, name: &BaseName) -> Option<Arc<PageSums>> {
+    /// Returns the checksums of a file, which then counts as used last.
+    pub(super) fn get(&self, name: &BaseName) -> Option<Arc<PageSums>> {
         let mut all = self.all();
         let found = all.iter().position(|(known, _)| known == name)?;
-        all.remove(found).map(|(_, sums)| sums)
+        let entry = all.remove(found)?;
+        all.push_back(entry.clone());
+        Some(entry.1)
+    }
+
+    pub(super) fn forget(&self, name: &BaseName) {
+        self.all().retain(|(known, _)| known != name);
     }
 
     pub(super) fn put(&self, name: &BaseName, sums: Arc<PageSums>) {
         let mut all = self.all();
         let mut count: usize = all.iter().map(|(_, sums)| sums.count()).sum();
-        while count > KEPT_SUMS
+        while (count > KEPT_SUMS || all.len() >= KEPT_FILES)
             && let Some((_, oldest)) = all.pop_front()
         {
             count -= oldest.count();
@@ -36,3 +42,5 @@ impl KnownSums {
 
 /// Number of page checksums that are kept: those of 32 GiB, in 32 MiB.
 const KEPT_SUMS: usize = 8 << 20;
+/// Number of files whose checksums are kept. Each suspension adds one.
+const KEPT_FILES: usize = 256;

@@ -14,7 +14,7 @@ use qemu::{
     hardware::{Accelerator, Device, Hardware},
     layer_disk::LayerDisk,
     layout,
-    machine::{Launch, Rescue},
+    machine::{Launch, Rescue, StartPriority},
     names::LayerName,
     spec::{self, NetworkLine, Start},
 };
@@ -307,7 +307,7 @@ fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, place: VmWi
             group_mac: guest::group::mac(0),
         },
         port: Some(place.port),
-        in_reserve: false,
+        priority: StartPriority::Normal,
     }
 }
 

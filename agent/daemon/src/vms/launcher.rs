@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, FutureExt as _, Shared};
 use qemu::{
     checksum::{BadStream, CheckedStream},
     hardware::Hardware,
-    machine::Shape,
+    machine::{Shape, StartPriority},
     names::{LayerName, StreamName},
 };
 use tokio::{
@@ -163,18 +163,25 @@ impl Launcher {
                 .await
                 .map_err(|_| OperationError::Stuck(problem.reason()))?;
         }
-        self.spawn(&state, child, hardware, backing).await
+        self.spawn(&state, child, hardware, backing, StartPriority::Awaited)
+            .await
     }
 
-    /// Like [`Self::start`], but leaves the waiting processes to forks that users wait for.
+    /// Like [`Self::start`], but leaves the waiting processes and the priority to forks that users wait for.
     pub async fn start_new(
         &self,
         child: &Child,
         hardware: Hardware,
         backing: &Backing,
     ) -> Result<(), OperationError> {
-        self.limited(self.spawn(&self.cluster.state(), child, hardware, backing))
-            .await
+        self.spawn(
+            &self.cluster.state(),
+            child,
+            hardware,
+            backing,
+            StartPriority::Normal,
+        )
+        .await
     }
 
     /// Loads one child, and starts a process for it if none is waiting. Returns a child that already runs unchanged.
@@ -299,15 +306,17 @@ impl Launcher {
         child: &Child,
         hardware: Hardware,
         backing: &Backing,
+        priority: StartPriority,
     ) -> Result<(), OperationError> {
         let handle = self.vms.get_or_create(child.id, backing.lineage)?;
-        let launch = Box::new(launch::restore(
+        let mut launch = Box::new(launch::restore(
             state,
             child,
             hardware,
             handle.place(),
             &backing.layers,
         )?);
+        launch.priority = priority;
         Ok(handle
             .ask(|done| VmCommand::Prestart { launch, done })
             .await??)

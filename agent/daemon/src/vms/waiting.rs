@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use domain::{State, VmId};
 use parking_lot::Mutex;
-use qemu::machine::Launch;
+use qemu::machine::{Launch, StartPriority};
 use tokio::time::Instant;
 use ulid::Ulid;
 
@@ -85,7 +85,7 @@ impl WaitingProcesses {
         let waits = self.waiting.lock().iter().any(|blank| blank.kind == kind);
         if self.count > 0
             && !waits
-            && let Err(problem) = self.make(kind, false).await
+            && let Err(problem) = self.make(kind, StartPriority::Awaited).await
         {
             // The start of the child will meet and report the same problem.
             tracing::debug!(
@@ -146,8 +146,12 @@ impl WaitingProcesses {
         std::mem::take(&mut *self.waiting.lock())
     }
 
-    /// Starts a process of this kind. `in_reserve` is false if a child will need it soon.
-    pub async fn make(&self, kind: ProcessProfile, in_reserve: bool) -> Result<(), OperationError> {
+    /// Starts a process of this kind.
+    pub async fn make(
+        &self,
+        kind: ProcessProfile,
+        priority: StartPriority,
+    ) -> Result<(), OperationError> {
         self.storage
             .fetch_image_disk(kind.image)
             .await
@@ -155,7 +159,7 @@ impl WaitingProcesses {
         let id = VmId(Ulid::new().0);
         let handle = self.vms.get_or_create(id, kind.lineage)?;
         let launch = Launch {
-            in_reserve,
+            priority,
             ..launch::shapeless(id, kind.clone(), handle.place())
         };
         let started = handle

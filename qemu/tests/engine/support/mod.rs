@@ -238,7 +238,7 @@ impl Host {
             },
             port: self.port.clone(),
             seed: None,
-            in_reserve: false,
+            priority: qemu::machine::StartPriority::Normal,
         }
     }
 

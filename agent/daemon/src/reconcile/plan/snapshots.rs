@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use domain::{ImageId, NodeId, Safety, Snapshot, SnapshotId, State};
+use domain::{ImageId, NodeId, OperationKind, OperationState, Safety, Snapshot, SnapshotId, State};
 
 use super::{Action, FilesStatus, Observed};
 
@@ -73,6 +73,8 @@ pub(super) fn plan_snapshots(
                 lost("its node's host was restarted before its files were on disk");
             }
             (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(id),
+            // A suspension syncs its snapshot itself.
+            (Some(FilesStatus::Good), Safety::Memory) if is_being_suspended(state, snapshot) => {}
             (Some(FilesStatus::Good), Safety::Memory) => secure.push(id),
         }
     }
@@ -93,4 +95,13 @@ pub(super) fn plan_snapshots(
         actions.extend(next);
     }
     actions
+}
+
+fn is_being_suspended(state: &State, snapshot: &Snapshot) -> bool {
+    state
+        .operations
+        .get(&snapshot.operation)
+        .is_some_and(|operation| {
+            operation.kind == OperationKind::Suspend && operation.state == OperationState::Open
+        })
 }

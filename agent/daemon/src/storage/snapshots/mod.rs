@@ -23,7 +23,7 @@ use qemu::{
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, sleep},
 };
 
 use super::{errors::Unusable, transfer::FileName};
@@ -67,17 +67,19 @@ pub struct Store {
     busy: AtomicBool,
     /// Number of running operations. Work on files pauses while there are any.
     operations: watch::Sender<usize>,
+    /// Number of callers that wait for work on files. The work never pauses while there are any.
+    waiters: watch::Sender<usize>,
     /// When forks were last started.
     forked_at: Mutex<Option<Instant>>,
 }
 
-/// A running operation, see [`Store::pause_background_io`].
+/// Sets the pace of work on files until it is dropped: see [`Store::pause_background_io`] and [`Store::hurry`].
 #[derive(Debug)]
-pub struct IoPriority<'a>(&'a Store);
+pub struct IoPriority<'a>(&'a watch::Sender<usize>);
 
 impl Drop for IoPriority<'_> {
     fn drop(&mut self) {
-        self.0.operations.send_modify(|count| *count -= 1);
+        self.0.send_modify(|count| *count -= 1);
     }
 }
 
@@ -110,6 +112,7 @@ impl Store {
             damaged: Mutex::default(),
             busy: AtomicBool::new(false),
             operations: watch::Sender::new(0),
+            waiters: watch::Sender::new(0),
             forked_at: Mutex::default(),
         };
         store.save(&store.kept.lock())?;
@@ -198,7 +201,13 @@ impl Store {
     /// Pauses work on files, after the current piece, until the result is dropped.
     pub fn pause_background_io(&self) -> IoPriority<'_> {
         self.operations.send_modify(|count| *count += 1);
-        IoPriority(self)
+        IoPriority(&self.operations)
+    }
+
+    /// Lets work on files run at full speed until the result is dropped, because a caller waits for it.
+    pub fn hurry(&self) -> IoPriority<'_> {
+        self.waiters.send_modify(|count| *count += 1);
+        IoPriority(&self.waiters)
     }
 
     /// Records that forks have started now.
@@ -206,17 +215,22 @@ impl Store {
         *self.forked_at.lock() = Some(Instant::now());
     }
 
-    /// True while clients probably wait for the first answers of forks.
-    pub fn has_new_forks(&self) -> bool {
+    /// True while clients probably wait for the first answers of forks, and nobody waits for work on files.
+    pub fn yields_to_forks(&self) -> bool {
         let forked_at = *self.forked_at.lock();
-        forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
+        *self.waiters.borrow() == 0 && forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
     }
 
-    /// Waits until no operation is running, or until [`MAX_PAUSE`] is over.
+    /// Waits until no operation is running, a caller waits for work on files, or [`MAX_PAUSE`] is over.
     pub async fn is_io_idle(&self) {
-        // The channel cannot close: `self` owns the sender.
+        // The channels cannot close: `self` owns the senders.
         let mut operations = self.operations.subscribe();
-        let _free = timeout(MAX_PAUSE, operations.wait_for(|count| *count == 0)).await;
+        let mut waiters = self.waiters.subscribe();
+        tokio::select! {
+            _ = operations.wait_for(|count| *count == 0) => {}
+            _ = waiters.wait_for(|count| *count > 0) => {}
+            () = sleep(MAX_PAUSE) => {}
+        }
     }
 }
 

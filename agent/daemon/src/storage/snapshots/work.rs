@@ -11,7 +11,9 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{Checksums, Content, FileId, NodeId, Safety, SecureSnapshot, SnapshotId, State};
+use domain::{
+    Checksums, Content, FileId, NodeId, OperationState, Safety, SecureSnapshot, SnapshotId, State,
+};
 use os::{failpoint, write_back::sync_folder};
 use qemu::{
     checksum::{self, Checksum},
@@ -65,6 +67,7 @@ pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: S
     }
     let (context, state) = (Arc::clone(storage), Arc::clone(state));
     storage.tasks.spawn(async move {
+        let _hurry = is_awaited(&state, work, snapshot).then(|| context.store.hurry());
         let done = async {
             let done = match work {
                 Work::Secure => secure(&context, &state, snapshot, &content).await,
@@ -85,6 +88,39 @@ pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: S
         context.store.busy.store(false, Ordering::Release);
         context.wake.notify_one();
     });
+}
+
+/// True if an operation waits for the work, or the copies of the snapshot on other nodes do.
+fn is_awaited(state: &State, work: Work, snapshot: SnapshotId) -> bool {
+    match work {
+        Work::Secure => state
+            .snapshots
+            .get(&snapshot)
+            .is_some_and(|snapshot| snapshot.copies.len() > 1),
+        Work::Verify => state.operations.values().any(|operation| {
+            operation.snapshot == snapshot && operation.state == OperationState::Open
+        }),
+    }
+}
+
+/// Syncs a snapshot beside the background work. Tries again until the snapshot is on disk or deleted.
+pub async fn secure_now(storage: &Arc<Storage>, snapshot: SnapshotId) {
+    loop {
+        let state = storage.cluster.state();
+        let content = state
+            .snapshots
+            .get(&snapshot)
+            .and_then(|found| found.content.as_ref());
+        let Some(content) = content.filter(|content| content.safety == Safety::Memory) else {
+            return;
+        };
+
+        let Err(error) = secure(storage, &state, snapshot, content).await else {
+            return;
+        };
+        tracing::warn!(%snapshot, error = %chain(&error), "cannot sync a snapshot's files; trying again");
+        sleep(RETRY_PAUSE).await;
+    }
 }
 
 async fn secure(

@@ -66,7 +66,9 @@ impl Storage {
                 Err(_) => sleep(DOUBT_PAUSE).await,
             }
         }
-        drop(base.and_then(|base| self.known_sums.take(&base)));
+        if let Some(base) = base {
+            self.known_sums.forget(&base);
+        }
         self.store
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;

@@ -267,6 +267,13 @@ impl Storage {
         files: Vec<(FileName, Expected)>,
         _lineage: Reserved,
     ) {
+        let is_requested_copy = self
+            .cluster
+            .state()
+            .snapshots
+            .get(&kept.id)
+            .is_some_and(|snapshot| snapshot.copies.contains(&self.cluster.here()));
+        let _hurry = is_requested_copy.then(|| self.store.hurry());
         for (file, _) in files {
             if let Err(error) = self.to_disk(file).await {
                 tracing::warn!(

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use domain::{SnapshotId, State, VmId};
 use futures::future::join_all;
 use os::{failpoint, ticks::next_tick};
+use qemu::machine::StartPriority;
 use tokio::{sync::Notify, time::sleep};
 use tokio_util::sync::CancellationToken;
 use ulid::Ulid;
@@ -102,7 +103,7 @@ impl Refill {
         if missing.is_empty()
             && let Some(kind) = missing_process
         {
-            let started = waiting.make(kind, true).await;
+            let started = waiting.make(kind, StartPriority::Reserve).await;
             if let Err(problem) = &started {
                 tracing::warn!(
                     problem = problem.reason(),

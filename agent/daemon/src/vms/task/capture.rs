@@ -20,6 +20,7 @@ impl VmTask {
     ) -> Result<(), CaptureError> {
         let machine = self.machine.as_mut().ok_or_else(no_process)?;
         machine.kernel_runs().await?;
+        let _priority = machine.raise_priority();
         machine.detach_seed().await?;
         machine.prepare(&stream, &layer, mode).await
     }
@@ -36,6 +37,7 @@ impl VmTask {
         let running = matches!(self.seen.borrow().phase, VmPhase::Running { .. });
         let machine = self.machine.as_mut().ok_or_else(no_process)?;
         machine.kernel_runs().await?;
+        let _priority = machine.raise_priority();
         machine.detach_seed().await?;
         if after_capture == AfterCapture::Hold {
             self.seen.send_modify(|seen| seen.held = true);
