@@ -147,6 +147,11 @@ impl Vms {
         self.loads.of(node)
     }
 
+    /// Counts no load for the existing VMs. Only for predictions.
+    pub(crate) fn forget_loads(&mut self) {
+        self.loads = Loads::default();
+    }
+
     /// True if a lineage has VMs with this memory size on the node that should have a process.
     pub fn has_line(&self, node: NodeId, lineage: VmId, memory_bytes: u64) -> bool {
         self.loads.has(node, lineage, memory_bytes)

@@ -39,6 +39,7 @@ impl fmt::Debug for ForkRequest {
             layers,
             devices,
             sleep_after_ms,
+            queue_ms,
             sandbox,
             egress,
         } = self;
@@ -56,6 +57,7 @@ impl fmt::Debug for ForkRequest {
             .field("layers", layers)
             .field("devices", devices)
             .field("sleep_after_ms", sleep_after_ms)
+            .field("queue_ms", queue_ms)
             .field("sandbox", sandbox)
             .field("egress", egress)
             .field("node", node)

@@ -25,6 +25,11 @@ impl Context {
         self.reach_for(self.global.timeout())
     }
 
+    /// Like [`Self::reach`], for a request that may first wait `queue_ms` for room.
+    pub(crate) fn reach_queued(&self, queue_ms: u64) -> Result<Reach, Failure> {
+        self.reach_for(self.global.timeout() + Duration::from_millis(queue_ms))
+    }
+
     /// Connects to the agents of `--addr`, with the given time limit for each call.
     pub(crate) fn reach_for(&self, timeout: Duration) -> Result<Reach, Failure> {
         Reach::for_user(&self.global.addr, self.global.certs.as_deref(), timeout)

@@ -4,10 +4,15 @@
 mod answer;
 mod status;
 
+use std::time::Duration;
+
 use domain::{BadPosition, NodeId, OperationId, Rejection};
 use raft::node::{ProposeError, ReadError};
 
-use crate::vms::{guest::GuestUnreachable, secrets::BadSecrets};
+use crate::{
+    cluster::queue::{LIMIT, OWNER_LIMIT},
+    vms::{guest::GuestUnreachable, secrets::BadSecrets},
+};
 
 /// The reason why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -57,6 +62,17 @@ pub enum ApiError {
     /// The host has too little free memory.
     #[error("{0}")]
     NoMemory(String),
+    /// The request has waited for room as long as it may.
+    #[error("the cluster had no room for {} s: {shortage}", waited.as_secs())]
+    QueueTimeout {
+        waited: Duration,
+        /// Why the request did not fit in the end.
+        shortage: String,
+    },
+    #[error(
+        "too many requests wait for room already: a node queues {LIMIT}, and {OWNER_LIMIT} of one owner"
+    )]
+    QueueFull,
     /// The host lacks something that the request needs.
     #[error("{problem}")]
     HostIncompatible {

@@ -36,6 +36,7 @@ metrics! { histogram -> HistogramVec;
     CAPTURE_TIME: "capture_seconds" ["phase"], "duration of captures, by phase; pause is the time that the guest is paused";
     OPERATION_TIME: "operation_seconds" ["kind"], "duration of operations on this node";
     PHASE_TIME: "operation_phase_seconds" ["kind", "phase"], "duration of the phases of operations on this node";
+    QUEUE_TIME: "queue_seconds" ["outcome"], "time that requests waited for room, by outcome: served, timeout, or full queue";
     CHILD_TIME: "fork_child_seconds" ["step"], "time from a fork's request until a child is running or ready";
 }
 
@@ -47,6 +48,7 @@ metrics! { gauge -> GaugeVec;
     LAG: "raft_lag_entries" [], "log entries that this node has stored but not yet applied";
     VMS: "vms" ["state"], "VMs on this node, by the state of their process";
     OPEN_OPERATIONS: "operations" [], "operations that run on this node or wait for their turn";
+    QUEUED: "queued_requests" [], "requests that wait on this node for room in the cluster";
     READY: "ready_forks" [], "forks that are kept ready for future requests";
     PRIVATE: "guest_memory_private_bytes" [], "private memory of QEMU processes";
     SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";
@@ -184,4 +186,9 @@ pub fn operation(kind: &str, outcome: &str, took: Duration) {
 /// Records a phase of an operation that has ended.
 pub fn operation_phase(kind: &str, phase: &str, took: Duration) {
     observe(&PHASE_TIME, &[kind, phase], took);
+}
+
+/// Records the end of a request's wait for room.
+pub fn left_queue(outcome: &str, waited: Duration) {
+    observe(&QUEUE_TIME, &[outcome], waited);
 }

@@ -26,6 +26,7 @@ mod tunnel;
 
 pub use self::{
     agent::Agent,
+    limits::QUEUE_MS,
     options::{Options, StartError},
     server::{Running, start},
 };

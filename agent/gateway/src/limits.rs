@@ -26,3 +26,7 @@ pub const UNKNOWN_RATE: NonZeroU32 = NonZeroU32::new(50).unwrap();
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause between two attempts of such a request.
 pub const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long E2B's clients wait for an answer by default, over all their attempts.
+pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a sandbox waits for room, in milliseconds. The rest of the client's time is for its start.
+pub const QUEUE_MS: u64 = 45_000;

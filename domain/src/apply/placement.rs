@@ -2,7 +2,10 @@
 //! applied. Commands are applied in the same order on all nodes, so the second of two simultaneous requests sees the
 //! resources that the first one took.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use super::fields::{check_labels_in, invalid};
 use crate::{
@@ -43,6 +46,24 @@ pub struct Wanted<'a> {
     pub candidates: &'a [Candidate],
     /// Number of VMs.
     pub count: u32,
+}
+
+impl State {
+    /// Returns the cluster as it would be with the most room: no VM takes any, and all nodes are online and take VMs.
+    /// The result serves only to predict placements.
+    pub fn without_load(&self) -> (Self, Vec<Candidate>) {
+        let mut empty = self.clone();
+        empty.vms.forget_loads();
+        for node in empty.nodes.values_mut() {
+            Arc::make_mut(node).schedulable = true;
+        }
+
+        let all_nodes = self.nodes.keys().map(|node| Candidate {
+            node: *node,
+            room: None,
+        });
+        (empty, all_nodes.collect())
+    }
 }
 
 /// Refuses invalid constraints.

@@ -16,6 +16,22 @@ pub struct Change {
     pub(super) request_id: Option<String>,
 }
 
+/// The option of commands that need room in the cluster.
+#[derive(Debug, Clone, Args)]
+pub struct Queue {
+    /// Wait this long for room if the cluster is full, such as `5m`, but less than an hour. The time is added to --timeout
+    /// [default: refuse at once].
+    #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
+    queue: Option<Duration>,
+}
+
+impl Queue {
+    /// The time for the API, in milliseconds.
+    pub fn millis(&self) -> u64 {
+        self.queue.map_or(0, units::millis)
+    }
+}
+
 impl Change {
     /// Returns the id given by the user, or a new ULID.
     pub fn id(&self) -> String {

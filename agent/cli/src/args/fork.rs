@@ -6,7 +6,7 @@ use proto::v1;
 use super::{
     Change,
     choices::Mode,
-    common::label,
+    common::{Queue, label},
     device::DeviceArgs,
     gateway::SleepAfter,
     guest::{SecretArg, secret},
@@ -115,6 +115,8 @@ pub struct ForkArgs {
     pub keep: KeepArgs,
     #[command(flatten)]
     pub sleep: SleepAfter,
+    #[command(flatten)]
+    pub queue: Queue,
     #[command(flatten)]
     pub owner: OwnerArg,
     #[command(flatten)]

@@ -33,7 +33,7 @@ use agent::daemon::options::RunOptions;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use client::reach::Address;
 
-pub use self::common::Change;
+pub use self::common::{Change, Queue};
 use self::{
     cluster::{AuthorityCommand, CertCommand, InitArgs, JoinArgs, NodeCommand, TokenCommand},
     common::timeout,

@@ -9,7 +9,7 @@ use units::{millis, parse_processors};
 use super::{
     Change,
     choices::{Accel, HaArg, MachineArg, Restart, nonzero_size},
-    common::{label, timeout},
+    common::{Queue, label, timeout},
     device::DeviceArgs,
     error::ValueError,
     fork::ConstraintArgs,
@@ -76,8 +76,15 @@ Examples:
     #[command(after_help = "Examples:\n  fpagent vm pause demo")]
     Pause(PowerArgs),
     /// Resume a paused or suspended VM.
-    #[command(after_help = "Examples:\n  fpagent vm resume demo")]
-    Resume(PowerArgs),
+    #[command(
+        after_help = "Examples:\n  fpagent vm resume demo\n  fpagent vm resume demo --queue 5m"
+    )]
+    Resume {
+        #[command(flatten)]
+        power: PowerArgs,
+        #[command(flatten)]
+        queue: Queue,
+    },
     /// End a VM and start it from its disk.
     #[command(after_help = "Examples:\n  fpagent vm restart demo")]
     Restart(PowerArgs),
@@ -367,6 +374,8 @@ pub struct CreateArgs {
     #[command(flatten)]
     pub sleep: SleepAfter,
     #[command(flatten)]
+    pub queue: Queue,
+    #[command(flatten)]
     pub owner: OwnerArg,
     /// Wait until the VM runs, and cloud-init has finished. Without this, the command returns as soon as the VM is registered.
     #[arg(long)]
@@ -423,6 +432,7 @@ impl CreateArgs {
             owner: self.owner.owner,
             keep: self.keep.keep(),
             sleep_after_ms: self.sleep.millis(),
+            queue_ms: self.queue.millis(),
             sandbox: None,
             snapshots: self.kept.schedule(self.snapshot_every),
             on_host_loss: v1::OnHostLoss::from(self.ha).into(),

@@ -31,6 +31,7 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
         keep: args.keep.keep(),
         sleep_after_ms: args.sleep.millis(),
         sandbox: None,
+        queue_ms: args.queue.millis(),
         node: args.node,
         spread: args.spread,
         egress: args.policy.policy(),
@@ -39,7 +40,7 @@ pub(crate) async fn run(context: &Context, args: ForkArgs) -> Result<(), Failure
         constraints: Some(args.constraints.into()),
         request_id: args.change.id(),
     };
-    let reach = context.reach()?;
+    let reach = context.reach_queued(request.queue_ms)?;
     let forked = reach.change(&request.request_id, async |attempt| {
         attempt.vms().fork(attempt.request(request.clone())).await
     });

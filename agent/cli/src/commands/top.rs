@@ -28,7 +28,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Time after which the last line reports that the cluster does not answer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Width of the bar for a host's memory.
-const BAR: u64 = 16;
+const BAR: u64 = 10;
 
 struct Frame {
     hosts: String,
@@ -57,7 +57,7 @@ async fn read(reach: &Reach) -> Result<Frame, Failure> {
     );
     table(
         &mut hosts,
-        &["HOST", "STATE", "VMS", "MEMORY", "DISK FREE"],
+        &["HOST", "STATE", "VMS", "QUEUE", "MEMORY", "DISK FREE"],
         nodes.into_iter().map(host).collect(),
     )?;
     let mut tree = draw(&forest(reach).await?.whole(), LinePieces::for_locale());
@@ -89,6 +89,7 @@ fn host(node: Node) -> Vec<String> {
         format!("{:.16}", node.name),
         node.state.to_owned(),
         node.vms.to_string(),
+        node.queued_requests.to_string(),
         memory,
         disk,
     ]

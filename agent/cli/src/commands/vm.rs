@@ -66,7 +66,16 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             force: true,
         } => power(context, args, PowerAction::ForceStop, "stopping").await,
         VmCommand::Pause(args) => power(context, args, PowerAction::Pause, "pausing").await,
-        VmCommand::Resume(args) => power(context, args, PowerAction::Resume, "resuming").await,
+        VmCommand::Resume { power: args, queue } => {
+            power_queued(
+                context,
+                args,
+                PowerAction::Resume,
+                "resuming",
+                queue.millis(),
+            )
+            .await
+        }
         VmCommand::Restart(args) => power(context, args, PowerAction::Restart, "restarting").await,
         VmCommand::Reset {
             vm,
@@ -188,7 +197,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 
 async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmView, Failure> {
     loop {
-        let reach = context.reach()?;
+        let reach = context.reach_queued(request.queue_ms)?;
         let created = reach.change(&request.request_id, async |attempt| {
             attempt
                 .vms()
@@ -300,14 +309,25 @@ async fn power(
     action: PowerAction,
     doing: &str,
 ) -> Result<(), Failure> {
+    power_queued(context, args, action, doing, 0).await
+}
+
+async fn power_queued(
+    context: &Context,
+    args: PowerArgs,
+    action: PowerAction,
+    doing: &str,
+    queue_ms: u64,
+) -> Result<(), Failure> {
     let _progress = Progress::spinner(format!("{doing} {}", args.vm));
     let request = SetVmPowerRequest {
         vm: args.vm,
         action: action.into(),
         no_wait: args.no_wait,
         request_id: args.change.id(),
+        queue_ms,
     };
-    let reach = context.reach()?;
+    let reach = context.reach_queued(queue_ms)?;
     let changed = reach.change(&request.request_id, async |attempt| {
         attempt
             .vms()

@@ -20,6 +20,8 @@ pub struct StatusView {
     pub nodes: Vec<NodeView>,
     pub vms: u32,
     pub snapshots: u32,
+    pub queued_requests: u32,
+    pub queue_limit: u32,
     pub images: u32,
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
@@ -43,6 +45,8 @@ impl From<v1::GetStatusResponse> for StatusView {
             nodes: status.nodes.into_iter().map(NodeView::from).collect(),
             vms: status.vms,
             snapshots: status.snapshots,
+            queued_requests: status.queued_requests,
+            queue_limit: status.queue_limit,
             images: status.images,
             problems: status.problems,
             warnings: status.warnings,
@@ -102,6 +106,15 @@ impl StatusView {
                 ),
             ),
         ];
+        if self.queued_requests > 0 {
+            lines.push((
+                "queue",
+                format!(
+                    "{} waiting for room (at most {} on each node)",
+                    self.queued_requests, self.queue_limit
+                ),
+            ));
+        }
         if let Some(memory) = &self.memory {
             lines.extend(memory.lines());
         }

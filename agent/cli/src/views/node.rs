@@ -24,6 +24,7 @@ pub struct NodeView {
     pub vms: u32,
     pub capacity: Option<CapacityView>,
     pub room: Option<RoomView>,
+    pub queued_requests: u32,
     pub drain: Option<DrainView>,
 }
 
@@ -125,6 +126,7 @@ impl From<v1::Node> for NodeView {
             vms: node.vms,
             capacity: node.capacity.map(CapacityView::from),
             room: node.room.map(RoomView::from),
+            queued_requests: node.queued_requests,
             drain: node.drain.map(DrainView::from),
         }
     }

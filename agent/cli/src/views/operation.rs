@@ -116,7 +116,7 @@ impl From<v1::Operation> for OperationView {
 
 impl OperationView {
     /// Returns the reason of a failure, the pause of a moved VM, or the running transfers.
-    fn note(&self) -> String {
+    pub(super) fn note(&self) -> String {
         if !self.error.is_empty() {
             return self.error.clone();
         }

@@ -237,5 +237,32 @@ impl Summary for NodeView {
 impl Summary for super::image::ImageView {}
 impl Summary for super::layer::LayerView {}
 impl Summary for super::map::MapView {}
-impl Summary for super::operation::OperationView {}
+
+impl Summary for super::operation::OperationView {
+    fn groups(&self) -> Vec<Group> {
+        let phases = self.phases.iter().map(|phase| {
+            let so_far = if phase.current { " so far" } else { "" };
+            (
+                phase.name.as_str(),
+                format!("{:>9.1} ms on {}{so_far}", phase.duration_ms, phase.node),
+            )
+        });
+        vec![
+            Group::new(
+                format!("Operation {}: {}, {}", self.id, self.kind, self.state),
+                [
+                    ("note", self.note()),
+                    ("owner", self.owner.clone()),
+                    ("node", self.node.clone()),
+                    ("created", when(self.created_at)),
+                    ("done", format!("{} of {}", self.done, self.total)),
+                    ("source", self.source.clone()),
+                    ("snapshot", self.snapshot.clone()),
+                ],
+            ),
+            Group::new("Phases", phases),
+        ]
+    }
+}
+
 impl Summary for super::owner::QuotaView {}

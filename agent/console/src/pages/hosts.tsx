@@ -40,6 +40,7 @@ function Host({ node }: { node: Api["Node"] }): VNode {
             <Bar value={memory - Number(room.freeMemoryBytes ?? 0)} max={memory} show={size} />
           ),
           "Free disk": room && size(room.freeDiskBytes),
+          "Waiting for room": !!node.queuedRequests && count(node.queuedRequests, "request"),
           Processors: capacity?.cpus,
           QEMU: capacity?.qemuVersion && `${capacity.qemuVersion} (${capacity.accelerators?.join(", ")})`,
           Agent: capacity?.agentVersion,

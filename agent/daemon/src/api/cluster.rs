@@ -31,6 +31,7 @@ use super::{
 };
 use crate::{
     backup::{About, Backup},
+    cluster::queue,
     convert, doctor,
     errors::ApiError,
     host::Host,
@@ -70,7 +71,10 @@ impl ClusterService for ClusterApi {
         let nodes: Vec<_> = state
             .nodes
             .values()
-            .map(|one| convert::node(&state, &by, one, online.as_ref(), &status))
+            .map(|one| proto::v1::Node {
+                queued_requests: node.cluster.queued_on(one.id),
+                ..convert::node(&state, &by, one, online.as_ref(), &status)
+            })
             .collect();
         let own = nodes
             .iter()
@@ -91,6 +95,8 @@ impl ClusterService for ClusterApi {
             quorum: status.quorum_ok,
             term: status.term,
             applied_index: published.index,
+            queued_requests: nodes.iter().map(|one| one.queued_requests).sum(),
+            queue_limit: queue::LIMIT,
             nodes,
             vms: count_visible(state.vms.len(), state.vms.values(), &by),
             snapshots: count_visible(state.snapshots.len(), state.snapshots.values(), &by),

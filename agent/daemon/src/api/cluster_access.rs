@@ -103,13 +103,24 @@ impl ClusterAccess {
         request: Option<RequestKey>,
         command: Command,
     ) -> Result<Response, ApiError> {
+        self.try_out_on(&self.state(), by, request, command)
+    }
+
+    /// Like [`Self::try_out`], with another state than the current one.
+    pub(super) fn try_out_on(
+        &self,
+        state: &State,
+        by: &Actor,
+        request: Option<RequestKey>,
+        command: Command,
+    ) -> Result<Response, ApiError> {
         let trial = domain::Proposal {
             request,
             by: by.clone(),
             now: self.now(),
             command,
         };
-        Ok(domain::apply(&mut State::clone(&self.state()), &trial)?)
+        Ok(domain::apply(&mut state.clone(), &trial)?)
     }
 
     /// Returns true if this node knows that the request was already carried out. Then there is nothing to prepare.

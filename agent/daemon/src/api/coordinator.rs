@@ -111,11 +111,7 @@ impl Coordinator {
             OperationState::Failed {
                 cancelled: true, ..
             } => Err(ApiError::Cancelled),
-            OperationState::Failed { reason, .. } => Err(match Cause::split(reason) {
-                Some((Cause::NoDisk, problem)) => ApiError::DiskFull(problem.to_owned()),
-                Some((Cause::NoMemory, problem)) => ApiError::NoMemory(problem.to_owned()),
-                _ => ApiError::WorkFailed(reason.clone()),
-            }),
+            OperationState::Failed { reason, .. } => Err(failure(reason)),
             OperationState::Open | OperationState::Complete => Ok(operation),
         }
     }
@@ -129,7 +125,17 @@ impl Coordinator {
         change: Command,
         deadline: Instant,
     ) -> Result<Arc<Operation>, ApiError> {
-        let id = match self.cluster.change(by, key, change, deadline).await? {
+        let committed = self.cluster.change(by, key, change, deadline).await?;
+        self.wait_for_result(committed, deadline).await
+    }
+
+    /// Like [`Self::run_operation`], for an operation that is committed.
+    pub(super) async fn wait_for_result(
+        &self,
+        committed: Outcome,
+        deadline: Instant,
+    ) -> Result<Arc<Operation>, ApiError> {
+        let id = match committed {
             Outcome::Operation(id) => id,
             other => return Err(unexpected(other)),
         };
@@ -140,5 +146,14 @@ impl Coordinator {
             }
             _ => Ok(ended),
         }
+    }
+}
+
+/// Returns the error for the stored reason of a failed operation or child.
+pub(super) fn failure(reason: &str) -> ApiError {
+    match Cause::split(reason) {
+        Some((Cause::NoDisk, problem)) => ApiError::DiskFull(problem.to_owned()),
+        Some((Cause::NoMemory, problem)) => ApiError::NoMemory(problem.to_owned()),
+        _ => ApiError::WorkFailed(reason.to_owned()),
     }
 }

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, Candidate, CaptureMode, Constraints, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
+    Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, Placing, Problem, Rejection, Response, State, Wanted, names,
     places_of_fork,
 };
@@ -16,11 +16,12 @@ use ulid::Ulid;
 use super::{
     call::{request_key, unexpected},
     cluster_access::ClusterAccess,
-    coordinator::Coordinator,
+    coordinator::{Coordinator, failure},
     disk_space::has_room,
     gateway::serving,
     layer::attach,
     lease::life,
+    queue::{RoomRequest, is_shortage},
     secrets::{send_ahead, send_to_its_nodes},
     subjects::forked,
     vault::policy_change,
@@ -32,7 +33,10 @@ use crate::{
     host::Host,
     node::from_node,
     operations::Parent,
-    vms::{Vms, secrets},
+    vms::{
+        Vms,
+        secrets::{self, ForkSecrets},
+    },
 };
 
 /// Parses `VM`, `VM@SNAPSHOT` or `@SNAPSHOT`.
@@ -105,6 +109,58 @@ fn located(
     }
 }
 
+/// Predicts the node of each child.
+fn places(
+    state: &State,
+    by: &Actor,
+    command: &Fork,
+    placing: &Placing,
+    candidates: &[Candidate],
+) -> Result<Vec<NodeId>, Rejection> {
+    if !(1..=MAX_CHILDREN).contains(&command.count) {
+        return Err(Rejection::InvalidField {
+            field: "count".to_owned(),
+            problem: Problem::OutOfRange {
+                min: 1,
+                max: MAX_CHILDREN,
+            },
+        });
+    }
+    let wanted = Wanted {
+        by,
+        labels: &command.labels,
+        constraints: &command.constraints,
+        candidates,
+        count: command.count,
+    };
+    places_of_fork(state, &command.source, placing, &wanted)
+}
+
+/// Returns a placing with which the children fit. Sandboxes leave their source's node if it takes no more.
+fn choose_placing(
+    state: &State,
+    by: &Actor,
+    command: &Fork,
+    candidates: &[Candidate],
+) -> Result<Placing, ApiError> {
+    let may_leave = command.placing == Placing::WithSource && command.serving.sandbox.is_some();
+    match places(state, by, command, &command.placing, candidates).map_err(ApiError::from) {
+        Ok(_) => Ok(command.placing.clone()),
+        Err(error) if may_leave && is_shortage(&error) => {
+            places(state, by, command, &Placing::Near, candidates)?;
+            Ok(Placing::Near)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// The nodes of the children, or the source's node if they do not fit: the proposal then fails with the right error.
+fn expected_nodes(state: &State, by: &Actor, command: &Fork) -> Result<Vec<NodeId>, Rejection> {
+    places(state, by, command, &command.placing, &command.candidates).or_else(|_| {
+        located(state, by, &command.source, &command.candidates).map(|(node, _)| vec![node])
+    })
+}
+
 from_node! {
     /// Handles requests for forks.
     Forker {
@@ -127,13 +183,57 @@ impl Forker {
         arrived: Instant,
         deadline: Instant,
     ) -> Result<ForkResponse, ApiError> {
+        let mut command = self.validate(by, &request, by_guest, deadline).await?;
+        if let ForkSource::Vm(vm) = &command.source {
+            self.waker.wake_named(by, vm, deadline).await?;
+        }
+
+        // Remove the secrets from the request before its key is computed: nothing that is stored or sent may depend on
+        // a secret.
+        let secrets = secrets::take(std::mem::take(&mut request.secrets))?;
+        command.has_secrets = secrets.is_some();
+        let key = request_key(&request, |request| &mut request.request_id);
+
+        let mut room = RoomRequest::new(
+            &self.cluster,
+            &self.host,
+            by,
+            key,
+            request.queue_ms,
+            deadline,
+        );
+        loop {
+            room.wait_for_room(&|state, candidates| {
+                choose_placing(state, by, &command, candidates).map(drop)
+            })
+            .await?;
+
+            let attempt = self.renew(by, &command, &request)?;
+            match self
+                .attempt(&mut room, attempt, secrets.as_ref(), arrived)
+                .await
+            {
+                Ok(response) => return Ok(response),
+                Err(error) => room.retry_after(error).await?,
+            }
+        }
+    }
+
+    /// Turns a request into a command, which [`Self::renew`] completes for each attempt.
+    async fn validate(
+        &self,
+        by: &Actor,
+        request: &ForkRequest,
+        by_guest: bool,
+        deadline: Instant,
+    ) -> Result<Fork, ApiError> {
         has_room(&self.host)?;
         let source = fork_source(&request.source)?;
         let life = life(&self.cluster, request.keep.as_ref())?;
         let constraints = convert::constraints(request.constraints.clone());
-        let placing = placing(&request, &constraints)?;
-        let candidates = self.cluster.candidates(self.host.room());
+        let placing = placing(request, &constraints)?;
         audit::about(|| forked(by, &source));
+
         let attach = attach(
             &self.cluster,
             &request.layers,
@@ -150,82 +250,93 @@ impl Forker {
             deadline,
         )
         .await?;
-        if let ForkSource::Vm(vm) = &source {
-            self.waker.wake_named(by, vm, deadline).await?;
-        }
-        let mode = convert::capture_mode(request.mode());
-        // Remove the secrets from the request before its key is computed: nothing that is stored or sent may depend on
-        // a secret.
-        let given = secrets::take(std::mem::take(&mut request.secrets))?;
-        let key = request_key(&request, |request| &mut request.request_id);
-        let operation = OperationId::from_ulid(Ulid::new().0);
-        let wanted = Wanted {
-            by,
-            labels: &request.labels,
-            constraints: &constraints,
-            candidates: &candidates,
-            count: request.count,
-        };
-        let handed = match &given {
-            Some(given) => Some(
-                send_ahead(
-                    &self.cluster,
-                    &self.vms,
-                    (by, &key),
-                    operation,
-                    given,
-                    deadline,
-                    |state| {
-                        // If no place is found, use the source's node: the proposal below then fails with the right error,
-                        // recorded under the request's id.
-                        places_of_fork(state, &source, &placing, &wanted).or_else(|_| {
-                            located(state, by, &source, &candidates).map(|(node, _)| vec![node])
-                        })
-                    },
-                )
-                .await?,
-            ),
-            None => None,
-        };
-        let notified = match self.cluster.is_repeated(by, &key) {
-            true => BTreeMap::new(),
-            false => self
-                .prepare_fork(&source, operation, &placing, &wanted, mode)
-                .unwrap_or_default(),
-        };
-        let command = Fork {
-            operation,
+
+        Ok(Fork {
+            operation: OperationId(0),
             source,
             count: request.count,
-            name: Some(request.name).filter(|name| !name.is_empty()),
-            mode,
+            name: Some(request.name.clone()).filter(|name| !name.is_empty()),
+            mode: convert::capture_mode(request.mode()),
             paused: request.paused,
-            labels: request.labels,
-            settings: request.settings,
+            labels: request.labels.clone(),
+            settings: request.settings.clone(),
             by_guest,
-            has_secrets: given.is_some(),
+            has_secrets: false,
             attach,
             placing,
             constraints,
-            candidates,
+            candidates: Vec::new(),
             life,
-            expires_at: self.coordinator.expiry(),
+            expires_at: 0,
             serving,
             egress,
+        })
+    }
+
+    /// Returns the command with a new operation id, and with the current time and room.
+    fn renew(&self, by: &Actor, command: &Fork, request: &ForkRequest) -> Result<Fork, ApiError> {
+        let candidates = self.cluster.candidates(self.host.room());
+        // If nothing fits, the proposal fails with the right error, recorded under the request's id.
+        let placing = choose_placing(&self.cluster.state(), by, command, &candidates)
+            .unwrap_or_else(|_| command.placing.clone());
+
+        Ok(Fork {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            life: life(&self.cluster, request.keep.as_ref())?,
+            expires_at: self.coordinator.expiry(),
+            placing,
+            candidates,
+            ..command.clone()
+        })
+    }
+
+    /// Proposes a fork, and waits for its end.
+    async fn attempt(
+        &self,
+        room: &mut RoomRequest<'_>,
+        command: Fork,
+        secrets: Option<&Arc<ForkSecrets>>,
+        arrived: Instant,
+    ) -> Result<ForkResponse, ApiError> {
+        let RoomRequest { by, deadline, .. } = *room;
+        let operation = command.operation;
+
+        // Secrets never enter the log, so they must reach the nodes before the entry does.
+        let mut delivered = None;
+        if let Some(secrets) = secrets {
+            delivered = send_ahead(
+                &self.cluster,
+                &self.vms,
+                (by, &room.key),
+                operation,
+                secrets,
+                deadline,
+                |state| expected_nodes(state, by, &command),
+            )
+            .await?;
         }
-        .into();
-        let id = match self.cluster.change(by, key, command, deadline).await? {
+        let notified = if self.cluster.is_repeated(by, &room.key) {
+            BTreeMap::new()
+        } else {
+            self.prepare_fork(by, &command).unwrap_or_default()
+        };
+
+        let id = match room.commit(command.into()).await? {
             Response::Operation(id) => id,
             other => return Err(unexpected(other)),
         };
-        // The time at which this node knew of the committed operation. Nodes that were not notified early learned of it
-        // at about the same time.
+        // Nodes that were not notified early learned of the operation at about this time.
         let committed = arrived.elapsed();
-        if let (Some(given), Some(handed)) = (&given, handed) {
-            let handed = handed.filter(|_| id == operation).unwrap_or_default();
-            send_to_its_nodes(&self.cluster, &self.vms, id, &handed, given, deadline).await?;
+        if let Some(secrets) = secrets {
+            let delivered = delivered.filter(|_| id == operation).unwrap_or_default();
+            send_to_its_nodes(&self.cluster, &self.vms, id, &delivered, secrets, deadline).await?;
         }
+
         let ended = self.coordinator.wait_for_end(id, deadline).await?;
+        if room.may_wait() {
+            self.withdraw_if_refused(by, &ended, deadline).await?;
+        }
+
         // The time at which each node knew of the operation. The times that a node reports count from there.
         let mut ahead = BTreeMap::new();
         for (node, notified) in notified {
@@ -233,8 +344,38 @@ impl Forker {
                 ahead.insert(node, (at - arrived).min(committed));
             }
         }
-        let ahead = |node| ahead.get(&node).copied().unwrap_or(committed);
-        Ok(self.fork_message(by, &ended, ahead))
+        Ok(self.fork_message(by, &ended, |node| {
+            ahead.get(&node).copied().unwrap_or(committed)
+        }))
+    }
+
+    /// If the hosts had no room for any child, deletes the children and returns that error.
+    async fn withdraw_if_refused(
+        &self,
+        by: &Actor,
+        operation: &Operation,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let mut errors: Vec<_> = operation
+            .results
+            .values()
+            .map(|result| failure(&result.error))
+            .collect();
+        if !errors.iter().all(is_shortage) {
+            return Ok(());
+        }
+
+        for number in 0..operation.count {
+            let delete = DeleteVm {
+                vm: operation.id.child(number).to_string(),
+                force: true,
+            };
+            let _deleted_or_gone = self
+                .cluster
+                .propose_for(by, None, delete.into(), deadline)
+                .await?;
+        }
+        errors.pop().map_or(Ok(()), Err)
     }
 
     /// Notifies the source's node and the children's nodes early, so that they can start preparations before the fork
@@ -242,26 +383,20 @@ impl Forker {
     /// each node, a receiver for the time at which the node was notified.
     fn prepare_fork(
         &self,
-        source: &ForkSource,
-        operation: OperationId,
-        placing: &Placing,
-        wanted: &Wanted<'_>,
-        mode: CaptureMode,
+        by: &Actor,
+        command: &Fork,
     ) -> Option<BTreeMap<NodeId, oneshot::Receiver<Instant>>> {
         let state = self.cluster.state();
-        let (node, found) = located(&state, wanted.by, source, wanted.candidates).ok()?;
-        if !(1..=MAX_CHILDREN).contains(&wanted.count) {
-            return None;
-        }
-        let places = places_of_fork(&state, source, placing, wanted).ok()?;
+        let (node, found) = located(&state, by, &command.source, &command.candidates).ok()?;
+        let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
         for (number, place) in (0..).zip(places) {
             children.entry(place).or_default().push(number);
         }
         let notified = children.into_iter().map(|(node, children)| {
-            let notified = self
-                .coordinator
-                .prepare(node, operation, found, children, mode);
+            let notified =
+                self.coordinator
+                    .prepare(node, command.operation, found, children, command.mode);
             (node, notified)
         });
         Some(notified.collect())

@@ -3,7 +3,7 @@
 //!
 //! A heartbeat also carries the node's address, clock and free resources. The answer carries those of the cluster.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{MoveNode, NodeId};
 use futures::future::join_all;
@@ -69,7 +69,9 @@ impl Heartbeats {
             address,
             now_ms,
             room,
+            queued,
         } = request.into_inner();
+        self.cluster.queue.reported.lock().insert(node, queued);
         // Read this node's own clock again. It may have been corrected since; an outdated value and the wrong value of
         // another node could form a majority.
         self.cluster.hear_own_clock();
@@ -87,12 +89,21 @@ impl Heartbeats {
         let granted = self.vms.fence().answer(node, term);
         Ok(RenewLeaseResponse {
             ages: ages.collect(),
+            queued: self.queue_lengths(),
             now_ms,
             grant: granted.map(|granted| Grant {
                 age_us: u64::try_from(granted.age.as_micros()).unwrap_or(u64::MAX),
                 index: granted.index,
             }),
         })
+    }
+
+    /// The lengths of the nodes' queues that are not empty.
+    fn queue_lengths(&self) -> BTreeMap<NodeId, u32> {
+        let mut lengths = self.cluster.queue.reported.lock().clone();
+        lengths.insert(self.cluster.here(), self.cluster.queue.count());
+        lengths.retain(|_, length| *length > 0);
+        lengths
     }
 
     /// Records a node's address in the replicated state if it changed. A failure is harmless: the next renewal tries
@@ -163,6 +174,7 @@ impl Heartbeats {
             node: self.cluster.here(),
             address: self.cluster.identity.advertise.clone(),
             now_ms: clock::of_host(),
+            queued: self.cluster.queue.count(),
             room: self.host.room().map(convert::room_message),
         };
         let (asked, sent) = (Instant::now(), fence::boottime());
@@ -172,7 +184,9 @@ impl Heartbeats {
                     ages,
                     now_ms,
                     grant,
+                    queued,
                 } = answer.into_inner();
+                *self.cluster.queue.reported.lock() = queued;
                 if let Some(Grant { age_us, index }) = grant {
                     let age = Duration::from_micros(age_us);
                     self.vms.fence().granted(sent, Answered { age, index });

@@ -41,6 +41,7 @@ mod observe;
 mod operation;
 mod owner;
 mod peer;
+mod queue;
 mod replicate;
 mod secrets;
 mod session;

@@ -251,6 +251,7 @@ impl NodeApi {
             self.cluster.heartbeats.online().as_ref(),
             &self.cluster.raft.status(),
         );
+        message.queued_requests = self.cluster.queued_on(message.id);
         let candidates = self.cluster.heartbeats.candidates().unwrap_or_default();
         let said = candidates.iter().find(|one| one.node == node.id);
         let bytes = |mib: u32| u64::from(mib) << 20;

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use domain::{Actor, CaptureMode, Command, MoveVm, OperationId, Power, ResetVm, SuspendVm, names};
+use domain::{
+    Actor, CHILD_BYTES, Candidate, CaptureMode, Command, MoveVm, NodeId, OperationId, Power,
+    ResetVm, State, SuspendVm, names,
+};
 use proto::v1::{
     MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
 };
@@ -16,6 +19,7 @@ use super::{
     coordinator::Coordinator,
     disk_space::has_room,
     observe::Observer,
+    queue::RoomRequest,
 };
 use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
 
@@ -58,16 +62,17 @@ impl Transitions {
         let source = names::snapshot_of(&self.cluster.state(), by, name, of)
             .ok()
             .map(|found| Parent::Snapshot(found.id));
-        self.reset_to(by, key, &request.vm, source, change, deadline)
-            .await
+        let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, 0, deadline);
+        self.reset_to(&mut room, &request.vm, source, change).await
     }
 
-    /// Resumes a suspended VM. Returns `None` if the VM is not suspended.
+    /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended.
     pub(super) async fn resume_suspended(
         &self,
         by: &Actor,
         key: domain::RequestKey,
         vm: &str,
+        queue_ms: u64,
         deadline: Instant,
     ) -> Result<Option<ResetVmResponse>, ApiError> {
         audit::about(|| format!("VM {vm}, Resume"));
@@ -90,26 +95,32 @@ impl Transitions {
             .into()
         };
         let source = Some(Parent::Snapshot(moment));
-        self.reset_to(by, key, vm, source, change, deadline)
-            .await
-            .map(Some)
+
+        let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
+        loop {
+            room.wait_for_room(&|state, candidates| check_room(state, candidates, found.node))
+                .await?;
+            match self.reset_to(&mut room, vm, source, change).await {
+                Ok(resumed) => return Ok(Some(resumed)),
+                Err(error) => room.retry_after(error).await?,
+            }
+        }
     }
 
     async fn reset_to(
         &self,
-        by: &Actor,
-        key: domain::RequestKey,
+        room: &mut RoomRequest<'_>,
         vm: &str,
         source: Option<Parent>,
         change: impl FnOnce(OperationId) -> Command,
-        deadline: Instant,
     ) -> Result<ResetVmResponse, ApiError> {
+        let RoomRequest { by, deadline, .. } = *room;
         let arrived = Instant::now();
         let operation = OperationId::from_ulid(Ulid::new().0);
         let notified = match (names::vm(&self.cluster.state(), by, vm), source) {
             // Only the owner can reset a VM: prepare nothing for other callers.
             (Ok(vm), Some(source))
-                if vm.ownership.is_ruled_by(by) && !self.cluster.is_repeated(by, &key) =>
+                if vm.ownership.is_ruled_by(by) && !self.cluster.is_repeated(by, &room.key) =>
             {
                 Some(self.coordinator.prepare(
                     vm.node,
@@ -121,9 +132,11 @@ impl Transitions {
             }
             _ => None,
         };
+
+        let committed = room.commit(change(operation)).await?;
         let ended = self
             .coordinator
-            .run_operation(by, key, change(operation), deadline)
+            .wait_for_result(committed, deadline)
             .await?;
         let result = ended.results.get(&0);
         let running = result.map_or(0, |result| result.running_us);
@@ -199,4 +212,19 @@ impl Transitions {
             pause_ms: convert::pause_ms(&ended),
         })
     }
+}
+
+/// Returns an error if `node` reports too little memory to resume a VM.
+fn check_room(state: &State, candidates: &[Candidate], node: NodeId) -> Result<(), ApiError> {
+    let room = candidates
+        .iter()
+        .find(|candidate| candidate.node == node)
+        .and_then(|candidate| candidate.room);
+    if room.is_some_and(|room| u64::from(room.memory_mib) << 20 < CHILD_BYTES) {
+        return Err(ApiError::NoMemory(format!(
+            "node {} has no free memory",
+            state.node_name(node)
+        )));
+    }
+    Ok(())
 }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use domain::{
-    self as model, Actor, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction, ProtectVm,
-    Response as Outcome, SetPower, State, VmId, names, version::SECOND,
+    self as model, Actor, Candidate, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction,
+    ProtectVm, Response as Outcome, SetPower, State, VmId, names, version::SECOND,
 };
 use futures::StreamExt as _;
 use proto::{
@@ -15,11 +15,11 @@ use proto::{
     v1::{
         ConsoleRequest, ConsoleResponse, CreateVmRequest, DeleteGroupRequest, DeleteGroupResponse,
         DeleteVmRequest, DeleteVmResponse, ForkGroupRequest, ForkGroupResponse, ForkRequest,
-        ForkResponse, GetGroupRequest, GetVmRequest, Group, ListGroupsRequest, ListGroupsResponse,
-        ListVmsRequest, ListVmsResponse, MoveVmRequest, MoveVmResponse, PowerAction as Action,
-        ProtectVmRequest, ReadLogsRequest, ReadLogsResponse, ResetVmRequest, ResetVmResponse,
-        ResizeVmRequest, ResizeVmResponse, SetVmPowerRequest, SuspendVmRequest, Vm, WaitVmRequest,
-        vm_service_server::VmService,
+        ForkResponse, GetGroupRequest, GetVmRequest, Group, Keep, ListGroupsRequest,
+        ListGroupsResponse, ListVmsRequest, ListVmsResponse, MoveVmRequest, MoveVmResponse,
+        PowerAction as Action, ProtectVmRequest, ReadLogsRequest, ReadLogsResponse, ResetVmRequest,
+        ResetVmResponse, ResizeVmRequest, ResizeVmResponse, SetVmPowerRequest, SuspendVmRequest,
+        Vm, WaitVmRequest, vm_service_server::VmService,
     },
 };
 use tokio::time::Instant;
@@ -43,6 +43,7 @@ use super::{
     lease::life,
     lists::in_parts,
     observe::{Observer, message},
+    queue::RoomRequest,
     transitions::Transitions,
     vault::policy_change,
     wait::{self, Waiter},
@@ -149,9 +150,20 @@ impl VmService for VmApi {
             attach,
             serving,
             egress,
-        }
-        .into();
-        let id = match self.cluster.change(&by, key, command, deadline).await? {
+        };
+
+        let room = RoomRequest::new(
+            &self.cluster,
+            &self.host,
+            &by,
+            key,
+            request.queue_ms,
+            deadline,
+        );
+        let id = match self
+            .create_when_room(room, &command, request.keep.as_ref())
+            .await?
+        {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
@@ -241,7 +253,7 @@ impl VmService for VmApi {
         if action == PowerAction::Resume
             && let Some(resumed) = self
                 .transitions
-                .resume_suspended(&by, key.clone(), &request.vm, deadline)
+                .resume_suspended(&by, key.clone(), &request.vm, request.queue_ms, deadline)
                 .await?
         {
             return Ok(Response::new(resumed.vm.unwrap_or_default()));
@@ -490,6 +502,44 @@ impl VmService for VmApi {
 }
 
 impl VmApi {
+    /// Proposes a new VM once a node has room for it. Its lifetime counts from then.
+    async fn create_when_room(
+        &self,
+        mut room: RoomRequest<'_>,
+        command: &CreateVm,
+        keep: Option<&Keep>,
+    ) -> Result<Outcome, ApiError> {
+        let by = room.by;
+        loop {
+            room.wait_for_room(&|state, candidates| {
+                let attempt = self.renew(command, keep, candidates.to_vec())?;
+                self.cluster
+                    .try_out_on(state, by, None, attempt.into())
+                    .map(drop)
+            })
+            .await?;
+
+            let attempt = self.renew(command, keep, self.cluster.candidates(self.host.room()))?;
+            match room.commit(attempt.into()).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(error) => room.retry_after(error).await?,
+            }
+        }
+    }
+
+    fn renew(
+        &self,
+        command: &CreateVm,
+        keep: Option<&Keep>,
+        candidates: Vec<Candidate>,
+    ) -> Result<CreateVm, ApiError> {
+        Ok(CreateVm {
+            life: life(&self.cluster, keep)?,
+            candidates,
+            ..command.clone()
+        })
+    }
+
     /// Returns the kind of the guest's agent if VMs of an image boot from its disk.
     async fn boots_from_disk(
         &self,

@@ -62,9 +62,10 @@ impl Waker {
                 .change(&owner, key(), command.into(), deadline)
                 .await?;
         }
+        let queue_ms = cluster.state().sandbox(id).map_or(0, |_| gateway::QUEUE_MS);
         let Err(error) = self
             .transitions
-            .resume_suspended(&owner, key(), &id.to_string(), deadline)
+            .resume_suspended(&owner, key(), &id.to_string(), queue_ms, deadline)
             .await
         else {
             return Ok(());

@@ -4,6 +4,7 @@
 pub mod clock;
 pub mod heartbeats;
 pub mod peers;
+pub mod queue;
 pub mod rotation;
 pub mod vault;
 
@@ -49,6 +50,8 @@ pub struct Cluster {
     pub clock: Arc<Clock>,
     /// Which nodes are online.
     pub heartbeats: HeartbeatLog,
+    /// The requests that wait for room.
+    pub queue: queue::RoomQueue,
     /// The connections to the other nodes.
     pub peers: Arc<Peers>,
     /// The certificates that this node presents, and the authorities that it trusts.
@@ -79,6 +82,7 @@ impl Cluster {
             raft,
             clock,
             heartbeats: HeartbeatLog::default(),
+            queue: queue::RoomQueue::default(),
             peers,
             own,
             replacing: tokio::sync::Mutex::default(),
@@ -128,6 +132,24 @@ impl Cluster {
             own.room = room;
         }
         all
+    }
+
+    /// The number of requests that wait for room on a node. 0 if the node is offline.
+    pub fn queued_on(&self, node: NodeId) -> u32 {
+        if node == self.here() {
+            return self.queue.count();
+        }
+        let is_online = self
+            .heartbeats
+            .online()
+            .is_some_and(|online| online.contains(&node));
+        self.queue
+            .reported
+            .lock()
+            .get(&node)
+            .copied()
+            .filter(|_| is_online)
+            .unwrap_or(0)
     }
 
     /// Reconnects to all peers, because this node's certificates have changed. Calls in flight continue.

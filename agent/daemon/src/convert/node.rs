@@ -115,6 +115,7 @@ pub fn node(
             }
         },
         room: None,
+        queued_requests: 0,
         drain: node.drain.as_ref().map(|of| drain(state, by, node, of)),
     }
 }

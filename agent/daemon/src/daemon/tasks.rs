@@ -72,6 +72,9 @@ pub(super) fn work(
             .clone()
             .run_until_cancelled_owned(sweep_uploads(Arc::clone(node))),
     );
+    let cluster = Arc::clone(&node.cluster);
+    let queue = async move { cluster.queue.serve().await };
+    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(queue));
     tasks.spawn(draining::run(Arc::clone(node)));
     tasks.spawn(schedules::run(Arc::clone(node)));
     let sleep = sleep::run(Arc::clone(node));

@@ -97,6 +97,11 @@ impl ApiError {
                 Reason::NoCapacity,
                 "stop or delete VMs on the node, use another one, or give its agent a smaller --reserve-memory",
             ),
+            Self::QueueTimeout { .. } | Self::QueueFull => Answer::new(
+                ResourceExhausted,
+                Reason::NoCapacity,
+                "try again later, stop or delete VMs, or add a node; see `fpagent top`",
+            ),
             Self::HostIncompatible { hint, .. } => {
                 Answer::new(FailedPrecondition, Reason::HostUnfit, *hint)
             }

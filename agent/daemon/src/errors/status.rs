@@ -36,6 +36,8 @@ impl From<ApiError> for Status {
         }
         if code == Code::Unavailable {
             details.set_retry_info(Some(Duration::from_millis(200)));
+        } else if matches!(error, ApiError::QueueTimeout { .. } | ApiError::QueueFull) {
+            details.set_retry_info(Some(Duration::from_secs(1)));
         }
         Status::with_error_details(code, one_line(&message), details)
     }

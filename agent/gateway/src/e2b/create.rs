@@ -18,11 +18,13 @@ use super::{
     outgoing::Outgoing,
     team::{Team, timeout, untagged},
     templates::lookup::{Template, template},
+    unclaimed::Unclaimed,
 };
 use crate::{
     answer::{self, Answer},
     body::{self, Request, header, unsupported},
     caller::change,
+    limits::QUEUE_MS,
     sandbox::{Sandbox, masked_host, vm_of},
     secret::{hex, sha256},
 };
@@ -109,14 +111,22 @@ impl New {
 }
 
 pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
-    let request_id = request_id(header(request.headers(), "idempotency-key"));
+    let key = header(request.headers(), "idempotency-key").to_owned();
+    let request_id = request_id(&key);
     let mut new: New = body::json(request).await?;
     let settings = new.settings()?;
-    let sandbox = match template(
+    let template = template(
         &*team.caller.agent.latest().await?,
         &team.caller.actor(),
         &new.template,
-    )? {
+    )?;
+
+    let mut unclaimed = Unclaimed::new(&team.caller, name(&request_id));
+    if !key.is_empty() {
+        // The client can return with its key, and must then get the same sandbox.
+        unclaimed.claim();
+    }
+    let sandbox = match template {
         Template::Snapshot(snapshot) => {
             restore(team, &snapshot, &new, settings, request_id).await?
         }
@@ -133,6 +143,8 @@ pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
         life::kill(team, sandbox.vm.id).await?;
         return Err(status);
     }
+
+    unclaimed.claim();
     Ok(answer::json(StatusCode::CREATED, &team.hand_over(&sandbox)))
 }
 
@@ -152,6 +164,7 @@ async fn restore(
         egress: Some(new.egress.clone()),
         sandbox: Some(settings),
         request_id,
+        queue_ms: QUEUE_MS,
         ..ForkRequest::default()
     };
     let mut forked = change!(team.caller, VmServiceClient::fork, request).await?;
@@ -181,6 +194,7 @@ async fn boot(
         }),
         wait: true,
         request_id,
+        queue_ms: QUEUE_MS,
         ..CreateVmRequest::default()
     };
     let sandbox = created(
@@ -216,8 +230,11 @@ pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> 
             drops_memory: settings.drops_memory,
             host_mask: settings.host_mask.unwrap_or_default(),
         }),
+        queue_ms: QUEUE_MS,
         ..ForkRequest::default()
     };
+
+    let mut unclaimed = Unclaimed::new(&team.caller, request.name.clone());
     let mut results = Vec::new();
     for forked in change!(team.caller, VmServiceClient::fork, request)
         .await?
@@ -228,6 +245,8 @@ pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> 
             Err(status) => json!({"error": {"code": answer::meaning(status.code()).1.as_u16(), "message": status.message()}}),
         });
     }
+
+    unclaimed.claim();
     Ok(answer::json(StatusCode::CREATED, &results.into()))
 }
 

@@ -21,6 +21,7 @@ use crate::{
     answer::{self, Answer},
     body::unsupported,
     caller::change,
+    limits::QUEUE_MS,
     sandbox::Sandbox,
 };
 
@@ -155,6 +156,7 @@ async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<()
     let request = SetVmPowerRequest {
         vm: sandbox.vm.id.to_string(),
         action: action.into(),
+        queue_ms: QUEUE_MS,
         ..Default::default()
     };
     change!(team.caller, VmServiceClient::set_vm_power, request)

@@ -1,6 +1,7 @@
 //! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
 
 mod binary;
+mod capacity;
 mod create;
 mod files;
 mod guest;
@@ -16,6 +17,7 @@ mod signed;
 mod snapshots;
 mod team;
 mod templates;
+mod unclaimed;
 
 use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
@@ -75,7 +77,7 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         )))
     };
     match (method.as_str(), &parts[..]) {
-        ("POST", ["sandboxes"]) => create::create(team, request).await,
+        ("POST", ["sandboxes"]) => capacity::explained(create::create(team, request)).await,
         ("GET", ["sandboxes"]) => lists::sandboxes(team, &query).await,
         ("GET", ["sandboxes", "metrics"]) => metrics::of_many(team, &query).await,
         ("GET", ["sandboxes", id]) => Ok(answer::json(
@@ -84,10 +86,10 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         )),
         ("DELETE", ["sandboxes", id]) => life::kill(team, team.find(id).await?.vm.id).await,
         ("POST", ["sandboxes", id, "fork"]) => {
-            create::fork(team, id, body::json(request).await?).await
+            capacity::explained(create::fork(team, id, body::json(request).await?)).await
         }
         ("POST", ["sandboxes", id, "connect" | "resume"]) => {
-            life::connect(team, id, body::json(request).await?).await
+            capacity::explained(life::connect(team, id, body::json(request).await?)).await
         }
         ("POST", ["sandboxes", id, "pause"]) => {
             life::pause(team, id, body::json(request).await?).await
