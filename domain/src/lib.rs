@@ -38,6 +38,7 @@ mod response;
 mod restore_backup;
 mod shared_map;
 mod sizes;
+mod snapshots;
 mod space;
 mod upgrades;
 pub mod version;
@@ -68,6 +69,7 @@ pub use requests::{RequestRecord, Requests};
 pub use response::*;
 pub use restore_backup::Users;
 pub use shared_map::SharedMap;
+pub use snapshots::Snapshots;
 pub use space::SnapshotSpace;
 pub use vms::Vms;
 

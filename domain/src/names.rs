@@ -124,7 +124,7 @@ pub fn snapshot_of<'a>(
     let has_tags = state.has_feature(TEMPLATES);
     let named = |name: &str| {
         let name = name.to_owned();
-        let all = state.snapshots.values();
+        let all = state.snapshots.managed();
         all.filter(move |one| match has_tags {
             true => one.references().any(|its| its == split_tag(&name)),
             false => one.name.as_ref() == Some(&name),

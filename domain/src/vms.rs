@@ -41,6 +41,8 @@ pub struct Vms {
     used: BTreeMap<String, Usage>,
     /// Index by node; only nodes that have VMs. Derived from `all`.
     nodes: BTreeMap<NodeId, SharedMap<VmId, ()>>,
+    /// VMs that are not dormant, by node. Derived from `all`.
+    active: SharedMap<(NodeId, VmId), ()>,
     /// Load of each node. Derived from `all`.
     loads: Loads,
     /// Number of VMs by label, owner and node. Derived from `all`.
@@ -132,6 +134,13 @@ impl Vms {
         ids.filter_map(|id| self.all.get(id))
     }
 
+    /// VMs of a node that are not [dormant](Vm::is_dormant), ordered by id.
+    pub fn active_of(&self, node: NodeId) -> impl Iterator<Item = &Arc<Vm>> {
+        self.active
+            .range((node, VmId(0))..=(node, VmId(u128::MAX)))
+            .filter_map(|((_, id), ())| self.all.get(id))
+    }
+
     /// VMs that need devices while they run, ordered by id.
     pub fn with_devices(&self) -> impl Iterator<Item = &Arc<Vm>> {
         self.with_devices.keys().filter_map(|id| self.all.get(id))
@@ -219,6 +228,11 @@ impl Vms {
         let changed = change(vm);
         let (after, owner) = (Usage::of_vm(vm), &vm.ownership.owner);
         self.loads.change(part, Part::of(vm));
+        if vm.is_dormant() {
+            self.active.remove(&(vm.node, *id));
+        } else {
+            self.active.insert((vm.node, *id), ());
+        }
         if source != vm.source {
             if let VmSource::Snapshot(snapshot) = source {
                 self.sources.remove(&(snapshot, *id));
@@ -265,6 +279,9 @@ impl Vms {
         *used = used.plus(Usage::of_vm(&vm));
         self.nodes.entry(vm.node).or_default().insert(id, ());
         self.loads.change(None, Part::of(&vm));
+        if !vm.is_dormant() {
+            self.active.insert((vm.node, id), ());
+        }
         for label in labels(&vm) {
             match self.labels.get_mut(&label) {
                 Some(count) => *count += 1,
@@ -297,6 +314,7 @@ impl Vms {
         }
         self.bounded.remove(&(vm.life, *id));
         self.with_devices.remove(id);
+        self.active.remove(&(vm.node, *id));
         let owner = &vm.ownership.owner;
         if let Some(used) = self.used.get_mut(owner) {
             *used = used.minus(Usage::of_vm(&vm));

@@ -143,7 +143,7 @@ pub(super) fn check_name(
             && snapshot.name.as_deref() == Some(name)
             && snapshot.ownership.owner == owner
     };
-    if state.snapshots.values().any(is_other) {
+    if state.snapshots.managed().any(is_other) {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Snapshot,
             name: name.to_owned(),

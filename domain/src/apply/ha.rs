@@ -235,7 +235,11 @@ impl State {
 
     /// Nodes with VMs for which `ha` is requested, including those whose node has not confirmed it yet.
     pub fn nodes_with_ha(&self) -> std::collections::BTreeSet<NodeId> {
-        let all = self.vms.values().filter(|vm| vm.ha != Ha::Off);
+        let all = self
+            .vms
+            .nodes()
+            .flat_map(|node| self.vms.active_of(node))
+            .filter(|vm| vm.ha != Ha::Off);
         all.map(|vm| vm.node).collect()
     }
 

@@ -180,7 +180,7 @@ pub(super) fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
 }
 
 fn of_snapshots(state: &State, is_over: impl Fn(Life) -> bool) -> Vec<SnapshotId> {
-    let all = state.snapshots.values();
+    let all = state.snapshots.managed();
     all.filter(|snapshot| is_over(snapshot.life))
         .map(|snapshot| snapshot.id)
         .collect()

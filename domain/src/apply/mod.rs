@@ -115,6 +115,7 @@ fn is_request_id(id: &str) -> bool {
 fn command(state: &mut State, by: &Actor, now: Millis, command: &Command) -> Outcome {
     let before = Before::of(state);
     let outcome = carry_out(state, by, now, command);
+    state.snapshots.reindex();
     // A refusal changes nothing, so it has no events.
     if outcome.is_ok() {
         devices::assign(state);

@@ -157,10 +157,7 @@ pub(super) fn bury(
 
 fn has_dependents(state: &State, id: SnapshotId) -> bool {
     state.vms.made_from(id).next().is_some()
-        || state
-            .snapshots
-            .values()
-            .any(|snapshot| snapshot.parent == Some(id))
+        || state.snapshots.has_children(id)
         || resets_to(state, id).next().is_some()
         || maps_of(state, id).next().is_some()
 }

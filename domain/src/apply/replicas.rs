@@ -153,7 +153,7 @@ impl State {
         let rooms = rooms(candidates);
         let is_lost = |node: &NodeId| lost.contains(node);
         let mut replaced = Vec::new();
-        for snapshot in self.snapshots.values() {
+        for snapshot in self.snapshots.managed() {
             let wanted = self.wanted_copies(snapshot);
             let lacks = (snapshot.copies.len() as u64) < u64::from(wanted);
             if wanted < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {

@@ -142,7 +142,7 @@ pub(super) fn forget(state: &mut State, now: Millis, vm: VmId) {
 
 /// Scheduled snapshots of a VM, oldest first.
 fn scheduled(state: &State, vm: VmId) -> Vec<Arc<Snapshot>> {
-    let all = state.snapshots.values();
+    let all = state.snapshots.managed();
     let all = all.filter(|one| one.is_scheduled && one.vm.vm == vm);
     all.cloned().collect()
 }
@@ -178,7 +178,7 @@ impl State {
                 && !but.contains(&vm.id)
                 && !busy.iter().any(|(id, _)| *id == vm.id)
         };
-        let mut due: Vec<&Arc<Vm>> = self.vms.of(node).filter(is_due).collect();
+        let mut due: Vec<&Arc<Vm>> = self.vms.active_of(node).filter(is_due).collect();
         // Longest waiting first.
         due.sort_by_key(|vm| (vm.next_snapshot, vm.id));
         let room = at_once.saturating_sub(under_way);

@@ -30,7 +30,7 @@ impl State {
     ) -> impl Iterator<Item = &'a Arc<Snapshot>> {
         let own = self
             .snapshots
-            .values()
+            .managed()
             .filter(move |one| one.ownership.owner == owner);
         own.filter(move |one| one.references().any(|(name, _)| name == template))
     }

@@ -79,7 +79,7 @@ impl Before {
                 .collect(),
             images: (*state.images).clone(),
             vms: state.vms.all().clone(),
-            snapshots: (*state.snapshots).clone(),
+            snapshots: SharedMap::clone(&state.snapshots),
             operations: state.operations.clone(),
             maps: (*state.maps).clone(),
         }

@@ -6,8 +6,8 @@ use std::{
 };
 
 use super::{
-    Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Snapshot, Token,
-    Vault, values::Millis,
+    Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Token, Vault,
+    values::Millis,
 };
 use crate::{
     authority::Replacement,
@@ -21,6 +21,7 @@ use crate::{
     quotas::Quota,
     requests::Requests,
     shared_map::SharedMap,
+    snapshots::Snapshots,
     vms::Vms,
 };
 
@@ -50,7 +51,7 @@ pub struct State {
     /// Virtual machines.
     pub vms: Vms,
     /// Snapshots, including those being captured.
-    pub snapshots: OwnedMap<SnapshotId, Snapshot>,
+    pub snapshots: Snapshots,
     /// Operations: all open ones, and the last [`crate::KEPT_OPERATIONS`] that ended.
     pub operations: SharedMap<OperationId, Arc<Operation>>,
     /// Maps that the cluster runs: running ones, and ended ones until their retention time is over.

@@ -374,6 +374,24 @@ impl Vm {
         !is_over || self.is_going_back
     }
 
+    /// True if the VM has no process, and its node has nothing to do for it until a command changes it.
+    pub fn is_dormant(&self) -> bool {
+        let is_settled = matches!(
+            (self.power, self.phase),
+            (Power::Suspended, Phase::Suspended)
+                | (Power::Stopped { .. }, Phase::Stopped)
+                | (
+                    Power::Running | Power::Paused,
+                    Phase::Stopped | Phase::Failed
+                )
+        );
+        is_settled
+            && self.reported_boot == self.boot
+            && !self.is_going_back
+            && self.rests_from.is_none()
+            && self.ha == Ha::Off
+    }
+
     /// True if the VM counts against its family's `self_fork` limit. Stopped and failed VMs do not count.
     pub fn takes_a_place(&self) -> bool {
         self.by_guest && !matches!(self.phase, Phase::Stopped | Phase::Failed)

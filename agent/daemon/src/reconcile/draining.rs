@@ -137,7 +137,7 @@ async fn wake(node: &Node) {
 /// The VMs that were suspended for this node's maintenance, once that is over, with the power state to return to.
 fn to_resume(state: &State, node: NodeId) -> impl Iterator<Item = (&Arc<Vm>, Power)> {
     let rests = member(state, node).is_none_or(|own| own.drain.is_some());
-    let here = state.vms.of(node).filter(move |_| !rests);
+    let here = state.vms.active_of(node).filter(move |_| !rests);
     here.filter_map(|vm| {
         let power = vm.rests_from?;
         (vm.power == Power::Suspended).then_some((vm, power))

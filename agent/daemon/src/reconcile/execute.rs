@@ -43,6 +43,10 @@ use crate::{
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after a failed report.
 const REPORT_PAUSE: Duration = Duration::from_millis(250);
+/// With this many VMs on the node, a deletion does not wait for a search for unused files.
+const MANY_VMS: usize = 250;
+/// The pause between two searches then grows by this time for each VM.
+const SWEEP_PAUSE_PER_VM: Duration = Duration::from_millis(10);
 
 /// Starts to carry out an action.
 pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
@@ -288,8 +292,37 @@ fn restore_command(
     })
 }
 
+/// The shortest time between two searches for unused files. A search reads the records of all VMs, so a node with many
+/// VMs collects their deletions, unless its disk is filling up.
+pub(super) fn sweep_interval(node: &Node) -> Duration {
+    let vms = node.cluster.state().vms.count_of(node.cluster.here());
+    if vms < MANY_VMS {
+        return Duration::ZERO;
+    }
+
+    match qemu::host::disk_space(node.vms.engine().layout.root()) {
+        Ok(space) if space.free > node.host.reserves.disk + space.total / 10 => {
+            SWEEP_PAUSE_PER_VM * vms as u32
+        }
+        Ok(_) | Err(_) => Duration::ZERO,
+    }
+}
+
 /// Removes files that nothing refers to, then reports that the deleted `objects` are gone from this node.
 fn collect(node: &Arc<Node>, objects: Vec<ObjectId>) {
+    // The VMs' processes and folders are gone. The next search finds their other files without the tombstones.
+    let can_wait = objects
+        .iter()
+        .all(|object| matches!(object, ObjectId::Vm(_) | ObjectId::Snapshot(_)));
+    if can_wait && !sweep_interval(node).is_zero() {
+        node.storage.left_over.notify_one();
+        let purged = Purged {
+            node: node.cluster.here(),
+            objects,
+        };
+        return report(node, purged.into());
+    }
+
     if !node.storage.begin_collection() {
         return;
     }

@@ -1,5 +1,5 @@
 //! The reconciler: takes the latest state, observes this node, makes a plan, carries it out, and repeats. It is
-//! level-triggered: each round compares complete states, so missed changes do no harm.
+//! level-triggered: each round compares states, not changes, so missed changes do no harm.
 
 pub mod collect;
 pub mod draining;
@@ -65,6 +65,13 @@ pub async fn sweep_periodically(node: Arc<Node>) {
             tracing::debug!(error = %client::failure::chain(&error), "cannot remove unused files this time");
         }
         node.storage.end_collection();
+
+        let swept = Instant::now();
+        while swept.elapsed() < execute::sweep_interval(&node) {
+            if node.cancel.run_until_cancelled(sleep(TICK)).await.is_none() {
+                return;
+            }
+        }
     }
 }
 
@@ -125,10 +132,11 @@ fn report_ports(node: &Arc<Node>, state: &State) {
 pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
     let mut had_news = true;
+    let mut observer = observe::Observer::new();
     loop {
         let begun = Instant::now();
-        let (state, observed) =
-            observe::observe(&node, || Arc::clone(&published.borrow_and_update().view));
+        published.mark_unchanged();
+        let (state, observed) = observer.observe(&node);
         let now = plan::Now {
             cluster: node.cluster.now(),
             host: clock::of_host(),

@@ -1,66 +1,161 @@
 //! Observes this node: the VMs' tasks, running operations, and files.
+//!
+//! Most rounds look only at what can need work, so that dormant VMs and their snapshots cost nothing. A full round
+//! follows from time to time, and finds what changes without notice, such as a deleted file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
-use domain::{SnapshotId, State};
+use domain::{
+    ImageId, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId, VmSource,
+};
 
-use super::plan::{FilesStatus, Observed};
+use super::plan::{FilesStatus, Observed, Scope};
 use crate::{
     node::Node,
     storage::snapshots::{Integrity, files_of},
 };
 
-/// Observes everything that planning needs, and returns it with the state for the plan. The state must be read last:
-/// with an older state, work that has already begun for a newer one would look like work that was never requested.
-pub fn observe(node: &Node, latest: impl FnOnce() -> Arc<State>) -> (Arc<State>, Observed) {
-    let (vms, operations, held) = (
-        node.vms.observe(),
-        node.operations.running(),
-        node.pool.held(),
-    );
-    let (fetching, storing) = (node.storage.fetching(), node.storage.store.is_busy());
-    let coming = node.storage.transfers.coming();
-    let plugged = node.networks.switch.observe(|vm| node.vms.pid_of(vm));
-    // Read this before the state, so that the state is at least as new as the one it refers to.
-    let caught_up = node.cluster.has_caught_up();
-    let state = latest();
-    let copies = state.snapshots.values();
-    let copies = copies.filter(|snapshot| snapshot.copies.contains(&node.cluster.here()));
-    let vms_here = state
-        .vms
-        .of(node.cluster.here())
-        .flat_map(|vm| vm.spec.images());
-    let wanted: BTreeSet<_> = vms_here
-        .chain(copies.flat_map(|snapshot| snapshot.spec.images()))
-        .collect();
-    let observed = Observed {
-        vms,
-        caught_up,
-        operations,
-        images: wanted
-            .into_iter()
-            .filter(|image| node.storage.has_image(&state, *image))
-            .collect(),
-        fetching,
-        held,
-        snapshots: snapshots(node, &state),
-        storing,
-        coming,
-        plugged,
-    };
-    (state, observed)
+/// Shortest time between two full rounds.
+const FULL_ROUND_PAUSE: Duration = Duration::from_millis(500);
+/// Each VM and snapshot of the node adds this time, so that full rounds take a fixed small share of a processor.
+const PAUSE_PER_OBJECT: Duration = Duration::from_millis(3);
+
+/// What the reconciler remembers between its rounds.
+pub struct Observer {
+    next_full_round: Instant,
+    /// Snapshots whose files were not usable in the last round.
+    unusable: Vec<SnapshotId>,
 }
 
-/// Condition of the files of this node's snapshots.
-fn snapshots(node: &Node, state: &State) -> BTreeMap<SnapshotId, FilesStatus> {
+impl Observer {
+    pub fn new() -> Self {
+        Self {
+            next_full_round: Instant::now(),
+            unusable: Vec::new(),
+        }
+    }
+
+    /// Observes what planning needs, and returns it with the state for the plan.
+    pub fn observe(&mut self, node: &Node) -> (Arc<State>, Observed) {
+        let active = active_vms(node);
+        let (vms, scope) = if self.next_full_round <= Instant::now() {
+            (node.vms.observe(), Scope::All)
+        } else {
+            let vms = active
+                .iter()
+                .filter_map(|vm| Some((*vm, node.vms.get(*vm)?.seen())));
+            (vms.collect(), Scope::Only(active))
+        };
+        let mut observed = Observed {
+            scope,
+            vms,
+            operations: node.operations.running(),
+            held: node.pool.held(),
+            fetching: node.storage.fetching(),
+            storing: node.storage.store.is_busy(),
+            coming: node.storage.transfers.coming(),
+            plugged: node.networks.switch.observe(|vm| node.vms.pid_of(vm)),
+            caught_up: node.cluster.has_caught_up(),
+            ..Observed::default()
+        };
+
+        // The state must be read after the work. With an older state, work that has already begun for a newer one would
+        // look like work that was never requested.
+        let state = node.cluster.state();
+        observed.images = images(node, &state, &observed.scope);
+        observed.snapshots = files(node, self.snapshots_in(node, &state, &observed.scope));
+
+        let unusable = observed
+            .snapshots
+            .iter()
+            .filter(|(_, files)| **files != FilesStatus::Good);
+        self.unusable = unusable.map(|(id, _)| *id).collect();
+        if observed.scope == Scope::All && observed.caught_up {
+            let objects = observed.vms.len() + observed.snapshots.len();
+            self.next_full_round =
+                Instant::now() + FULL_ROUND_PAUSE + PAUSE_PER_OBJECT * objects as u32;
+        }
+        (state, observed)
+    }
+
+    /// The snapshots to check: all, or those that are needed now or need work.
+    fn snapshots_in<'a>(
+        &self,
+        node: &Node,
+        state: &'a State,
+        scope: &Scope,
+    ) -> Vec<&'a Arc<Snapshot>> {
+        if *scope == Scope::All {
+            return state.snapshots.values().collect();
+        }
+
+        let mut ids = BTreeSet::from_iter(self.unusable.iter().copied());
+        for snapshot in state.snapshots.managed() {
+            if snapshot
+                .content
+                .as_ref()
+                .is_some_and(|content| content.safety == Safety::Memory)
+            {
+                ids.insert(snapshot.id);
+            }
+        }
+        for operation in state.operations.values() {
+            if operation.state == OperationState::Open {
+                ids.insert(operation.snapshot);
+            }
+        }
+        for vm in scope.vms_of(state, node.cluster.here()) {
+            if let VmSource::Snapshot(source) = vm.source
+                && node.vms.pid_of(vm.id) == 0
+            {
+                ids.insert(source);
+            }
+        }
+        ids.iter()
+            .filter_map(|id| state.snapshots.get(id))
+            .collect()
+    }
+}
+
+/// The VMs that can need work: those that are active on this node or in the state, and deleted ones.
+fn active_vms(node: &Node) -> BTreeSet<VmId> {
+    let state = node.cluster.state();
+    let mut vms = node.vms.take_active();
+    vms.extend(state.vms.active_of(node.cluster.here()).map(|vm| vm.id));
+    for object in state.tombstones.keys() {
+        if let ObjectId::Vm(vm) | ObjectId::Left(vm) = object {
+            vms.insert(*vm);
+        }
+    }
+    vms
+}
+
+/// The images that are here, among those that VMs and copies of snapshots need.
+fn images(node: &Node, state: &State, scope: &Scope) -> BTreeSet<ImageId> {
+    let here = node.cluster.here();
+    let copies = state
+        .snapshots
+        .managed()
+        .filter(|snapshot| snapshot.copies.contains(&here));
+
+    let mut images: BTreeSet<_> = copies.flat_map(|snapshot| snapshot.spec.images()).collect();
+    for vm in scope.vms_of(state, here) {
+        images.extend(vm.spec.images());
+    }
+    images.retain(|image| node.storage.has_image(state, *image));
+    images
+}
+
+/// Condition of the files of those `snapshots` that this node holds.
+fn files(node: &Node, snapshots: Vec<&Arc<Snapshot>>) -> BTreeMap<SnapshotId, FilesStatus> {
     let layout = &node.vms.engine().layout;
     let mut exists = BTreeMap::new();
-    let ours = state
-        .snapshots
-        .values()
+    let ours = snapshots
+        .into_iter()
         .filter(|snapshot| snapshot.nodes.contains(&node.cluster.here()));
     ours.filter_map(|snapshot| {
         let content = snapshot.content.as_ref()?;

@@ -21,7 +21,7 @@ use self::{
 };
 use crate::vms::status::{VmPhase, VmStatus};
 
-pub use self::actions::{Action, FilesStatus, Observed};
+pub use self::actions::{Action, FilesStatus, Observed, Scope};
 
 /// The current time, by two clocks.
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +43,12 @@ pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<A
 
     let taken = taken_by_operations(state, node);
     let is_free = |vm: &&Arc<Vm>| !taken.contains(&vm.id);
-    for vm in state.vms.of(node).filter(is_free) {
+    for vm in observed
+        .scope
+        .vms_of(state, node)
+        .into_iter()
+        .filter(is_free)
+    {
         let missing = vm
             .spec
             .images()
@@ -138,7 +143,9 @@ fn has_process(seen: &VmStatus) -> bool {
 /// True if a deleted object is still in use here, so that its files cannot be removed yet.
 fn is_in_use(id: ObjectId, observed: &Observed) -> bool {
     match id {
-        ObjectId::Vm(vm) | ObjectId::Left(vm) => observed.vms.contains_key(&vm),
+        ObjectId::Vm(vm) | ObjectId::Left(vm) => {
+            observed.vms.contains_key(&vm) || !observed.scope.contains(vm)
+        }
         ObjectId::Image(image) => observed.fetching.contains(&image),
         ObjectId::Snapshot(snapshot) => {
             observed.held.contains(&snapshot) || observed.coming.contains(&snapshot)

@@ -33,7 +33,7 @@ pub async fn run(node: Arc<Node>) {
             .cluster
             .state()
             .vms
-            .of(here)
+            .active_of(here)
             .any(|vm| vm.schedule.is_some());
         tokio::select! {
             () = node.cancel.cancelled() => return,

@@ -76,7 +76,7 @@ async fn check(
     let (state, used) = (node.cluster.state(), node.activity.forget_ended());
     let (mut after, mut begun) = (BTreeMap::new(), 0);
     let runs = |vm: &&Arc<Vm>| vm.power == Power::Running && vm.phase == Phase::Running;
-    for vm in state.vms.of(node.cluster.here()).filter(runs) {
+    for vm in state.vms.active_of(node.cluster.here()).filter(runs) {
         let serving = &vm.serving;
         let pauses_at = serving
             .sandbox

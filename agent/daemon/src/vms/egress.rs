@@ -213,7 +213,7 @@ impl EgressDriver {
             sent.settings = Some(settings);
         }
         let (mut grants, mut news) = (BTreeMap::new(), Vec::new());
-        for (id, handle) in vms.all() {
+        for (id, handle) in vms.active() {
             let (Some(process), Some((uid, _))) = (handle.process(), handle.user) else {
                 continue;
             };
@@ -255,7 +255,7 @@ impl EgressDriver {
         });
         for vm in state
             .vms
-            .of(self.cluster.here())
+            .active_of(self.cluster.here())
             .filter(|_| state.vault.is_some())
         {
             if let Some(certificate) = identity::egress_authority(&state, vm)

@@ -21,6 +21,8 @@ use crate::helpers::fence::FencedVm;
 /// A handle to a VM of this node, for use by other tasks.
 #[derive(Debug, Clone)]
 pub struct VmHandle {
+    /// The id under which the VM is registered. It changes when a waiting process becomes a fork.
+    pub(super) id: Arc<parking_lot::Mutex<VmId>>,
     pub(super) commands: mpsc::Sender<VmCommand>,
     pub(super) seen: Arc<watch::Sender<VmStatus>>,
     pub(super) process: Arc<watch::Sender<Option<ProcessId>>>,

@@ -13,6 +13,7 @@ pub mod launch;
 pub mod launcher;
 pub mod network;
 pub mod pool;
+mod registry;
 pub mod report;
 pub mod secrets;
 pub mod status;
@@ -20,7 +21,12 @@ pub mod task;
 mod users;
 pub mod waiting;
 
-use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+    time::Duration,
+};
 
 use domain::{GuestAgent, State, Vm, VmId, VmSource};
 use parking_lot::{Mutex, MutexGuard};
@@ -34,6 +40,7 @@ use tokio_util::task::TaskTracker;
 
 use self::{
     guest::{Guest, GuestRequest, Introduction, PendingIdentities, identity},
+    registry::Registry,
     secrets::Secrets,
     status::{VmPhase, VmStatus},
     task::{Next, VmTask},
@@ -53,7 +60,7 @@ const ADOPTED_WITHIN: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub struct Vms {
     engine: Arc<Engine>,
-    handles: Mutex<BTreeMap<VmId, VmHandle>>,
+    handles: Mutex<Registry>,
     /// The user id before the first one for QEMU processes; `None` if the agent does not change users.
     first_user: Option<u32>,
     /// Reserved group ids of lineages whose files are being fetched.
@@ -115,7 +122,7 @@ impl Vms {
         &self.pending_identities
     }
 
-    fn handles(&self) -> MutexGuard<'_, BTreeMap<VmId, VmHandle>> {
+    fn handles(&self) -> MutexGuard<'_, Registry> {
         self.handles.lock()
     }
 
@@ -127,6 +134,7 @@ impl Vms {
     /// The observed condition of all VMs.
     pub fn observe(&self) -> BTreeMap<VmId, VmStatus> {
         self.handles()
+            .all()
             .iter()
             .map(|(id, handle)| (*id, handle.seen()))
             .collect()
@@ -135,9 +143,23 @@ impl Vms {
     /// The handles of all VMs.
     pub fn all(&self) -> Vec<(VmId, VmHandle)> {
         self.handles()
+            .all()
             .iter()
             .map(|(id, handle)| (*id, handle.clone()))
             .collect()
+    }
+
+    /// The handles of the VMs that have a process, and of a few that have just changed.
+    pub fn active(&self) -> Vec<(VmId, VmHandle)> {
+        self.handles()
+            .active()
+            .map(|(id, handle)| (id, handle.clone()))
+            .collect()
+    }
+
+    /// The VMs that have a process, or have changed since the last call. Only for the reconciler.
+    pub fn take_active(&self) -> BTreeSet<VmId> {
+        self.handles().take_active()
     }
 
     /// The process id of a VM's QEMU process, or 0 if the VM does not run here.
@@ -159,7 +181,7 @@ impl Vms {
 
     /// The process ids of all QEMU processes.
     pub fn pids(&self) -> Vec<u32> {
-        let all = self.all().into_iter();
+        let all = self.active().into_iter();
         all.map(|(_, handle)| handle.pid())
             .filter(|pid| *pid != 0)
             .collect()
@@ -186,13 +208,14 @@ impl Vms {
     /// does not. The VM's task gets its new name with [`Command::Go`](command::VmCommand::Go).
     pub fn rename(&self, from: VmId, to: VmId) -> bool {
         let mut handles = self.handles();
-        if handles.contains_key(&to) {
+        if handles.get(&to).is_some() {
             return false;
         }
-        match handles.remove(&from) {
-            Some(handle) => handles.insert(to, handle).is_none(),
-            None => false,
-        }
+        let Some(handle) = handles.remove(&from) else {
+            return false;
+        };
+        handles.insert(to, handle);
+        true
     }
 
     /// Re-registers a VM under `to`, and replaces the VM that was registered there. See
@@ -291,7 +314,7 @@ impl Vms {
     /// and then notifies the receiver.
     fn start(
         self: &Arc<Self>,
-        handles: &mut BTreeMap<VmId, VmHandle>,
+        handles: &mut Registry,
         vm: VmId,
         user: Option<(u32, u32)>,
         adopt: bool,
@@ -317,7 +340,9 @@ impl Vms {
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let console = Wire::default();
         let (guest, ends) = Guest::new(self.pending_identities.clone());
+        let id = Arc::new(Mutex::new(vm));
         let handle = VmHandle {
+            id: Arc::clone(&id),
             commands,
             seen: Arc::clone(&seen),
             process: Arc::clone(&process),
@@ -327,7 +352,7 @@ impl Vms {
             user,
         };
         handles.insert(vm, handle.clone());
-        let own = handle.commands.downgrade();
+
         let speaking = guest::run(ends, self.asked.clone());
         let speaking = self.tasks.spawn_on(speaking, &self.threads);
         let engine = Arc::clone(&self.engine);
@@ -357,6 +382,8 @@ impl Vms {
                         seen = watcher.changed() => if seen.is_err() { return },
                         heard = contact.changed() => if heard.is_err() { return },
                     }
+                    let mut handles = vms.handles();
+                    handles.mark_active(*id.lock());
                     changed.notify_one();
                 }
             };
@@ -365,20 +392,28 @@ impl Vms {
                 () = forward_changes => {}
             }
             speaking.abort();
-            // Find the entry by its channel, because the VM's id may have changed.
-            if let Some(own) = own.upgrade() {
-                vms.handles()
-                    .retain(|_, other| !other.commands.same_channel(&own));
-            }
+            vms.unregister(&id);
             vms.changed.notify_one();
         };
         self.tasks.spawn_on(life, &self.threads);
         (handle, done)
     }
 
+    /// Removes the VM whose handles share `id`, unless another VM has replaced it.
+    fn unregister(&self, id: &Arc<Mutex<VmId>>) {
+        let mut handles = self.handles();
+        let vm = *id.lock();
+        if handles
+            .get(&vm)
+            .is_some_and(|handle| Arc::ptr_eq(&handle.id, id))
+        {
+            handles.remove(&vm);
+        }
+    }
+
     /// Releases all VMs, whose processes keep running. Returns when all tasks have finished their current work.
     pub async fn close(&self) {
-        self.handles().clear();
+        *self.handles() = Registry::default();
         self.tasks.close();
         self.tasks.wait().await;
     }

@@ -2,7 +2,7 @@
 //! of the lineage.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io,
     ops::RangeInclusive,
     os::unix::fs::MetadataExt as _,
@@ -18,7 +18,7 @@ use qemu::{
     record::VmRecord,
 };
 
-use super::{VmHandle, Vms, command::VmCommand, vm_name};
+use super::{VmHandle, Vms, command::VmCommand, registry::Registry, vm_name};
 use crate::storage::{
     files::FileSet,
     lineages::{FileUsers, NoUser, Reserved, USERS},
@@ -33,15 +33,13 @@ impl Vms {
     /// Returns a free user id, with the group id of the lineage or a free one.
     pub(super) fn free_user(
         &self,
-        handles: &BTreeMap<VmId, VmHandle>,
+        handles: &Registry,
         lineage: Option<u32>,
     ) -> Result<Option<(u32, u32)>, NoUser> {
         let Some(mut numbers) = self.numbers() else {
             return Ok(None);
         };
-        let in_use = handles.values().filter_map(|other| other.user);
-        let users: BTreeSet<u32> = in_use.map(|(uid, _)| uid).collect();
-        let uid = numbers.clone().find(|uid| !users.contains(uid));
+        let uid = Some(handles.free_user(*numbers.start())).filter(|uid| numbers.contains(uid));
         let gid = match lineage {
             Some(gid) => Some(gid),
             None => {
@@ -53,10 +51,10 @@ impl Vms {
     }
 
     /// Group ids of all lineages with files or VMs on this node.
-    fn groups(&self, handles: &BTreeMap<VmId, VmHandle>) -> io::Result<BTreeSet<u32>> {
+    fn groups(&self, handles: &Registry) -> io::Result<BTreeSet<u32>> {
         // Files may outlive their VM.
         let mut groups = self.engine.layout.lineages()?;
-        groups.extend(handles.values().filter_map(VmHandle::lineage));
+        groups.extend(handles.all().values().filter_map(VmHandle::lineage));
         groups.extend(self.reserved.lock().values().map(|group| **group));
         Ok(groups)
     }

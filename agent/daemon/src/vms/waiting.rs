@@ -95,7 +95,7 @@ impl WaitingProcesses {
         }
     }
 
-    /// The kind of process to keep: the one needed recently, or else the kind of the newest VM on this node.
+    /// The kind of process to keep: the one needed recently, or else the kind of the newest active VM on this node.
     fn wanted(&self, state: &State) -> Option<ProcessProfile> {
         let last = self.last.lock().clone();
         if let Some((kind, at)) = last
@@ -104,7 +104,7 @@ impl WaitingProcesses {
         {
             return Some(kind);
         }
-        let here = state.vms.of(self.cluster.here());
+        let here = state.vms.active_of(self.cluster.here());
         let newest = here.max_by_key(|vm| (vm.created_at, vm.id))?;
         let lineage = self.vms.get(newest.id)?.lineage();
         let fitness = self.host.fitness.now();

@@ -378,7 +378,10 @@ async fn compare(
     // Only then is this node's knowledge of where VMs live as new as the grant.
     let is_current = !grant.is_past() && index >= grant.index;
     let known_until = grant.until;
-    let here = state.vms.of(fence.node).filter(|vm| vm.ha != Ha::Off);
+    let here = state
+        .vms
+        .active_of(fence.node)
+        .filter(|vm| vm.ha != Ha::Off);
     let meant: Vec<VmId> = here.map(|vm| vm.id).collect();
     if meant.is_empty() && (fence.known.lock().is_empty() || fence.link.lock().await.is_none()) {
         // Closes the link: the watchdog ends when no agent is connected and it watches nothing.
@@ -441,7 +444,10 @@ async fn report(
         let has_none = look(*vm).is_none_or(|fenced_vm| fenced_vm.is_over);
         has_none || known.contains_key(&vm.to_string())
     };
-    let arming = state.vms.of(fence.node).filter(|vm| vm.ha == Ha::Arming);
+    let arming = state
+        .vms
+        .active_of(fence.node)
+        .filter(|vm| vm.ha == Ha::Arming);
     let vms: Vec<VmId> = arming.map(|vm| vm.id).filter(is_safe).collect();
     if vms.is_empty() {
         return;

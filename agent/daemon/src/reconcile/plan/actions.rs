@@ -1,15 +1,20 @@
 //! The input and the output of a plan.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use domain::{ImageId, ObjectId, OperationId, SnapshotId, VmId, VmReport};
+use domain::{ImageId, NodeId, ObjectId, OperationId, SnapshotId, State, Vm, VmId, VmReport};
 
 use crate::vms::status::VmStatus;
 
 /// What a node observes of itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// All VMs with files or processes on this node, including VMs that the state does not contain.
+    /// The VMs that were looked for. The plan leaves all others alone.
+    pub scope: Scope,
+    /// The VMs in the scope with files or processes on this node, including VMs that the state does not contain.
     pub vms: BTreeMap<VmId, VmStatus>,
     /// True once this agent's state has been up to date. The state that it starts with may be older than work that was
     /// already done.
@@ -30,6 +35,36 @@ pub struct Observed {
     pub coming: BTreeSet<SnapshotId>,
     /// VMs whose processes are connected to their groups' networks, or are just being connected.
     pub plugged: BTreeSet<VmId>,
+}
+
+/// The VMs that a round of the reconciler covers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Scope {
+    #[default]
+    All,
+    Only(BTreeSet<VmId>),
+}
+
+impl Scope {
+    /// True if the round covers this VM.
+    pub fn contains(&self, vm: VmId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(vms) => vms.contains(&vm),
+        }
+    }
+
+    /// The VMs in the scope that live on `node`.
+    pub fn vms_of<'a>(&self, state: &'a State, node: NodeId) -> Vec<&'a Arc<Vm>> {
+        match self {
+            Self::All => state.vms.of(node).collect(),
+            Self::Only(vms) => vms
+                .iter()
+                .filter_map(|vm| state.vms.get(vm))
+                .filter(|vm| vm.node == node)
+                .collect(),
+        }
+    }
 }
 
 /// Condition of a snapshot's files.

@@ -26,7 +26,7 @@ pub(super) enum Missing {
 /// Returns what to fetch for copies, newest snapshots first. A snapshot is copied only once its checksums are known, so
 /// that the copy can be verified.
 pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -> Vec<Missing> {
-    let wanted = state.snapshots.values().filter(|snapshot| {
+    let wanted = state.snapshots.managed().filter(|snapshot| {
         let content = snapshot.content.as_ref();
         snapshot.copies.contains(&node)
             && is_elsewhere(state, node, snapshot.id)
@@ -54,7 +54,8 @@ pub(super) fn plan_snapshots(
 ) -> Vec<Action> {
     let mut actions = Vec::new();
     let (mut verify, mut secure) = (Vec::new(), Vec::new());
-    for snapshot in state.snapshots.values() {
+    let checked = observed.snapshots.keys();
+    for snapshot in checked.filter_map(|id| state.snapshots.get(id)) {
         let (true, Some(content)) = (snapshot.nodes.contains(&node), &snapshot.content) else {
             continue;
         };

@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    io, iter,
     ops::Range,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
@@ -130,7 +130,7 @@ async fn secure(
     content: &Content,
 ) -> Result<(), WorkError> {
     let layout = &storage.layout;
-    let known = Known::of(state, storage.cluster.here());
+    let known = Known::of(state, snapshot, storage.cluster.here());
     let (mut base, mut memory) = (0, Vec::new());
     if content.is_flat() {
         base = match known.bases.get(&content.base) {
@@ -201,11 +201,17 @@ struct Known {
 }
 
 impl Known {
-    fn of(state: &State, node: NodeId) -> Self {
+    /// Looks at the snapshots that can share files with `snapshot`: its ancestors, and the other captures of its VM.
+    fn of(state: &State, snapshot: SnapshotId, node: NodeId) -> Self {
+        let snapshot = state.snapshots.get(&snapshot);
+        let ancestors = iter::successors(snapshot, |child| state.snapshots.get(&child.parent?));
+        let captures = snapshot
+            .into_iter()
+            .flat_map(|snapshot| state.snapshots.captured_from(snapshot.vm.vm));
+
         let mut known = Self::default();
-        let ours = state
-            .snapshots
-            .values()
+        let ours = ancestors
+            .chain(captures)
             .filter(|snapshot| snapshot.nodes.contains(&node));
         for content in ours.filter_map(|snapshot| snapshot.content.as_ref()) {
             if let Safety::Disk(sums) = &content.safety {

@@ -70,7 +70,7 @@ pub struct Attacher {
 impl Attacher {
     /// Starts a task for each running VM of this node that needs one. The state must have been up to date once.
     pub fn tend(&self, state: &State) {
-        for vm in state.vms.of(self.cluster.here()) {
+        for vm in state.vms.active_of(self.cluster.here()) {
             if Work::of(state, vm).is_some()
                 && let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot))
                 && let Ok(turn) = Arc::clone(&handle.attached.tending).try_lock_owned()

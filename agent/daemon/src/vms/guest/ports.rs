@@ -111,7 +111,7 @@ impl Ports {
             }
             stays
         });
-        for (id, handle) in vms.all() {
+        for (id, handle) in vms.active() {
             let Some(vm) = state.vms.get(&id) else {
                 continue;
             };

@@ -1,9 +1,9 @@
 //! Decides how many forks of which snapshots to prepare. Pure.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
-use domain::{NodeId, SnapshotId, State};
+use domain::{NodeId, Snapshot, SnapshotId, State};
 
 /// Number of recent forks of a snapshot from which on some are prepared without a request.
 const AGAIN: u32 = 2;
@@ -33,12 +33,8 @@ pub fn wanted(
     unasked: u32,
     room: u32,
 ) -> BTreeMap<SnapshotId, u32> {
-    let here = || {
-        state
-            .snapshots
-            .values()
-            .filter(|snapshot| snapshot.content.is_some() && snapshot.nodes.contains(&node))
-    };
+    let is_here =
+        |snapshot: &&Arc<Snapshot>| snapshot.content.is_some() && snapshot.nodes.contains(&node);
     let mut wanted = BTreeMap::new();
     let mut room = room;
     let mut want = |id, count: u32, room: &mut u32| {
@@ -48,11 +44,12 @@ pub fn wanted(
             *wanted.entry(id).or_insert(0) += given;
         }
     };
-    for snapshot in here() {
+    for snapshot in state.snapshots.managed().filter(is_here) {
         want(snapshot.id, snapshot.warm, &mut room);
     }
     let mut left = unasked.min(room);
-    for snapshot in here() {
+    let recently_forked = recent.keys().filter_map(|id| state.snapshots.get(id));
+    for snapshot in recently_forked.filter(is_here) {
         let forked = recent.get(&snapshot.id).copied().unwrap_or_default();
         if forked >= AGAIN {
             want(
