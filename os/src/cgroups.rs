@@ -152,6 +152,11 @@ impl Cgroups {
             .collect())
     }
 
+    /// Returns the group that contains the groups of all VMs. Returns `None` if there are no control groups.
+    pub fn path(&self) -> Option<PathBuf> {
+        Some(self.agent_group.as_ref().ok()?.path.clone())
+    }
+
     /// Returns the path of the group `name`, whether it exists or not. Returns `None` if there are no control groups.
     pub fn named(&self, name: &str) -> Option<PathBuf> {
         let agent_group = self.agent_group.as_ref().ok()?;

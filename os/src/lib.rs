@@ -6,6 +6,7 @@ pub mod compression;
 pub mod failpoint;
 pub mod jail;
 pub mod ksm;
+pub mod memory_limit;
 pub mod oom;
 pub mod priority;
 pub mod process;

@@ -25,7 +25,7 @@
 #define MAX_FILES 253
 #define NO_FILE UINT32_MAX
 
-enum operation { STATUS, TAKE_STATUS, MAP, SEAL };
+enum operation { STATUS, TAKE_STATUS, MAP, SEAL, OVERLAY };
 /* The state of a block. TAKE_STATUS removes NEWLY_FREED. */
 enum { FREED = 1, NEWLY_FREED = 2, HAS_FILE = 4 };
 
@@ -74,13 +74,23 @@ static int replace_extent(const struct extent *extent, const int *files, size_t 
     return replace(at, length, MAP_PRIVATE, file, (off_t)extent->file_page * PAGE);
 }
 
-/* Maps the extents of a snapshot. All other memory is zero. */
-static int map(const struct extent *extents, size_t count, const int *files, size_t file_count)
+/* Maps extents over the memory, which frees the private pages there. All other memory stays as it is. */
+static int overlay(const struct extent *extents, size_t count, const int *files, size_t file_count)
 {
-    int error = is_shared ? EINVAL : advise(memory, size, MADV_DONTNEED) ? errno : 0;
+    int error = is_shared && count ? EINVAL : 0;
     for (size_t i = 0; i < count && !error; i++)
         error = replace_extent(&extents[i], files, file_count);
     return error;
+}
+
+/* Maps the extents of a snapshot. All other memory is zero. */
+static int map(const struct extent *extents, size_t count, const int *files, size_t file_count)
+{
+    if (is_shared)
+        return EINVAL;
+    if (advise(memory, size, MADV_DONTNEED))
+        return errno;
+    return overlay(extents, count, files, file_count);
 }
 
 /* Maps the shared file privately, so that it never changes again. `file` is the same file, open for reading. `holes`
@@ -154,6 +164,8 @@ static void carry_out(int agent, const struct request *request, const struct ext
             blocks[block] &= ~NEWLY_FREED;
     } else if (request->operation == MAP) {
         answer->error = map(extents, request->extents, files, file_count);
+    } else if (request->operation == OVERLAY) {
+        answer->error = overlay(extents, request->extents, files, file_count);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);

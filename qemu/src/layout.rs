@@ -241,6 +241,11 @@ impl VmDir {
         self.path.join("qemu.log")
     }
 
+    /// The memory of the guest that was paged out. Exists only as long as the process.
+    pub fn page_file(&self) -> PathBuf {
+        self.path.join("pages")
+    }
+
     /// Path of the guest's console output.
     pub fn console_log(&self) -> PathBuf {
         self.path.join("console.log")

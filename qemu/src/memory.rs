@@ -117,6 +117,8 @@ pub struct Memory {
     delta: Option<Delta>,
     /// Whether `delta` began with all private pages.
     is_guessed: bool,
+    /// Pages that count as private although they may be mapped from the page file.
+    paged_out: PageSet,
 }
 
 impl Memory {
@@ -158,6 +160,7 @@ impl Memory {
             merged,
             delta: fresh.then(Delta::default),
             is_guessed: !fresh,
+            paged_out: PageSet::default(),
         })
     }
 
@@ -260,14 +263,28 @@ impl Memory {
         self.is_guessed = false;
     }
 
-    /// Must be called when all mappings of the memory are replaced.
+    /// Must be called when mappings of the memory are replaced.
     pub fn is_mapped_again(&mut self) {
         self.is_registered = false;
     }
 
-    /// Lists all private pages.
+    /// Records pages that are, or will be, mapped from the page file.
+    pub fn add_paged_out(&mut self, runs: &[Range<u32>]) {
+        self.paged_out.extend(runs);
+        self.is_mapped_again();
+    }
+
+    /// Makes the next capture read these pages, because the file that it builds on loses them.
+    pub fn mark_written(&mut self, runs: &[Range<u32>]) {
+        if let Some(delta) = &mut self.delta {
+            delta.written.extend(runs);
+        }
+    }
+
+    /// Lists all private pages, and those that were paged out.
     pub fn own_pages(&self) -> io::Result<Vec<Range<u32>>> {
-        self.own_pages_in(0..(self.main.block.used / PAGE as u64) as u32)
+        let private = self.own_pages_in(0..(self.main.block.used / PAGE as u64) as u32)?;
+        Ok(PageSet::of(&[private, self.paged_out.runs()].concat()).runs())
     }
 
     fn own_pages_in(&self, pages: Range<u32>) -> io::Result<Vec<Range<u32>>> {

@@ -44,6 +44,7 @@ enum Operation {
     TakeStatus,
     Map,
     Seal,
+    Overlay,
 }
 
 /// Returns the value of [`VARIABLE`]. `socket` and `shared` are numbers of descriptors in the QEMU process.
@@ -128,6 +129,16 @@ impl Library {
         });
         let files: Vec<_> = files.iter().map(AsFd::as_fd).collect();
         self.call(Operation::Map, extents.collect(), &files)
+            .map(drop)
+    }
+
+    /// Replaces `runs` by private mappings of the same pages of `file`. The guest must be paused. In a process of release
+    /// a1c107c, this fails with `EINVAL` even without any runs.
+    pub fn overlay(&self, file: &File, runs: &[Range<u32>]) -> io::Result<()> {
+        let extents = runs
+            .iter()
+            .map(|run| [run.start, run.end - run.start, 0, run.start]);
+        self.call(Operation::Overlay, extents.collect(), &[file.as_fd()])
             .map(drop)
     }
 

@@ -1,7 +1,7 @@
 //! A node's own record of a VM, stored in the VM's directory. It holds what the replicated state does not: the QEMU
 //! process, the base of its memory, its disk chain and its progress. With it a restarted agent finds its VMs again.
 
-use std::{fs, io, path::Path};
+use std::{fs, io, ops::Range, path::Path};
 
 use os::{PAGE, process::ProcessId};
 use serde::{Deserialize, Serialize};
@@ -64,6 +64,9 @@ pub struct VmRecord {
     /// The base that the shared memory has become.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sealed_as: Option<BaseName>,
+    /// Pages that may be mapped from the [page file](VmDir::page_file), ascending.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub paged_out: Vec<Range<u32>>,
     /// Layers of the disk, the writable one first; the image's disk lies below. Empty without a disk.
     pub layers: Vec<LayerName>,
     /// A layer that is being added on top of the disk. Only QEMU knows whether the layer is already in use. An unused
@@ -273,6 +276,7 @@ mod tests {
             captured: None,
             has_shared_memory: false,
             sealed_as: None,
+            paged_out: Vec::new(),
             layers: Vec::new(),
             next_layer: None,
             image_disk: None,

@@ -26,6 +26,7 @@ metrics! { counter -> IntCounterVec;
     CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
     EGRESS: "egress_decisions_total" ["protocol", "outcome"], "connections and DNS queries of guests, allowed and refused";
     OPERATIONS: "operations_total" ["kind", "outcome"], "operations that have ended on this node, by outcome";
+    PAGED_OUT: "paged_out_bytes_total" [], "memory of guests that was moved to disk";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
 }
 
@@ -49,6 +50,7 @@ metrics! { gauge -> GaugeVec;
     VMS: "vms" ["state"], "VMs on this node, by the state of their process";
     OPEN_OPERATIONS: "operations" [], "operations that run on this node or wait for their turn";
     QUEUED: "queued_requests" [], "requests that wait on this node for room in the cluster";
+    THROTTLED: "held_vms" [], "guests that stand still because memory is short";
     READY: "ready_forks" [], "forks that are kept ready for future requests";
     PRIVATE: "guest_memory_private_bytes" [], "private memory of QEMU processes";
     SHARED: "guest_memory_shared_bytes" [], "memory that QEMU processes share";
@@ -191,4 +193,9 @@ pub fn operation_phase(kind: &str, phase: &str, took: Duration) {
 /// Records the end of a request's wait for room.
 pub fn left_queue(outcome: &str, waited: Duration) {
     observe(&QUEUE_TIME, &[outcome], waited);
+}
+
+/// Records memory of a guest that was moved to disk.
+pub fn paged_out(bytes: u64) {
+    PAGED_OUT.with_label_values(NO_LABELS).inc_by(bytes);
 }

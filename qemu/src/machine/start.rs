@@ -82,6 +82,7 @@ impl Machine {
             captured: None,
             has_shared_memory: tmpfs.is_some(),
             sealed_as: None,
+            paged_out: Vec::new(),
             layers: launch.layers.clone(),
             next_layer: None,
             image_disk: launch.image_disk.clone(),
@@ -107,6 +108,8 @@ impl Machine {
             seed::write(&dir, seed, launch.user)?;
         }
         initrd::pad(&engine.layout, &dir, &mut launch).await?;
+        layout::remove_if_there(&dir.page_file())
+            .map_err(system("cannot remove an earlier page file"))?;
         // Clear the log: output of an earlier boot must not appear as the cause of a later failure.
         fs::write(dir.qemu_log(), b"").map_err(system("cannot create QEMU's log"))?;
         let qmp_socket = dir

@@ -35,6 +35,7 @@ pub async fn text(node: &Node) -> String {
     }
     let ready: u32 = node.pool.ready().iter().map(|(_, count)| count).sum();
     set(&READY, ready.into());
+    set(&metrics::THROTTLED, node.vms.count_throttled() as u64);
     set(&metrics::QUEUED, node.cluster.queue.count().into());
     set(
         &metrics::OPEN_OPERATIONS,

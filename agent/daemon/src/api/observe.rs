@@ -34,6 +34,7 @@ use crate::{
         launch,
         network::Networks,
         pool::Pool,
+        status::Throttle,
     },
 };
 
@@ -268,6 +269,18 @@ fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) ->
     let mut all = observer.vms.engine().cgroups.not_enforced(pid, &limits);
     all.extend(observer.ports.problems(vm.id));
     all.extend(handle.device_warning());
+
+    let paging = handle.seen().paging;
+    if paging.bytes_on_disk > 0 {
+        all.push(format!(
+            "{} of its memory were paged out to disk",
+            units::show_size(paging.bytes_on_disk)
+        ));
+    }
+    if paging.throttle != Throttle::Off {
+        all.push("it stands still until its host has free memory".to_owned());
+    }
+
     let layers = &vm.spec.attachments.layers.problem;
     all.extend((!layers.is_empty()).then(|| format!("layers: {layers}")));
     let problem = observer

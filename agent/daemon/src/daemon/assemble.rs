@@ -4,6 +4,7 @@ use std::{path::PathBuf, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 use domain::{ClusterId, Published};
+use os::memory_limit::MemoryLimits;
 use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, watch},
@@ -147,6 +148,8 @@ pub(super) async fn assemble(
                 high: options.pressure_high.into(),
             },
         ),
+        memory_limits: MemoryLimits::find(engine.cgroups.path())
+            .context("cannot find the agent's control groups")?,
         reserves: Reserves {
             memory: options.reserve_memory,
             disk: options.reserve_disk,

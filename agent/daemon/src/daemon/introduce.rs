@@ -128,7 +128,10 @@ fn capacity(node: &Node) -> Capacity {
     });
     Capacity {
         cpus: std::thread::available_parallelism().map_or(1, |count| count.get() as u32),
-        memory_bytes: host::memory_bytes(),
+        memory_bytes: node
+            .host
+            .memory_budget()
+            .map_or_else(|_| host::memory_bytes(), |budget| budget.total),
         qemu_version: fitness.qemu_version().to_owned(),
         accelerators: accelerators.collect(),
         processor: fitness.processor.to_string(),

@@ -115,8 +115,8 @@ pub struct RunOptions {
     /// File with the id of the host's boot. After a reboot, files that were not synced to disk are discarded.
     #[arg(long, value_name = "FILE", default_value = qemu::record::HOST_BOOT, hide = true)]
     pub host_boot_file: PathBuf,
-    /// Memory reserved for the host. Requests that would leave less are refused. Forks are prepared in advance only
-    /// while twice as much is available.
+    /// Memory reserved for the host. Requests that would leave less are refused, and guests that would leave less are
+    /// paged out to disk. Forks are prepared in advance only while twice as much is available.
     #[arg(long, value_name = "SIZE", default_value = "256M", value_parser = parse_size)]
     pub reserve_memory: u64,
     /// Disk space reserved for the replicated log. Requests that would leave less are refused.

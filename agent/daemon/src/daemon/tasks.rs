@@ -16,7 +16,7 @@ use crate::{
     node::{FromNode as _, Node},
     reconcile::{self, draining, schedules, sleep},
     storage::archive::staging,
-    vms::{egress::EgressDriver, guest, pool::Refill},
+    vms::{egress::EgressDriver, guest, pager::Pager, pool::Refill},
 };
 
 /// Starts all background tasks of the node.
@@ -86,6 +86,8 @@ pub(super) fn work(
         pids,
         node.cancel.clone(),
     ));
+    let pager = Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms));
+    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(pager.run()));
     let report = devices::report(
         Arc::clone(&node.cluster),
         node.vms.engine().layout.root().to_owned(),

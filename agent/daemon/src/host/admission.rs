@@ -94,7 +94,7 @@ impl Host {
                 let mib = free.saturating_sub(kept) >> 20;
                 u32::try_from(mib).unwrap_or(u32::MAX)
             };
-            let memory = qemu::host::available_memory()?;
+            let memory = self.memory_budget()?.available;
             Ok(Room {
                 memory_mib: match self.density.is_short() {
                     true => 0,
@@ -117,7 +117,7 @@ impl Host {
         }
         let unseen = |what| move |source| NoRoom::Unseen { what, source };
         let free = Need {
-            memory: qemu::host::available_memory().map_err(unseen("memory"))?,
+            memory: self.memory_budget().map_err(unseen("memory"))?.available,
             disk: self.free_bytes().map_err(unseen("disk space"))?,
         };
         check(need, free, self.reserves, &self.name)

@@ -7,6 +7,7 @@ pub mod fitness;
 
 use std::{io, sync::Arc};
 
+use os::memory_limit::{MemoryBudget, MemoryLimits};
 use qemu::{machine::Engine, memory::Tracking};
 
 use self::{density::Density, fitness::HostFitness};
@@ -36,6 +37,8 @@ pub struct Host {
     pub density: Density,
     /// The resources reserved for the host itself.
     pub reserves: Reserves,
+    /// The limits of the agent's container or unit.
+    pub memory_limits: MemoryLimits,
     /// What this host can run.
     pub fitness: HostFitness,
     /// `Err` with the reason if the kernel cannot track writes to memory.
@@ -43,6 +46,14 @@ pub struct Host {
 }
 
 impl Host {
+    /// The memory of the host, or what the agent's container or unit may use of it.
+    pub fn memory_budget(&self) -> io::Result<MemoryBudget> {
+        self.memory_limits.narrow(MemoryBudget {
+            total: qemu::host::memory_bytes(),
+            available: qemu::host::available_memory()?,
+        })
+    }
+
     /// Free space of the data directory's file system, in bytes.
     pub fn free_bytes(&self) -> io::Result<u64> {
         qemu::host::free_bytes(self.engine.layout.root())

@@ -139,12 +139,19 @@ impl<'a> Job<'a> {
             0 => 0,
             pid => qemu::footprint::of(pid).map_or(0, |memory| memory.private + memory.merged),
         };
+        let paged_out = captured
+            .and_then(|vm| vms.get(vm))
+            .map_or(0, |handle| handle.seen().paging.bytes_on_disk);
+
         let is_new = |number: &u32| {
             !vms.get(self.operation.id.child(*number))
                 .is_some_and(|child| child.has_started())
         };
         let memory = self.children().into_iter().filter(is_new).count() as u64 * CHILD_BYTES;
-        Need { memory, disk }
+        Need {
+            memory,
+            disk: disk + paged_out,
+        }
     }
 
     /// Checks that this host has room for the operation.

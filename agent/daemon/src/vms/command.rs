@@ -9,12 +9,13 @@ use qemu::{
     layer_disk::LayerDisk,
     machine::{
         Launch, MachineError, Shape,
-        capture::{AfterCapture, CaptureError, Captured, Expected, Mode, Ticket},
+        capture::{AfterCapture, CaptureError, Captured, Expected, Mode, PageOut, Ticket},
     },
     names::{LayerName, StreamName, VmName},
 };
 use tokio::{sync::oneshot, time::Instant};
 
+use super::status::Throttle;
 use crate::{helpers::fence::FenceError, host::devices::binding::BindError};
 
 /// What a guest gets before it boots.
@@ -139,6 +140,14 @@ pub enum VmCommand {
         disk_bytes: u64,
         /// Answered with the frozen layers, the newest first. `None` if the VM has never run here.
         done: oneshot::Sender<Result<Option<Vec<LayerName>>, CommandError>>,
+    },
+    /// Hold a running guest because memory is short, or let it continue.
+    Throttle(Throttle),
+    /// Move a part of the guest's memory to disk.
+    PageOut {
+        /// Disk space that must stay free, bytes.
+        disk_reserve: u64,
+        done: oneshot::Sender<Result<PageOut, CaptureError>>,
     },
     /// Grow the disk of a running guest.
     GrowDisk {

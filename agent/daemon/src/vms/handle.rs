@@ -128,6 +128,13 @@ impl VmHandle {
         sent
     }
 
+    /// Sends a command if no other one is waiting. For commands that the caller repeats until they have an effect.
+    pub fn offer(&self, command: VmCommand) {
+        if self.commands.capacity() == self.commands.max_capacity() {
+            let _gone = self.commands.try_send(command);
+        }
+    }
+
     /// Sends a command, and waits for its answer.
     pub async fn ask<T>(
         &self,

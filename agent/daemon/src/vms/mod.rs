@@ -12,6 +12,7 @@ mod handle;
 pub mod launch;
 pub mod launcher;
 pub mod network;
+pub mod pager;
 pub mod pool;
 mod registry;
 pub mod report;
@@ -42,7 +43,7 @@ use self::{
     guest::{Guest, GuestRequest, Introduction, PendingIdentities, identity},
     registry::Registry,
     secrets::Secrets,
-    status::{VmPhase, VmStatus},
+    status::{Throttle, VmPhase, VmStatus},
     task::{Next, VmTask},
 };
 use crate::{helpers::fence::Fence, storage::lineages::NoUser};
@@ -177,6 +178,14 @@ impl Vms {
         if let Some(handle) = self.get(vm) {
             handle.destroy().await;
         }
+    }
+
+    /// The number of guests that are held because memory is short.
+    pub fn count_throttled(&self) -> usize {
+        self.handles()
+            .active()
+            .filter(|(_, handle)| handle.seen.borrow().paging.throttle != Throttle::Off)
+            .count()
     }
 
     /// The process ids of all QEMU processes.
@@ -329,6 +338,7 @@ impl Vms {
             has_run: false,
             held: false,
             disk_full: false,
+            paging: Default::default(),
             boots_again: None,
             exits: ExitHistory::default(),
             runs_on: None,

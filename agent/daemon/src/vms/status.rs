@@ -16,6 +16,8 @@ pub struct VmStatus {
     pub held: bool,
     /// True if QEMU stopped the guest because the host's disk is full.
     pub disk_full: bool,
+    /// What a shortage of the host's memory has done to the process.
+    pub paging: Paging,
     /// Why the guest is being booted again; `None` in its first attempt, and if it is not booting.
     pub boots_again: Option<String>,
     /// Restarts and ends of the VM's processes so far.
@@ -59,4 +61,23 @@ pub enum VmPhase {
         /// How the process ended.
         end: End,
     },
+}
+
+/// What a shortage of the host's memory has done to a VM's process.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Paging {
+    /// Size of the guest's memory that was moved to disk, bytes.
+    pub bytes_on_disk: u64,
+    pub throttle: Throttle,
+}
+
+/// Whether a running guest is kept from taking more memory. Its phase stays `Running`, so that calls wait for it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Throttle {
+    #[default]
+    Off,
+    /// The guest stands still while memory is moved to disk.
+    WaitsForMemory,
+    /// The guest stands still, because the disk is full, too.
+    WaitsForDisk,
 }

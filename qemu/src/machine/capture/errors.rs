@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::{disk, machine::MachineError, stream::StreamError};
+use crate::{disk, machine::MachineError, record::RecordError, stream::StreamError};
 
 /// A capture failed. The guest continues unless the machine itself has failed.
 #[derive(Debug, thiserror::Error)]
@@ -46,6 +46,7 @@ impl CaptureError {
             Self::Memory { source, .. } | Self::Write { source, .. } => full(source),
             Self::Machine(MachineError::System { source, .. }) => full(source),
             Self::Machine(MachineError::Disk(disk::DiskError::Io { source, .. })) => full(source),
+            Self::Machine(MachineError::Record(RecordError::Io(source))) => full(source),
             _ => false,
         }
     }

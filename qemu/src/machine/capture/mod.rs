@@ -9,6 +9,7 @@ mod copier;
 mod draft;
 mod early;
 mod errors;
+mod page_out;
 mod pause;
 mod plan;
 mod prepare;
@@ -45,6 +46,7 @@ pub(crate) use self::{early::Early, seal::Freeing};
 pub use self::{
     early::EarlyBases,
     errors::CaptureError,
+    page_out::PageOut,
     report::Report,
     together::{Ticket, together},
 };

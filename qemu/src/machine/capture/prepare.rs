@@ -199,7 +199,7 @@ impl Machine {
                 .run(QueryRamblock)
                 .await
                 .map_err(MachineError::from)?;
-            let opened = Memory::open(
+            let mut opened = Memory::open(
                 &self.process,
                 &blocks.human_readable_text,
                 self.engine.tracking,
@@ -216,6 +216,7 @@ impl Machine {
                 let other = io::Error::other("QEMU reports a different memory size");
                 return Err(memory("open the guest's memory")(other));
             }
+            opened.add_paged_out(&self.record.paged_out);
             self.memory = Some(Arc::new(Mutex::new(opened)));
         }
         Ok(lock(&*self.memory_ref()?).is_tracked())

@@ -71,7 +71,10 @@ impl Host {
         let usage = spawn_blocking(move || Usage::of(&pids))
             .await?
             .map_err(MeasureError::Vms)?;
-        let seen = pressure::inspect().map_err(MeasureError::Host)?;
+        let seen = self
+            .memory_budget()
+            .and_then(pressure::inspect)
+            .map_err(MeasureError::Host)?;
         let merging = self.density.merging();
         let level = match self.density.pressure.borrow().level {
             Level::None => v1::MemoryPressure::None,
@@ -112,7 +115,7 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
     let mut merge_at = begun;
     let mut was_woken = false;
     loop {
-        inspect(&host.density, &mut judge, begun);
+        inspect(&host, &mut judge, begun);
         let processes = pids();
         let all = processes.iter().copied().collect::<BTreeSet<_>>();
         host.engine.priorities.settle(&all, nice_here(all.len()));
@@ -149,8 +152,8 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
     }
 }
 
-fn inspect(density: &Density, judge: &mut LevelTracker, begun: Instant) {
-    let seen = match pressure::inspect() {
+fn inspect(host: &Host, judge: &mut LevelTracker, begun: Instant) {
+    let seen = match host.memory_budget().and_then(pressure::inspect) {
         Ok(seen) => seen,
         Err(error) => {
             tracing::warn!(%error, "the host's free memory cannot be read");
@@ -158,7 +161,7 @@ fn inspect(density: &Density, judge: &mut LevelTracker, begun: Instant) {
         }
     };
     let now = judge.judge(seen, begun.elapsed());
-    let before = density.pressure.send_replace(now);
+    let before = host.density.pressure.send_replace(now);
     if before.level != now.level {
         tracing::warn!(
             level = ?now.level,

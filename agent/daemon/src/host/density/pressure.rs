@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use os::sys::readiness;
+use os::{memory_limit::MemoryBudget, sys::readiness};
 use tokio::io::{Interest, unix::AsyncFd};
 
 /// The kernel's file with the time that processes wait for memory.
@@ -123,8 +123,8 @@ impl LevelTracker {
     }
 }
 
-/// Measures the host's memory.
-pub fn inspect() -> io::Result<PressureSample> {
+/// Adds the waiting times to the figures of `budget`.
+pub fn inspect(budget: MemoryBudget) -> io::Result<PressureSample> {
     let psi = match std::fs::read_to_string(PSI) {
         Ok(text) => Some(text),
         // The kernel was built or booted without PSI.
@@ -137,8 +137,8 @@ pub fn inspect() -> io::Result<PressureSample> {
     let average = |what| psi.as_deref().and_then(|psi| average(psi, what));
     Ok(PressureSample {
         level: Level::None,
-        available: qemu::host::available_memory()?,
-        total: qemu::host::memory_bytes(),
+        available: budget.available,
+        total: budget.total,
         some: average("some"),
         full: average("full"),
     })
@@ -246,7 +246,11 @@ mod tests {
 
     #[tokio::test]
     async fn the_host_is_looked_at() {
-        let sample = inspect().unwrap();
+        let sample = inspect(MemoryBudget {
+            total: qemu::host::memory_bytes(),
+            available: qemu::host::available_memory().unwrap(),
+        })
+        .unwrap();
         assert!(sample.total > 0 && sample.available <= sample.total);
         if sample.some.is_some() && rustix::process::geteuid().is_root() {
             Trigger::open(Path::new(PSI)).unwrap();

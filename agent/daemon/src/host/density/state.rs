@@ -49,7 +49,7 @@ impl Density {
         if pressure.level == Level::High {
             problems.push(format!(
                 "memory is short ({} of {} MiB available): new VMs and forks are refused, and no forks are kept \
-                 ready; running VMs continue until the kernel kills them, forks first; stop or delete VMs",
+                 ready; running VMs are slowed down and paged out to disk; stop or delete VMs",
                 pressure.available >> 20,
                 pressure.total >> 20
             ));

@@ -141,6 +141,7 @@ fn set_phase(observed: &mut Observed, vm: VmId, phase: VmPhase) {
             has_run: true,
             held: false,
             disk_full: false,
+            paging: Default::default(),
             boots_again: None,
             exits: exits(&phase),
             runs_on: None,

@@ -7,7 +7,7 @@ use super::Action;
 use crate::{
     convert,
     reconcile::restart::{Verdict, verdict},
-    vms::status::{VmPhase, VmStatus},
+    vms::status::{Paging, Throttle, VmPhase, VmStatus},
 };
 
 /// Reason for a VM that ran on its node, where none of its files are left.
@@ -16,6 +16,19 @@ pub(super) const NOTHING_LEFT: &str = "nothing of it is left on its node: its fi
 
 /// Reason for a VM that QEMU paused because the host's disk is full.
 const DISK_FULL: &str = "its host's disk is full: it continues by itself when there is space";
+
+/// The reason of a running VM. It does not change with each short hold, because each change is an entry of the log.
+fn paging_reason(paging: Paging) -> &'static str {
+    match paging.throttle {
+        Throttle::WaitsForDisk => {
+            "it is held, because its host's memory and disk are full: it continues by itself when either has room"
+        }
+        Throttle::Off if paging.bytes_on_disk == 0 => "",
+        Throttle::Off | Throttle::WaitsForMemory => {
+            "its host ran short of memory: it may be slower, and memory is paged out to disk"
+        }
+    }
+}
 
 /// The next step of a VM: an action, a report on its condition, or nothing.
 #[derive(Debug, Default)]
@@ -80,6 +93,7 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
         has_run: false,
         held: false,
         disk_full: false,
+        paging: Default::default(),
         boots_again: None,
         exits: ExitHistory::default(),
         runs_on: None,
@@ -168,7 +182,9 @@ fn plan_process(vm: &Vm, seen: &VmStatus, boot: u64, power: Power) -> Step {
         }
         (_, Power::Stopped { force: false }) => Step::act(Action::Stop(vm.id)),
         _ if boot < vm.boot => Step::act(Action::Kill(vm.id)),
-        (VmPhase::Running { .. }, Power::Running) => Step::report(vm, seen, Phase::Running, ""),
+        (VmPhase::Running { .. }, Power::Running) => {
+            Step::report(vm, seen, Phase::Running, paging_reason(seen.paging))
+        }
         (VmPhase::Paused { .. }, Power::Paused) => Step::report(vm, seen, Phase::Paused, ""),
         (VmPhase::Paused { .. }, Power::Running) if seen.disk_full => {
             Step::report(vm, seen, Phase::Paused, DISK_FULL)

@@ -23,6 +23,7 @@ use tokio::{
 };
 
 use super::{VmHandle, waiting::WaitingProcess};
+use crate::host::Host;
 
 pub use self::refill::Refill;
 
@@ -181,9 +182,9 @@ impl Pool {
     }
 
     /// Number of ready forks for which there is memory, including the existing ones.
-    fn room(&self, there: usize) -> u32 {
-        match qemu::host::available_memory() {
-            Ok(free) => plan::room(free, self.bounds.reserve, there as u32),
+    fn room(&self, host: &Host, there: usize) -> u32 {
+        match host.memory_budget() {
+            Ok(budget) => plan::room(budget.available, self.bounds.reserve, there as u32),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the free memory: no forks are prepared");
                 0

@@ -78,7 +78,7 @@ impl Refill {
         let room = if self.host.density.is_short() {
             0
         } else {
-            pool.room(count)
+            pool.room(&self.host, count)
         };
         let wanted = plan::wanted(
             state,

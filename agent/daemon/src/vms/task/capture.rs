@@ -8,7 +8,10 @@ use qemu::{
 use ulid::Ulid;
 
 use super::{VmTask, no_process};
-use crate::{storage::names, vms::status::VmPhase};
+use crate::{
+    storage::names,
+    vms::status::{Throttle, VmPhase},
+};
 
 impl VmTask {
     /// Prepares a capture that may still be cancelled.
@@ -34,7 +37,9 @@ impl VmTask {
         after_capture: AfterCapture,
         with: Option<Ticket>,
     ) -> Result<Captured, CaptureError> {
-        let running = matches!(self.seen.borrow().phase, VmPhase::Running { .. });
+        let seen = self.seen.borrow().clone();
+        let running =
+            matches!(seen.phase, VmPhase::Running { .. }) && seen.paging.throttle == Throttle::Off;
         let machine = self.machine.as_mut().ok_or_else(no_process)?;
         machine.kernel_runs().await?;
         let _priority = machine.raise_priority();

@@ -74,6 +74,14 @@ impl VmTask {
                 answer(done, frozen);
                 return Next::Stay;
             }
+            VmCommand::Throttle(throttle) => {
+                self.throttle(throttle).await;
+                return Next::Stay;
+            }
+            VmCommand::PageOut { disk_reserve, done } => {
+                answer(done, self.page_out(disk_reserve).await);
+                return Next::Stay;
+            }
             VmCommand::GrowDisk { disk_bytes, done } => {
                 answer(done, self.grow_disk(disk_bytes).await);
                 return Next::Stay;

@@ -197,9 +197,14 @@ impl VmTask {
     /// Records in the VM's record, if there is one, that the VM has no process, and applies `change`.
     pub(super) fn keep(&self, change: impl FnOnce(&mut VmRecord)) {
         let dir = self.engine.layout.vm(&self.name);
+        if let Err(error) = qemu::layout::remove_if_there(&dir.page_file()) {
+            tracing::warn!(vm = %self.name, %error, "cannot remove a VM's page file");
+        }
+
         let kept = VmRecord::load(&dir).and_then(|record| match record {
             Some(mut record) => {
                 record.process = None;
+                record.paged_out.clear();
                 change(&mut record);
                 record.save(&dir)
             }

@@ -6,6 +6,7 @@ mod commands;
 mod devices;
 mod end;
 mod halt;
+mod paging;
 mod start;
 
 use std::{future::pending, sync::Arc, time::Duration};
@@ -24,7 +25,7 @@ use tokio::{
 use super::{
     command::{BootAttachments, CommandError, VmCommand},
     guest::{Contact, Guest},
-    status::{VmPhase, VmStatus},
+    status::{Paging, Throttle, VmPhase, VmStatus},
 };
 use crate::{cluster::clock, helpers::fence::Fence, host::fitness::RunsOn};
 
@@ -155,6 +156,7 @@ impl VmTask {
         let bypasses_proxy = machine.bypasses_proxy();
         self.seen.send_modify(|seen| {
             seen.runs_on = Some(runs_on);
+            seen.paging.bytes_on_disk = machine.paged_out_bytes();
             seen.has_group_card = has_group_card;
             seen.bypasses_proxy = bypasses_proxy;
         });
@@ -168,6 +170,7 @@ impl VmTask {
         self.seen.send_modify(|seen| {
             seen.disk_full = false;
             seen.runs_on = None;
+            seen.paging = Paging::default();
         });
         self.process.send_replace(None);
         self.machine = None;
@@ -216,6 +219,7 @@ impl VmTask {
                 seen.boots_again = None;
             }
             seen.phase = phase;
+            seen.paging.throttle = Throttle::Off;
             seen.busy = false;
             seen.has_run |= has_run;
             if has_run {

@@ -96,7 +96,8 @@ impl Machine {
         Ok(map)
     }
 
-    /// Returns pages of the sealed memory to the host that the guest has overwritten or freed, if there are many.
+    /// Returns pages of the sealed memory to the host that the guest has overwritten, freed or paged out, if there are
+    /// many.
     pub async fn free_sealed_pages(&mut self) -> Result<(), CaptureError> {
         self.freeing.look_at = Instant::now() + FREEING_INTERVAL;
         let base = self.record.sealed_as.clone();
@@ -111,8 +112,9 @@ impl Machine {
             self.record.memory_pages(),
         );
         let (pid, settled) = (self.process.id().pid, self.freeing.settled);
+        let paged_out = self.record.paged_out.clone();
         let free = move || {
-            let freed = library.status()?.freed();
+            let freed = [library.status()?.freed(), paged_out].concat();
             let now = [host::own_memory(pid)? as usize / PAGE, page_count(&freed)];
             if now[0].abs_diff(settled[0]) + now[1].abs_diff(settled[1]) < WORTH_FREEING / 4 {
                 return Ok(settled);
@@ -130,7 +132,7 @@ impl Machine {
         Ok(())
     }
 
-    fn open_shared_memory(&mut self) -> Result<Arc<SharedMemory>, CaptureError> {
+    pub(crate) fn open_shared_memory(&mut self) -> Result<Arc<SharedMemory>, CaptureError> {
         if let Some(shared) = &self.shared_memory {
             return Ok(Arc::clone(shared));
         }

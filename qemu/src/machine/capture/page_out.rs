@@ -1,0 +1,252 @@
+//! Moves a guest's private memory to disk while its process continues.
+//!
+//! Blocks of the memory are written to the VM's *page file*, each at its own address, and the file is mapped privately
+//! over them. They are then page cache, which the kernel can evict and read again. A block can be written again at any
+//! time: a page of the file is either equal to the guest's page, or hidden by a private one.
+
+use std::{cmp::Reverse, collections::BTreeMap, fs::File, ops::Range, sync::Arc};
+
+use os::failpoint;
+use tokio::time::Instant;
+
+use super::{
+    draft::copy_pages,
+    errors::{CaptureError, memory},
+    tasks::lock,
+};
+use crate::{
+    host,
+    machine::{Machine, in_thread},
+    page_set::{PageSet, page_count, push},
+    preload::BLOCK_PAGES,
+    shared_memory::SharedMemory,
+    sparse,
+};
+
+/// Blocks per step: 64 MiB. The guest is paused while they are copied.
+const STEP_BLOCKS: usize = 32;
+/// A block with fewer private pages is not worth writing.
+const FEWEST_PAGES: u32 = 32;
+
+/// The result of [`Machine::page_out`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PageOut {
+    /// This many bytes were moved to disk.
+    Moved(u64),
+    /// The guest has no memory that can be moved.
+    Nothing,
+    /// A capture is prepared. Try again later.
+    Busy,
+    /// The disk has no room. The guest is unchanged.
+    DiskFull,
+}
+
+impl Machine {
+    /// Moves the next part of the guest's private memory to disk. Leaves `disk_reserve` bytes of the disk free.
+    pub async fn page_out(&mut self, disk_reserve: u64) -> Result<PageOut, CaptureError> {
+        // Devices of the host pin the memory.
+        if self.record.has_devices {
+            return Ok(PageOut::Nothing);
+        }
+        // Prepared captures and early bases rely on seeing the result of every scan.
+        if self.prepared.is_some() {
+            return Ok(PageOut::Busy);
+        }
+        self.early.discard();
+
+        let blocks = self.blocks_to_page_out().await?;
+        if blocks.is_empty() {
+            return Ok(PageOut::Nothing);
+        }
+        let bytes = sparse::bytes(page_count(&blocks) as u32);
+        let rewritten =
+            sparse::bytes(page_count(&PageSet::of(&self.record.paged_out).within(&blocks)) as u32);
+        let free = host::free_bytes(self.engine.layout.root())
+            .map_err(memory("read the free disk space"))?;
+        if free.saturating_sub(disk_reserve) < bytes - rewritten {
+            return Ok(PageOut::DiskFull);
+        }
+
+        match self.move_to_page_file(blocks).await {
+            Ok(()) => Ok(PageOut::Moved(bytes)),
+            Err(error) if error.is_disk_full() => Ok(PageOut::DiskFull),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Size of the memory in the page file, bytes.
+    pub fn paged_out_bytes(&self) -> u64 {
+        sparse::bytes(page_count(&self.record.paged_out) as u32)
+    }
+
+    async fn blocks_to_page_out(&mut self) -> Result<Vec<Range<u32>>, CaptureError> {
+        let _priority = self.raise_priority();
+        self.open_memory().await?;
+        let guest = self.memory_ref()?;
+        let shared = self
+            .record
+            .has_shared_memory
+            .then(|| self.open_shared_memory())
+            .transpose()?;
+        let paged_out = self.record.paged_out.clone();
+        let pages = self.record.memory_pages();
+
+        Ok(in_thread("cannot list the guest's private pages", move || {
+            let mut resident = PageSet::default();
+            if let Some(shared) = shared {
+                resident.extend(&sparse::data(&shared, 0..pages)?);
+                resident.remove_all(&paged_out);
+            }
+            resident.extend(&lock(&guest).resident_pages()?);
+            Ok(fullest_blocks(&resident.runs(), pages))
+        })
+        .await?)
+    }
+
+    async fn move_to_page_file(&mut self, blocks: Vec<Range<u32>>) -> Result<(), CaptureError> {
+        let file = Arc::new(self.open_page_file().await?);
+
+        // The record comes first. A later agent could not tell these pages from unchanged pages of the snapshot.
+        self.update_record(|record| {
+            record.paged_out = PageSet::of(&[&record.paged_out[..], &blocks].concat()).runs()
+        })?;
+        failpoint::reached("paging.saved");
+
+        let priority = self.raise_priority();
+        let was_running = self.is_running().await?;
+        let port = self.hold_port().await?;
+        self.pause().await?;
+        let replaced = self.replace_blocks(Arc::clone(&file), blocks).await;
+        // Continue the guest even after a failure.
+        if was_running {
+            self.cont().await?;
+        }
+        drop((priority, port));
+        replaced?;
+
+        // The kernel can evict the pages only once they are on disk.
+        Ok(in_thread("cannot write the page file", move || file.sync_data()).await?)
+    }
+
+    /// Opens the page file for writing, and checks that the process can map it.
+    async fn open_page_file(&self) -> Result<File, CaptureError> {
+        let path = self.dir.page_file();
+        let library = self.library();
+
+        Ok(in_thread(
+            "cannot use a page file; a VM that an older agent has started needs a restart for it",
+            move || {
+                let file = File::options()
+                    .write(true)
+                    .create(true)
+                    .truncate(false)
+                    .open(&path)?;
+                library.overlay(&File::open(&path)?, &[])?;
+                Ok(file)
+            },
+        )
+        .await?)
+    }
+
+    /// Copies blocks to the page file, and maps it over them. The guest must be paused.
+    async fn replace_blocks(
+        &mut self,
+        file: Arc<File>,
+        blocks: Vec<Range<u32>>,
+    ) -> Result<(), CaptureError> {
+        let unshared = self.seal_uncaptured_memory().await?;
+        let guest = self.memory_ref()?;
+        let library = self.library();
+        let path = self.dir.page_file();
+
+        Ok(in_thread("cannot page out the guest's memory", move || {
+            let mut guest = lock(&guest);
+            guest.add_paged_out(&blocks);
+            // New mappings forget which pages were written, so the next capture must learn it now.
+            guest.scan()?;
+
+            let places: Vec<_> = blocks.iter().map(|run| (run.clone(), run.start)).collect();
+            let mut read = |page: u32, content: &mut [u8]| guest.read(page, content);
+            copy_pages(&mut read, &file, &places, false)?;
+            failpoint::write("paging.written")?;
+
+            guest.is_mapped_again();
+            library.overlay(&File::open(path)?, &blocks)?;
+            failpoint::reached("paging.mapped");
+
+            if let Some(shared) = unshared {
+                guest.mark_written(&blocks);
+                sparse::punch(&shared, &blocks)?;
+            }
+            Ok(())
+        })
+        .await?)
+    }
+
+    /// Seals and returns the shared memory of a booted guest, if no snapshot has it. The guest must be paused.
+    /// [`Machine::free_sealed_pages`] frees shared memory that is a base.
+    async fn seal_uncaptured_memory(&mut self) -> Result<Option<Arc<SharedMemory>>, CaptureError> {
+        if !self.record.has_shared_memory || self.record.captured.is_some() {
+            self.freeing.look_at = Instant::now();
+            return Ok(None);
+        }
+
+        let shared = self.open_shared_memory()?;
+        let (is_shared, holes) = self.examine_shared_memory().await?;
+        if is_shared {
+            let library = self.library();
+            let shared = Arc::clone(&shared);
+            in_thread("cannot seal the guest's memory", move || {
+                library.seal(&shared.reader()?, &holes)
+            })
+            .await?;
+        }
+        Ok(Some(shared))
+    }
+}
+
+/// Returns the pages of the blocks with the most `resident` pages, ascending. The memory has `pages` pages.
+fn fullest_blocks(resident: &[Range<u32>], pages: u32) -> Vec<Range<u32>> {
+    let mut counts = BTreeMap::<u32, u32>::new();
+    for run in resident {
+        for block in run.start / BLOCK_PAGES..run.end.div_ceil(BLOCK_PAGES) {
+            let start = block * BLOCK_PAGES;
+            *counts.entry(start).or_default() +=
+                run.end.min(start + BLOCK_PAGES) - run.start.max(start);
+        }
+    }
+
+    let mut blocks: Vec<_> = counts
+        .into_iter()
+        .filter(|(_, count)| *count >= FEWEST_PAGES)
+        .collect();
+    blocks.sort_by_key(|(_, count)| Reverse(*count));
+    blocks.truncate(STEP_BLOCKS);
+    blocks.sort_unstable();
+
+    let mut runs = Vec::new();
+    for (start, _) in blocks {
+        push(&mut runs, start..pages.min(start + BLOCK_PAGES));
+    }
+    runs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nearly_empty_blocks_stay_and_the_last_block_may_be_short() {
+        assert_eq!(
+            fullest_blocks(&[500..1030, 2048..2100], 2304),
+            [512..1024, 2048..2304]
+        );
+    }
+
+    #[test]
+    fn a_step_takes_the_fullest_blocks() {
+        let runs = fullest_blocks(&[0..100, 1024..100_000], 131_072);
+        assert_eq!(runs[0].start, 1024);
+        assert_eq!(page_count(&runs), STEP_BLOCKS * BLOCK_PAGES as usize);
+    }
+}
