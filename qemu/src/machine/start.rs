@@ -1,6 +1,7 @@
 //! Starts QEMU processes, and adopts those that an earlier agent started.
 
 use std::{
+    convert::Infallible,
     ffi::OsString,
     fs, io,
     path::{Path, PathBuf},
@@ -16,7 +17,7 @@ use os::{
     process::Process,
     sys::spawn::{FIRST_FD, GUEST_NICE, Spawn},
 };
-use tokio::sync::mpsc;
+use tokio::{sync::mpsc, time::sleep};
 
 use super::{
     Engine, Machine, MachineError, StartPriority, block_nodes,
@@ -48,6 +49,8 @@ use crate::{
 /// Limit for a new process to answer on its QMP socket. An idle host needs a few dozen milliseconds; a hundred forks at
 /// once on two processors need seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time after which any process that has not answered yet comes before guests.
+const STARVED: Duration = Duration::from_secs(2);
 /// Limit for an adopted process to answer.
 const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -136,13 +139,10 @@ impl Machine {
 
         // Connect before a stream is loaded: a guest that was captured with a full console buffer waits until its
         // console is read.
-        let connected = connect(
-            &dir,
-            [&qmp_socket, &console_socket],
-            &launch,
-            program.supports,
-        )
-        .await;
+        let connected = tokio::select! {
+            connected = connect(&dir, [&qmp_socket, &console_socket], &launch, program.supports) => connected,
+            never = raise_when_starved(engine, &process, group.as_deref()) => match never {},
+        };
         failpoint::reached_by("restore.connected", pid);
         match connected {
             Ok(session) => Ok(Self {
@@ -315,6 +315,18 @@ fn set_start_priority(
         StartPriority::Reserve => priority::last(process.id(), group),
     }
     None
+}
+
+/// Raises the priority of a starting process after [`STARVED`], until the future is dropped. Among hundreds of busy guests,
+/// a process with a low priority would not answer within [`START_TIMEOUT`].
+async fn raise_when_starved(
+    engine: &Engine,
+    process: &Process,
+    group: Option<&Path>,
+) -> Infallible {
+    sleep(STARVED).await;
+    let _priority = engine.priorities.first(process.id(), group);
+    std::future::pending().await
 }
 
 /// Connections to a QEMU process.

@@ -31,6 +31,8 @@ use crate::{
 /// Time to wait for a guest's agent that does not answer yet. A fork takes its new identity in less time, and a
 /// restarted host agent reconnects in less.
 pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a sandbox. It is expected to have an agent, so its silence means a busy host.
+const SANDBOX_CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
 pub(super) async fn guest(
@@ -49,7 +51,14 @@ pub(super) async fn guest(
     if guest.is_absent() {
         return Err(found.unheard(GuestUnreachable::Absent));
     }
-    let deadline = deadline.min(Instant::now() + CONTACT_TIMEOUT);
+
+    let is_sandbox = guests.cluster.state().sandbox(found.vm).is_some();
+    let timeout = if is_sandbox {
+        SANDBOX_CONTACT_TIMEOUT
+    } else {
+        CONTACT_TIMEOUT
+    };
+    let deadline = deadline.min(Instant::now() + timeout);
     let mut contact = guest.watch();
     let heard = contact.wait_for(|contact| !matches!(contact, Contact::Silent));
     // The guest's state is checked below.
