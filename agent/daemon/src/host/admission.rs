@@ -96,9 +96,10 @@ impl Host {
             };
             let memory = self.memory_budget()?.available;
             Ok(Room {
-                memory_mib: match self.density.is_short() {
-                    true => 0,
-                    false => mib(memory, self.reserves.memory),
+                memory_mib: if self.density.is_short() || self.density.is_overcommitted() {
+                    0
+                } else {
+                    mib(memory, self.reserves.memory)
                 },
                 disk_mib: mib(self.free_bytes()?, self.reserves.disk),
             })

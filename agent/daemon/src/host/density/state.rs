@@ -1,6 +1,9 @@
 //! What the host knows about its memory pressure, and the settings for merging.
 
-use std::io;
+use std::{
+    io,
+    time::{Duration, Instant},
+};
 
 use clap::ValueEnum;
 use client::failure::chain;
@@ -8,6 +11,9 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::pressure::{Bounds, Level, Pressure};
+
+/// How long the host takes no new VMs after a busy guest was paged out.
+const OVERCOMMITTED_FOR: Duration = Duration::from_secs(3);
 
 /// The state of the host's memory.
 #[derive(Debug)]
@@ -18,6 +24,8 @@ pub struct Density {
     pub(super) bounds: Bounds,
     pub(super) pressure: watch::Sender<Pressure>,
     pub(super) merging: Mutex<Merging>,
+    /// When a busy guest was last paged out.
+    paged_busy_guest: Mutex<Option<Instant>>,
 }
 
 impl Density {
@@ -29,6 +37,7 @@ impl Density {
             bounds,
             pressure: watch::Sender::default(),
             merging: Mutex::default(),
+            paged_busy_guest: Mutex::default(),
         }
     }
 
@@ -40,6 +49,18 @@ impl Density {
     /// Returns true if memory is so short that new work must be refused.
     pub fn is_short(&self) -> bool {
         self.pressure.borrow().level == Level::High
+    }
+
+    /// Records that the memory of idle guests was not enough, so that a busy guest was paged out.
+    pub fn note_busy_guest_paged(&self) {
+        *self.paged_busy_guest.lock() = Some(Instant::now());
+    }
+
+    /// True while memory is only free because busy guests are paged out. New VMs would slow them down further.
+    pub fn is_overcommitted(&self) -> bool {
+        self.paged_busy_guest
+            .lock()
+            .is_some_and(|at| at.elapsed() < OVERCOMMITTED_FOR)
     }
 
     /// Lists the current problems, each with what to do.

@@ -188,6 +188,9 @@ impl Pager {
         match result {
             PageOut::Moved(bytes) => {
                 metrics::paged_out(bytes);
+                if guest.usage.is_busy {
+                    self.host.density.note_busy_guest_paged();
+                }
                 guest.step = Step::NotBefore(Instant::now());
                 self.is_disk_full = false;
             }
