@@ -90,11 +90,24 @@ fn register<M: Collector + Clone + 'static>(metric: prometheus::Result<M>) -> M 
 
 /// Returns all metrics in Prometheus's text format.
 pub fn render() -> String {
+    declare_rare_events();
+
     let mut text = String::new();
     if let Err(error) = TextEncoder.encode_utf8(&prometheus::gather(), &mut text) {
         tracing::warn!(%error, "the metrics are incomplete");
     }
     text
+}
+
+/// Gives the counters of rare events the value 0. Otherwise Prometheus would not see the first event as an increase.
+fn declare_rare_events() {
+    PAGED_OUT.with_label_values(NO_LABELS);
+    for outcome in ["served", "timeout", "full"] {
+        QUEUE_TIME.with_label_values(&[outcome]);
+    }
+    for kind in ["snapshot", "fork", "reset", "suspend", "move"] {
+        OPERATIONS.with_label_values(&[kind, "failed"]);
+    }
 }
 
 /// Sets a gauge without labels.
