@@ -21,7 +21,8 @@ Options:
            QEMU versions, GRUB and OVMF for cloud disks, skopeo and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
-           tests/clients/node_modules). Installs Chromium for the web console
+           tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
+           promtool in .local, for the alert rules and the dashboard
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
 USAGE
@@ -199,7 +200,12 @@ unpack_server() ( # PROGRAM PACKAGE
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
-if [ "$with_all_tests" = 1 ]; then unpack_server docker-registry docker-registry; fi
+if [ "$with_all_tests" = 1 ]; then
+    unpack_server docker-registry docker-registry
+    unpack_server prometheus prometheus
+    # Since Debian 13, promtool has a package of its own.
+    [ -x "$repo/.local/prometheus/usr/bin/promtool" ] || unpack_server promtool promtool
+fi
 if [ "$with_tests" = 1 ]; then install_clients; fi
 if [ "$with_bench" = 1 ]; then unpack_server etcd etcd-server; fi
 say "all required packages are installed"
