@@ -5,6 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/test.sh [--all | --full] [NEXTEST_ARGUMENT...]
+       deploy/test.sh --all --part PART
        deploy/test.sh --fast [NEXTEST_ARGUMENT...]
        deploy/test.sh --kvm
 
@@ -19,6 +20,11 @@ With such arguments, only these tests run, without the checks of released versio
 Options:
   --all    run every test: also random faults, density, Debian and cloud guests, foreign clients, the guides,
            and a guest's life in an emulated host with KVM. Ends with a list of what it had to skip
+  --part   run one part of --all. Together, these parts are all of it:
+             units      tests without agents and guests, and the examples in doc comments
+             released   the checks of released versions
+             kvm        a guest's life in an emulated host with KVM
+             engine, access, cluster, forking, guests    the test program of this name
   --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
            run the tests of guests with the Debian image, and those of PCI devices. Takes hours
   --fast   only check the format and lints and run the unit tests, without agents and guests
@@ -26,6 +32,7 @@ Options:
 
 Examples:
   deploy/test.sh
+  deploy/test.sh --all --part forking
   deploy/test.sh --all -E 'test(/^across_hosts::/)'
 
 These environment variables say how much the tests do:
@@ -73,6 +80,20 @@ case "${1:-}" in
     --all | --full | --fast) size=${1#--}; shift ;;
 esac
 is_complete() { [ "$size" = all ] || [ "$size" = full ]; }
+
+part='' selected='all()'
+if [ "${1:-}" = --part ]; then
+    [ "$size" = all ] && [ $# = 2 ] || die "use --part as in: deploy/test.sh --all --part forking"
+    part=$2
+    shift 2
+    case $part in
+        engine | access | cluster | forking | guests) selected="binary(=$part)" ;;
+        units) selected='not binary(/^(engine|access|cluster|forking|guests)$/)' ;;
+        released | kvm) selected='' ;;
+        *) die "there is no part '$part'; deploy/test.sh --help lists the parts" ;;
+    esac
+fi
+has_part() { [ -z "$part" ] || [ "$part" = "$1" ]; }
 
 if is_complete; then export FP_FAILPOINTS=${FP_FAILPOINTS:-1/1}; fi
 if [ "$size" = full ]; then
@@ -225,17 +246,17 @@ if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of cont
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
-if git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
+if has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
     say "testing the examples in doc comments"
     cargo test --quiet "${packages[@]}" --doc || failed=1
 fi
 # The build's files are still being written to disk, which would delay the tests' own writes for seconds.
 sync
-if [ $# = 0 ] && [ -d "$released" ]; then
+if [ $# = 0 ] && [ -d "$released" ] && has_part released; then
     say "checking the compatibility with released versions"
     check_releases || failed=1
 fi
-if [ $# = 0 ] && is_complete && ! has_kvm; then
+if [ $# = 0 ] && is_complete && ! has_kvm && has_part kvm; then
     if ! FP_TEST_RUN=$work TMPDIR=$work FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" kvm --quick; then
         say "the test in an emulated host with KVM failed: see above"
         failed=1
@@ -249,9 +270,9 @@ fi
 
 say_skipped() { for what in "${skipped[@]}"; do say "skipped $what"; done; }
 # A second filter would add to the user's selection instead of narrowing it.
-[ $# != 0 ] || set -- -E "not ($excluded)"
+[ $# != 0 ] || set -- -E "($selected) and not ($excluded)"
 # By default, the runner's count is the last line.
 is_complete || say_skipped
-run "running the tests" "$@" || failed=1
+[ -z "$selected" ] || run "running the tests" "$@" || failed=1
 if is_complete; then say_skipped; fi
 exit $failed
