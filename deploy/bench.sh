@@ -11,6 +11,8 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh archives [--out DIR]
        deploy/bench.sh failover
        deploy/bench.sh http [--quick]
+       deploy/bench.sh soak [--quick] [--at-once N] [--interval SECONDS] [--out DIR]
+       deploy/bench.sh paused [--quick] [--out DIR]
        deploy/bench.sh egress --beside PROGRAM [--out DIR]
 
 Measures what forks and the replicated state cost on this machine. First installs missing packages
@@ -51,6 +53,11 @@ Commands:
                      about four minutes. Only prints the results
   http               measures the HTTP gateway: E2B's client beside fpagent, transfers of 1 GiB, requests to
                      a guest, waking, and tests with PostgreSQL; about ten minutes. Only prints the results
+  soak               runs episodes with E2B's client on three nodes for 45 minutes, after a warm-up, and kills
+                     agents in the second half. Fails if a call fails or a resource has grown by a tenth. With
+                     --quick, runs for two minutes and does not compare resources. Copies the agents' logs to DIR
+  paused             compares creates and changes on a node with 10,000 paused sandboxes (--quick: 500) and with
+                     none; about half an hour, and 30 GB of disk. Copies the agent's log to DIR
   egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
                      and a guest's throughput with another fpagent; about five minutes. Only prints the results
 
@@ -63,6 +70,8 @@ Options:
   --only PRODUCTS    with kvm: measure only these of fp (Forky Pig), msb (microsandbox) and smol (smolvm),
                      separated by commas
   --only SCENARIO    with work: run only this one of job, first, writer and history
+  --at-once N        with soak: the most episodes at once (default: 12)
+  --interval SECONDS with soak: the least time between the starts of two episodes (default: 0)
   --out DIR          write the results to DIR (default: target/bench)
   --prototypes DIR   also run the prototypes fork_floor.py and tracked_capture.py in DIR
                      (default: ../shared/prototypes, if it exists)
@@ -89,7 +98,7 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | work | failover | http | egress | archives) what=$1; shift ;;
+    raft | state | store | planner | hosts | kvm | work | failover | http | egress | archives | soak | paused) what=$1; shift ;;
 esac
 beside='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
@@ -100,6 +109,7 @@ while [ $# -gt 0 ]; do
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
         forks--only | work--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
+        soak--at-once | soak--interval) arguments+=("$1" "${2:?$1 needs a number}"); shift ;;
         egress--beside) beside=${2:?--beside needs a program}; shift ;;
         kvm--only) select_products "${2:?--only needs products}"; shift ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
@@ -157,6 +167,39 @@ if [ "$what" = egress ]; then
         "$fpagent" "$beside" "$repo/.local/image/tiny" "$out"
 fi
 
+import_image() { # NAME FOLDER
+    # shellcheck source=/dev/null
+    . "$2/image.env"
+    "$fpagent" image import "$1" --kernel "$2/vmlinuz" --initrd "$2/initrd" --disk "$2/disk.qcow2" \
+        --cmdline "$CMDLINE" --ready-line "$READY_LINE" --boot-timeout 5m
+}
+
+# Ends the local cluster in $work, and keeps the logs of its agents.
+end_cluster() {
+    local node
+    for node in "$work"/node*; do cp "$node/agent.log" "$out/$what-${node##*/}.log"; done
+    "$repo/deploy/local-cluster.sh" down --vms --dir "$work" && rm -rf "$work"
+}
+
+if [ "$what" = soak ] || [ "$what" = paused ]; then
+    "$repo/deploy/deps.sh" --test
+    "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
+    find_fpagent "${FP_PROFILE:-dist}"
+    nodes=3
+    [ "$what" = soak ] || nodes=1
+
+    mkdir -p "$out"
+    work=$(mktemp -d /var/tmp/fpb.XXXXXX)
+    export FPAGENT=$fpagent FPAGENT_ADDR=unix://$work/node1/agent.sock
+    trap end_cluster EXIT
+    "$repo/deploy/local-cluster.sh" up --dir "$work" --nodes $nodes --base-port 7871 --http
+    import_image tiny "$repo/.local/image/tiny"
+
+    FP_GATEWAYS=$(seq -f '127.0.0.1:%g' 7971 $((7970 + nodes))) FP_DATA_DIR=$work/node1 PYTHONPATH=$repo/tests/clients \
+        "$repo/.local/python/bin/python" -Bu -m "bench.$what" "${arguments[@]}"
+    exit
+fi
+
 if [ "$what" = http ]; then
     "$repo/deploy/deps.sh" --test --bench
     hash -r
@@ -170,10 +213,7 @@ if [ "$what" = http ]; then
     deploy/local-cluster.sh up --dir "$work" --nodes 2 --base-port 7861 --http
     for image in tiny debian; do
         FP_PACKAGES="nginx postgresql" deploy/build-image.sh $image "$work/$image"
-        # shellcheck source=/dev/null
-        . "$work/$image/image.env"
-        "$fpagent" image import $image --kernel "$work/$image/vmlinuz" --initrd "$work/$image/initrd" \
-            --disk "$work/$image/disk.qcow2" --cmdline "$CMDLINE" --ready-line "$READY_LINE" --boot-timeout 5m
+        import_image $image "$work/$image"
     done
     cd tests/clients
     FP_GATEWAYS="127.0.0.1:7961 127.0.0.1:7962" FP_DATA_DIR=$work/node1 \
