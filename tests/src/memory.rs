@@ -10,6 +10,8 @@ use crate::{
 
 /// Bytes in a MiB.
 pub const MIB: u64 = 1 << 20;
+/// Options with which an agent finds its host out of memory.
+pub const NO_FREE_MEMORY: [&str; 2] = ["--reserve-memory", "100000G"];
 
 /// Writes random data to a file in a guest's memory. A file that exists is overwritten in the same pages. Returns
 /// [`digest`].

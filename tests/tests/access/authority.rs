@@ -490,6 +490,7 @@ fn ask_as_node(
         };
         let mut peers = PeerServiceClient::with_interceptor(channel, says);
         let request = RenewLeaseRequest {
+            queued: 0,
             node: 2,
             address: cluster.node(2).listen.clone(),
             now_ms: 0,

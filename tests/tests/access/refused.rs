@@ -300,6 +300,7 @@ async fn a_node_cannot_act_for_another_node() -> anyhow::Result<()> {
     let mut peers = PeerServiceClient::with_interceptor(channel.clone(), add_incarnation);
     let mut members = RaftServiceClient::new(channel);
     let renew = |node| RenewLeaseRequest {
+        queued: 0,
         node,
         address: thief.listen.clone(),
         now_ms: 0,

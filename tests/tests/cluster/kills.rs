@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 30] = [
+const FIXED: [&str; 31] = [
     "authority.asked",
     "authority.in-place",
     "capture.base-copied",
@@ -37,6 +37,7 @@ const FIXED: [&str; 30] = [
     "move.snapshot-held",
     "move.ready",
     "operation.captured",
+    "paging.mapped",
     "pool.given-up",
     "pool.made",
     "pool.taken",
@@ -67,6 +68,8 @@ enum Trigger {
     Trim,
     /// The copy of a quiet VM's memory.
     CopyEarly,
+    /// A shortage of memory.
+    PageOut,
     /// `snapshot create`.
     Capture,
     ForkVm,
@@ -135,6 +138,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
             "restore" => Trigger::ForkSnapshot,
             "shape" => Trigger::ForkWaiting,
             "early" => Trigger::CopyEarly,
+            "paging" => Trigger::PageOut,
             "trim" => Trigger::Trim,
             "merge" => Trigger::Merge,
             "remove" => Trigger::Remove,

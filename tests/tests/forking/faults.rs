@@ -161,6 +161,20 @@ fn a_child_that_hangs_does_not_block_the_others() -> anyhow::Result<()> {
 }
 
 #[test]
+fn siblings_run_while_a_child_still_hangs() -> anyhow::Result<()> {
+    let (cluster, _ground) = captured()?;
+    let fault = Fault("restore.mapped", STOP, Some("QEMU"));
+    let request = fork(&cluster, "@kept", 3, "child", &fault)?;
+
+    wait_for("two results of an open fork", TIMEOUT, || {
+        let operation = &cluster.node(1).json(&["op", "ls"])?["items"][0];
+        anyhow::ensure!(operation["state"] == "open", "{operation}");
+        Ok((operation["done"] == 2).then_some(()))
+    })?;
+    well_but_one(&cluster, &join(request)?, &fault)
+}
+
+#[test]
 fn a_full_disk_fails_only_the_capture() -> anyhow::Result<()> {
     let cluster = cluster()?;
     let node = cluster.node(1);

@@ -12,6 +12,8 @@ mod keep;
 mod machines;
 mod map;
 mod memory_layers;
+mod paging;
+mod queue;
 mod ready;
 mod replicas;
 mod reset;

@@ -45,6 +45,13 @@ fn json_ports_sleep_the_python_package_and_mcp_work() -> anyhow::Result<()> {
 }
 
 #[test]
+fn sandboxes_wait_for_room_and_prometheus_sees_it() -> anyhow::Result<()> {
+    let gateways = Gateways::start(2, &[])?;
+    gateways.cluster.import("tiny", "")?;
+    gateways.pytest(&["load"])
+}
+
+#[test]
 fn no_call_for_sandboxes_fails_when_the_leader_is_killed() -> anyhow::Result<()> {
     let mut gateways = Gateways::start(3, &[])?;
     gateways.cluster.import("tiny", "")?;

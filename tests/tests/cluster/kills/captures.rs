@@ -199,3 +199,34 @@ fn a_verification_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     node.fp(&["vm", "start", "parent"])?;
     node.check(&Acknowledged::default())
 }
+
+#[test]
+fn paging_out_survives_a_kill_at_each_step() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    harness::guests::boot(&cluster, 1, &[("parent", &[])])?;
+    cluster
+        .node_mut(1)
+        .set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+
+    for (number, name) in failpoints_of(&[Trigger::PageOut])?.iter().enumerate() {
+        let expected = memory::write(&cluster, "parent", "data", 16)?;
+        let agent = cluster.node_mut(1);
+        agent.terminate()?;
+        agent.set_options(&memory::NO_FREE_MEMORY);
+        agent.arm(name, KILL)?;
+        agent.start()?;
+        wait_killed(&mut cluster, 1, name)?;
+
+        let agent = cluster.node_mut(1);
+        agent.set_options(&[]);
+        agent.start()?;
+        agent.wait_answers()?;
+        cluster.wait_online(1)?;
+
+        assert_eq!(memory::digest(&cluster, "parent")?, expected, "{name}");
+        let snapshot = format!("after{number}");
+        memory::snapshot(&cluster, "parent", &snapshot)?;
+        memory::check(&cluster, 1, &snapshot, &expected)?;
+    }
+    Ok(())
+}

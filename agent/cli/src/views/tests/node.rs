@@ -43,6 +43,7 @@ fn a_node_is_printed() {
         problems: vec![],
     };
     let node = NodeView::from(v1::Node {
+        queued_requests: 0,
         id: 2,
         name: "host-b".into(),
         address: "10.0.0.2:7400".into(),

@@ -9,6 +9,7 @@ use crate::{output::Row as _, views::operation::OperationView};
 #[test]
 fn an_operation_is_printed() {
     let operation = OperationView::from(v1::Operation {
+        phases: Vec::new(),
         id: "01O".into(),
         kind: v1::OperationKind::Fork.into(),
         state: v1::OperationState::Open.into(),

@@ -52,6 +52,7 @@ impl Calls {
 pub(super) async fn send_heartbeats(calls: Calls, peers: Arc<Peers>, stop: CancellationToken) {
     loop {
         let request = RenewLeaseRequest {
+            queued: 0,
             node: calls.id,
             address: calls.address.clone(),
             now_ms: clock::of_host(),
@@ -98,6 +99,7 @@ impl PeerService for Calls {
             room: None,
         });
         Ok(Response::new(RenewLeaseResponse {
+            queued: Default::default(),
             ages: ages.collect(),
             now_ms: Some(clock::of_host()),
             grant: None,
@@ -118,6 +120,7 @@ impl PeerService for Calls {
         });
         let is_wanted = |vm: &ObservedVm| wanted.is_empty() || wanted.contains(&vm.id);
         Ok(Response::new(ObserveResponse {
+            phases: Vec::new(),
             vms: vms.filter(is_wanted).collect(),
             pools: Vec::new(),
             transfers: Vec::new(),
