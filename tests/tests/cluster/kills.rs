@@ -21,7 +21,7 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 31] = [
+const FIXED: [&str; 32] = [
     "authority.asked",
     "authority.in-place",
     "capture.base-copied",
@@ -38,6 +38,7 @@ const FIXED: [&str; 31] = [
     "move.ready",
     "operation.captured",
     "paging.mapped",
+    "paging.saved",
     "pool.given-up",
     "pool.made",
     "pool.taken",

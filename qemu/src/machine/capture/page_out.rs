@@ -27,6 +27,8 @@ use crate::{
 const STEP_BLOCKS: usize = 32;
 /// A block with fewer private pages is not worth writing.
 const FEWEST_PAGES: u32 = 32;
+/// A step that frees fewer pages is not worth a pause: 4 MiB. A running guest would write as many again at once.
+const SMALLEST_GAIN: u32 = 1024;
 
 /// The result of [`Machine::page_out`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,8 +61,7 @@ impl Machine {
             return Ok(PageOut::Nothing);
         }
         let bytes = sparse::bytes(page_count(&blocks) as u32);
-        let rewritten =
-            sparse::bytes(page_count(&PageSet::of(&self.record.paged_out).within(&blocks)) as u32);
+        let rewritten = sparse::bytes(page_count(&self.freeing.paged_out.within(&blocks)) as u32);
         let free = host::free_bytes(self.engine.layout.root())
             .map_err(memory("read the free disk space"))?;
         if free.saturating_sub(disk_reserve) < bytes - rewritten {
@@ -88,7 +89,7 @@ impl Machine {
             .has_shared_memory
             .then(|| self.open_shared_memory())
             .transpose()?;
-        let paged_out = self.record.paged_out.clone();
+        let paged_out = self.freeing.paged_out.runs();
         let pages = self.record.memory_pages();
 
         Ok(in_thread("cannot list the guest's private pages", move || {
@@ -116,13 +117,16 @@ impl Machine {
         let was_running = self.is_running().await?;
         let port = self.hold_port().await?;
         self.pause().await?;
-        let replaced = self.replace_blocks(Arc::clone(&file), blocks).await;
+        let replaced = self.replace_blocks(Arc::clone(&file), blocks.clone()).await;
         // Continue the guest even after a failure.
         if was_running {
             self.cont().await?;
         }
         drop((priority, port));
         replaced?;
+
+        self.freeing.paged_out.extend(&blocks);
+        self.freeing.look_at = Instant::now();
 
         // The kernel can evict the pages only once they are on disk.
         Ok(in_thread("cannot write the page file", move || file.sync_data()).await?)
@@ -187,7 +191,6 @@ impl Machine {
     /// [`Machine::free_sealed_pages`] frees shared memory that is a base.
     async fn seal_uncaptured_memory(&mut self) -> Result<Option<Arc<SharedMemory>>, CaptureError> {
         if !self.record.has_shared_memory || self.record.captured.is_some() {
-            self.freeing.look_at = Instant::now();
             return Ok(None);
         }
 
@@ -222,6 +225,10 @@ fn fullest_blocks(resident: &[Range<u32>], pages: u32) -> Vec<Range<u32>> {
         .collect();
     blocks.sort_by_key(|(_, count)| Reverse(*count));
     blocks.truncate(STEP_BLOCKS);
+    if blocks.iter().map(|(_, count)| count).sum::<u32>() < SMALLEST_GAIN {
+        return Vec::new();
+    }
+
     blocks.sort_unstable();
 
     let mut runs = Vec::new();
@@ -238,9 +245,10 @@ mod tests {
     #[test]
     fn nearly_empty_blocks_stay_and_the_last_block_may_be_short() {
         assert_eq!(
-            fullest_blocks(&[500..1030, 2048..2100], 2304),
-            [512..1024, 2048..2304]
+            fullest_blocks(&[500..1540, 2048..2100], 2304),
+            [512..1536, 2048..2304]
         );
+        assert_eq!(fullest_blocks(&[0..400, 2048..2100], 2304), []);
     }
 
     #[test]

@@ -10,7 +10,8 @@ use tokio::time::Instant;
 
 use super::draft::large_holes;
 use crate::{
-    memory::Memory, memory_map::MemoryMap, preload::Library, shared_memory::SharedMemory, sparse,
+    memory::Memory, memory_map::MemoryMap, page_set::PageSet, preload::Library,
+    shared_memory::SharedMemory, sparse,
 };
 
 /// Pages of sealed memory are freed when there are this many, and at least a sixteenth of it: 32 MiB. Later forks then
@@ -27,6 +28,8 @@ pub(crate) struct Freeing {
     /// The process's private and freed pages at the last search that left nothing to do. A search takes 10 ms per GiB in
     /// use, so the next one waits until they have changed.
     settled: [usize; 2],
+    /// Pages over which this agent has mapped the page file. The VM's record may name more: it is saved first.
+    pub(super) paged_out: PageSet,
 }
 
 impl Default for Freeing {
@@ -34,6 +37,7 @@ impl Default for Freeing {
         Self {
             look_at: Instant::now(),
             settled: [0; 2],
+            paged_out: PageSet::default(),
         }
     }
 }

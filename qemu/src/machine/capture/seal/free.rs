@@ -112,7 +112,7 @@ impl Machine {
             self.record.memory_pages(),
         );
         let (pid, settled) = (self.process.id().pid, self.freeing.settled);
-        let paged_out = self.record.paged_out.clone();
+        let paged_out = self.freeing.paged_out.runs();
         let free = move || {
             let freed = [library.status()?.freed(), paged_out].concat();
             let now = [host::own_memory(pid)? as usize / PAGE, page_count(&freed)];
