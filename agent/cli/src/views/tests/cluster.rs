@@ -29,7 +29,7 @@ fn status_checks_and_tokens_are_printed() {
     check_json(
         &status,
         &json!({
-            "clusterId": "01X", "incarnation": "01Y", "node": null, "leader": "host-a", "quorum": false, "term": 3, "appliedIndex": 9, "nodes": [],
+            "clusterId": "01X", "incarnation": "01Y", "node": null, "leader": "host-a", "quorum": false, "term": 3, "appliedIndex": 9, "queuedRequests": 0, "queueLimit": 0, "nodes": [],
             "vms": 0, "snapshots": 0, "images": 0, "problems": ["host-b is offline"], "warnings": [], "startedAt": null, "stateDigest": "",
             "memory": {"totalBytes": 4, "availableBytes": 3, "pressure": "some", "processes": 2,
                        "guests": {"privateBytes": 0, "sharedBytes": 0, "mergedBytes": 0, "mergeProfitBytes": 0},

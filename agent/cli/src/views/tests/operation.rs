@@ -9,7 +9,12 @@ use crate::{output::Row as _, views::operation::OperationView};
 #[test]
 fn an_operation_is_printed() {
     let operation = OperationView::from(v1::Operation {
-        phases: Vec::new(),
+        phases: vec![v1::OperationPhase {
+            node: "host-b".to_owned(),
+            name: "load".to_owned(),
+            duration_ms: 1.26,
+            current: true,
+        }],
         id: "01O".into(),
         kind: v1::OperationKind::Fork.into(),
         state: v1::OperationState::Open.into(),
@@ -41,6 +46,7 @@ fn an_operation_is_printed() {
             "cancelRequested": false, "done": 1, "total": 2,
             "transfers": [{"node": "host-c", "doneBytes": 3_145_728, "totalBytes": 4_194_304, "movedBytes": 1000}],
             "to": "", "pauseMs": 0.0,
+        "phases": [{"node": "host-b", "name": "load", "durationMs": 1.3, "current": true}],
         }),
     );
     let cells = operation.cells(false);
