@@ -185,17 +185,18 @@ if [ "$what" = soak ] || [ "$what" = paused ]; then
     "$repo/deploy/deps.sh" --test
     "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
     find_fpagent "${FP_PROFILE:-dist}"
-    nodes=3
-    [ "$what" = soak ] || nodes=1
+    nodes=3 port=7871
+    [ "$what" = soak ] || nodes=1 port=7875
 
     mkdir -p "$out"
     work=$(mktemp -d /var/tmp/fpb.XXXXXX)
     export FPAGENT=$fpagent FPAGENT_ADDR=unix://$work/node1/agent.sock
     trap end_cluster EXIT
-    "$repo/deploy/local-cluster.sh" up --dir "$work" --nodes $nodes --base-port 7871 --http
+    "$repo/deploy/local-cluster.sh" up --dir "$work" --nodes $nodes --base-port $port --http
     import_image tiny "$repo/.local/image/tiny"
 
-    FP_GATEWAYS=$(seq -f '127.0.0.1:%g' 7971 $((7970 + nodes))) FP_DATA_DIR=$work/node1 PYTHONPATH=$repo/tests/clients \
+    gateways=$(seq -f '127.0.0.1:%g' $((port + 100)) $((port + 99 + nodes)))
+    FP_GATEWAYS=$gateways FP_DATA_DIR=$work/node1 PYTHONPATH=$repo/tests/clients \
         "$repo/.local/python/bin/python" -Bu -m "bench.$what" "${arguments[@]}"
     exit
 fi

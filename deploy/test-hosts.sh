@@ -6,6 +6,7 @@ usage() {
     cat <<'USAGE'
 usage: deploy/test-hosts.sh kvm [--quick]
        deploy/test-hosts.sh devices
+       deploy/test-hosts.sh memory
        deploy/test-hosts.sh qemu
        deploy/test-hosts.sh package DEB
        deploy/test-hosts.sh run SUITE DIR [SECONDS [QEMU_OPTION...]]
@@ -21,6 +22,8 @@ Commands:
            minutes
   devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
            about five minutes
+  memory   lets forks write twice the memory of an emulated host with KVM and 1 GiB, and more than the limit of
+           the agent's control group
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
@@ -36,7 +39,7 @@ USAGE
 
 case "${1:-}" in
     -h | --help) usage; exit 0 ;;
-    kvm | devices | qemu | package | run) what=$1; shift ;;
+    kvm | devices | memory | qemu | package | run) what=$1; shift ;;
     *) usage >&2; exit 2 ;;
 esac
 
@@ -217,6 +220,17 @@ else
     fpagent=$(target_dir)/debug/fpagent
 fi
 "$repo/deploy/build-image.sh" tiny "$repo/.local/image/tiny"
+
+if [ "$what" = memory ]; then
+    mkdir "$work/in"
+    cp -r "$repo/.local/image/tiny" "$work/in/tiny"
+    cp "$fpagent" "$work/in/fpagent"
+    cp "$repo/deploy/host/memory-peak" "$work/in/run.sh"
+    make_root trixie
+    make_disk trixie
+    emulate trixie "$work/in" 3600 -m 1G
+    exit
+fi
 
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
