@@ -10,7 +10,7 @@ use std::{
     io::{self, Read as _, Seek as _, SeekFrom, Write as _},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -69,15 +69,18 @@ type Input = Arc<tokio::sync::Mutex<OwnedWriteHalf>>;
 /// after another.
 #[derive(Debug, Clone)]
 pub struct Wire {
-    output: broadcast::Sender<Vec<u8>>,
+    output: Followers,
     input: Arc<Mutex<Option<Input>>>,
     writer: Arc<Semaphore>,
 }
 
+/// The channel to the readers of a console. The first reader creates it, because it takes memory even when it is empty.
+type Followers = Arc<OnceLock<broadcast::Sender<Vec<u8>>>>;
+
 impl Default for Wire {
     fn default() -> Self {
         Self {
-            output: broadcast::Sender::new(BEHIND),
+            output: Arc::default(),
             input: Arc::default(),
             writer: Arc::new(Semaphore::new(1)),
         }
@@ -87,7 +90,9 @@ impl Default for Wire {
 impl Wire {
     /// Subscribes to the guest's output from now on.
     pub fn follow(&self) -> broadcast::Receiver<Vec<u8>> {
-        self.output.subscribe()
+        self.output
+            .get_or_init(|| broadcast::Sender::new(BEHIND))
+            .subscribe()
     }
 
     /// Returns the right to write to the console. Returns `None` while another writer has it.
@@ -176,7 +181,7 @@ async fn drain(
     mut log: Log,
     mut watcher: Option<Watcher>,
     ready: watch::Sender<bool>,
-    output: broadcast::Sender<Vec<u8>>,
+    output: Followers,
 ) {
     let mut buffer = vec![0; 16 * 1024];
     loop {
@@ -198,7 +203,7 @@ async fn drain(
             watcher = None;
         }
         // The send fails if there are no subscribers.
-        drop(output.send(bytes.to_vec()));
+        drop(output.get().map(|followers| followers.send(bytes.to_vec())));
     }
 }
 

@@ -376,7 +376,7 @@ impl Vms {
         let life = async move {
             let work = async {
                 let next = if adopt {
-                    task.adopt().await
+                    Box::pin(task.adopt()).await
                 } else {
                     Next::Stay
                 };

@@ -49,13 +49,14 @@ const PERIOD: Duration = Duration::from_millis(100);
 pub async fn run(mut ends: Ends, asked: mpsc::Sender<GuestRequest>) {
     let mut next = ends.connections.recv().await;
     while let Some(connection) = next.take() {
-        let speaking = speak(
+        // Boxed, so that a VM without a process does not keep the memory of a session.
+        let speaking = Box::pin(speak(
             &mut ends.identity,
             &ends.contact,
             &ends.pending_identities,
             &asked,
             connection,
-        );
+        ));
         // A connection from a new process replaces the current one.
         next = tokio::select! {
             () = speaking => None,

@@ -92,7 +92,9 @@ impl VmTask {
     }
 
     /// Runs the task until the VM is destroyed or all handles are dropped. The VM's process outlives the task.
-    pub async fn run(mut self, mut commands: mpsc::Receiver<VmCommand>) {
+    ///
+    /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a process.
+    pub async fn run(&mut self, mut commands: mpsc::Receiver<VmCommand>) {
         loop {
             let (stopping, silent, waits_for_disk) =
                 (self.stopping, self.silent, self.waits_for_disk);
@@ -104,16 +106,16 @@ impl VmTask {
             }
             let next = tokio::select! {
                 command = commands.recv() => match command {
-                    Some(command) => self.carry_out(command).await,
+                    Some(command) => Box::pin(self.carry_out(command)).await,
                     None => return,
                 },
                 what = happened(self.machine.as_mut()) => {
                     match what {
-                        MachineEvent::Ended(ending) => self.ended(ending).await,
-                        MachineEvent::Merge => self.merge().await,
-                        MachineEvent::CopyEarly => self.copy_early().await,
-                        MachineEvent::FreeSealed => self.free_sealed_pages().await,
-                        MachineEvent::StoodStill => self.stood_still().await,
+                        MachineEvent::Ended(ending) => Box::pin(self.ended(ending)).await,
+                        MachineEvent::Merge => Box::pin(self.merge()).await,
+                        MachineEvent::CopyEarly => Box::pin(self.copy_early()).await,
+                        MachineEvent::FreeSealed => Box::pin(self.free_sealed_pages()).await,
+                        MachineEvent::StoodStill => Box::pin(self.stood_still()).await,
                     }
                     Next::Stay
                 }
@@ -121,12 +123,12 @@ impl VmTask {
                     if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
                         self.guest.expect_agent(self.guest.answers());
                     }
-                    self.detach_seed().await;
+                    Box::pin(self.detach_seed()).await;
                     self.publish_running();
                     Next::Stay
                 }
                 () = at(boot_deadline) => {
-                    self.boot_timed_out().await;
+                    Box::pin(self.boot_timed_out()).await;
                     Next::Stay
                 }
                 () = at(stopping) => {
@@ -137,7 +139,7 @@ impl VmTask {
                     self.look_for_space();
                     Next::Stay
                 }
-                () = at(silent) => self.adopt().await,
+                () = at(silent) => Box::pin(self.adopt()).await,
             };
             if next == Next::Leave {
                 return;
@@ -246,7 +248,7 @@ fn answer<T>(done: oneshot::Sender<T>, result: T) {
 /// Waits for the next event of the machine.
 async fn happened(machine: Option<&mut Machine>) -> MachineEvent {
     match machine {
-        Some(machine) => machine.happened().await,
+        Some(machine) => Box::pin(machine.happened()).await,
         None => pending().await,
     }
 }
