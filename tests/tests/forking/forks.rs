@@ -62,14 +62,21 @@ fn a_vm_is_forked_through_any_node() -> anyhow::Result<()> {
 #[test]
 fn anonymous_memory_of_a_quiet_vm_is_copied_before_its_first_fork() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(1)?;
+    // On a busy host, a guest that still boots gets so little time that it counts as quiet. So copies begin after the boot.
     cluster
         .node_mut(1)
-        .restart_with(&["--merge-memory", "auto"])?;
+        .restart_with(&["--merge-memory", "auto", "--copy-early", "off"])?;
     cluster.wait_online(1)?;
     cluster.import("tiny", "")?;
     let node = cluster.node(1);
     node.fp(&["vm", "create", "parent", "--image", "tiny", "--wait"])?
         .success()?;
+    harness::guests::ready(&cluster, 1, "parent")?;
+    cluster
+        .node_mut(1)
+        .restart_with(&["--merge-memory", "auto"])?;
+    cluster.wait_online(1)?;
+
     let bases = || -> anyhow::Result<usize> {
         let files = files(&cluster)?;
         Ok(files.iter().filter(|path| path.contains("/bases/")).count())
