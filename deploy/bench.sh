@@ -57,7 +57,7 @@ Commands:
                      agents in the second half. Fails if a call fails or a resource has grown by a tenth. With
                      --quick, runs for two minutes and does not compare resources. Copies the agents' logs to DIR
   paused             compares creates and changes on a node with 10,000 paused sandboxes (--quick: 500) and with
-                     none; about half an hour, and 30 GB of disk. Copies the agent's log to DIR
+                     none; about half an hour, and 2 GB of disk. Copies the agent's log to DIR
   egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
                      and a guest's throughput with another fpagent; about five minutes. Only prints the results
 

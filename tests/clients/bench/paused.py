@@ -5,25 +5,25 @@ import statistics
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 from e2b import Sandbox
 
 from bench import cluster
-from support import use_new_key
+from support import URL, use_new_key
 
 CREATES = 60
 CHANGES = 2_000
 CHANGE_INTERVAL = 1 / 50
-
-
-def timed_create() -> tuple[Sandbox, float]:
-    begun = time.monotonic()
-    return Sandbox.create(timeout=3600), time.monotonic() - begun
+VMS = httpx.Client(base_url=f"{URL}/forkypig.v1.VmService", headers={"X-API-Key": use_new_key()}, timeout=60)
 
 
 def add_paused(_: int) -> float:
-    sandbox, seconds = timed_create()
-    sandbox.pause()
-    return seconds
+    """Returns the seconds of the fork. Its guest never runs, which would only make the setup longer."""
+    sandbox = {"template": "base", "timeoutMs": 3_600_000}
+    forked = VMS.post("/Fork", json={"source": "@base", "count": 1, "paused": True, "sandbox": sandbox})
+    (child,) = forked.raise_for_status().json()["children"]
+    VMS.post("/SuspendVm", json={"vm": child["id"]}).raise_for_status()
+    return forked.elapsed.total_seconds()
 
 
 def measure() -> dict[str, float]:
@@ -33,8 +33,9 @@ def measure() -> dict[str, float]:
     creates = []
     before_creates = cluster.processor_seconds(node)
     for _ in range(CREATES):
-        sandbox, seconds = timed_create()
-        creates.append(seconds)
+        begun = time.monotonic()
+        sandbox = Sandbox.create()
+        creates.append(time.monotonic() - begun)
         sandbox.kill()
 
     before_changes = cluster.processor_seconds(node)
@@ -55,7 +56,6 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--quick", action="store_true")
     count = 500 if parser.parse_args().quick else 10_000
-    use_new_key()
     cluster.make_template("tiny", "128M")
     without = measure()
 
