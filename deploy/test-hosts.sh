@@ -23,7 +23,7 @@ Commands:
   devices  tests PCI devices in guests, in an emulated host with KVM, an IOMMU and two NVMe disks. Takes
            about five minutes
   memory   lets forks write twice the memory of an emulated host with KVM and 1 GiB, and more than the limit of
-           the agent's control group. Takes about 40 minutes
+           the agent's control group. Ends after an hour at most
   qemu     tests the fork engine with the QEMU of Ubuntu 24.04 (8.2.2), Debian 13 and Debian sid, on this
            machine's kernel. Also resumes a suspended VM with each of them. Takes ten minutes
   package  installs DEB, a package built by deploy/package.sh, in an emulated Debian 13 host with systemd
