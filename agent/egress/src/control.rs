@@ -14,7 +14,7 @@ use crate::upstream::UpstreamProxy;
 
 /// Raise this with every change of these messages or of how a policy is enforced. A proxy outlives upgrades of the agent,
 /// and ends only if the agent's version is another one.
-pub const VERSION: u32 = 1;
+pub const VERSION: u32 = 2;
 
 /// Messages from the agent.
 #[derive(Debug, Serialize, Deserialize)]

@@ -83,7 +83,7 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
 }
 
 async fn resolve(vm: &Vm, config: &Config, query: Vec<u8>) -> Option<Vec<u8>> {
-    dns::answer(vm, &config.resolver, &query, Transport::Udp).await
+    dns::answer(vm, config, &query, Transport::Udp).await
 }
 
 async fn either_readable(

@@ -1,63 +1,103 @@
 //! The guests' name server. It forwards queries for names that the policy allows, and learns their addresses.
 
-use domain::egress::host_name;
-use simple_dns::{OPCODE, Packet, PacketFlag, QTYPE, RCODE, TYPE};
+use domain::egress::{Verdict, host_name};
+use simple_dns::{OPCODE, Packet, PacketFlag, QTYPE, Question, RCODE, TYPE};
 
 use crate::{
-    resolver::{Resolver, Transport, addresses},
+    proxy::Config,
+    resolver::{Transport, addresses},
     target::Target,
     vm::Vm,
 };
 
-/// Returns the answer to a query. `None` if it is no query for exactly one name.
-pub async fn answer(
+/// A standard query for exactly one name.
+#[derive(Debug)]
+pub struct Query<'a> {
+    id: u16,
+    question: Question<'a>,
+    /// `None` if the question is not about the name of a host.
+    pub name: Option<String>,
+}
+
+impl<'a> Query<'a> {
+    pub fn parse(bytes: &'a [u8]) -> Option<Self> {
+        let packet = Packet::parse(bytes)
+            .ok()
+            .filter(|packet| packet.opcode() == OPCODE::StandardQuery)?;
+        let [question] = &packet.questions[..] else {
+            return None;
+        };
+
+        // A label with a dot in it would read like two.
+        let labels = question.qname.get_labels().len();
+        let name =
+            host_name(&question.qname.to_string()).filter(|name| name.split('.').count() == labels);
+
+        Some(Self {
+            id: packet.id(),
+            question: question.clone(),
+            name,
+        })
+    }
+
+    fn asks_for(&self, record: TYPE) -> bool {
+        self.question.qtype == QTYPE::TYPE(record)
+    }
+
+    /// Returns an answer without records.
+    fn reply(&self, code: RCODE) -> Option<Vec<u8>> {
+        let mut reply = Packet::new_reply(self.id);
+        reply.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
+        reply.questions.push(self.question.clone());
+        *reply.rcode_mut() = code;
+        reply.build_bytes_vec().ok()
+    }
+
+    /// Clients ask for IPv6 addresses along with each query, so the journal leaves those out.
+    fn record(&self, vm: &Vm, verdict: Verdict, problem: Option<String>) {
+        if !self.asks_for(TYPE::AAAA) {
+            vm.journal
+                .add(&Target::DNS, self.name.as_deref(), verdict, problem);
+        }
+    }
+}
+
+/// Returns the answer to a message. `None` if it is no [`Query`].
+pub(crate) async fn answer(
     vm: &Vm,
-    resolver: &Resolver,
-    query: &[u8],
+    config: &Config,
+    message: &[u8],
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    let packet = Packet::parse(query)
-        .ok()
-        .filter(|packet| packet.opcode() == OPCODE::StandardQuery)?;
-    let [question] = &packet.questions[..] else {
-        return None;
-    };
-    // A label with a dot in it would read like two.
-    let labels = question.qname.get_labels().len();
-    let name =
-        host_name(&question.qname.to_string()).filter(|name| name.split('.').count() == labels);
-    let verdict = vm
-        .grant()
-        .rights
-        .judge_name(name.as_deref().unwrap_or_default());
-    let forwarded = match verdict.is_allowed {
-        true => Some(resolver.exchange(query, transport).await),
-        false => None,
-    };
-    // Clients ask for IPv6 addresses along with each query.
-    if question.qtype != QTYPE::TYPE(TYPE::AAAA) {
-        let problem = forwarded.as_ref().and_then(|answer| answer.as_ref().err());
-        vm.journal.add(
-            &Target::DNS,
-            name.as_deref(),
-            verdict,
-            problem.map(ToString::to_string),
-        );
-    }
-    let code = match forwarded {
-        Some(Ok(answer)) => {
-            name.inspect(|name| vm.names.learn(name, &addresses(&answer)));
-            return Some(answer);
-        }
-        Some(Err(_)) => RCODE::ServerFailure,
+    let query = Query::parse(message)?;
+    let rights = &vm.grant().rights;
+
+    let verdict = rights.judge_name(query.name.as_deref().unwrap_or_default());
+    if !verdict.is_allowed {
+        query.record(vm, verdict, None);
         // Clients repeat a query that is answered with "refused".
-        None => RCODE::NameError,
-    };
-    let mut reply = Packet::new_reply(packet.id());
-    reply.set_flags(PacketFlag::RECURSION_DESIRED | PacketFlag::RECURSION_AVAILABLE);
-    reply.questions.push(question.clone());
-    *reply.rcode_mut() = code;
-    reply.build_bytes_vec().ok()
+        return query.reply(RCODE::NameError);
+    }
+
+    // These records have the keys with which browsers hide the name in TLS (ECH). Browsers work without them.
+    let needs_names = rights.depends_on_names() || config.upstream.is_some();
+    if needs_names && (query.asks_for(TYPE::HTTPS) || query.asks_for(TYPE::SVCB)) {
+        return query.reply(RCODE::NoError);
+    }
+
+    match config.resolver.exchange(message, transport).await {
+        Ok(answer) => {
+            query.record(vm, verdict, None);
+            if let Some(name) = &query.name {
+                vm.names.learn(name, &addresses(&answer));
+            }
+            Some(answer)
+        }
+        Err(error) => {
+            query.record(vm, verdict, Some(error.to_string()));
+            query.reply(RCODE::ServerFailure)
+        }
+    }
 }
 
 #[cfg(test)]

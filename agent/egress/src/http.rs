@@ -30,7 +30,7 @@ use tokio::{
     sync::Mutex,
 };
 
-use crate::{opening::name_in, target::Target, vm::Vm};
+use crate::{opening::name_in, target::Target, upstream::Forwarding, vm::Vm};
 
 type Answer = Response<Either<Incoming, Full<Bytes>>>;
 /// The status and the text with which the proxy answers a request itself.
@@ -40,13 +40,15 @@ pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 /// What a connection was allowed for.
-#[derive(Debug)]
 pub struct Site {
     pub vm: Arc<Vm>,
     pub target: Target,
-    pub name: String,
+    /// `None` if the guest means the address itself.
+    pub name: Option<String>,
     /// True if the server has proved its name in TLS. Only then it gets headers.
     pub is_verified: bool,
+    /// Set if the other end is an upstream proxy, and not the server.
+    pub forwarding: Option<Forwarding>,
 }
 
 enum Sender {
@@ -161,7 +163,7 @@ impl Exchange {
             } = &self.site;
             vm.journal.add(
                 target,
-                Some(name),
+                name.as_deref(),
                 domain::egress::Verdict::refuse(&refusal.1),
                 None,
             );
@@ -212,7 +214,8 @@ impl Site {
             .authority()
             .map(|authority| authority.as_str().as_bytes());
         let names: Vec<_> = in_headers.chain(in_target).map(name_in).collect();
-        if names.is_empty() || names.iter().any(|name| name.as_ref() != Some(&self.name)) {
+        let lacks_name = names.is_empty() && self.name.is_some();
+        if lacks_name || names.iter().any(|name| *name != self.name) {
             return Err((
                 StatusCode::MISDIRECTED_REQUEST,
                 "a request names another host than its connection".to_owned(),
@@ -234,9 +237,21 @@ impl Site {
         {
             request.headers_mut().remove(UPGRADE);
         }
+
+        if let Some(forwarding) = &self.forwarding {
+            forwarding
+                .address(request)
+                .map_err(|error| (StatusCode::BAD_REQUEST, error.to_string()))?;
+        }
+        match &self.name {
+            Some(name) if self.is_verified => self.inject_headers(name, request),
+            _ => Ok(()),
+        }
+    }
+
+    fn inject_headers<B>(&self, host: &str, request: &mut Request<B>) -> Result<(), Refusal> {
         let grant = self.vm.grant();
-        let rules = grant.rights.headers(&self.name, self.target.socket.port());
-        for rule in rules.into_iter().filter(|_| self.is_verified) {
+        for rule in grant.rights.headers(host, self.target.socket.port()) {
             let unusable = |what: String| {
                 (
                     StatusCode::BAD_GATEWAY,
@@ -287,9 +302,10 @@ mod tests {
         for _ in 0..20 {
             let ((mut guest, inner), (mut server, outer)) = (duplex(4096), duplex(4096));
             let site = Site {
-                vm: Vm::new(0, Grant::default()).into(),
+                vm: Vm::new(0, Grant::default(), Arc::default()).into(),
                 target: Target::DNS,
-                name: "a.example".into(),
+                name: Some("a.example".into()),
+                forwarding: None,
                 is_verified: false,
             };
             tokio::spawn(forward(site, inner, outer, false));

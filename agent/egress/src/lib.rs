@@ -7,11 +7,11 @@
 
 pub mod control;
 mod datagram;
-mod dns;
+pub mod dns;
 mod http;
 mod journal;
 mod names;
-mod opening;
+pub mod opening;
 mod proxy;
 mod relay;
 pub mod request;

@@ -1,8 +1,9 @@
-//! Remembers which names have which addresses, for one VM. Connections carry only addresses, and rules may name hosts.
+//! Remembers which names have which addresses. Connections carry only addresses, and rules may name hosts.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     net::Ipv4Addr,
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,40 +13,101 @@ use tokio::time::{Instant, timeout};
 
 use crate::resolver::Resolver;
 
-/// Number of addresses that are remembered.
+/// Number of addresses that are remembered for a VM.
 const KEPT: usize = 512;
+/// Number of addresses that are remembered for all VMs together, also after their processes have ended.
+const KEPT_BY_NODE: usize = 8192;
 /// How long an address is remembered. Programs use addresses longer than DNS permits.
 const LIFETIME: Duration = Duration::from_secs(3600);
 /// Minimum time between two lookups of a name that the guest has not asked for.
 const REFRESH_AFTER: Duration = Duration::from_secs(30);
-/// How long a connection waits for such lookups.
-const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a connection waits for such lookups. Enough to pass over two name servers that do not answer.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Debug)]
+struct Record {
+    address: Ipv4Addr,
+    name: String,
+    learned: Instant,
+}
+
+/// The latest `CAPACITY` addresses that name servers have given, the newest first.
 #[derive(Debug, Default)]
+pub struct Records<const CAPACITY: usize>(Mutex<VecDeque<Record>>);
+
+pub type NodeRecords = Records<KEPT_BY_NODE>;
+
+impl<const CAPACITY: usize> Records<CAPACITY> {
+    fn learn(&self, name: &str, addresses: &[Ipv4Addr]) {
+        let mut records = self.0.lock();
+        records.retain(|old| !addresses.contains(&old.address) || old.name != name);
+        for address in addresses.iter().rev() {
+            records.truncate(CAPACITY - 1);
+            records.push_front(Record {
+                address: *address,
+                name: name.to_owned(),
+                learned: Instant::now(),
+            });
+        }
+    }
+
+    fn names(&self, address: Ipv4Addr) -> Vec<String> {
+        let records = self.0.lock();
+        records
+            .iter()
+            .filter(|record| record.address == address && record.learned.elapsed() < LIFETIME)
+            .map(|record| record.name.clone())
+            .collect()
+    }
+
+    fn address(&self, name: &str) -> Option<Ipv4Addr> {
+        let records = self.0.lock();
+        let newest = records.iter().find(|record| record.name == name)?;
+        Some(newest.address)
+    }
+}
+
+/// The names that one VM knows.
+#[derive(Debug)]
 pub struct Names {
-    /// The newest entry is the first.
-    known: Mutex<VecDeque<(Ipv4Addr, String, Instant)>>,
+    own: Records<KEPT>,
+    node: Arc<NodeRecords>,
     /// Locked during a refresh, so that other connections wait for its result.
     refreshed: tokio::sync::Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Names {
-    pub fn learn(&self, name: &str, addresses: &[Ipv4Addr]) {
-        let mut known = self.known.lock();
-        known.retain(|(address, old, _)| old != name || !addresses.contains(address));
-        for address in addresses {
-            known.truncate(KEPT - 1);
-            known.push_front((*address, name.to_owned(), Instant::now()));
+    pub fn new(node: Arc<NodeRecords>) -> Self {
+        Self {
+            own: Records::default(),
+            node,
+            refreshed: Default::default(),
         }
+    }
+
+    pub fn learn(&self, name: &str, addresses: &[Ipv4Addr]) {
+        self.own.learn(name, addresses);
+        self.node.learn(name, addresses);
     }
 
     /// The names that have an address, the one resolved last first.
     pub fn of(&self, address: Ipv4Addr) -> Vec<String> {
-        let known = self.known.lock();
-        let found = known
-            .iter()
-            .filter(|(own, _, at)| *own == address && at.elapsed() < LIFETIME);
-        found.map(|(_, name, _)| name.clone()).collect()
+        self.own.names(address)
+    }
+
+    /// The address that a name had last.
+    pub fn address(&self, name: &str) -> Option<Ipv4Addr> {
+        self.own.address(name)
+    }
+
+    /// Learns those of `names` that had `address` for another process of this node, such as the VM's parent. The caller
+    /// must know the names beforehand, so that no VM finds out what others resolve.
+    pub fn inherit(&self, address: Ipv4Addr, names: &[&str]) {
+        for name in self.node.names(address) {
+            if names.contains(&name.as_str()) {
+                self.own.learn(&name, &[address]);
+            }
+        }
     }
 
     /// Looks up names unless that was done recently. A fork may use an address that its parent has resolved.

@@ -18,6 +18,7 @@ pub enum Opening {
     /// A request of HTTP/1. Each request has a name of its own.
     Http {
         name: Option<String>,
+        is_websocket: bool,
     },
     Other,
 }
@@ -62,17 +63,23 @@ fn http(bytes: &[u8]) -> Option<Opening> {
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(bytes) {
         Ok(httparse::Status::Complete(_)) => {
-            let host = request
-                .headers
-                .iter()
-                .find(|header| header.name.eq_ignore_ascii_case("host"));
+            let upgrade = header(&request, "upgrade").unwrap_or_default();
             Some(Opening::Http {
-                name: host.and_then(|header| name_in(header.value)),
+                name: header(&request, "host").and_then(name_in),
+                is_websocket: upgrade.eq_ignore_ascii_case(b"websocket"),
             })
         }
         Ok(httparse::Status::Partial) => None,
         Err(_) => Some(Opening::Other),
     }
+}
+
+fn header<'a>(request: &httparse::Request<'_, 'a>, name: &str) -> Option<&'a [u8]> {
+    let found = request
+        .headers
+        .iter()
+        .find(|header| header.name.eq_ignore_ascii_case(name))?;
+    Some(found.value)
 }
 
 /// The name in `HOST` or `HOST:PORT`.
@@ -107,7 +114,16 @@ mod tests {
             name: name.clone(),
             protocols: Vec::new(),
         };
-        for (bytes, opening) in [(hello("A.example"), tls), (request, Opening::Http { name })] {
+        for (bytes, opening) in [
+            (hello("A.example"), tls),
+            (
+                request,
+                Opening::Http {
+                    name,
+                    is_websocket: false,
+                },
+            ),
+        ] {
             assert_eq!(parse(&bytes), Some(opening));
             assert!((0..bytes.len()).all(|length| parse(&bytes[..length]).is_none()));
         }

@@ -9,6 +9,7 @@ use tokio::{net::UnixStream, sync::watch, time::timeout};
 
 use crate::{
     control::{Grant, Process, Settings},
+    names::NodeRecords,
     resolver::Resolver,
     tls::Interceptor,
     upstream::UpstreamProxy,
@@ -35,6 +36,7 @@ pub struct Proxy {
     /// By process id.
     pub vms: watch::Sender<BTreeMap<u32, Arc<Vm>>>,
     waiting: Gauge,
+    records: Arc<NodeRecords>,
 }
 
 impl Proxy {
@@ -73,7 +75,7 @@ impl Proxy {
             Err(rustix::io::Errno::SRCH) => return Ok(()),
             other => readiness::watch(other?)?,
         };
-        let vm = Arc::new(Vm::new(process.uid, grant));
+        let vm = Arc::new(Vm::new(process.uid, grant, Arc::clone(&self.records)));
         self.vms
             .send_modify(|vms| drop(vms.insert(process.pid, Arc::clone(&vm))));
         let proxy = Arc::clone(self);

@@ -3,7 +3,6 @@
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
-    sync::atomic::{AtomicUsize, Ordering},
     time::Duration,
 };
 
@@ -18,7 +17,7 @@ use tokio::{
 };
 
 /// How long a name server may take before the next one is asked. Guests ask again after five seconds.
-const NEXT_AFTER: Duration = Duration::from_millis(1500);
+const NEXT_AFTER: Duration = Duration::from_secs(2);
 /// How long the last name server may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest answer over UDP that clients commonly offer to take (RFC 6891).
@@ -59,37 +58,27 @@ pub(crate) enum Transport {
 #[derive(Debug, Default)]
 pub(crate) struct Resolver {
     servers: Vec<SocketAddr>,
-    /// The server that answered last. It is asked first.
-    preferred: AtomicUsize,
 }
 
 impl Resolver {
     pub fn new(servers: Vec<SocketAddr>) -> Self {
-        Self {
-            servers,
-            preferred: AtomicUsize::new(0),
-        }
+        Self { servers }
     }
 
-    /// Sends a query to one server after the other, until one has an answer.
+    /// Sends a query to one server after the other, until one has an answer. Each query begins with the first server,
+    /// as in the C library: later servers often lack a company's own names.
     pub async fn exchange(&self, query: &[u8], transport: Transport) -> io::Result<Vec<u8>> {
-        let (first, count) = (self.preferred.load(Ordering::Relaxed), self.servers.len());
         let mut outcome = Err(io::Error::other("the host has no name server"));
-        for turn in 0..count {
-            let index = (first + turn) % count;
-            let limit = if turn + 1 == count {
+        for (turn, server) in self.servers.iter().enumerate() {
+            let limit = if turn + 1 == self.servers.len() {
                 TIMEOUT
             } else {
                 NEXT_AFTER
             };
-            let asked = timeout(limit, ask(self.servers[index], query, transport)).await;
+            let asked = timeout(limit, ask(*server, query, transport)).await;
             outcome = asked.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            let code = outcome
-                .as_deref()
-                .ok()
-                .and_then(|answer| header_buffer::rcode(answer).ok());
-            if code.is_some_and(|code| !matches!(code, RCODE::ServerFailure | RCODE::Refused)) {
-                self.preferred.store(index, Ordering::Relaxed);
+
+            if outcome.as_deref().is_ok_and(is_final) {
                 break;
             }
         }
@@ -116,8 +105,14 @@ impl Resolver {
     }
 }
 
+/// False if another server may have a better answer.
+fn is_final(answer: &[u8]) -> bool {
+    let failures = [RCODE::ServerFailure, RCODE::NotImplemented, RCODE::Refused];
+    header_buffer::rcode(answer).is_ok_and(|code| !failures.contains(&code))
+}
+
 /// The IPv4 addresses in an answer.
-pub(crate) fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
+pub fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
     let records = Packet::parse(answer)
         .map(|packet| packet.answers)
         .unwrap_or_default();
@@ -194,5 +189,36 @@ mod tests {
             assert_eq!(HostConfig::parse(text.as_bytes()), expected, "{text:?}");
         }
         assert!(HostConfig::parse(b"").name_servers[0].ip().is_loopback());
+    }
+
+    /// Starts a name server that answers one query with each of `codes`.
+    async fn answering(codes: &'static [RCODE]) -> SocketAddr {
+        let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        tokio::spawn(async move {
+            for code in codes {
+                let (_, client) = socket.recv_from(&mut [0; 512]).await.unwrap();
+                let mut reply = Packet::new_reply(1);
+                *reply.rcode_mut() = *code;
+                socket
+                    .send_to(&reply.build_bytes_vec().unwrap(), client)
+                    .await
+                    .unwrap();
+            }
+        });
+        address
+    }
+
+    #[tokio::test]
+    async fn the_first_server_stays_first_after_a_failure() {
+        let internal = answering(&[RCODE::ServerFailure, RCODE::NoError]).await;
+        let fallback = answering(&[RCODE::NameError; 2]).await;
+        let resolver = Resolver::new(vec![internal, fallback]);
+        let query = Packet::new_query(1).build_bytes_vec().unwrap();
+
+        for expected in [RCODE::NameError, RCODE::NoError] {
+            let answer = resolver.exchange(&query, Transport::Udp).await.unwrap();
+            assert_eq!(header_buffer::rcode(&answer).unwrap(), expected);
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use domain::egress::{AddressClass, Hosts, Verdict};
+use domain::egress::{AddressClass, Verdict};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncReadExt as _, join},
@@ -21,12 +21,14 @@ use crate::{
     request::{self, Kind},
     resolver::{Transport, read_message, write_message},
     target::{DNS, Target},
-    upstream,
+    upstream::{self, Forwarding, UpstreamProxy},
     vm::{Claim, Decision, Vm, too_many},
 };
 
-/// How long a guest may take for the rest of an opening, and for one on which its verdict depends.
+/// How long a guest may take for the rest of an opening.
 const OPENING_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a guest may take to begin an opening on which the choice of the server depends.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn serve(proxy: &Proxy, vm: &Arc<Vm>, mut guest: UnixStream) -> io::Result<()> {
     let config = proxy.config();
@@ -55,7 +57,7 @@ pub async fn serve(proxy: &Proxy, vm: &Arc<Vm>, mut guest: UnixStream) -> io::Re
     let flow = Flow {
         vm,
         config: &config,
-        target,
+        target: Mutex::new(target),
         claim: Mutex::new(Claim::Silent),
     };
     tokio::select! {
@@ -75,7 +77,7 @@ async fn accept(guest: &mut UnixStream) -> io::Result<()> {
 async fn serve_dns(vm: &Vm, config: &Config, mut guest: UnixStream) -> io::Result<()> {
     accept(&mut guest).await?;
     while let Ok(query) = read_message(&mut guest).await
-        && let Some(answer) = dns::answer(vm, &config.resolver, &query, Transport::Tcp).await
+        && let Some(answer) = dns::answer(vm, config, &query, Transport::Tcp).await
     {
         write_message(&mut guest, &answer).await?;
     }
@@ -85,13 +87,39 @@ async fn serve_dns(vm: &Vm, config: &Config, mut guest: UnixStream) -> io::Resul
 struct Flow<'a> {
     vm: &'a Arc<Vm>,
     config: &'a Config,
-    target: Target,
+    /// Changes if the guest states a name that has moved to another address.
+    target: Mutex<Target>,
     claim: Mutex<Claim>,
+}
+
+/// The server's side before the guest's first bytes.
+enum Early {
+    /// Connected, for the name that the address had last.
+    Connected(TcpStream, Option<String>),
+    /// Not connected, because the server depends on those bytes.
+    Deferred,
+    /// The upstream proxy offers no tunnel, but may forward plain HTTP.
+    NoTunnel,
+}
+
+/// The server's side of an established connection.
+struct Server {
+    stream: TcpStream,
+    forwarding: Option<Forwarding>,
+}
+
+impl From<TcpStream> for Server {
+    fn from(stream: TcpStream) -> Self {
+        Self {
+            stream,
+            forwarding: None,
+        }
+    }
 }
 
 /// A connection that is allowed and established.
 struct Opened {
-    server: TcpStream,
+    server: Server,
     opening: Opening,
     /// The bytes that were read from the guest.
     first: Vec<u8>,
@@ -99,9 +127,23 @@ struct Opened {
 }
 
 impl Flow<'_> {
+    fn target(&self) -> Target {
+        *self.target.lock()
+    }
+
+    /// The upstream proxy, if this connection must use one.
+    fn upstream(&self) -> Option<&UpstreamProxy> {
+        let is_public = self.target().class == AddressClass::Public;
+        self.config.upstream.as_ref().filter(|_| is_public)
+    }
+
     async fn decide(&self) -> Decision {
         let claim = self.claim.lock().clone();
-        Box::pin(self.vm.decide(&self.config.resolver, &self.target, &claim)).await
+        Box::pin(
+            self.vm
+                .decide(&self.config.resolver, &self.target(), &claim),
+        )
+        .await
     }
 
     /// Returns when a new policy no longer allows the connection.
@@ -113,7 +155,7 @@ impl Flow<'_> {
                     .verdict
                     .rule
                     .insert_str(0, "ended by a new policy: ");
-                return self.vm.record(&self.target, decision, None);
+                return self.vm.record(&self.target(), decision, None);
             }
         }
     }
@@ -130,113 +172,198 @@ impl Flow<'_> {
             return Ok(());
         };
         let rights = &self.vm.grant().rights;
-        let port = self.target.socket.port();
+        let port = self.target().socket.port();
         match opening {
             Opening::Tls {
                 name: Some(name),
                 protocols,
             } if !rights.headers(&name, port).is_empty() => {
                 let (stream, mut guest) = replay(guest, first)?;
-                Box::pin(self.intercept(stream, server, name, protocols, decision)).await?;
+                Box::pin(self.intercept(stream, server.stream, name, protocols, decision)).await?;
                 finish(&mut guest).await
             }
-            Opening::Http { name: Some(name) } if self.depends_on_name() => {
-                self.vm.record(&self.target, decision, None);
+            Opening::Http { name, .. }
+                if server.forwarding.is_some() || (name.is_some() && self.depends_on_name()) =>
+            {
+                self.vm.record(&self.target(), decision, None);
                 let (stream, mut guest) = replay(guest, first)?;
-                Box::pin(http::forward(self.site(name, false), stream, server, false)).await?;
+                let site = Site {
+                    forwarding: server.forwarding,
+                    ..self.site(name)
+                };
+                Box::pin(http::forward(site, stream, server.stream, false)).await?;
                 finish(&mut guest).await
             }
             _ => {
-                self.vm.record(&self.target, decision, None);
-                relay(guest, server, first).await
+                self.vm.record(&self.target(), decision, None);
+                relay(guest, server.stream, first).await
             }
         }
     }
 
     /// Returns `None` if the connection is refused or the server cannot be reached.
     async fn open(&self, guest: &mut UnixStream) -> io::Result<Option<Opened>> {
-        let decision = self.decide().await;
-        // Connect first, so that the guest sees the server's own answer: an unreachable port is not "open".
-        let server = match self.may_be_allowed_later(&decision) {
-            true => None,
-            false => match self.connect(&decision).await {
-                None => return Ok(None),
-                server => server,
-            },
+        let Some(mut early) = self.connect_early().await else {
+            return Ok(None);
         };
         accept(guest).await?;
-        let (opening, first) = self.read_opening(guest, server.as_ref()).await?;
-        *self.claim.lock() = match &opening {
-            Opening::Tls { name, .. } | Opening::Http { name } => {
+
+        let (opening, first) = self.read_opening(guest, &early).await?;
+        let claim = match &opening {
+            Opening::Tls { name, .. } | Opening::Http { name, .. } => {
                 name.clone().map_or(Claim::Nameless, Claim::Name)
             }
-            Opening::Other if self.target.is_web() => Claim::Nameless,
+            Opening::Other if self.target().is_web() => Claim::Nameless,
             Opening::Other => Claim::Silent,
         };
-        let decision = self.decide().await;
-        let server = match server.filter(|_| decision.verdict.is_allowed) {
-            None => self.connect(&decision).await,
-            server => server,
-        };
-        Ok(server.map(|server| Opened {
-            server,
-            opening,
-            first,
-            decision,
-        }))
-    }
-
-    /// True if an unknown address could belong to a name below a wildcard. A fork may use what its parent has resolved.
-    fn may_be_allowed_later(&self, decision: &Decision) -> bool {
-        let Target { socket, class, .. } = self.target;
-        let is_unknown = !decision.verdict.is_allowed && decision.name.is_none();
-        let is_wildcard = |hosts: &Hosts| matches!(hosts, Hosts::Below(_));
-        is_unknown
-            && self.target.is_web()
-            && class == AddressClass::Public
-            && self
-                .vm
-                .grant()
-                .rights
-                .allowed_names(socket.port())
-                .any(is_wildcard)
-    }
-
-    /// Connects to the server. Records the decision if it is a refusal, or if that fails.
-    async fn connect(&self, decision: &Decision) -> Option<TcpStream> {
-        let mut problem = None;
-        if decision.verdict.is_allowed {
-            let proxy = self
-                .config
-                .upstream
-                .as_ref()
-                .filter(|_| self.target.class == AddressClass::Public);
-            match upstream::connect(proxy, self.target.socket, decision.name.as_deref()).await {
-                Ok(server) => return Some(server),
-                Err(error) => problem = Some(error.to_string()),
+        if let Some(current) = self.moved_target(&claim).await {
+            *self.target.lock() = current;
+            if matches!(early, Early::Connected(..)) {
+                early = Early::Deferred;
             }
         }
-        self.vm.record(&self.target, decision.clone(), problem);
-        None
+        *self.claim.lock() = claim;
+
+        let decision = self.decide().await;
+        if !decision.verdict.is_allowed {
+            self.vm.record(&self.target(), decision, None);
+            return Ok(None);
+        }
+
+        match self.connect(early, &opening, &decision).await {
+            Ok(server) => Ok(Some(Opened {
+                server,
+                opening,
+                first,
+                decision,
+            })),
+            Err(error) => {
+                self.vm
+                    .record(&self.target(), decision, Some(error.to_string()));
+                Ok(None)
+            }
+        }
+    }
+
+    /// Connects before the guest's handshake ends, so that an unreachable port does not seem open. Records a refusal
+    /// or a failure, and returns `None` for it.
+    async fn connect_early(&self) -> Option<Early> {
+        let target = self.target();
+        let decision = self.decide().await;
+        if self.awaits_name(&decision) {
+            return Some(Early::Deferred);
+        }
+        if !decision.verdict.is_allowed {
+            self.vm.record(&target, decision, None);
+            return None;
+        }
+
+        let proxy = self.upstream();
+        match upstream::connect(proxy, target.socket, decision.name.as_deref()).await {
+            Ok(server) => Some(Early::Connected(server, decision.name)),
+            Err(error) if proxy.is_some() && error.kind() == io::ErrorKind::PermissionDenied => {
+                Some(Early::NoTunnel)
+            }
+            Err(error) => {
+                self.vm.record(&target, decision, Some(error.to_string()));
+                None
+            }
+        }
+    }
+
+    /// True if the guest must first state a name: for the upstream proxy, or because an unknown address may be one that
+    /// the guest has cached for an allowed name.
+    fn awaits_name(&self, decision: &Decision) -> bool {
+        let target = self.target();
+        if !target.is_web() || target.class != AddressClass::Public {
+            return false;
+        }
+        if decision.verdict.is_allowed {
+            return self.upstream().is_some();
+        }
+
+        let rights = &self.vm.grant().rights;
+        decision.name.is_none() && rights.allowed_names(target.socket.port()).next().is_some()
+    }
+
+    /// Returns the current address of the stated name, if the guest's address is of no use without that name.
+    async fn moved_target(&self, claim: &Claim) -> Option<Target> {
+        let Claim::Name(name) = claim else {
+            return None;
+        };
+        let target = self.target();
+        let bare = self.vm.grant().rights.judge(&target.named(None));
+        if bare.is_allowed && self.upstream().is_none() {
+            return None;
+        }
+
+        self.vm.moved_to(&self.config.resolver, name, &target).await
+    }
+
+    /// Returns the early connection if it suits the opening, and otherwise makes a new one.
+    async fn connect(
+        &self,
+        early: Early,
+        opening: &Opening,
+        decision: &Decision,
+    ) -> io::Result<Server> {
+        let target = self.target();
+        let Some(proxy) = self.upstream() else {
+            return match early {
+                Early::Connected(server, _) => Ok(server.into()),
+                _ => Ok(upstream::connect(None, target.socket, None).await?.into()),
+            };
+        };
+
+        // The proxy resolves a name itself. So it gets only a name that has the address which the policy has allowed.
+        let resolver = &self.config.resolver;
+        let name = match decision.name.as_deref() {
+            Some(name) if self.vm.has_address(resolver, name, &target).await => Some(name),
+            _ => None,
+        };
+
+        let is_plain = matches!(
+            opening,
+            Opening::Http {
+                is_websocket: false,
+                ..
+            }
+        );
+        let lacks_tunnel = target.socket.port() == 80 || matches!(early, Early::NoTunnel);
+        if is_plain && lacks_tunnel && proxy.speaks_http() {
+            let (stream, forwarding) = proxy.forward(target.socket, name).await?;
+            return Ok(Server {
+                stream,
+                forwarding: Some(forwarding),
+            });
+        }
+
+        match early {
+            Early::Connected(server, guess) if guess.as_deref() == name => Ok(server.into()),
+            _ => Ok(upstream::connect(Some(proxy), target.socket, name)
+                .await?
+                .into()),
+        }
     }
 
     /// True if another name at the same address could get another verdict.
     fn depends_on_name(&self) -> bool {
         let rights = &self.vm.grant().rights;
-        rights.denies_names(self.target.socket.port())
-            || !rights.judge(&self.target.named(None)).is_allowed
+        rights.denies_names(self.target().socket.port())
+            || !rights.judge(&self.target().named(None)).is_allowed
     }
 
     /// Reads the guest's first bytes, unless the server speaks first. Waits for more only if the policy needs a name.
     async fn read_opening(
         &self,
         guest: &mut UnixStream,
-        server: Option<&TcpStream>,
+        early: &Early,
     ) -> io::Result<(Opening, Vec<u8>)> {
         let server_speaks = async {
-            match server {
-                Some(server) => drop(server.peek(&mut [0]).await),
-                None => tokio::time::sleep(OPENING_TIMEOUT).await,
+            match early {
+                Early::Connected(server, _) => drop(server.peek(&mut [0]).await),
+                Early::NoTunnel => tokio::time::sleep(OPENING_TIMEOUT).await,
+                Early::Deferred => tokio::time::sleep(SILENCE_TIMEOUT).await,
             }
         };
         // The allocation is small, because an idle connection waits here.
@@ -246,8 +373,9 @@ impl Flow<'_> {
             read = guest.read_buf(&mut first) => drop(read?),
             () = server_speaks => return Ok((Opening::Other, Vec::new())),
         }
-        let needs_name =
-            self.depends_on_name() || !self.vm.grant().rights.policy.headers.is_empty();
+        let needs_name = self.depends_on_name()
+            || self.upstream().is_some()
+            || !self.vm.grant().rights.policy.headers.is_empty();
         let limit = if needs_name {
             OPENING_TIMEOUT
         } else {
@@ -278,7 +406,7 @@ impl Flow<'_> {
             let verdict =
                 Verdict::refuse("the node cannot read the cluster's secrets: see `fpagent status`");
             self.vm.record(
-                &self.target,
+                &self.target(),
                 Decision {
                     verdict,
                     ..decision
@@ -296,24 +424,29 @@ impl Flow<'_> {
                     .as_ref()
                     .err()
                     .map(|error| format!("TLS with the guest: {error}"));
-                self.vm.record(&self.target, decision, problem);
-                http::forward(self.site(name, true), guest?, server, is_http2).await
+                self.vm.record(&self.target(), decision, problem);
+                let site = Site {
+                    is_verified: true,
+                    ..self.site(Some(name))
+                };
+                http::forward(site, guest?, server, is_http2).await
             }
             Err(error) => {
                 let problem = format!("TLS with {name}: {error}");
                 self.vm
-                    .record(&self.target, decision, Some(problem.clone()));
+                    .record(&self.target(), decision, Some(problem.clone()));
                 http::fail(tls.accept(guest, &name, None).await?, problem).await
             }
         }
     }
 
-    fn site(&self, name: String, is_verified: bool) -> Site {
+    fn site(&self, name: Option<String>) -> Site {
         Site {
             vm: Arc::clone(self.vm),
-            target: self.target,
+            target: self.target(),
             name,
-            is_verified,
+            is_verified: false,
+            forwarding: None,
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Opens TCP connections to servers: directly, or through the HTTP or SOCKS proxy of the node.
 
-use std::{io, str::FromStr, time::Duration};
+use std::{io, net::SocketAddrV4, str::FromStr, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use hyper::Uri;
+use hyper::{Request, Uri, header::PROXY_AUTHORIZATION};
 use percent_encoding::percent_decode_str;
+use rustix::net::sockopt;
 use serde::{Deserialize, Serialize};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
@@ -15,6 +16,9 @@ use tokio_socks::tcp::Socks5Stream;
 
 /// QEMU gives up after this time, too.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(75);
+/// Interval of the probes on a silent connection. Gateways with NAT forget one after four minutes or more, and the
+/// guest's own probes end in QEMU.
+const KEEPALIVE: Duration = Duration::from_secs(60);
 /// Maximum length of an HTTP proxy's answer to `CONNECT`.
 const MAX_ANSWER: usize = 8 << 10;
 
@@ -67,25 +71,95 @@ impl FromStr for UpstreamProxy {
 }
 
 /// Connects to `to`. A proxy is given `name` instead of the address if there is one, because its own rules may need it.
+/// The error is `PermissionDenied` if the rules of an HTTP proxy forbid the tunnel.
 pub(crate) async fn connect(
     proxy: Option<&UpstreamProxy>,
-    to: std::net::SocketAddrV4,
+    to: SocketAddrV4,
     name: Option<&str>,
 ) -> io::Result<TcpStream> {
-    let connecting = async {
-        let Some(proxy) = proxy else {
-            return TcpStream::connect(to).await;
-        };
-        let target = name.map_or_else(|| to.to_string(), |name| format!("{name}:{}", to.port()));
-        let tunnel = proxy.tunnel(target).await;
-        tunnel.map_err(|error| io::Error::other(format!("upstream proxy: {error}")))
-    };
+    match proxy {
+        None => establish(TcpStream::connect(to)).await,
+        Some(proxy) => establish(proxy.tunnel(authority(to, name)))
+            .await
+            .map_err(|error| of_proxy(&error)),
+    }
+}
+
+async fn establish(
+    connecting: impl Future<Output = io::Result<TcpStream>>,
+) -> io::Result<TcpStream> {
     let stream = timeout(CONNECT_TIMEOUT, connecting).await??;
     stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(&stream, true)?;
+    sockopt::set_tcp_keepidle(&stream, KEEPALIVE)?;
+    sockopt::set_tcp_keepintvl(&stream, KEEPALIVE)?;
     Ok(stream)
 }
 
+fn authority(to: SocketAddrV4, name: Option<&str>) -> String {
+    name.map_or_else(|| to.to_string(), |name| format!("{name}:{}", to.port()))
+}
+
+fn of_proxy(error: &io::Error) -> io::Error {
+    io::Error::new(error.kind(), format!("upstream proxy: {error}"))
+}
+
+/// Addresses plain HTTP requests to an HTTP proxy, which fetches them from one server.
+pub(crate) struct Forwarding {
+    /// The server, as `HOST` or `HOST:PORT`.
+    authority: String,
+    authorization: Option<String>,
+}
+
+impl Forwarding {
+    /// Replaces any host in the request's target, so that the guest cannot choose another server.
+    pub fn address<B>(&self, request: &mut Request<B>) -> Result<(), hyper::http::Error> {
+        let path = request
+            .uri()
+            .path_and_query()
+            .map(|path| path.as_str())
+            .filter(|path| path.starts_with('/'))
+            .unwrap_or("/");
+        *request.uri_mut() = format!("http://{}{path}", self.authority).parse()?;
+
+        let headers = request.headers_mut();
+        headers.remove(PROXY_AUTHORIZATION);
+        if let Some(authorization) = &self.authorization {
+            headers.insert(PROXY_AUTHORIZATION, authorization.parse()?);
+        }
+        Ok(())
+    }
+}
+
 impl UpstreamProxy {
+    pub(crate) fn speaks_http(&self) -> bool {
+        !self.is_socks
+    }
+
+    /// Connects to an HTTP proxy itself, for plain requests to `to`.
+    pub(crate) async fn forward(
+        &self,
+        to: SocketAddrV4,
+        name: Option<&str>,
+    ) -> io::Result<(TcpStream, Forwarding)> {
+        let stream = establish(TcpStream::connect(&self.address))
+            .await
+            .map_err(|error| of_proxy(&error))?;
+        let forwarding = Forwarding {
+            authority: authority(to, name).trim_end_matches(":80").to_owned(),
+            authorization: self.authorization(),
+        };
+        Ok((stream, forwarding))
+    }
+
+    fn authorization(&self) -> Option<String> {
+        let (user, password) = self.login.as_ref()?;
+        Some(format!(
+            "Basic {}",
+            STANDARD.encode(format!("{user}:{password}"))
+        ))
+    }
+
     async fn tunnel(&self, target: String) -> io::Result<TcpStream> {
         let stream = TcpStream::connect(&self.address).await?;
         if !self.is_socks {
@@ -102,14 +176,9 @@ impl UpstreamProxy {
 
     async fn http_tunnel(&self, mut stream: TcpStream, target: &str) -> io::Result<TcpStream> {
         let login = self
-            .login
-            .as_ref()
-            .map_or_else(String::new, |(user, password)| {
-                format!(
-                    "Proxy-Authorization: Basic {}\r\n",
-                    STANDARD.encode(format!("{user}:{password}"))
-                )
-            });
+            .authorization()
+            .map(|value| format!("Proxy-Authorization: {value}\r\n"))
+            .unwrap_or_default();
         let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{login}\r\n");
         stream.write_all(request.as_bytes()).await?;
         // Byte by byte, because what follows the answer belongs to the guest.
@@ -121,6 +190,10 @@ impl UpstreamProxy {
         let mut response = httparse::Response::new(&mut headers);
         match (response.parse(&answer), response.code) {
             (Ok(httparse::Status::Complete(_)), Some(200..300)) => Ok(stream),
+            (_, Some(403)) => Err(io::Error::new(
+                io::ErrorKind::PermissionDenied,
+                format!("status 403: its rules forbid a tunnel to {target}"),
+            )),
             (_, Some(code)) => Err(io::Error::other(format!("status {code}"))),
             _ => Err(io::Error::other("the answer is not HTTP")),
         }
@@ -142,6 +215,34 @@ mod tests {
             "https://proxy.example:443",
         ] {
             assert!(wrong.parse::<UpstreamProxy>().is_err(), "{wrong}");
+        }
+    }
+
+    #[tokio::test]
+    async fn silent_connections_are_kept_alive() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string().parse().unwrap();
+
+        let stream = connect(None, address, None).await.unwrap();
+        assert!(sockopt::socket_keepalive(&stream).unwrap());
+        assert_eq!(sockopt::tcp_keepidle(&stream).unwrap(), KEEPALIVE);
+    }
+
+    #[test]
+    fn a_forwarded_request_cannot_choose_its_server() {
+        let forwarding = Forwarding {
+            authority: "a.example".to_owned(),
+            authorization: None,
+        };
+        for (target, path) in [
+            ("/x?y", "/x?y"),
+            ("http://b.example/x", "/x"),
+            ("//b.example", "//b.example"),
+            ("*", "/"),
+        ] {
+            let mut request = Request::get(target).body(()).unwrap();
+            forwarding.address(&mut request).unwrap();
+            assert_eq!(request.uri().to_string(), format!("http://a.example{path}"));
         }
     }
 }

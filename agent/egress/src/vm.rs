@@ -8,7 +8,13 @@ use std::sync::{
 use domain::egress::{AddressClass, Hosts, Rights, Verdict};
 use tokio::sync::watch;
 
-use crate::{control::Grant, journal::Journal, names::Names, resolver::Resolver, target::Target};
+use crate::{
+    control::Grant,
+    journal::Journal,
+    names::{Names, NodeRecords},
+    resolver::Resolver,
+    target::Target,
+};
 
 #[derive(Debug)]
 pub struct Vm {
@@ -41,12 +47,12 @@ pub struct Decision {
 }
 
 impl Vm {
-    pub fn new(uid: u32, grant: Grant) -> Self {
+    pub fn new(uid: u32, grant: Grant, records: Arc<NodeRecords>) -> Self {
         Self {
             uid,
             grant: watch::Sender::new(Arc::new(grant)),
             journal: Journal::default(),
-            names: Names::default(),
+            names: Names::new(records),
             streams: Gauge::default(),
             sockets: Gauge::default(),
         }
@@ -80,17 +86,7 @@ impl Vm {
             Claim::Silent => {
                 let mut found = self.by_known_names(rights, target);
                 if found.is_none() && !bare.is_allowed && target.class == AddressClass::Public {
-                    let exact = rights
-                        .allowed_names(target.socket.port())
-                        .filter_map(|hosts| match hosts {
-                            Hosts::Name(name) if rights.judge_name(name).is_allowed => {
-                                Some(name.as_str())
-                            }
-                            _ => None,
-                        });
-                    self.names
-                        .refresh(resolver, exact.collect::<Vec<_>>().into_iter())
-                        .await;
+                    self.learn_allowed_names(resolver, rights, target).await;
                     found = self.by_known_names(rights, target);
                 }
                 // A denied name may share its address with others. On the web, the guest will say which one it means.
@@ -102,6 +98,45 @@ impl Vm {
                 })
             }
         }
+    }
+
+    /// Finds out whether an unknown address belongs to an exact name of the policy. A guest that was forked or resumed
+    /// uses addresses that an earlier process has resolved.
+    async fn learn_allowed_names(&self, resolver: &Resolver, rights: &Rights, target: &Target) {
+        let exact: Vec<&str> = rights
+            .allowed_names(target.socket.port())
+            .filter_map(|hosts| match hosts {
+                Hosts::Name(name) if rights.judge_name(name).is_allowed => Some(name.as_str()),
+                _ => None,
+            })
+            .collect();
+
+        self.names.inherit(target.address(), &exact);
+        if self.names.of(target.address()).is_empty() {
+            self.names.refresh(resolver, exact.into_iter()).await;
+        }
+    }
+
+    /// Returns where `name` is now, if it does not have the address of `stale`. The policy must allow the name at both.
+    pub async fn moved_to(
+        &self,
+        resolver: &Resolver,
+        name: &str,
+        stale: &Target,
+    ) -> Option<Target> {
+        if !self.allows_public(name, stale) || self.has_address(resolver, name, stale).await {
+            return None;
+        }
+
+        let mut socket = stale.socket;
+        socket.set_ip(self.names.address(name)?);
+        Some(Target::new(stale.protocol, socket))
+            .filter(|current| self.allows_public(name, current))
+    }
+
+    fn allows_public(&self, name: &str, target: &Target) -> bool {
+        let verdict = self.grant().rights.judge(&target.named(Some(name)));
+        verdict.is_allowed && target.class == AddressClass::Public
     }
 
     /// Judges an address as each of its names. Returns an allowed one if there is any.
@@ -117,14 +152,10 @@ impl Vm {
             .min_by_key(|one| !one.verdict.is_allowed)
     }
 
-    async fn has_address(&self, resolver: &Resolver, name: &str, target: &Target) -> bool {
-        let is_known = || {
-            self.names
-                .of(target.address())
-                .iter()
-                .any(|known| known == name)
-        };
-        if !is_known() {
+    /// Looks the name up if necessary, unless the policy keeps queries for it from leaving the host.
+    pub async fn has_address(&self, resolver: &Resolver, name: &str, target: &Target) -> bool {
+        let is_known = || self.names.of(target.address()).contains(&name.to_owned());
+        if !is_known() && self.grant().rights.judge_name(name).is_allowed {
             self.names.refresh(resolver, std::iter::once(name)).await;
         }
         is_known()

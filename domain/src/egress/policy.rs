@@ -246,6 +246,14 @@ impl Rights {
         named(self.policies().flat_map(|policy| &policy.allow), port)
     }
 
+    /// True if any rule needs to know the names of hosts.
+    pub fn depends_on_names(&self) -> bool {
+        let mut rules = self
+            .policies()
+            .flat_map(|policy| policy.allow.iter().chain(&policy.deny));
+        !self.policy.headers.is_empty() || rules.any(|rule| rule.hosts.is_named())
+    }
+
     /// True if some name is denied on a port.
     pub fn denies_names(&self, port: u16) -> bool {
         named(self.policies().flat_map(|policy| &policy.deny), port)
