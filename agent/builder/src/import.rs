@@ -51,8 +51,12 @@ pub fn pull(mirrors: &[String], refreshes: bool) -> Pull {
             [] => of_docker().unwrap_or_default(),
             given => given.to_vec(),
         },
-        warn: |what, error| eprintln!("warning: {what}: {}", chain(error)),
+        warn,
     }
+}
+
+pub(crate) fn warn(what: &str, error: &dyn std::error::Error) {
+    eprintln!("warning: {what}: {}", chain(error));
 }
 
 /// A container image that can be imported.

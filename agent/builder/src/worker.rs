@@ -53,7 +53,14 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
         }
         Work::Push(push) => {
             result.transfer = Some(
-                registry::push(&reach, &push.snapshot, &push.reference, &given(push.login)).await?,
+                registry::push(
+                    &reach,
+                    &push.snapshot,
+                    &push.reference,
+                    &given(push.login),
+                    registry::MAX_LAYERS,
+                )
+                .await?,
             )
         }
         Work::Pull(pull) => {

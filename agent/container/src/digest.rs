@@ -2,19 +2,40 @@
 
 use std::io::{self, Read};
 
-use ring::digest::{Context, SHA256};
+use ring::digest::{Context, SHA256, SHA512};
 
 /// Start of a digest. 64 hexadecimal digits follow.
 pub const PREFIX: &str = "sha256:";
+const SHA512_PREFIX: &str = "sha512:";
 
 /// Returns the digest of some bytes.
 pub fn of(bytes: &[u8]) -> String {
     show(&ring::digest::digest(&SHA256, bytes))
 }
 
+/// True if the content has this digest, which may also be one of SHA-512.
+pub(crate) fn matches(digest: &str, content: impl Read) -> io::Result<bool> {
+    let algorithm = if digest.starts_with(SHA512_PREFIX) {
+        &SHA512
+    } else {
+        &SHA256
+    };
+    let mut content = Hashing {
+        inner: content,
+        hash: Context::new(algorithm),
+    };
+    io::copy(&mut content, &mut io::sink())?;
+    Ok(content.digest() == digest)
+}
+
 fn show(hash: &ring::digest::Digest) -> String {
+    let prefix = if *hash.algorithm() == SHA512 {
+        SHA512_PREFIX
+    } else {
+        PREFIX
+    };
     let digits = hash.as_ref().iter().map(|byte| format!("{byte:02x}"));
-    format!("{PREFIX}{}", digits.collect::<String>())
+    format!("{prefix}{}", digits.collect::<String>())
 }
 
 /// Computes the digest of all that is read through it.

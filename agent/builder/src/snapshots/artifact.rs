@@ -1,20 +1,33 @@
-//! An archive as an OCI artifact: its manifest is the configuration, and each segment is a layer.
+//! An archive as an OCI artifact: its manifest is the configuration, and each segment is a layer. Registries limit the
+//! layers of an OCI manifest, so a large archive becomes an index of several.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, num::NonZeroUsize};
 
 use archive::{
     manifest::{self, SEGMENT_PARTS},
     record::MAX_PART,
 };
 use client::failure::Failure;
-use container::digest;
+use container::{
+    digest,
+    image::{INDEX_TYPE, MANIFEST_TYPE, Repository},
+};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+
+use crate::import::advised;
 
 const CONFIG_TYPE: &str = "application/vnd.forkypig.snapshot.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.forkypig.snapshot.segment.v1+zstd";
 /// The annotation with the name of a layer's segment.
 const SEGMENT: &str = "org.forkypig.segment";
+/// Limit for the layers of all manifests: more than the largest archive has segments.
+const MAX_LAYERS: usize = 1 << 19;
+
+#[derive(Deserialize)]
+struct Index {
+    manifests: Vec<Descriptor>,
+}
 
 #[derive(Deserialize)]
 pub struct Artifact {
@@ -64,7 +77,39 @@ impl Descriptor {
 }
 
 impl Artifact {
-    pub fn parse(json: &[u8]) -> Result<Self, Failure> {
+    /// Reads the artifact whose manifest or index is `top`.
+    pub async fn fetch(repository: &Repository, top: &[u8]) -> Result<Self, Failure> {
+        let manifests = serde_json::from_slice::<Index>(top)
+            .map(|index| index.manifests)
+            .unwrap_or_default();
+        let Some((first, others)) = manifests.split_first() else {
+            return Self::parse(top);
+        };
+
+        let mut artifact = Self::fetch_part(repository, first).await?;
+        for other in others {
+            let part = Self::fetch_part(repository, other).await?;
+            artifact.layers.extend(part.layers);
+            if part.config.digest != artifact.config.digest || artifact.layers.len() > MAX_LAYERS {
+                return Err(Failure::refused(
+                    "the manifests of this index are not the parts of one snapshot",
+                    "pull one of them by its digest",
+                ));
+            }
+        }
+        Ok(artifact)
+    }
+
+    async fn fetch_part(repository: &Repository, manifest: &Descriptor) -> Result<Self, Failure> {
+        Self::parse(
+            &repository
+                .manifest(&manifest.digest)
+                .await
+                .map_err(advised)?,
+        )
+    }
+
+    fn parse(json: &[u8]) -> Result<Self, Failure> {
         let Some(artifact) = serde_json::from_slice::<Self>(json)
             .ok()
             .filter(|one| one.config.media_type == CONFIG_TYPE)
@@ -88,13 +133,47 @@ impl Artifact {
         }
     }
 
-    pub fn encode(&self) -> String {
-        let kind = "application/vnd.oci.image.manifest.v1+json";
-        json!({"schemaVersion": 2, "mediaType": kind, "config": self.config, "layers": self.layers})
-            .to_string()
+    /// Stores manifests of at most `max_layers`, and sets the tag. Returns the digest of what the tag names.
+    pub async fn publish(
+        &self,
+        repository: &Repository,
+        max_layers: NonZeroUsize,
+    ) -> Result<String, Failure> {
+        if self.layers.len() <= max_layers.get() {
+            return tag(repository, MANIFEST_TYPE, &self.manifest(&self.layers)).await;
+        }
+
+        let mut manifests = Vec::new();
+        for layers in self.layers.chunks(max_layers.get()) {
+            let manifest = self.manifest(layers);
+            let descriptor = Descriptor {
+                media_type: MANIFEST_TYPE.to_owned(),
+                ..Descriptor::of(manifest.as_bytes(), None)
+            };
+            repository
+                .push_manifest(&descriptor.digest, MANIFEST_TYPE, manifest.as_bytes())
+                .await
+                .map_err(advised)?;
+            manifests.push(descriptor);
+        }
+
+        let index = json!({"schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": manifests});
+        tag(repository, INDEX_TYPE, &index.to_string()).await
+    }
+
+    fn manifest(&self, layers: &[Descriptor]) -> String {
+        json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": self.config, "layers": layers}).to_string()
     }
 
     pub fn bytes(&self) -> u64 {
         self.layers.iter().map(|layer| layer.size as u64).sum()
     }
+}
+
+async fn tag(repository: &Repository, media_type: &str, document: &str) -> Result<String, Failure> {
+    repository
+        .push_manifest(repository.version(), media_type, document.as_bytes())
+        .await
+        .map_err(advised)?;
+    Ok(digest::of(document.as_bytes()))
 }

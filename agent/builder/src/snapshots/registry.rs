@@ -3,6 +3,7 @@
 use std::{
     cell::Cell,
     collections::{BTreeMap, BTreeSet},
+    num::NonZeroUsize,
 };
 
 use archive::{manifest::Manifest, record::Record};
@@ -10,7 +11,7 @@ use bytes::Bytes;
 use client::{ask, failure::Failure, progress::Progress, reach::Reach};
 use container::{
     digest,
-    image::{Login, Repository},
+    image::{Access, Login, Repository},
 };
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use proto::v1::{GetSnapshotRequest, RegistryTransfer, export_snapshot_request::Selection};
@@ -20,10 +21,15 @@ use super::{
     artifact::{Artifact, Descriptor},
     calls::{self, Import},
 };
-use crate::{import::advised, work::refused};
+use crate::{
+    import::{advised, warn},
+    work::refused,
+};
 
 /// Number of layers that are transferred at a time. Each is held in memory.
 const AT_ONCE: usize = 4;
+/// Default limit for the layers of one manifest. With the configuration, they are the 500 blobs that Amazon's ECR takes.
+pub const MAX_LAYERS: NonZeroUsize = NonZeroUsize::new(499).unwrap();
 /// Number of tags in which a push looks for its layers.
 const SEARCHED_TAGS: usize = 20;
 
@@ -33,6 +39,7 @@ pub async fn push(
     snapshot: &str,
     reference: &str,
     login: &Login,
+    max_layers: NonZeroUsize,
 ) -> Result<RegistryTransfer, Failure> {
     let host = reference.split_once('/').map_or("", |(host, _)| host);
     if !host.contains(['.', ':']) && host != "localhost" {
@@ -50,7 +57,7 @@ pub async fn push(
             snapshot: snapshot.to_owned()
         }
     )?;
-    let repository = Repository::open(reference, login, true)
+    let repository = Repository::open(reference, login, Access::Push, warn)
         .await
         .map_err(advised)?;
     let export = async |selection| {
@@ -111,15 +118,11 @@ pub async fn push(
         layers,
         config: upload(json, None).await?,
     };
-    let text = artifact.encode();
-    repository
-        .push_manifest(text.as_bytes())
-        .await
-        .map_err(advised)?;
+    let digest = artifact.publish(&repository, max_layers).await?;
     Ok(RegistryTransfer {
         id: snapshot.id.clone(),
         name: snapshot.name.clone(),
-        digest: digest::of(text.as_bytes()),
+        digest,
         total_bytes: artifact.bytes(),
         moved_bytes,
     })
@@ -134,9 +137,9 @@ async fn known_layers(
     // Registries do not say which tags are new. This order puts `v10` after `v9`.
     tags.sort_by_key(|tag| (Some(&**tag) == repository.name().1, tag.len(), tag.clone()));
     let wanted = manifest.segments();
-    let usable = async |tag| {
-        let Artifact { config, mut layers } =
-            Artifact::parse(&repository.manifest_of(tag).await.ok()?).ok()?;
+    let usable = async |tag: String| {
+        let top = repository.manifest(&tag).await.ok()?;
+        let Artifact { config, mut layers } = Artifact::fetch(repository, &top).await.ok()?;
         layers
             .iter()
             .find(|layer| wanted.contains(layer.segment()))?;
@@ -171,10 +174,14 @@ pub async fn pull(
     let reading = Progress::spinner(format!(
         "comparing {reference} with the cluster's snapshots"
     ));
-    let repository = Repository::open(reference, login, false)
+    let repository = Repository::open(reference, login, Access::Pull, warn)
         .await
         .map_err(advised)?;
-    let mut artifact = Artifact::parse(repository.manifest())?;
+    let top = repository
+        .manifest(repository.version())
+        .await
+        .map_err(advised)?;
+    let mut artifact = Artifact::fetch(&repository, &top).await?;
     let download = async |blob: &Descriptor| {
         repository
             .blob(&blob.digest, blob.size)
@@ -215,7 +222,7 @@ pub async fn pull(
     Ok(RegistryTransfer {
         id,
         name,
-        digest: digest::of(repository.manifest()),
+        digest: digest::of(&top),
         total_bytes,
         moved_bytes,
     })

@@ -1,7 +1,8 @@
 //! Arguments of `snapshot export`, `snapshot import`, `push` and `pull`.
 
-use std::path::PathBuf;
+use std::{num::NonZeroUsize, path::PathBuf};
 
+use builder::snapshots::registry::MAX_LAYERS;
 use clap::Args;
 
 pub const EXPORT_EXAMPLES: &str = "\
@@ -70,6 +71,9 @@ pub struct PushArgs {
     /// Where to store it.
     #[arg(value_name = "REGISTRY/NAME:TAG")]
     pub reference: String,
+    /// Layers that the registry takes in one manifest. A snapshot with more is stored as an index of several manifests.
+    #[arg(long, value_name = "N", default_value_t = MAX_LAYERS)]
+    pub max_layers: NonZeroUsize,
 }
 
 #[derive(Debug, Args)]

@@ -162,6 +162,7 @@ pub(super) async fn push(context: &Context, args: PushArgs) -> Result<(), Failur
         &args.snapshot,
         &args.reference,
         &Login::Stored,
+        args.max_layers,
     )
     .await?;
     report(context, &pushed, &format!("{} pushed", args.reference))

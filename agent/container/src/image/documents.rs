@@ -6,7 +6,7 @@ use std::{
 };
 
 use guest::container::Config;
-use oci_client::{Reference, annotations::ORG_OPENCONTAINERS_IMAGE_REF_NAME};
+use oci_spec::{distribution::Reference, image::ANNOTATION_REF_NAME};
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::errors::ImageError;
@@ -26,11 +26,7 @@ pub(super) struct Descriptor {
 
 impl Descriptor {
     fn tag(&self) -> Option<&str> {
-        Some(
-            self.annotations
-                .as_ref()?
-                .get(ORG_OPENCONTAINERS_IMAGE_REF_NAME)?,
-        )
+        Some(self.annotations.as_ref()?.get(ANNOTATION_REF_NAME)?)
     }
 }
 
@@ -144,7 +140,7 @@ mod tests {
             json!({
                 "digest": "", "size": number,
                 "platform": {"os": "linux", "architecture": architecture, "variant": variant},
-                "annotations": {ORG_OPENCONTAINERS_IMAGE_REF_NAME: tag},
+                "annotations": {ANNOTATION_REF_NAME: tag},
             })
         };
         let all: Vec<_> = images.iter().enumerate().map(one).collect();

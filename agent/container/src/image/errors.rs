@@ -2,14 +2,20 @@
 
 use std::io;
 
-use oci_client::errors::{OciDistributionError, OciErrorCode};
+use reqwest::{Response, StatusCode};
+use serde::Deserialize;
+
+use crate::http::{self, TransferError};
+
+/// Limit for the body of a refusal, bytes.
+const MAX_REFUSAL: usize = 64 << 10;
 
 /// Why an image cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
     /// The text does not name an image.
     #[error("this is not the name of an image")]
-    Reference(#[from] oci_client::ParseError),
+    Reference(#[from] oci_spec::distribution::ParseError),
     /// There is no connection to the registry.
     #[error("the registry cannot be reached")]
     Unreachable(#[source] reqwest::Error),
@@ -17,27 +23,30 @@ pub enum ImageError {
     #[error("the registry has no such image or tag")]
     Unknown,
     /// The registry wants other credentials.
-    #[error("the registry denies access")]
-    Denied(#[source] Option<LoginError>),
+    #[error("the registry denies access ({0})")]
+    Denied(Refusal, #[source] Option<LoginError>),
     /// The registry wants other credentials than the request of a build has.
-    #[error("the registry denies access")]
-    WrongLogin,
-    /// The server that the registry names for access tokens has failed, with this answer.
-    #[error("the registry's token server failed: {0:?}")]
-    TokenServer(String),
-    /// The registry answers with the status 429.
+    #[error("the registry denies access ({0})")]
+    WrongLogin(Refusal),
+    /// The server that the registry names for access tokens has failed.
+    #[error("the registry's token server failed")]
+    TokenServer(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// The registry keeps answering with the status 429.
     #[error("the registry limits the number of requests")]
-    RateLimit,
+    RateLimit(#[source] Refusal),
     #[error("the registry has lost the blob {0}")]
     LostBlob(String),
     #[error("the registry has altered the blob {0}")]
     AlteredBlob(String),
-    /// A download broke off.
-    #[error("a download was interrupted")]
-    Interrupted(#[source] io::Error),
+    /// A transfer broke off.
+    #[error("a transfer was interrupted")]
+    Interrupted(#[source] TransferError),
     /// Any other failure of the registry.
     #[error("the registry failed")]
-    Registry(#[source] OciDistributionError),
+    Registry(#[source] Refusal),
+    /// An answer breaks the protocol.
+    #[error("the registry's answer is invalid: {0}")]
+    Protocol(&'static str),
     /// The image exists only for these platforms.
     #[error("the image is for {}, and VMs run linux/amd64", .0.join(", "))]
     Platform(Vec<String>),
@@ -75,13 +84,8 @@ impl ImageError {
     /// Whether another attempt may succeed.
     pub(super) fn may_pass(&self) -> bool {
         match self {
-            Self::Unreachable(_)
-            | Self::TokenServer(_)
-            | Self::RateLimit
-            | Self::Interrupted(_) => true,
-            Self::Registry(OciDistributionError::ServerError { code, .. }) => {
-                crate::http::is_temporary(*code)
-            }
+            Self::Unreachable(_) | Self::TokenServer(_) | Self::Interrupted(_) => true,
+            Self::Registry(refusal) => http::is_temporary(refusal.status.into()),
             _ => false,
         }
     }
@@ -92,13 +96,13 @@ impl ImageError {
             Self::Reference(_) => "write it as REGISTRY/NAME:TAG, with NAME in small letters",
             Self::Unreachable(_) => "check its address, and HTTPS_PROXY if you need a proxy",
             Self::TokenServer(_) => "try again later",
-            Self::RateLimit => {
+            Self::RateLimit(_) => {
                 "try again later, log in with `docker login`, or use --registry-mirror"
             }
-            Self::Interrupted(_) => "repeat the command, which continues the download",
+            Self::Interrupted(_) => "repeat the command, which continues the transfer",
             Self::Unknown => "check the name and the tag",
-            Self::Denied(_) => "check the image's name, and log in with `docker login REGISTRY`",
-            Self::WrongLogin => "check the image's name, and the user name and the password",
+            Self::Denied(..) => "check the image's name, and log in with `docker login REGISTRY`",
+            Self::WrongLogin(_) => "check the image's name, and the user name and the password",
             Self::LostBlob(_) => "push the snapshot again",
             Self::AlteredBlob(_) => "delete this blob in the registry, and push the snapshot again",
             Self::Platform(_) => "build or pull it with `--platform linux/amd64`",
@@ -107,48 +111,62 @@ impl ImageError {
                 "docker-archive: needs a whole file from `docker save`, and oci: a folder in the OCI layout"
             }
             Self::Document(_) | Self::Damaged(_) => "save or copy the image again",
+            Self::Protocol(_) => "check that the address is that of a registry",
             Self::Registry(_) | Self::Io(_) => "",
         }
     }
 }
 
-impl From<OciDistributionError> for ImageError {
-    fn from(error: OciDistributionError) -> Self {
-        use OciDistributionError as Oci;
-        use OciErrorCode::{
-            Denied, ManifestUnknown, NameUnknown, NotFound, Toomanyrequests, Unauthorized,
-        };
+impl From<TransferError> for ImageError {
+    fn from(error: TransferError) -> Self {
+        // URLs of blobs can contain credentials.
         match error {
-            Oci::RequestError(error) => Self::Unreachable(error.without_url()),
-            Oci::AuthenticationFailure(answer) if !is_denial(&answer) => {
-                Self::TokenServer(answer.trim().chars().take(200).collect())
+            TransferError::Broken(error) if error.is_connect() => {
+                Self::Unreachable(error.without_url())
             }
-            Oci::ServerError { code: 429, .. } => Self::RateLimit,
-            Oci::UnauthorizedError { .. } | Oci::AuthenticationFailure(_) => Self::Denied(None),
-            Oci::ServerError { code: 404, .. } => Self::Unknown,
-            Oci::RegistryError { ref envelope, .. } => {
-                match envelope.errors.first().map(|first| &first.code) {
-                    Some(ManifestUnknown | NameUnknown | NotFound) => Self::Unknown,
-                    Some(Denied | Unauthorized) => Self::Denied(None),
-                    Some(Toomanyrequests) => Self::RateLimit,
-                    _ => Self::Registry(error),
-                }
-            }
-            _ => Self::Registry(error),
+            TransferError::Broken(error) => Self::Interrupted(error.without_url().into()),
+            stalled => Self::Interrupted(stalled),
         }
     }
 }
 
-/// The library keeps only the text of a token server's answer, and not its status.
-fn is_denial(answer: &str) -> bool {
-    let answer = answer.to_ascii_lowercase();
-    let words = [
-        "unauthorized",
-        "denied",
-        "forbidden",
-        "password",
-        "credentials",
-        "auth failed",
-    ];
-    words.iter().any(|word| answer.contains(word))
+/// An answer with the status of an error.
+#[derive(Debug, thiserror::Error)]
+#[error("status {}: {message:?}", status.as_u16())]
+pub struct Refusal {
+    pub(super) status: StatusCode,
+    message: String,
+}
+
+/// The body of a refusal, as the distribution specification defines it.
+#[derive(Deserialize)]
+struct Reasons {
+    errors: Vec<Reason>,
+}
+
+#[derive(Deserialize)]
+struct Reason {
+    message: String,
+}
+
+impl Refusal {
+    pub(super) async fn read(answer: Response) -> Self {
+        let status = answer.status();
+        let body = http::body(answer, MAX_REFUSAL)
+            .await
+            .ok()
+            .flatten()
+            .unwrap_or_default();
+
+        let reasons = serde_json::from_slice::<Reasons>(&body).ok();
+        let message = match reasons.and_then(|reasons| reasons.errors.into_iter().next()) {
+            Some(reason) => reason.message,
+            None if body.is_empty() => status.canonical_reason().unwrap_or_default().to_owned(),
+            None => String::from_utf8_lossy(&body).into_owned(),
+        };
+        Self {
+            status,
+            message: format!("{:.300}", message.trim()),
+        }
+    }
 }

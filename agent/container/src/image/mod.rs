@@ -1,9 +1,11 @@
 //! Finds a container image in a registry, a folder or an archive.
 
 mod cache;
+mod connection;
 mod documents;
 mod errors;
 mod files;
+mod login;
 mod registry;
 mod repository;
 
@@ -20,9 +22,11 @@ use self::{
 use crate::{digest, scratch::Scratch};
 
 pub use self::{
+    connection::{Access, INDEX_TYPE, MANIFEST_TYPE, Warn},
     errors::ImageError,
     files::Blob,
-    registry::{Login, Pull},
+    login::Login,
+    registry::Pull,
     repository::Repository,
 };
 

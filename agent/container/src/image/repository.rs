@@ -1,123 +1,130 @@
 //! Reads and writes the manifests and blobs of artifacts that are no images. Blobs must fit into memory.
 
 use bytes::Bytes;
-use futures::TryStreamExt as _;
-use oci_client::{
-    Reference, RegistryOperation, errors::OciDistributionError, manifest::OCI_IMAGE_MEDIA_TYPE,
-};
+use oci_spec::distribution::Reference;
+use reqwest::{Method, Url, header};
+use serde::Deserialize;
 
 use super::{
+    connection::{Access, Connection, Request, Warn, read_document},
     errors::ImageError,
-    registry::{Connection, Login},
+    login::Login,
 };
-use crate::http;
+use crate::{digest, http};
 
 /// A repository, and one reference in it. Each request is repeated while its errors may pass.
 pub struct Repository(Connection);
 
+#[derive(Deserialize)]
+struct TagList {
+    tags: Option<Vec<String>>,
+}
+
 impl Repository {
-    pub async fn open(reference: &str, login: &Login, pushes: bool) -> Result<Self, ImageError> {
-        let operation = if pushes {
-            RegistryOperation::Push
-        } else {
-            RegistryOperation::Pull
-        };
+    pub async fn open(
+        reference: &str,
+        login: &Login,
+        access: Access,
+        warn: Warn,
+    ) -> Result<Self, ImageError> {
         let image: Reference = reference.parse()?;
-        repeat(async || Connection::open(&image, false, login, operation).await)
+        repeat(async || Connection::open(&image, false, login, access, warn).await)
             .await
             .map(Self)
     }
 
-    /// The manifest that the reference had when it was opened. Empty if it had none.
-    pub fn manifest(&self) -> &[u8] {
-        &self.0.top
+    /// The digest or the tag of the reference.
+    pub fn version(&self) -> &str {
+        self.0.version()
     }
 
     /// The last part of the repository's name, and the tag.
     pub fn name(&self) -> (&str, Option<&str>) {
-        (
-            self.0
-                .image
-                .repository()
-                .rsplit('/')
-                .next()
-                .unwrap_or_default(),
-            self.0.image.tag(),
-        )
+        let image = &self.0.image;
+        let name = image.repository().rsplit('/').next().unwrap_or_default();
+        (name, image.tag())
     }
 
     pub async fn tags(&self) -> Result<Vec<String>, ImageError> {
-        Ok(self
-            .0
-            .client
-            .list_tags(&self.0.image, &self.0.login, None, None)
-            .await?
-            .tags)
+        let request = self.0.request(Method::GET, "tags/list");
+        let document = repeat(async || read_document(self.0.send(&request).await?).await).await?;
+        let list: TagList = serde_json::from_slice(&document)?;
+        Ok(list.tags.unwrap_or_default())
     }
 
-    pub async fn manifest_of(&self, tag: String) -> Result<Vec<u8>, ImageError> {
-        let image = Reference::with_tag(
-            self.0.image.registry().into(),
-            self.0.image.repository().into(),
-            tag,
-        );
-        repeat(async || self.0.document(&image).await).await
+    /// Returns the manifest or index with this tag or digest.
+    pub async fn manifest(&self, version: &str) -> Result<Vec<u8>, ImageError> {
+        repeat(async || self.0.document(version).await).await
     }
 
     pub async fn has_blob(&self, digest: &str) -> Result<bool, ImageError> {
-        repeat(async || Ok(self.0.client.blob_exists(&self.0.image, digest).await?)).await
+        let request = self.0.request(Method::HEAD, &format!("blobs/{digest}"));
+        match repeat(async || self.0.send(&request).await).await {
+            Ok(_) => Ok(true),
+            // Some registries deny what does not exist yet. If the denial is real, the upload gets it with its reason.
+            Err(ImageError::Unknown | ImageError::Denied(..) | ImageError::WrongLogin(_)) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
     }
 
-    /// Downloads a blob of `size` bytes. The library compares it with its digest.
+    /// Downloads a blob of `size` bytes, and compares it with its digest.
     pub async fn blob(&self, digest: &str, size: usize) -> Result<Bytes, ImageError> {
-        repeat(async || {
-            let mut stream = match self.0.client.pull_blob_stream(&self.0.image, digest).await {
-                Err(_) if !self.has_blob(digest).await? => {
-                    return Err(ImageError::LostBlob(digest.to_owned()));
-                }
-                Err(OciDistributionError::DigestError(_)) => {
-                    return Err(ImageError::AlteredBlob(digest.to_owned()));
-                }
-                opened => opened?.stream,
-            };
-            let mut blob = Vec::with_capacity(size);
-            loop {
-                match stream.try_next().await {
-                    Ok(Some(bytes)) if blob.len() + bytes.len() <= size => {
-                        blob.extend_from_slice(&bytes)
-                    }
-                    Ok(None) if blob.len() == size => return Ok(blob.into()),
-                    Err(error) if blob.len() < size => return Err(ImageError::Interrupted(error)),
-                    _ => return Err(ImageError::AlteredBlob(digest.to_owned())),
-                }
-            }
-        })
-        .await
+        let request = self.0.request(Method::GET, &format!("blobs/{digest}"));
+        let download = async || Ok(http::body(self.0.send(&request).await?, size).await?);
+
+        match repeat(download).await {
+            Ok(Some(blob)) if digest::of(&blob) == digest => Ok(blob.into()),
+            Ok(_) => Err(ImageError::AlteredBlob(digest.to_owned())),
+            Err(ImageError::Unknown) => Err(ImageError::LostBlob(digest.to_owned())),
+            Err(error) => Err(error),
+        }
     }
 
     pub async fn push_blob(&self, digest: &str, blob: &Bytes) -> Result<(), ImageError> {
         repeat(async || {
-            Ok(self
-                .0
-                .client
-                .push_blob(&self.0.image, blob.clone(), digest)
-                .await?)
+            let mut url = self.begin_upload().await?;
+            url.query_pairs_mut().append_pair("digest", digest);
+
+            let request = Request {
+                method: Method::PUT,
+                url,
+                header: Some((header::CONTENT_TYPE, "application/octet-stream".to_owned())),
+                body: Some(blob.clone()),
+            };
+            self.0.send(&request).await.map(drop)
         })
         .await
-        .map(drop)
     }
 
-    pub async fn push_manifest(&self, manifest: &[u8]) -> Result<(), ImageError> {
-        let kind = || reqwest::header::HeaderValue::from_static(OCI_IMAGE_MEDIA_TYPE);
-        repeat(async || {
-            Ok(self
-                .0
-                .client
-                .push_manifest_raw(&self.0.image, manifest.to_vec(), kind())
-                .await?)
-        })
-        .await
-        .map(drop)
+    /// Returns where to send a blob.
+    async fn begin_upload(&self) -> Result<Url, ImageError> {
+        let request = Request {
+            body: Some(Bytes::new()),
+            ..self.0.request(Method::POST, "blobs/uploads/")
+        };
+        let answer = self.0.send(&request).await?;
+
+        let location = answer.headers().get(header::LOCATION);
+        location
+            .and_then(|location| answer.url().join(location.to_str().ok()?).ok())
+            .ok_or(ImageError::Protocol("an upload has no location"))
+    }
+
+    /// Stores a manifest or an index under a tag, or under its digest.
+    pub async fn push_manifest(
+        &self,
+        version: &str,
+        media_type: &str,
+        document: &[u8],
+    ) -> Result<(), ImageError> {
+        let request = Request {
+            header: Some((header::CONTENT_TYPE, media_type.to_owned())),
+            body: Some(Bytes::copy_from_slice(document)),
+            ..self.0.request(Method::PUT, &format!("manifests/{version}"))
+        };
+        repeat(async || self.0.send(&request).await.map(drop)).await
     }
 }
 

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{blocking::blocking, cluster::Cluster, host::Host};
 
-/// Time limit for a worker, without its time in the queue.
+/// Time limit for a build, without its time in the queue. A push or a pull takes as long as it makes progress.
 const TIME_LIMIT: Duration = Duration::from_secs(4 * 3600);
 const DISK_CHECK: Duration = Duration::from_millis(250);
 /// Maximum number of connections of a worker.
@@ -73,10 +73,11 @@ impl Workers {
             }
         };
         let folder = self.store.new_work_folder()?;
+        let is_build = matches!(work, Work::Build(_));
         let setup = WorkerSetup {
             folder: folder.path().to_owned(),
             user: self.first_user + slot.number,
-            guest: matches!(work, Work::Build(_)).then(|| self.guest.clone()),
+            guest: is_build.then(|| self.guest.clone()),
             archives,
             is_isolated: self.can_isolate,
         };
@@ -85,7 +86,7 @@ impl Workers {
             result = worker.run(work, log) => result,
             Err(error) = self.serve(user, &sockets, log) => Err(error),
             why = interruption => Err(why),
-            () = sleep(TIME_LIMIT) => Err(io::Error::other("it has taken more than four hours")),
+            () = sleep(TIME_LIMIT), if is_build => Err(io::Error::other("it has taken more than four hours")),
         };
         worker.process.kill()?;
         worker.process.wait().await?;
