@@ -1,6 +1,6 @@
 //! The cluster's certificate authority and its replacement.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use domain::{
     AuthorityCertificate, FinishAuthority, ObjectKind, Problem, Rejection, ReplaceAuthority,
@@ -11,7 +11,7 @@ use proto::v1::{
     Authority as Message, AuthorityPhase, FinishAuthorityRequest, GetAuthorityRequest,
     NodeAuthority, ReplaceAuthorityRequest,
 };
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 use trust::{
     audit,
@@ -32,6 +32,9 @@ use crate::{
     node::from_node,
     vms::Vms,
 };
+
+/// Interval between two looks at this node's saved replacement.
+const SAVED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 from_node! {
     /// Shows and replaces the authority.
@@ -112,7 +115,25 @@ impl Authorities {
         self.cluster
             .change(&by, key, FinishAuthority { force }.into(), deadline)
             .await?;
+        self.wait_until_saved(deadline).await?;
         Ok(Response::new(self.authority(deadline).await?))
+    }
+
+    /// Waits until this node's folder `certs` has the current phase. An administrator may copy that folder next, and a
+    /// cluster that is restored with an earlier phase would trust the old authority.
+    async fn wait_until_saved(&self, deadline: Instant) -> Result<(), ApiError> {
+        let Some(current) = Known::of(&*self.cluster.read(deadline).await?) else {
+            return Ok(());
+        };
+
+        let data = DataDir::new(self.vms.engine().layout.root());
+        while current.is_newer(data.replacement().map_err(internal)?.as_ref()) {
+            if Instant::now() >= deadline {
+                return Err(ApiError::WorkFailed("the replacement is finished, but this node has not saved that yet: see its log".to_owned()));
+            }
+            sleep(SAVED_POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn authority(&self, deadline: Instant) -> Result<Message, ApiError> {
