@@ -14,7 +14,7 @@ use openraft::{
     },
 };
 use proto::peer::SnapshotChunk;
-use tokio::time::timeout;
+use tokio::{sync::Notify, time::timeout};
 
 use super::{
     peers::{CallError, Peers},
@@ -33,9 +33,10 @@ const BACKOFF: Duration = Duration::from_millis(200);
 /// so that other members do not treat a node with a slow disk as lost.
 const SOON: Duration = Duration::from_millis(30);
 
-/// Time limit for sending a snapshot: a fixed time, plus the time needed at this rate in bytes per second.
-const SNAPSHOT_RATE: u64 = 1 << 20;
-const SNAPSHOT_LEAST: Duration = Duration::from_secs(15);
+/// Time limit for a node that takes no further chunk of a snapshot, and does not answer.
+const SNAPSHOT_STALL: Duration = Duration::from_secs(60);
+/// Every call needs a limit. No snapshot that makes progress reaches this one.
+const SNAPSHOT_CALL_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
 /// Creates a [`Network`] for each member.
 pub(super) struct Factory {
@@ -161,17 +162,21 @@ impl RaftNetwork<TypeConfig> for Network {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<u64>, StreamingError<TypeConfig, Fatal<u64>>> {
-        let length = u64::try_from(snapshot.snapshot.0.len()).unwrap_or(u64::MAX);
-        let limit = SNAPSHOT_LEAST + Duration::from_secs(length / SNAPSHOT_RATE);
-        let chunks = chunks(self.peers.cluster_id(), self.target, vote, snapshot);
+        let progress = Arc::new(Notify::new());
+        let taken = Arc::clone(&progress);
+        let chunks = chunks(self.peers.cluster_id(), self.target, vote, snapshot)
+            .inspect(move |_| taken.notify_one());
+        let stalled = async { while timeout(SNAPSHOT_STALL, progress.notified()).await.is_ok() {} };
+
         let sent = self
             .peers
-            .call(self.target, limit, |mut client| async move {
+            .call(self.target, SNAPSHOT_CALL_LIMIT, |mut client| async move {
                 client.install_snapshot(stream::iter(chunks)).await
             });
         let answer = tokio::select! {
             closed = cancel => return Err(closed.into()),
             answer = sent => answer,
+            () = stalled => return Err(self.timeout(RPCTypes::InstallSnapshot, SNAPSHOT_STALL).into()),
         };
         let reply = answer.and_then(|answer| {
             codec::decode::<wire::SnapshotReply>(&answer.payload, codec::NETWORK_LIMIT).map_err(

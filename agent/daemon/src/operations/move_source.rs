@@ -40,8 +40,6 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the VM may be stopped in total, if the target answers.
 const MAX_DOWNTIME: Duration = Duration::from_secs(30);
-/// How long the target may take to fetch the snapshot of a suspended VM.
-const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 /// Interval between two checks whether the operation has ended.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,8 +73,7 @@ impl<'a> MoveSource<'a> {
         drop(precedence);
         self.job.enter(Phase::Peer);
         match self.vm.power {
-            // The target fetches the VM's snapshot from the nodes that hold it.
-            Power::Suspended => self.wait_for_arrival(SNAPSHOT_TIMEOUT).await,
+            Power::Suspended => self.wait_for_fetch().await,
             _ => self.send_disk().await,
         }
     }
@@ -133,6 +130,21 @@ impl<'a> MoveSource<'a> {
         timeout(MAX_DOWNTIME, handover)
             .await
             .unwrap_or(Err(OperationError::NotTakenOver(MAX_DOWNTIME)))
+    }
+
+    /// Waits while the target fetches the snapshot of a suspended VM. The target gives up if its transfer stalls, so this
+    /// side only watches for the loss of the target.
+    async fn wait_for_fetch(&self) -> Result<(), OperationError> {
+        let heartbeats = &self.job.services.cluster.heartbeats;
+        loop {
+            let arrival = self.wait_for_arrival(TIMEOUT).await;
+            let is_lost = heartbeats
+                .unheard_for(self.target)
+                .is_none_or(|silence| silence > TIMEOUT);
+            if is_lost || !matches!(arrival, Err(OperationError::NotTakenOver(_))) {
+                return arrival;
+            }
+        }
     }
 
     /// Moves a VM that has no process.
