@@ -77,8 +77,9 @@ impl Commands {
                 .map_or(Duration::MAX, Duration::from_millis);
             let begun = Instant::now();
             let status = timeout(limit, program.child.wait()).await;
-            if status.is_err() && kill_process_group(command.group, Signal::KILL).is_ok() {
-                let _killed = program.child.wait().await;
+            if status.is_err() {
+                // As at E2B, its children continue: a server that npm or make has started outlives the clients' default limit.
+                let _has_ended = program.child.kill().await;
             }
             self.all().remove(&command.pid());
             // Children may write after the command has ended, as `tee` does. A terminal's session ends with its leader.
@@ -118,7 +119,7 @@ impl Commands {
             Ok(Err(error)) => Frame::json(PayloadKind::Failed, &Failure::from(error)),
             Err(reason) => Frame::json(PayloadKind::Failed, &Failure::TimedOut(reason.to_owned())),
         };
-        command.followers.end(last.ok()).await;
+        command.followers.end(last.ok());
     }
 
     pub fn find(&self, wanted: &Selector) -> io::Result<Arc<RunningCommand>> {
@@ -157,7 +158,7 @@ impl RunningCommand {
             .await?;
         loop {
             let frame = tokio::select! {
-                frame = frames.recv() => frame,
+                frame = frames.next() => frame,
                 () = talk.left() => None,
             };
             let Some(frame) = frame else { return Ok(()) };
