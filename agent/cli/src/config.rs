@@ -67,7 +67,8 @@ pub struct Setting {
 /// # Errors `Line` if a line is invalid or sets an option again.
 pub fn parse(text: &str) -> Result<Vec<Setting>, ConfigError> {
     let (mut settings, mut seen) = (Vec::new(), BTreeSet::new());
-    for (number, line) in text.lines().enumerate() {
+    let lines = text.lines().flat_map(|line| line.split('\r'));
+    for (number, line) in lines.enumerate() {
         let number = number + 1;
         let wrong = |problem: &str| ConfigError::Line {
             line: number,
@@ -242,7 +243,16 @@ mod tests {
         let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("settings");
-        for bytes in [plain.as_bytes(), quoted.as_bytes(), &umlaut, &utf16] {
+        let old_mac = quoted.replace('\n', "\r");
+        let mixed = format!("{old_mac}\n");
+        for bytes in [
+            plain.as_bytes(),
+            old_mac.as_bytes(),
+            mixed.as_bytes(),
+            quoted.as_bytes(),
+            &umlaut,
+            &utf16,
+        ] {
             std::fs::write(&path, bytes).unwrap();
             let options = load(&line(""), &path).unwrap();
             assert_eq!(options.qemu, Path::new("/a b#c"));

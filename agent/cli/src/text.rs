@@ -7,7 +7,7 @@ use encoding_rs::{Encoding, UTF_8};
 /// Returns the text as UTF-8 without a byte order mark, with `\n` at the end of each line. Text with another encoding is
 /// recognized by its byte order mark.
 ///
-/// Changes nothing else, because the bytes may not be text: `\r` remains if not every line ends with `\r\n`.
+/// Changes nothing else, because the bytes may not be text: `\r` remains unless all lines end in the same way.
 pub fn clean(bytes: Vec<u8>) -> Vec<u8> {
     let text = match Encoding::for_bom(&bytes) {
         None => bytes,
@@ -17,6 +17,12 @@ pub fn clean(bytes: Vec<u8>) -> Vec<u8> {
             Cow::into_owned(text).into_bytes()
         }
     };
+    if !text.contains(&b'\n')
+        && let Ok(text) = str::from_utf8(&text)
+    {
+        return text.replace('\r', "\n").into_bytes();
+    }
+
     let mut ends = memchr::memchr_iter(b'\n', &text).peekable();
     if ends.peek().is_none() || !ends.all(|at| at > 0 && text[at - 1] == b'\r') {
         return text;
@@ -61,6 +67,7 @@ mod tests {
         for saved in [
             text.into(),
             windows.clone().into(),
+            text.replace('\n', "\r").into(),
             format!("\u{feff}{text}").into(),
             format!("\u{feff}{windows}").into(),
             utf16(&format!("\u{feff}{windows}"), u16::to_le_bytes),
@@ -80,7 +87,7 @@ mod tests {
 
     #[test]
     fn bytes_that_are_no_text_do_not_change() {
-        for bytes in [&b"\x80\r\n\xff\n"[..], b"", b"\r", b"\0\n"] {
+        for bytes in [&b"\x80\r\n\xff\n"[..], b"", b"\xff\r", b"\0\n"] {
             assert_eq!(clean(bytes.to_vec()), bytes);
         }
     }

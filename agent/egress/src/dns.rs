@@ -114,8 +114,8 @@ mod tests {
             rest in prop::collection::vec(prop_oneof![0..4_u8, Just(b'a'), Just(0xc0), any::<u8>()], 0..60),
         ) {
             let query = [&[7, 7, 1, 0][..], &counts.map(|count| [0, count]).concat(), &rest].concat();
-            let (vm, resolver) = (Vm::new(0, Grant::default()), Resolver::default());
-            if let Some(answer) = futures::executor::block_on(answer(&vm, &resolver, &query, Transport::Udp)) {
+            let (vm, config) = (Vm::new(0, Grant::default(), Default::default()), Config::default());
+            if let Some(answer) = futures::executor::block_on(answer(&vm, &config, &query, Transport::Udp)) {
                 prop_assert_eq!(simple_dns::header_buffer::rcode(&answer).ok(), Some(RCODE::NameError));
             }
         }
