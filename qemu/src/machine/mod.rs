@@ -70,7 +70,7 @@ pub use self::{
     end::Ending,
     launch::{Launch, StartPriority},
     load::Shape,
-    rescue::Rescue,
+    rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
 };
 

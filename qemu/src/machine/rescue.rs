@@ -34,13 +34,29 @@ pub struct Rescue {
     pub archive: Vec<u8>,
     /// The kernel's command line.
     pub cmdline: String,
+    /// What the system prints once it has done its job.
+    pub done_line: String,
+}
+
+/// How the run of a [`Rescue`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RescueOutcome {
+    /// The system has printed its `done_line`.
+    Done,
+    /// The system has ended without that line.
+    NotDone,
+    /// The system took too long, and was ended.
+    TimedOut,
 }
 
 impl Rescue {
     /// Runs the system with the disk and the console of `launch`, and no other device. Creates the disk's first layer if
-    /// it is new. The process never becomes the VM, so an agent that restarts kills it. Returns false if the system
-    /// took too long and was ended.
-    pub async fn run(self, engine: &Arc<Engine>, launch: &Launch) -> Result<bool, MachineError> {
+    /// it is new. The process never becomes the VM, so an agent that restarts kills it.
+    pub async fn run(
+        self,
+        engine: &Arc<Engine>,
+        launch: &Launch,
+    ) -> Result<RescueOutcome, MachineError> {
         let (dir, user) = (engine.layout.vm(&launch.vm), launch.user);
         dir.create(user)
             .map_err(system("cannot create the VM's folder"))?;
@@ -53,6 +69,9 @@ impl Rescue {
             copy(&self.initrd, &self.archive, &initrd_copy, user)
         })
         .await?;
+        // A microvm needs its timers to boot.
+        let mut devices = launch.hardware.devices.clone();
+        devices.retain(|device| [Device::Disk, Device::Pit, Device::Rtc].contains(device));
         let launch = Launch {
             start: Start::Boot {
                 kernel,
@@ -62,11 +81,11 @@ impl Rescue {
             hardware: Hardware {
                 cpus: 1,
                 memory_bytes: MEMORY_BYTES,
-                devices: vec![Device::Disk],
+                devices,
                 ..launch.hardware.clone()
             },
             seed: None,
-            ready_line: ReadyLine::None,
+            ready_line: ReadyLine::Text(self.done_line),
             ..launch.clone()
         };
         let launched = Machine::launch(engine, launch).await;
@@ -82,7 +101,12 @@ impl Rescue {
             machine.kill().await?;
         }
         machine.drain_console().await;
-        ended.map(|ending| ending.is_some())
+
+        Ok(match ended? {
+            None => RescueOutcome::TimedOut,
+            Some(_) if *machine.ready().borrow() => RescueOutcome::Done,
+            Some(_) => RescueOutcome::NotDone,
+        })
     }
 }
 
@@ -93,6 +117,8 @@ fn copy(from: &Path, more: &[u8], to: &Path, user: Option<(u32, u32)>) -> io::Re
     let mut copy = options.open(to)?;
     io::copy(&mut File::open(from)?, &mut copy)?;
     copy.write_all(more)?;
+    // Otherwise `initrd::pad` would make its own copy, at this path.
+    copy.set_len(copy.metadata()?.len().next_multiple_of(os::PAGE as u64))?;
     let (uid, gid) = user.unzip();
     fchown(copy, uid, gid)
 }

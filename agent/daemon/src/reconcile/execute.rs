@@ -232,6 +232,7 @@ fn boot_command(
     let fitness = node.host.fitness.now();
     let installer = launch::installer(
         spec,
+        launch::image(state, &spec.spec)?,
         &launch,
         &fitness,
         &node.settings.guest,

@@ -143,13 +143,17 @@ pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>
 /// `tiny` is the folder with the tiny image. Without that, only cloud-init can install the agent.
 pub fn installer(
     vm: &Vm,
+    image: &Image,
     launch: &Launch,
     fitness: &Fitness,
     tiny: &Path,
     program: &Path,
 ) -> Result<Option<Rescue>, Incompatible> {
-    let installs = vm.first_boot.as_ref().is_some_and(|it| it.installs_agent);
-    if !installs || launch.start != Start::Firmware || launch.has_run {
+    let installs = match launch.start {
+        Start::Firmware => vm.first_boot.as_ref().is_some_and(|it| it.installs_agent),
+        _ => vm.source == domain::VmSource::Image && may_lack_agent(image),
+    };
+    if !installs || launch.has_run {
         return Ok(None);
     }
     let (kernel, initrd) = (tiny.join("vmlinuz"), tiny.join("initrd"));
@@ -160,8 +164,19 @@ pub fn installer(
         );
         return Ok(None);
     }
+    if launch.start != Start::Firmware && !program.exists() {
+        tracing::warn!(
+            vm = vm.name,
+            "fpguest is missing (--guest-program), so the image must bring its own"
+        );
+        return Ok(None);
+    }
+
     let agent = fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?;
     let mut cmdline = first_boot::INSTALLER_CMDLINE.to_owned();
+    if launch.seed.is_some() {
+        cmdline.push_str(" fp_seed=1");
+    }
     if let (Accelerator::Tcg, Some(khz)) = (launch.hardware.accelerator, fitness.tsc_khz) {
         cmdline = format!("{cmdline} {}", spec::counter_words(khz));
     }
@@ -170,7 +185,15 @@ pub fn installer(
         initrd,
         archive: first_boot::installer(&agent),
         cmdline,
+        done_line: first_boot::INSTALLED.to_owned(),
     }))
+}
+
+/// False for the images with a kernel that this project builds: they have the agent, and must boot without delay.
+fn may_lack_agent(image: &Image) -> bool {
+    let is_ours = image.ready_line.as_deref() == Some("forkypig-guest ready")
+        || image.cmdline.split(' ').any(|word| word.starts_with("fp."));
+    !is_ours && image.disk.is_some() && image.guest_agent == domain::GuestAgent::ForkyPig
 }
 
 /// Changes `launch` for a VM that has never run on this node, and whose disk came from another node.

@@ -27,6 +27,8 @@ const UNPIN: &str = include_str!("unpin.sh");
 /// The command line for the kernel of the tiny image, with the archive of [`installer`].
 pub const INSTALLER_CMDLINE: &str = "console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests \
     initcall_blacklist=crypto_kdf108_init,tracer_init_tracefs init_on_alloc=0 noreplace-smp rdinit=/install";
+/// What the installer prints if the next boot starts a new agent.
+pub const INSTALLED: &str = "forkypig: the guest agent is installed";
 
 /// Returns the archive that turns the initrd of the tiny image into an installer of `agent`.
 pub fn installer(agent: &[u8]) -> Vec<u8> {

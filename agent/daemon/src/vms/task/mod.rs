@@ -280,6 +280,8 @@ pub(super) struct Boot {
     pub(super) ready: watch::Receiver<bool>,
     /// The contact with the guest's agent, if its answer ends the boot.
     pub(super) contact: Option<watch::Receiver<Contact>>,
+    /// The contact with an agent that was just installed, if the boot also needs its answer.
+    pub(super) new_agent: Option<watch::Receiver<Contact>>,
 }
 
 impl Boot {
@@ -308,7 +310,13 @@ impl Boot {
             if says && self.launch.ready_line == console::ReadyLine::Login {
                 sleep(AGENT_AFTER_LOGIN).await;
             }
-            says
+            match &mut self.new_agent {
+                Some(agent) if says => agent
+                    .wait_for(|contact| matches!(contact, Contact::Speaking(_)))
+                    .await
+                    .is_ok(),
+                _ => says,
+            }
         };
         let is_ready = tokio::select! {
             says = says => says,

@@ -8,7 +8,7 @@ use qemu::{
     console,
     exits::{Cause, End},
     layer_disk::LayerDisk,
-    machine::{GuestState, Launch, Machine, MachineError},
+    machine::{GuestState, Launch, Machine, MachineError, RescueOutcome},
     names::VmName,
     record::{Stage, VmRecord},
     spec::Start,
@@ -71,9 +71,12 @@ impl VmTask {
     ) {
         let boot = launch.boot;
         self.publish(VmPhase::Booting { boot });
+        let mut has_new_agent = false;
         let started = async {
             if let Some(installer) = equipment.installer.take() {
-                if !installer.run(&self.engine, &launch).await? {
+                let outcome = installer.run(&self.engine, &launch).await?;
+                has_new_agent = outcome == RescueOutcome::Done;
+                if outcome == RescueOutcome::TimedOut {
                     tracing::warn!(vm = %self.name, "the installer of the guest agent did not end; booting anyway");
                 }
                 launch.new_layer = false;
@@ -96,6 +99,7 @@ impl VmTask {
             Ok(machine) => {
                 let ready = machine.ready();
                 let contact = (launch.start == Start::Firmware).then(|| self.guest.watch());
+                let new_agent = (has_new_agent && contact.is_none()).then(|| self.guest.watch());
                 self.take_machine(machine);
                 let deadline = Instant::now() + timeout;
                 self.boot = Some(Boot {
@@ -106,6 +110,7 @@ impl VmTask {
                     deadline,
                     ready,
                     contact,
+                    new_agent,
                 });
             }
             Err(error) => self.has_ended(boot, Cause::StartFailed, chain(&error)),
@@ -115,7 +120,8 @@ impl VmTask {
     pub(super) async fn boot_timed_out(&mut self) {
         let Some(boot) = self.boot.take() else { return };
         let waited = boot.timeout.as_secs_f64();
-        if boot.launch.start == Start::Firmware && self.asks_for_login() {
+        let lacks_only_agent = boot.new_agent.is_some() && *boot.ready.borrow();
+        if lacks_only_agent || (boot.launch.start == Start::Firmware && self.asks_for_login()) {
             tracing::warn!(vm = %self.name, "the guest has booted, but its agent does not answer");
             self.guest.expect_agent(false);
             return self.publish_running();
