@@ -3,11 +3,8 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Read as _, Seek as _, Write as _},
-    os::unix::{
-        fs::{FileTypeExt as _, MetadataExt as _},
-        net::UnixStream,
-    },
+    io::{self, Read as _, Seek as _},
+    os::unix::fs::{FileExt as _, FileTypeExt as _, MetadataExt as _},
     path::Path,
     time::Duration,
 };
@@ -19,11 +16,27 @@ use os::{
 use rustix::fs::{MemfdFlags, memfd_create};
 use tokio::time::timeout;
 
-use crate::{program::Program, spec::SANDBOX};
+use crate::{hardware::Accelerator, program::Program, spec::SANDBOX};
 
 const DEVICE: &str = "/dev/kvm";
-/// Limit for QEMU to open KVM and exit.
+/// Limit for QEMU to run [`PROBE`] and exit.
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The byte that [`PROBE`] prints. No message of QEMU has it.
+const PROOF: u8 = 6;
+/// The last 16 bytes of a firmware, where a processor starts. Prints [`PROOF`], and resets the machine.
+const PROBE: [u8; 16] = [
+    0xb0, PROOF, // mov al, PROOF
+    0xba, 0xf8, 0x03, // mov dx, 0x3f8: the serial port
+    0xee, // out dx, al
+    0xb0, 0x06, // mov al, 6: a hard reset
+    0xba, 0xf9, 0x0c, // mov dx, 0xcf9: the reset control register
+    0xee, // out dx, al
+    0xf4, // hlt
+    0xeb, 0xfd, // jmp to hlt
+    0x90, // nop
+];
+/// The size of the smallest firmware.
+const FIRMWARE_BYTES: u64 = 64 << 10;
 
 /// Why guests cannot run under KVM.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +59,9 @@ pub enum KvmProblem {
     /// QEMU was started like a VM's process and could not use KVM.
     #[error("QEMU cannot use it: {0}")]
     Refused(String),
+    /// The administrator has chosen software emulation.
+    #[error("the agent runs with --accel tcg")]
+    TurnedOff,
 }
 
 impl KvmProblem {
@@ -58,8 +74,9 @@ impl KvmProblem {
             Self::RootOnly { .. } => {
                 "give the device a group, as udev does: `groupadd --system kvm; chgrp kvm /dev/kvm; chmod 0660 /dev/kvm`"
             }
+            Self::TurnedOff => "start the agent with --accel auto",
             Self::Refused(_) => {
-                "check QEMU's output; a container needs /dev/kvm and permission to use it"
+                "check QEMU's output; a container needs /dev/kvm and permission to use it, and a VM needs nested virtualisation"
             }
         }
     }
@@ -102,64 +119,57 @@ pub async fn check(
     }
     let group = group_of(Path::new(DEVICE))?;
     let cgroups = readers.into_iter().chain(group).collect();
-    let failed = |error: io::Error| KvmProblem::Refused(error.to_string());
-    let (exit, said) = run(program, user, cgroups).await.map_err(failed)?;
-    match exit {
-        Exit::Code(0) => Ok(()),
-        exit if said.is_empty() => Err(KvmProblem::Refused(exit.to_string())),
-        _ => Err(KvmProblem::Refused(said)),
-    }
+    run_processor(&program.path, Accelerator::Kvm, user, cgroups)
+        .await
+        .map_err(|error| KvmProblem::Refused(error.to_string()))
 }
 
-/// Starts QEMU with KVM and without a machine, and sends it `quit`. Returns its exit status and its output.
-async fn run(
-    program: &Program,
+/// Runs [`PROBE`] with the CPU model of VMs. In some nested hosts KVM opens, and fails only at this point.
+async fn run_processor(
+    qemu: &Path,
+    accelerator: Accelerator,
     user: Option<(u32, u32)>,
     cgroups: Vec<u32>,
-) -> io::Result<(Exit, String)> {
-    let (mut ours, theirs) = UnixStream::pair()?;
-    let output = File::from(memfd_create("kvm-check", MemfdFlags::CLOEXEC)?);
-    let monitor = format!("socket,id=qmp,fd={FIRST_FD}");
-    let args = [
-        "-machine",
-        "none",
-        "-accel",
-        "kvm",
-        "-nodefaults",
-        "-no-user-config",
-        "-display",
-        "none",
-        "-S",
-        "-sandbox",
-        SANDBOX,
-        "-chardev",
-        &monitor,
-        "-qmp",
-        "chardev:qmp",
-    ];
+) -> io::Result<()> {
+    let firmware = File::from(memfd_create("kvm-probe", MemfdFlags::CLOEXEC)?);
+    firmware.write_all_at(&PROBE, FIRMWARE_BYTES - PROBE.len() as u64)?;
+    let mut output = File::from(memfd_create("kvm-check", MemfdFlags::CLOEXEC)?);
+
+    let line = format!(
+        "-machine q35 -accel {} -cpu {} -m 16M -bios /proc/self/fd/{FIRST_FD} -serial stdio -no-reboot \
+         -nodefaults -no-user-config -display none -sandbox {SANDBOX}",
+        accelerator.name(),
+        accelerator.best_cpu()
+    );
+    let args: Vec<&str> = line.split(' ').collect();
     let process = Process::start(Spawn {
-        fds: vec![theirs.into()],
+        fds: vec![firmware.into()],
         user,
         cgroups,
-        ..Spawn::new(&program.path, &args, output.try_clone()?)
+        ..Spawn::new(qemu, &args, output.try_clone()?)
     })?;
-    // The write fails if QEMU has exited already. Its output then has the reason.
-    let _exited = ours.write_all(b"{\"execute\":\"qmp_capabilities\"}\n{\"execute\":\"quit\"}\n");
-    let exit = match timeout(TIMEOUT, process.wait()).await {
-        Ok(exit) => exit?,
-        Err(_) => {
-            process.kill()?;
-            process.wait().await?;
-            return Err(io::Error::other(format!(
-                "no answer within {} s",
-                TIMEOUT.as_secs()
-            )));
-        }
-    };
-    let (mut output, mut said) = (output, String::new());
+
+    // After an internal error of KVM, QEMU pauses the machine and stays.
+    let exit = timeout(TIMEOUT, process.wait()).await.ok().transpose()?;
+    if exit.is_none() {
+        process.kill()?;
+        process.wait().await?;
+    }
+
+    let mut text = String::new();
     output.rewind()?;
-    output.read_to_string(&mut said)?;
-    Ok((exit, said.trim().lines().collect::<Vec<_>>().join("; ")))
+    output.read_to_string(&mut text)?;
+    let outcome = match exit {
+        Some(Exit::Code(0)) if text.contains(char::from(PROOF)) => return Ok(()),
+        Some(exit) => format!("no processor has run ({exit})"),
+        None => format!("no processor has run within {} s", TIMEOUT.as_secs()),
+    };
+    let errors = text
+        .lines()
+        .filter(|line| !line.contains("warning:"))
+        .take(3);
+    let lines: Vec<&str> = std::iter::once(outcome.as_str()).chain(errors).collect();
+    Err(io::Error::other(lines.join("; ")))
 }
 
 #[cfg(test)]
@@ -191,5 +201,14 @@ mod tests {
             group_of(Path::new("/nonexistent")),
             Err(KvmProblem::NoDevice)
         );
+    }
+
+    #[tokio::test]
+    async fn only_a_processor_that_runs_passes() {
+        let run = |qemu| run_processor(Path::new(qemu), Accelerator::Tcg, None, Vec::new());
+        run("qemu-system-x86_64").await.unwrap();
+
+        let error = run("/bin/true").await.unwrap_err().to_string();
+        assert!(error.contains("no processor has run"), "{error}");
     }
 }
