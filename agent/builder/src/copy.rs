@@ -1,6 +1,6 @@
 //! The steps that create files: `COPY`, `ADD`, `WORKDIR` and `VOLUME`.
 
-use std::{io, sync::Arc};
+use std::{io, os::unix::ffi::OsStrExt as _, sync::Arc};
 
 use client::{failure::Failure, progress::Progress};
 use container::{
@@ -11,6 +11,7 @@ use container::{
     ignore::Ignore,
     scratch::Scratch,
 };
+use guest::container::BUSYBOX;
 use serde_json::{Value, json};
 
 use crate::{
@@ -22,6 +23,9 @@ use crate::{
 
 /// The guest's part: deploy/guest/tiny/etc/container/copy.
 const SCRIPT: &str = "/dev/.forkypig/copy";
+/// Reads paths below `$0` that each end with NUL. Prints `y` for each folder or link to one, and `n` for all others.
+const FIND_FOLDERS: &str =
+    r#"xargs -0 sh -c 'for path; do [ -d "$0/$path" ] && printf y || printf n; done' "$0""#;
 
 pub async fn folders(steps: &mut Steps<'_>, paths: &[String], user: &str) -> Result<(), Failure> {
     let create = async |machine: &RunningVm<'_>| {
@@ -233,10 +237,12 @@ async fn pack(
 /// Writes the files of `bundle` to the destination of `transfer`.
 pub async fn unpack(
     machine: &RunningVm<'_>,
-    bundle: Bundle,
+    mut bundle: Bundle,
     transfer: &Transfer,
     work: &Work,
 ) -> Result<(), Failure> {
+    spare_existing_folders(machine, &mut bundle, &transfer.destination, work).await?;
+
     let mode = transfer.mode.clone();
     let owner = match &transfer.owner {
         None => None,
@@ -261,4 +267,33 @@ pub async fn unpack(
         count,
     ]);
     check(machine.exec(start, Some(&archive), &mut show).await?)
+}
+
+/// Takes the optional folders that the guest has out of the bundle. `tar` would give them another owner and mode.
+async fn spare_existing_folders(
+    machine: &RunningVm<'_>,
+    bundle: &mut Bundle,
+    destination: &str,
+    work: &Work,
+) -> Result<(), Failure> {
+    let folders = bundle.optional_folders().clone();
+    if folders.is_empty() {
+        return Ok(());
+    }
+
+    let list: Vec<u8> = folders
+        .iter()
+        .flat_map(|folder| [folder.as_os_str().as_bytes(), b"\0"].concat())
+        .collect();
+    let (file, path) = work.scratch().create()?;
+    work.scratch().append(&file, &list)?;
+
+    let query = tool(&[BUSYBOX, "sh", "-c", FIND_FOLDERS, destination]);
+    let marks = machine.ask_with(query, Some(&path)).await?;
+    let existing = folders
+        .into_iter()
+        .zip(marks.chars())
+        .filter_map(|(folder, mark)| (mark == 'y').then_some(folder));
+    bundle.remove_folders(&existing.collect());
+    Ok(())
 }

@@ -87,12 +87,21 @@ impl<'a> RunningVm<'a> {
 
     /// Runs a program that must succeed, and returns its output.
     pub async fn ask(&self, start: ExecStart) -> Result<String, Failure> {
+        self.ask_with(start, None).await
+    }
+
+    /// Like [`Self::ask`], for a program that reads the file `input`.
+    pub async fn ask_with(
+        &self,
+        start: ExecStart,
+        input: Option<&Path>,
+    ) -> Result<String, Failure> {
         let mut text = Vec::new();
         let mut keep = |bytes: &[u8]| match text.len() < MAX_TEXT {
             true => text.write_all(bytes),
             false => Err(io::Error::other("the guest's answer is too long")),
         };
-        check(self.exec(start, None, &mut keep).await?)?;
+        check(self.exec(start, input, &mut keep).await?)?;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 

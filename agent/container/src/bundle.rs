@@ -1,6 +1,7 @@
 //! Collects the files of a `COPY` or `ADD`, and writes them as a tar archive for the guest.
 
 use std::{
+    collections::BTreeSet,
     fs::{self, File},
     io::{self, BufWriter, Read as _, Write as _},
     os::unix::fs::MetadataExt as _,
@@ -24,6 +25,8 @@ pub struct Bundle {
     items: Vec<Item>,
     /// Whether a source was a folder or an archive, of which only the content is copied.
     has_folder: bool,
+    /// Folders that are only created if they are missing. Others also replace the owner and mode of existing ones.
+    optional_folders: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -39,7 +42,7 @@ struct Item {
 
 impl Bundle {
     /// Takes the file `source` from an archive, or the content of that folder. `source` ends before its first part with a
-    /// wildcard: the sender has already chosen the files.
+    /// wildcard: the sender has already chosen the files. As at E2B, all folders are optional.
     pub fn from_archive(archive: &Path, source: &str, scratch: &Scratch) -> io::Result<Self> {
         let mut bundle = Self::default();
         bundle.add_archive(archive, false, scratch)?;
@@ -72,6 +75,10 @@ impl Bundle {
                 item.source = below(&item.source)?;
             }
         }
+
+        bundle.add_parents(&[]);
+        let folders = bundle.items.iter().filter(|item| item.kind.is_dir());
+        bundle.optional_folders = folders.map(|item| item.path.clone()).collect();
         Ok(bundle)
     }
 
@@ -193,28 +200,49 @@ impl Bundle {
                 item.source = parents.join(&item.source);
             }
         }
-        let modified = self.items.first().map_or(0, |item| item.modified);
-        let folders = parents
-            .ancestors()
-            .filter(|path| path.file_name().is_some());
-        let mut folders: Vec<_> = folders
-            .map(|path| Item {
-                path: path.to_owned(),
-                kind: EntryType::Directory,
-                source: PathBuf::new(),
-                mode: 0o755,
-                owner: (0, 0),
-                modified,
-            })
+        self.add_parents(&[&parents]);
+    }
+
+    /// Adds `more` and the folders above all items as optional folders, unless the bundle has them.
+    fn add_parents(&mut self, more: &[&Path]) {
+        let listed: BTreeSet<&Path> = self.items.iter().map(|item| &*item.path).collect();
+        let missing: BTreeSet<PathBuf> = listed
+            .iter()
+            .chain(more)
+            .flat_map(|path| path.ancestors())
+            .filter(|path| path.file_name().is_some() && !listed.contains(path))
+            .map(Path::to_owned)
             .collect();
-        folders.reverse();
+
+        let modified = self.items.first().map_or(0, |item| item.modified);
+        let folders = missing.iter().map(|path| Item {
+            path: path.clone(),
+            kind: EntryType::Directory,
+            source: PathBuf::new(),
+            mode: 0o755,
+            owner: (0, 0),
+            modified,
+        });
         self.items.splice(..0, folders);
+        self.optional_folders.extend(missing);
+    }
+
+    /// The folders that must stay as they are if the destination has them.
+    pub fn optional_folders(&self) -> &BTreeSet<PathBuf> {
+        &self.optional_folders
+    }
+
+    /// Removes folders, but not their content.
+    pub fn remove_folders(&mut self, folders: &BTreeSet<PathBuf>) {
+        self.items
+            .retain(|item| !(item.kind.is_dir() && folders.contains(&item.path)));
     }
 
     /// Adds the files of another bundle.
     pub fn append(&mut self, other: Self) {
         self.has_folder |= other.has_folder;
         self.items.extend(other.items);
+        self.optional_folders.extend(other.optional_folders);
     }
 
     /// True if the bundle has no files.
