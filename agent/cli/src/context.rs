@@ -44,12 +44,41 @@ impl Context {
         matches!(self.format(), Format::Table | Format::Wide)
     }
 
+    /// Prints a list. On a terminal, a table has only the columns that fit.
     pub(crate) fn list<T: Serialize + Row>(&self, items: &[T]) -> Result<(), Failure> {
-        Ok(output::list(
-            &mut io::stdout().lock(),
-            self.format(),
-            items,
-        )?)
+        let mut out = io::stdout().lock();
+        let width = rustix::termios::tcgetwinsize(&out).map_or(0, |size| size.ws_col);
+        if self.format() != Format::Table || width == 0 {
+            return Ok(output::list(&mut out, self.format(), items)?);
+        }
+
+        let hidden = output::fitted(&mut out, items, width.into())?;
+        if !hidden.is_empty() {
+            eprintln!("-o wide also shows {}", hidden.join(", "));
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::list`]. Unless `all` is set, a table leaves out the cache of builds.
+    pub(crate) fn list_with_cache<T: Serialize + Row>(
+        &self,
+        mut items: Vec<T>,
+        all: bool,
+        is_cache: fn(&T) -> bool,
+    ) -> Result<(), Failure> {
+        let count = items.len();
+        if self.for_people() && !all {
+            items.retain(|item| !is_cache(item));
+        }
+
+        self.list(&items)?;
+        if items.len() < count {
+            eprintln!(
+                "--all also shows {} of the cache of builds",
+                count - items.len()
+            );
+        }
+        Ok(())
     }
 
     /// Prints one object: as a table with one row, or as JSON or YAML.

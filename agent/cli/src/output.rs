@@ -12,8 +12,14 @@ use serde_norway::Value;
 
 use super::args::Format;
 
+/// Spaces between two columns.
+const GAP: usize = 2;
+
 /// An object that can be a row of a table.
 pub trait Row {
+    /// The columns that a narrow terminal loses, in this order. Lines that are still too long wrap: no value is cut.
+    const MINOR: &'static [&'static str] = &[];
+
     /// Returns the titles of the columns.
     fn header(wide: bool) -> Vec<&'static str>;
     /// Returns the values of the columns, one for each title.
@@ -88,20 +94,72 @@ pub fn list<T: Serialize + Row>(
 ) -> io::Result<()> {
     match format {
         Format::Table | Format::Wide => {
-            let wide = format == Format::Wide;
-            let mut header = T::header(wide);
-            let mut rows: Vec<Vec<String>> = items.iter().map(|item| item.cells(wide)).collect();
-            let first = items.first().and_then(Row::owner);
-            if items.iter().any(|item| item.owner() != first) {
-                header.insert(1, "OWNER");
-                for (row, item) in rows.iter_mut().zip(items) {
-                    row.insert(1, item.owner().unwrap_or_default().to_owned());
-                }
-            }
+            let (header, rows) = columns(items, format == Format::Wide);
             table(to, &header, rows)
         }
         Format::Json | Format::Yaml => data(to, format, &Items { items }),
     }
+}
+
+/// Prints a table for a terminal of this width. Returns the titles of the columns that it has left out.
+pub fn fitted<T: Row>(
+    to: &mut impl Write,
+    items: &[T],
+    width: usize,
+) -> io::Result<Vec<&'static str>> {
+    let (mut header, mut rows) = columns(items, false);
+
+    // An object without a name can only be used by its id.
+    let name = header.iter().position(|title| *title == "NAME");
+    let all_have_names = name.is_some_and(|name| rows.iter().all(|row| !row[name].is_empty()));
+    let minor = T::MINOR
+        .iter()
+        .copied()
+        .filter(|title| *title != "ID" || all_have_names);
+
+    let mut hidden = Vec::new();
+    for title in minor {
+        let needed: usize = widths(&header, &rows).iter().map(|width| width + GAP).sum();
+        if needed - GAP <= width {
+            break;
+        }
+        if let Some(column) = header.iter().position(|other| *other == title) {
+            hidden.push(header.remove(column));
+            for row in &mut rows {
+                row.remove(column);
+            }
+        }
+    }
+
+    table(to, &header, rows)?;
+    Ok(hidden)
+}
+
+/// Returns the titles and the rows of a table.
+fn columns<T: Row>(items: &[T], wide: bool) -> (Vec<&'static str>, Vec<Vec<String>>) {
+    let mut header = T::header(wide);
+    let mut rows: Vec<Vec<String>> = items.iter().map(|item| item.cells(wide)).collect();
+
+    let first = items.first().and_then(Row::owner);
+    if items.iter().any(|item| item.owner() != first) {
+        header.insert(1, "OWNER");
+        for (row, item) in rows.iter_mut().zip(items) {
+            row.insert(1, item.owner().unwrap_or_default().to_owned());
+        }
+    }
+    (header, rows)
+}
+
+fn widths(header: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
+    let length = |cell: &str| cell_text(cell).chars().count();
+    let mut widths: Vec<usize> = header.iter().copied().map(length).collect();
+    for row in rows {
+        widths.resize(widths.len().max(row.len()), 0);
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = length(cell).max(*width);
+        }
+    }
+    widths
 }
 
 /// Prints one object with all of its fields: one line per field, or as JSON or YAML.
@@ -147,15 +205,10 @@ pub fn data<T: Serialize>(to: &mut impl Write, format: Format, object: &T) -> io
 
 /// Prints rows in aligned columns, two spaces apart.
 pub fn table(to: &mut impl Write, header: &[&str], rows: Vec<Vec<String>>) -> io::Result<()> {
+    let widths = widths(header, &rows);
     let header = header.iter().map(|&title| title.to_owned()).collect();
     let rows: Vec<Vec<String>> = iter::once(header).chain(rows).collect();
-    let mut widths = Vec::new();
-    for row in &rows {
-        widths.resize(widths.len().max(row.len()), 0);
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = cell_text(cell).chars().count().max(*width);
-        }
-    }
+
     let mut text = String::new();
     for row in &rows {
         let mut spaces = 0;
@@ -163,7 +216,7 @@ pub fn table(to: &mut impl Write, header: &[&str], rows: Vec<Vec<String>>) -> io
             let cell = cell_text(cell);
             text.extend(iter::repeat_n(' ', spaces));
             text.push_str(&cell);
-            spaces = width + 2 - cell.chars().count();
+            spaces = width + GAP - cell.chars().count();
         }
         text.push('\n');
     }

@@ -64,7 +64,11 @@ run `sync` in the guest before the snapshot, so that all files are on the disk."
     },
     /// List all images.
     #[command(after_help = "Examples:\n  fpagent image ls -o wide")]
-    Ls,
+    Ls {
+        /// Also show the cache of builds. JSON and YAML always have it.
+        #[arg(short, long)]
+        all: bool,
+    },
     /// Show one image.
     #[command(after_help = "Examples:\n  fpagent image show tiny")]
     Show {

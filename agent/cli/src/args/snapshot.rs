@@ -61,7 +61,11 @@ Examples:
 
 ADDED is the disk space that the snapshot took when it was captured. FREES is what deleting
 only this snapshot would free now. Both are for one copy.")]
-    Ls,
+    Ls {
+        /// Also show the cache of builds. JSON and YAML always have it.
+        #[arg(short, long)]
+        all: bool,
+    },
     /// Write a snapshot to a file, with its image and layers. The file contains all that was in the guest's memory.
     #[command(after_help = archive::EXPORT_EXAMPLES)]
     Export(archive::ExportArgs),

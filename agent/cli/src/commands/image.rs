@@ -81,7 +81,12 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
             drop(progress);
             context.one(image)
         }
-        ImageCommand::Ls => context.list(&list(&context.reach()?, false).await?),
+        ImageCommand::Ls { all } => {
+            let images = list(&context.reach()?, false).await?;
+            context.list_with_cache(images, all, |image| {
+                image.name.starts_with(proto::BUILD_PREFIX)
+            })
+        }
         ImageCommand::Show { image } => context.show(&get(&context.reach()?, image, false).await?),
         ImageCommand::Set {
             image,

@@ -45,9 +45,11 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         }
         SnapshotCommand::Export(args) => super::archive::export(context, args).await,
         SnapshotCommand::Import(args) => super::archive::import(context, args).await,
-        SnapshotCommand::Ls => {
+        SnapshotCommand::Ls { all } => {
             let listed = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
-            context.list(&listed.await?)
+            context.list_with_cache(listed.await?, all, |snapshot| {
+                snapshot.tags.is_empty() && snapshot.name.starts_with(proto::BUILD_PREFIX)
+            })
         }
         SnapshotCommand::Show { snapshot } => {
             let request = GetSnapshotRequest { snapshot };

@@ -248,6 +248,8 @@ impl From<v1::Certificate> for CertificateView {
 }
 
 impl Row for CertificateView {
+    const MINOR: &'static [&'static str] = &["AUTHORITY", "AGE"];
+
     fn header(_wide: bool) -> Vec<&'static str> {
         vec![
             "ID",

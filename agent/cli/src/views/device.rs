@@ -53,6 +53,8 @@ impl From<v1::Device> for DeviceView {
 }
 
 impl Row for DeviceView {
+    const MINOR: &'static [&'static str] = &["IDS", "GROUP", "DRIVER", "MODEL"];
+
     fn header(wide: bool) -> Vec<&'static str> {
         let mut header = vec![
             "NODE", "ADDRESS", "KIND", "IDS", "GROUP", "DRIVER", "STATE", "NAME", "VM", "MODEL",

@@ -33,6 +33,8 @@ impl From<v1::HistoryStep> for HistoryStepView {
 }
 
 impl Row for HistoryStepView {
+    const MINOR: &'static [&'static str] = &["AUTHOR", "VM", "ADDED"];
+
     fn header(wide: bool) -> Vec<&'static str> {
         vec![
             "SNAPSHOT",

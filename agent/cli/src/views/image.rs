@@ -76,6 +76,8 @@ impl From<v1::ImageFile> for ImageFileView {
 }
 
 impl Row for ImageView {
+    const MINOR: &'static [&'static str] = &["FILES", "NODES"];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }

@@ -83,6 +83,8 @@ impl MapView {
 }
 
 impl Row for MapView {
+    const MINOR: &'static [&'static str] = &["DRIVER", "SOURCE"];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }

@@ -200,6 +200,8 @@ impl RemovedNodeView {
 }
 
 impl Row for NodeView {
+    const MINOR: &'static [&'static str] = &["AGE", "ADDRESS"];
+
     fn header(wide: bool) -> Vec<&'static str> {
         let mut header = vec![
             "NAME",

@@ -146,6 +146,16 @@ impl SnapshotView {
 }
 
 impl Row for SnapshotView {
+    const MINOR: &'static [&'static str] = &[
+        "ID",
+        "DEPENDENTS",
+        "NODES",
+        "SAFETY",
+        "VM",
+        "COPIES",
+        "FREES",
+    ];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }

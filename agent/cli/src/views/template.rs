@@ -40,6 +40,8 @@ impl TagView {
 }
 
 impl Row for TagView {
+    const MINOR: &'static [&'static str] = &["NODES"];
+
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["NAME", "TAG", "SNAPSHOT", "NODES", "AGE"]
     }
@@ -99,6 +101,8 @@ impl From<v1::Build> for BuildView {
 }
 
 impl Row for BuildView {
+    const MINOR: &'static [&'static str] = &["NODE"];
+
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["ID", "TEMPLATE", "TAGS", "STATE", "NODE", "AGE"]
     }

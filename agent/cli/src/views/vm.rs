@@ -291,6 +291,8 @@ impl VmView {
 }
 
 impl Row for VmView {
+    const MINOR: &'static [&'static str] = &["IMAGE", "CPUS", "PARENT"];
+
     fn owner(&self) -> Option<&str> {
         Some(&self.owner)
     }
