@@ -1,6 +1,8 @@
 //! Decides which QEMU and which processor can run a snapshot. Pure. The planner checks this when it places forks; each
 //! node checks again before it loads a snapshot.
 
+use crate::{Accelerator, Capacity, Content};
+
 /// True if QEMU version `here` can load a snapshot made by version `made_by` with this machine type. Releases of one
 /// series, such as 10.0.2 and 10.0.13, load each other's snapshots. A newer series loads snapshots of versioned machine
 /// types (`pc-q35-...`). `microvm` is not versioned: its devices may differ between series.
@@ -27,6 +29,20 @@ pub fn runs_on(cpu_model: &str, one: &str, other: &str) -> bool {
     };
     is_same_processor(one, other)
         || (cpu_model == PORTABLE_CPU && ["intel", "amd"].into_iter().any(have_vendor))
+}
+
+/// True if a node can load a snapshot, and would choose the snapshot's accelerator for a new VM that asks for `requested`.
+pub fn suits(node: &Capacity, content: &Content, requested: Accelerator) -> bool {
+    let has_accelerator = match requested {
+        Accelerator::Auto => node.accelerators.first() == Some(&content.accelerator),
+        _ => node.accelerators.contains(&content.accelerator),
+    };
+    let has_processor = content.accelerator != Accelerator::Kvm
+        || runs_on(&content.cpu_model, &content.processor, &node.processor);
+
+    has_accelerator
+        && has_processor
+        && loads(&node.qemu_version, &content.qemu_version, &content.machine)
 }
 
 /// Major and minor version number.

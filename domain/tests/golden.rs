@@ -284,6 +284,8 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::templates::proposals());
     all.extend(samples::history::proposals());
     all.extend(samples::gateway::sessions());
+    all.extend(samples::gateway::https_ports());
+    all.extend(samples::templates::free_disk());
     all
 }
 

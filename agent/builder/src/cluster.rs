@@ -76,6 +76,34 @@ impl<'a> Cluster<'a> {
         .map(drop)
     }
 
+    pub async fn describe(self, machine: &RunningVm<'_>) -> Result<v1::Vm, Failure> {
+        let request = v1::GetVmRequest {
+            vm: machine.id.clone(),
+        };
+        ask!(self.reach, vms.get_vm, request.clone())
+    }
+
+    /// Adds to the disk of a VM, and to its file system.
+    pub async fn grow_disk(self, machine: &RunningVm<'_>, bytes: u64) -> Result<(), Failure> {
+        let vm = self.describe(machine).await?;
+        let resized = change!(
+            self.reach,
+            vms.resize_vm,
+            ResizeVmRequest {
+                vm: vm.id,
+                disk_bytes: vm.disk_bytes + bytes
+            }
+        )?;
+
+        match resized.file_system_problem.as_str() {
+            "" => Ok(()),
+            problem => Err(Failure::refused(
+                format!("the file system cannot grow: {problem}"),
+                "",
+            )),
+        }
+    }
+
     /// Shuts a VM down, and boots it in a new process.
     pub async fn reboot(self, machine: &RunningVm<'_>) -> Result<(), Failure> {
         // The VM is ended by force if its shutdown takes too long.
@@ -139,6 +167,13 @@ impl<'a> Cluster<'a> {
         Ok(nodes
             .iter()
             .any(|node| holders.contains(&node.name) && node.state() != v1::NodeState::Offline))
+    }
+
+    /// Returns whether a node that is online has the snapshot, and runs it as it would run a new VM.
+    pub async fn suits(self, snapshot: &Snapshot) -> Result<bool, Failure> {
+        let mut holders = snapshot.nodes.clone();
+        holders.retain(|node| !snapshot.unsuitable_nodes.contains(node));
+        self.is_reachable(&holders).await
     }
 
     /// Finds a snapshot of the build's owner.

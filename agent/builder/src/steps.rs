@@ -5,12 +5,13 @@ use std::time::Duration;
 use client::{failure::Failure, progress::Progress};
 use guest::container::BUSYBOX;
 use prost::Message as _;
-use proto::v1::{Accelerator, CreateVmRequest, EgressPolicy, Network, SnapshotState};
+use proto::v1::exec_end::How;
+use proto::v1::{Accelerator, CreateVmRequest, EgressPolicy, ExecStart, Network, SnapshotState};
 use serde_json::{Value, json};
 
 use crate::{
     cluster::{Cluster, cache_name, new_name},
-    machine::{RunningVm, tool},
+    machine::{RunningVm, show, tool},
 };
 
 /// The guest agent mounts a file over this one, which a step could then neither replace nor delete.
@@ -45,7 +46,7 @@ pub(crate) struct Steps<'a> {
     pub cache: CacheOptions,
     /// The id of the snapshot after the last step.
     snapshot: String,
-    /// A VM in the state of the snapshot. `None` unless this build has run the last step itself.
+    /// A VM in the state of the snapshot. `None` until this build needs one.
     machine: Option<RunningVm<'a>>,
 }
 
@@ -111,13 +112,8 @@ impl<'a> Steps<'a> {
         if self.reuse_or_lock(&name).await? {
             return Ok(());
         }
-        let machine = match self.machine.take() {
-            Some(machine) => machine,
-            None => self.cluster.fork(&self.snapshot, new_name()).await?,
-        };
-        machine
-            .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
-            .await?;
+
+        let machine = self.machine_for_step().await?;
         let hint = format!(
             "`fpagent fork @{}` gives you the machine before this step",
             self.snapshot
@@ -125,6 +121,50 @@ impl<'a> Steps<'a> {
         work(&machine).await.map_err(|failure| failure.and(&hint))?;
         let _progress = Progress::spinner("taking a snapshot");
         self.save(machine, &name).await
+    }
+
+    /// Runs a program as a step. If it fails, returns `false` and continues from before the step: later steps are then
+    /// still cached, and the next build tries this one again.
+    pub async fn optional_step(
+        &mut self,
+        inputs: Value,
+        program: ExecStart,
+    ) -> Result<bool, Failure> {
+        let name = cache_name(&json!([self.snapshot, inputs]));
+        if self.reuse_or_lock(&name).await? {
+            return Ok(true);
+        }
+
+        let machine = self.machine_for_step().await?;
+        if machine.exec(program, None, &mut show).await? != How::Code(0) {
+            self.cluster.remove(machine).await?;
+            self.cluster.unlock().await?;
+            return Ok(false);
+        }
+
+        self.save(machine, &name).await?;
+        Ok(true)
+    }
+
+    /// Returns a VM in the state after the last step. The caller must not change it.
+    pub async fn machine(&mut self) -> Result<&RunningVm<'a>, Failure> {
+        let machine = self.take_machine().await?;
+        Ok(self.machine.insert(machine))
+    }
+
+    async fn take_machine(&mut self) -> Result<RunningVm<'a>, Failure> {
+        match self.machine.take() {
+            Some(machine) => Ok(machine),
+            None => self.cluster.fork(&self.snapshot, new_name()).await,
+        }
+    }
+
+    async fn machine_for_step(&mut self) -> Result<RunningVm<'a>, Failure> {
+        let machine = self.take_machine().await?;
+        machine
+            .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
+            .await?;
+        Ok(machine)
     }
 
     /// Deletes the VM, and returns the last snapshot.
@@ -161,7 +201,7 @@ impl<'a> Steps<'a> {
         let Some(found) = found.filter(|found| found.state() == SnapshotState::Ready) else {
             return Ok(false);
         };
-        if !self.cluster.is_reachable(&found.nodes).await? {
+        if !self.cluster.suits(&found).await? {
             return Ok(false);
         }
         self.cluster.keep(&found.id, Some(self.cache.ttl)).await?;

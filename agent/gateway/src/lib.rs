@@ -13,6 +13,7 @@ mod connect;
 mod console;
 mod draining;
 mod e2b;
+pub mod fuzzing;
 mod limits;
 pub mod openapi;
 mod options;
@@ -28,5 +29,6 @@ pub use self::{
     agent::Agent,
     limits::QUEUE_MS,
     options::{Options, StartError},
+    sandbox::sandbox_message,
     server::{Running, start},
 };

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use domain::{self, Phase, Power, State, Vm, VmId};
 use guest::sandbox::Pairs;
 use hyper::{header::HeaderValue, http::uri::Authority};
+use proto::v1;
 use tonic::Status;
 
 use crate::{
@@ -46,6 +47,27 @@ pub fn masked_host(mask: &str, port: u16) -> Result<HeaderValue, Status> {
         false => Err(invalid(
             "maskRequestHost must be HOST or HOST:PORT in ASCII, such as localhost:${PORT}",
         )),
+    }
+}
+
+/// The settings of a sandbox, as the API writes them.
+pub fn sandbox_message(settings: &domain::Sandbox) -> v1::Sandbox {
+    v1::Sandbox {
+        template: settings.template.clone(),
+        metadata: settings.metadata.clone(),
+        timeout_ms: settings.timeout,
+        pauses: settings.pauses,
+        resumes: settings.resumes,
+        retention_ms: settings.retention.unwrap_or(0),
+        public: settings.is_public,
+        drops_memory: settings.drops_memory,
+        host_mask: settings.host_mask.clone().unwrap_or_default(),
+        https_ports: settings
+            .https_ports
+            .iter()
+            .copied()
+            .map(u32::from)
+            .collect(),
     }
 }
 

@@ -50,12 +50,14 @@ pub struct Sandbox {
     pub drops_memory: bool,
     /// Replaces the header `Host` in requests to the sandbox's ports. `${PORT}` stands for the port.
     pub host_mask: Option<String>,
+    /// Ports on which the guest speaks TLS.
+    pub https_ports: BTreeSet<u16>,
 }
 
 layouts! {
     struct Serving { sleep_after, exposed, sandbox }
     struct Sandbox {
         template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at;
-        1: drops_memory in "sandbox-options", 2: host_mask in "sandbox-options",
+        1: drops_memory in "sandbox-options", 2: host_mask in "sandbox-options", 3: https_ports in "https-ports",
     }
 }

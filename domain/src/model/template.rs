@@ -51,6 +51,8 @@ pub struct BuildSpec {
     pub memory_bytes: u64,
     /// Free space on the disk after the base image.
     pub free_bytes: u64,
+    /// Free space on the disk after the steps.
+    pub min_free_bytes: u64,
     /// The user in whose name the build calls the API. `None` for the Unix socket.
     pub requester: Option<Requester>,
 }
@@ -87,7 +89,7 @@ impl Build {
 layouts! {
     struct TemplateVersion { tags, build, is_everywhere }
     struct Build { id, owner, spec, node, state, created_at, ended_at }
-    struct BuildSpec { template, tags, cpus, memory_bytes, free_bytes, requester }
+    struct BuildSpec { template, tags, cpus, memory_bytes, free_bytes, requester; 1: min_free_bytes in "free-disk" }
     enum BuildState {
         0: Waiting, 1: Running, 2: Ready(snapshot), 3: Failed { step, message }, 4: Cancelled,
         5: Expired { has_started },

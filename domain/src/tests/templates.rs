@@ -29,6 +29,7 @@ fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
         cpus: 1,
         memory_bytes: MIB,
         free_bytes: 0,
+        min_free_bytes: 0,
         requester: None,
     };
     world.ok(CreateBuild { id, spec, node: 1 });

@@ -78,6 +78,17 @@ pub fn sandbox_options() -> Option<(String, Proposal)> {
         })
 }
 
+/// A proposal that uses the feature `https-ports`.
+pub fn https_ports() -> Option<(String, Proposal)> {
+    let (_, mut proposal) = sandbox_options()?;
+    let Command::CreateVm(create) = &mut proposal.command else {
+        return None;
+    };
+    let sandbox = Arc::make_mut(&mut create.serving).sandbox.as_mut()?;
+    sandbox.https_ports.insert(8443);
+    Some(("https-ports".to_owned(), proposal))
+}
+
 /// Proposals that use the feature `sessions`.
 pub fn sessions() -> [(String, Proposal); 2] {
     let (id, hash) = (CertificateId(9), [9; 32]);

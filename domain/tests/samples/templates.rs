@@ -17,6 +17,7 @@ fn spec() -> BuildSpec {
         cpus: 2,
         memory_bytes: 1 << 30,
         free_bytes: 3,
+        min_free_bytes: 0,
         requester: Some(requester),
     }
 }
@@ -98,4 +99,15 @@ pub fn added_to(mut state: State) -> State {
         is_everywhere: true,
     };
     state
+}
+
+/// A proposal that uses the feature `free-disk`.
+pub fn free_disk() -> Option<(String, Proposal)> {
+    proposals().into_iter().find_map(|(_, mut proposal)| {
+        let Command::CreateBuild(create) = &mut proposal.command else {
+            return None;
+        };
+        create.spec.min_free_bytes = 4;
+        Some(("free-disk".to_owned(), proposal))
+    })
 }

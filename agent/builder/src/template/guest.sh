@@ -12,24 +12,63 @@ has() { # PROGRAM
     return 1
 }
 
-install_packages() { # DEBIAN_NAME...
-    if has apt-get; then
-        apt-get update -qq -o Acquire::Retries=0 &&
-            DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
-    elif has apk; then
-        apk add --no-cache "$@"
-    elif has zypper; then
-        zypper --non-interactive install "$@"
-    elif has pacman; then
-        pacman -Sy --noconfirm "$@"
-    else
-        for manager in dnf microdnf yum; do
-            has $manager || continue
-            echo "$@" | sed 's/iproute2/iproute/' | xargs $manager install -y
-            return
-        done
-        return 1
+# Prints the names that a package of Debian has for a package manager.
+packages_for() { # MANAGER DEBIAN_NAME
+    case $1:$2 in
+        apt-get:*) echo "$2" ;;
+        *:iputils-ping) echo iputils ;;
+        *dnf:iproute2 | yum:iproute2) echo iproute ;;
+        *dnf:procps | yum:procps | pacman:procps) echo procps-ng ;;
+        *dnf:openssh-client | yum:openssh-client) echo openssh-clients ;;
+        pacman:openssh-* | zypper:openssh-*) echo openssh ;;
+        *) echo "$2" ;;
+    esac
+}
+
+# Installs the packages of missing programs. Fails only if another attempt could do better.
+install_missing() { # PROGRAM:DEBIAN_NAME...
+    local manager missing=''
+    for manager in apt-get apk zypper pacman dnf microdnf yum none; do
+        ! has $manager || break
+    done
+    for one; do
+        has "${one%:*}" || missing="$missing $(packages_for $manager "${one#*:}")"
+    done
+    [ -n "$missing" ] || return 0
+    if [ $manager = none ]; then
+        echo "warning: the image has no known package manager, and lacks$missing"
+        return 0
     fi
+
+    echo "installing$missing"
+    # shellcheck disable=SC2086
+    set -- ca-certificates $missing
+    case $manager in
+        apt-get)
+            apt-get update -qq -o Acquire::Retries=0
+            DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+            ;;
+        apk) apk add --no-cache "$@" ;;
+        zypper) zypper --non-interactive install "$@" ;;
+        pacman) pacman -Sy --noconfirm --needed "$@" ;;
+        *) $manager install -y "$@" ;;
+    esac
+}
+
+# The programs that E2B's clients run.
+install_essentials() { install_missing bash:bash sudo:sudo curl:curl git:git ss:iproute2 pgrep:procps; }
+
+# The other programs of E2B's templates.
+install_tools() {
+    install_missing jq:jq less:less ping:iputils-ping ssh:openssh-client sshd:openssh-server socat:socat \
+        fusermount3:fuse3 iptables:iptables nft:nftables
+}
+
+# Creates a home with the usual files, and gives all of its content to its user.
+prepare_home() { # USER
+    mkdir -p "/home/$1"
+    [ ! -d /etc/skel ] || find /etc/skel -mindepth 1 -maxdepth 1 -exec cp -an {} "/home/$1/" \;
+    chown -hR "$(id -u "$1"):$(id -g "$1")" "/home/$1/"
 }
 
 # Creates a user, unless it exists or is a number. Not all images have useradd.
@@ -45,27 +84,20 @@ add_user() { # USER[:GROUP]
     grep -q "^$name:" /etc/group || echo "$name:x:$id:" >>/etc/group
     echo "$name:x:$id:$(grep "^$name:" /etc/group | cut -d : -f 3)::/home/$name:/bin/bash" >>/etc/passwd
     [ ! -e /etc/shadow ] || echo "$name:*:::::::" >>/etc/shadow
-    mkdir -p "/home/$name"
-    [ ! -d /etc/skel ] || find /etc/skel -mindepth 1 -maxdepth 1 -exec cp -an {} "/home/$name/" \;
-    chown -R "$name:$name" "/home/$name"
+    prepare_home "$name"
 }
 
 # Adds what E2B's clients expect in every template.
 provision() {
-    for one in bash:bash sudo:sudo curl:curl git:git ss:iproute2 pgrep:procps; do
-        has "${one%:*}" || set -- "$@" "${one#*:}"
-    done
-    if [ $# != 0 ]; then
-        echo "installing $*"
-        install_packages ca-certificates "$@" ||
-            echo "warning: cannot install $*; add them to the image, or build with a network and skip_cache"
-    fi
     has bash || { echo "the image needs bash, in which E2B's clients run all commands" >&2 && exit 1; }
     add_user user
     mkdir -p /etc/sudoers.d /etc/profile.d /code
     chmod 777 /code
     echo 'user ALL=(ALL:ALL) NOPASSWD: ALL' >/etc/sudoers.d/forkypig
     chmod 440 /etc/sudoers.d/forkypig
+    touch /etc/group
+    sed -Ei '/^(sudo|wheel):/ { /[:,]user(,|$)/! { s/$/,user/; s/:,user$/:user/ } }' /etc/group
+
     cat >/etc/profile.d/00-forkypig-path.sh <<'PROFILE'
 # /etc/profile replaces PATH. Commands run in login shells, and need the PATH of the template.
 if [ -n "${BASH_VERSION:-}" ]; then
@@ -75,16 +107,49 @@ if [ -n "${BASH_VERSION:-}" ]; then
     unset _variable
 fi
 PROFILE
+    grep -qs '^# Forky Pig' /etc/profile || cat >>/etc/profile <<'PROFILE'
+
+# Forky Pig: as at E2B, commands get what installers have added to ~/.bashrc and ~/.profile.
+if [ -n "${BASH_VERSION:-}" ] && [ -z "${_forkypig_profile:-}" ]; then
+    _forkypig_profile=1
+    export SHELL=/bin/bash PS1='\w $ '
+    [ ! -f ~/.bashrc ] || . ~/.bashrc
+    # Without ~/.bash_profile, bash reads this file itself.
+    [ ! -f ~/.bash_profile ] || [ ! -f ~/.profile ] || . ~/.profile
+fi
+PROFILE
 }
 
-# Stores the settings of the template. As with E2B, all users may then install packages below /usr/local.
+# Prints those of the named variables that a login shell has, each after a NUL.
+login_variables() { # NAME...
+    exec /bin/bash -l -c 'for _name; do [ -z "${!_name+set}" ] || printf "\0%s" "$_name=${!_name}"; done' bash "$@"
+}
+
+free_bytes() { echo $(($(stat -f -c '%a * %S' /))); }
+
+# Stores the settings of the template. As at E2B, `user` may then change what root's steps have left in three folders.
 configure() { # FILE TEXT FILE TEXT
     printf %s "$2" >"$1"
     printf %s "$4" >"$3"
-    [ ! -d /usr/local ] || find /usr/local -xdev -type d -exec chmod a+rwx {} +
+
+    ! id -u user >/dev/null 2>&1 || prepare_home user
+    mkdir -p /usr/local /code
+    find /usr/local/ /code/ -xdev ! -type l ! -perm 777 -exec chmod 777 {} +
+
+    # At E2B, systemd applies these at a boot after the steps.
+    for settings in /etc/sysctl.d/*.conf /etc/sysctl.conf; do
+        [ ! -f "$settings" ] || sysctl -e -q -p "$settings" || echo "warning: cannot apply all of $settings"
+    done
+
     rm -rf $started
     mkdir -p $started
     chmod 1777 $started
+    sync
+}
+
+# Writes the file in which programs for E2B find their template.
+identify() { # TEMPLATE BUILD
+    printf 'ENV_ID=%s\nTEMPLATE_ID=%s\nBUILD_ID=%s\n' "$1" "$1" "$2" >/.e2b
     sync
 }
 

@@ -1,8 +1,11 @@
 //! Builds a template, in a [`crate::worker`].
 
+mod disk;
+mod origin;
 mod recipe;
 mod script;
 mod start;
+mod variables;
 
 use std::time::Duration;
 
@@ -20,7 +23,7 @@ pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<S
     );
 
     // The agent renews and ends the lease.
-    let lease = Lease::held(reach, build.id, build.owner, Duration::MAX);
+    let lease = Lease::held(reach, build.id.clone(), build.owner.clone(), Duration::MAX);
     let cluster = Cluster {
         reach,
         lease: &lease,
@@ -33,7 +36,8 @@ pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<S
         recipe.apply(one).await?;
     }
     "finalize".clone_into(step);
-    let snapshot = recipe.finish(&asked, &build.template).await?;
+    recipe.ensure_free_disk(job.min_free_bytes).await?;
+    let snapshot = recipe.finish(&asked, &build).await?;
     base::remove_unused(cluster).await?;
     Ok(snapshot)
 }

@@ -2,13 +2,13 @@
 
 use std::{path::Path, time::Duration};
 
-use client::{ask, failure::Failure};
+use client::failure::Failure;
 use container::{
     bundle::Bundle,
     dockerfile::{self, Transfer},
-    image::{Location, Login, Pull},
 };
-use guest::container::{BUSYBOX, CONFIG, Config, PATH};
+use domain::BuildId;
+use guest::container::{CONFIG, Config, PATH};
 use proto::{
     peer::BuildJob,
     v1::{
@@ -16,28 +16,25 @@ use proto::{
         start_build_request::Base,
     },
 };
-use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{
+    disk,
+    origin::Origin,
     script::{SCRIPT, as_user, script},
     start::{self, Start},
+    variables,
 };
 use crate::{
-    base,
-    cluster::{Cluster, last_vm, new_name},
+    cluster::{Cluster, last_vm},
     copy,
-    import::{Container, kernel, pull},
-    machine::{RunningVm, show, tool},
+    machine::{RunningVm, show},
     steps::{CacheOptions, Steps, VmOptions},
     work::{Work, about, refused},
 };
 
-/// Pulling and booting give the same result each time, so no build skips their cache.
-const CACHE: CacheOptions = CacheOptions {
-    is_skipped: false,
-    ttl: Duration::from_secs(7 * 24 * 3600),
-};
+/// Time for which the snapshot of a step is kept after its last use.
+const CACHE_TTL: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The user of an image that names none.
 const DEFAULT_USER: &str = "user";
 
@@ -63,36 +60,42 @@ impl<'a> Recipe<'a> {
             memory_bytes: job.memory_bytes,
             free_bytes: job.free_bytes,
             accelerator: v1::Accelerator::Unspecified,
-            cpu_model: String::new(),
+            cpu_model: job.cpu_model.clone(),
             publish: Vec::new(),
             egress: job.public_only.then(|| v1::EgressPolicy {
                 scope: v1::EgressScope::Public.into(),
                 ..Default::default()
             }),
         };
+        let cache = CacheOptions {
+            is_skipped: asked.skip_cache,
+            ttl: CACHE_TTL,
+        };
+
         let Some(base @ (Base::Image(name) | Base::Template(name))) = &asked.base else {
             return Err(Failure::refused("the build has no base", ""));
         };
         eprintln!("==> FROM {name}");
         let opened = match base {
-            Base::Image(_) => from_image(cluster, job, asked, &vm, name).await,
-            Base::Template(_) => from_template(cluster, &vm, name).await,
+            Base::Image(_) => {
+                Origin::of_image(cluster, cache, &vm, name, job, asked.login.clone()).await
+            }
+            Base::Template(_) => Origin::of_template(cluster, cache, &vm, name).await,
         };
-        let (mut steps, mut config, start) = opened.map_err(|failure| about(name, &failure))?;
+        let Origin {
+            mut steps,
+            mut config,
+            start,
+        } = opened.map_err(|failure| about(name, &failure))?;
+
         if config.user.is_empty() {
             DEFAULT_USER.clone_into(&mut config.user);
         }
         if config.variables().all(|(name, _)| name != "PATH") {
             config.set_variable("PATH", PATH);
         }
-        eprintln!("==> adding the user and the programs of sandboxes");
-        steps.cache.is_skipped = asked.skip_cache;
-        // All later steps depend on this one, and so on the script.
-        steps
-            .step(json!(["provision", SCRIPT]), async |machine| {
-                machine.run(script(&["provision"])).await
-            })
-            .await?;
+
+        provision(&mut steps).await?;
         Ok(Self {
             cluster,
             archives: job.archives.as_ref(),
@@ -108,19 +111,33 @@ impl<'a> Recipe<'a> {
             None => Err(Failure::refused("the step has no action", "")),
             Some(Action::Run(run)) => self.run(run).await,
             Some(Action::Copy(files)) => self.copy(files).await,
-            Some(Action::Env(env)) => self.set_variables(&env.variables),
-            Some(Action::Workdir(path)) => {
-                eprintln!("WORKDIR {path}");
-                self.config.working_dir = dockerfile::absolute(self.config.folder(), path);
-                let folders = std::slice::from_ref(&self.config.working_dir);
-                copy::folders(&mut self.steps, folders, &self.config.user).await
-            }
-            Some(Action::User(user)) => {
-                eprintln!("USER {user}");
-                self.config.user.clone_from(user);
-                if ["root", DEFAULT_USER].contains(&user.as_str()) {
-                    return Ok(());
-                }
+            Some(Action::Env(env)) => self.set_variables(&env.variables).await,
+            Some(Action::Workdir(path)) => self.set_folder(path).await,
+            Some(Action::User(user)) => self.set_user(user).await,
+        }
+    }
+
+    async fn expand(&mut self, text: &str) -> Result<String, Failure> {
+        variables::expand(text, &self.config, &mut self.steps).await
+    }
+
+    async fn set_folder(&mut self, path: &str) -> Result<(), Failure> {
+        eprintln!("WORKDIR {path}");
+        let path = self.expand(path).await?;
+        self.config.working_dir = dockerfile::absolute(self.config.folder(), &path);
+
+        let folders = std::slice::from_ref(&self.config.working_dir);
+        copy::folders(&mut self.steps, folders, &self.config.user).await
+    }
+
+    async fn set_user(&mut self, user: &str) -> Result<(), Failure> {
+        eprintln!("USER {user}");
+        self.config.user = self.expand(user).await?;
+
+        match self.config.user.as_str() {
+            "" => Err(Failure::refused("the name of the user is empty", "")),
+            "root" | DEFAULT_USER => Ok(()),
+            user => {
                 self.steps
                     .step(json!(["user", user]), async |machine| {
                         machine.run(script(&["add_user", user])).await
@@ -130,7 +147,7 @@ impl<'a> Recipe<'a> {
         }
     }
 
-    fn set_variables(&mut self, variables: &[String]) -> Result<(), Failure> {
+    async fn set_variables(&mut self, variables: &[String]) -> Result<(), Failure> {
         let pairs: Vec<_> = variables
             .iter()
             .map(|one| one.split_once('=').unwrap_or((one, "")))
@@ -145,8 +162,10 @@ impl<'a> Recipe<'a> {
                 .join(" ")
         );
         for (name, value) in pairs {
-            let value = dockerfile::expand(value, &self.config)
-                .map_err(|problem| about(name, &refused(problem)))?;
+            let value = self
+                .expand(value)
+                .await
+                .map_err(|failure| about(name, &failure))?;
             self.config.set_variable(name, &value);
         }
         Ok(())
@@ -201,20 +220,19 @@ impl<'a> Recipe<'a> {
         let (bundle, digest) = read
             .await
             .map_err(|failure| about("the uploaded archive", &failure))?;
-        let config = &self.config;
+
+        let owner = match step.owner.as_str() {
+            "" => self.config.user.clone(),
+            owner => self.expand(owner).await?,
+        };
         let mut transfer = Transfer {
-            destination: step.destination.clone(),
-            owner: Some(
-                if step.owner.is_empty() {
-                    &config.user
-                } else {
-                    &step.owner
-                }
-                .clone(),
-            ),
-            mode: Some(step.mode.clone()).filter(|mode| !mode.is_empty()),
+            destination: self.expand(&step.destination).await?,
+            owner: Some(owner),
+            mode: Some(self.expand(&step.mode).await?).filter(|mode| !mode.is_empty()),
             ..Transfer::default()
         };
+
+        let config = &self.config;
         let inputs = json!(["upload", transfer, digest, config]);
         let deliver = async |machine: &RunningVm<'_>| {
             if !transfer.destination.starts_with('/') {
@@ -226,11 +244,25 @@ impl<'a> Recipe<'a> {
         self.steps.step(inputs, deliver).await
     }
 
+    pub async fn ensure_free_disk(&mut self, bytes: u64) -> Result<(), Failure> {
+        if bytes == 0 {
+            return Ok(());
+        }
+
+        eprintln!("==> making {} free on the disk", units::show_size(bytes));
+        let cluster = self.cluster;
+        self.steps
+            .step(json!(["free", bytes]), async |machine| {
+                disk::ensure_free(cluster, machine, bytes).await
+            })
+            .await
+    }
+
     /// Runs the start command. Returns a new snapshot, which the build's lease keeps.
     pub async fn finish(
         self,
         asked: &StartBuildRequest,
-        template: &str,
+        build: &v1::Build,
     ) -> Result<String, Failure> {
         let Self {
             cluster,
@@ -266,104 +298,36 @@ impl<'a> Recipe<'a> {
         steps.step(json!(["start", texts]), work).await?;
         // The cache keeps its own snapshot, which other templates may share.
         let last = steps.end().await?;
+        let template = &build.template;
         let name = last_vm(template.replace(['_', '.'], "-").trim_start_matches('-'));
         let name = name.trim_start_matches('-');
         cluster.lock(name).await?;
-        cluster
-            .capture(&cluster.fork(&last, name.to_owned()).await?)
-            .await
+        let machine = cluster.fork(&last, name.to_owned()).await?;
+
+        let id = build.id.parse::<BuildId>().map_err(refused)?.to_uuid();
+        machine.run(script(&["identify", template, &id])).await?;
+        cluster.capture(&machine).await
     }
 }
 
-async fn from_image<'a>(
-    cluster: Cluster<'a>,
-    job: &BuildJob,
-    asked: &StartBuildRequest,
-    vm: &VmOptions,
-    name: &str,
-) -> Result<(Steps<'a>, Config, Start), Failure> {
-    let login = Login::Given(
-        asked
-            .login
-            .clone()
-            .map(|login| (login.user, login.password)),
-    );
-    let pull = Pull {
-        login,
-        ..pull(&job.mirrors, true)
-    };
-    let container = Container::find(&Location::Registry(name.to_owned()), pull).await?;
-    let image = base::import(
-        cluster,
-        &container,
-        &kernel(job.guest.as_ref())?,
-        vm.free_bytes,
-    )
-    .await?;
-    // As with E2B, the image's entry point does not run.
-    let Config {
-        env,
-        user,
-        working_dir,
-        ..
-    } = container.image.config;
-    let config = Config {
-        env,
-        user,
-        working_dir,
-        ..Config::default()
-    };
-    Ok((
-        Steps::boot(cluster, CACHE, vm, image).await?,
-        config,
-        Start::default(),
-    ))
-}
-
-/// Continues from a fork of the template. Boots its disk instead if the size differs, or if its start command runs: that
-/// command must start after the new steps.
-async fn from_template<'a>(
-    cluster: Cluster<'a>,
-    vm: &VmOptions,
-    name: &str,
-) -> Result<(Steps<'a>, Config, Start), Failure> {
-    let snapshot = ask!(
-        cluster.reach,
-        snapshots.get_snapshot,
-        v1::GetSnapshotRequest {
-            snapshot: name.to_owned()
+/// Adds what every template has at E2B. All later steps depend on these, and so on the script.
+async fn provision(steps: &mut Steps<'_>) -> Result<(), Failure> {
+    eprintln!("==> adding the user and the programs of sandboxes");
+    for function in ["install_essentials", "install_tools"] {
+        let is_installed = steps
+            .optional_step(json!([function, SCRIPT]), script(&[function]))
+            .await?;
+        if !is_installed {
+            eprintln!(
+                "warning: cannot install these packages, so the template lacks them; the next build tries again"
+            );
+            break;
         }
-    )?
-    .id;
-    let machine = cluster.fork(&snapshot, new_name()).await?;
-    let hint = "a build can only start from a template that was made of a container image";
-    let config: Config = read_json(&machine, CONFIG)
+    }
+
+    steps
+        .step(json!(["provision", SCRIPT]), async |machine| {
+            machine.run(script(&["provision"])).await
+        })
         .await
-        .map_err(|failure| failure.and(hint))?;
-    let start: Start = read_json(&machine, start::FILE).await?;
-    let fork = ask!(
-        cluster.reach,
-        vms.get_vm,
-        v1::GetVmRequest {
-            vm: machine.id.clone()
-        }
-    )?;
-    if (fork.cpus, fork.memory_bytes) == (vm.cpus, vm.memory_bytes) && start.command.is_empty() {
-        cluster.remove(machine).await?;
-        return Ok((Steps::after(cluster, CACHE, snapshot), config, start));
-    }
-    let commit = async |name: &str| {
-        machine.run(tool(&[BUSYBOX, "sync"])).await?;
-        cluster
-            .commit(&cluster.capture(&machine).await?, name)
-            .await
-    };
-    let image = base::cached(cluster, &json!(["disk", snapshot]), commit).await?;
-    cluster.remove(machine).await?;
-    Ok((Steps::boot(cluster, CACHE, vm, image).await?, config, start))
-}
-
-async fn read_json<T: DeserializeOwned>(machine: &RunningVm<'_>, file: &str) -> Result<T, Failure> {
-    let text = machine.ask(script(&["read_json", file])).await?;
-    serde_json::from_str(&text).map_err(|error| about(file, &refused(error)))
 }

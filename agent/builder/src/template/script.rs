@@ -1,6 +1,6 @@
 //! The programs that the build of a template runs in its guest.
 
-use guest::container::{BUSYBOX, Config};
+use guest::container::{BUSYBOX, Config, PATH};
 use proto::v1::ExecStart;
 
 use crate::machine::tool;
@@ -15,9 +15,25 @@ pub fn script(words: &[&str]) -> ExecStart {
 
 /// Describes a function of the script that runs `command` with the user, variables and folder of `config`.
 pub fn as_user(function: &str, command: &str, config: &Config) -> ExecStart {
+    let mut config = config.clone();
+    config.set_variable("PATH", &complete_path(&config));
+    config.set_variable("E2B_SANDBOX", "true");
+
     ExecStart {
-        user: config.user.clone(),
-        env: config.env.iter().cloned().map(Into::into).collect(),
+        user: config.user,
+        env: config.env.into_iter().map(Into::into).collect(),
         ..script(&[function, &config.working_dir, command])
     }
+}
+
+/// Returns the template's `PATH`, followed by the usual folders that it lacks. E2B adds them for the steps, too.
+fn complete_path(config: &Config) -> String {
+    let own = config.variables().find(|(name, _)| *name == "PATH");
+    let mut folders: Vec<_> = own.map_or(PATH, |(_, path)| path).split(':').collect();
+    for usual in PATH.split(':') {
+        if !folders.contains(&usual) {
+            folders.push(usual);
+        }
+    }
+    folders.join(":")
 }

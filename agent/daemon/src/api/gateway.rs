@@ -1,5 +1,6 @@
 //! Manages API keys, and how VMs are served.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use domain::{
@@ -156,6 +157,8 @@ pub(super) async fn serving(
             "a pause without memory needs a sandbox that pauses at its time-out, and that requests do not resume",
         ));
     }
+    let https_ports = https_ports(sandbox.map_or(&[], |asked| &asked.https_ports))?;
+
     let serving = Serving {
         sleep_after: unless_zero(sleep_after_ms),
         sandbox: sandbox.cloned().map(|asked| Sandbox {
@@ -168,6 +171,7 @@ pub(super) async fn serving(
             is_public: asked.public,
             drops_memory: asked.drops_memory,
             host_mask: Some(asked.host_mask).filter(|mask| !mask.is_empty()),
+            https_ports,
             salt: Ulid::new().random(),
             ..Sandbox::default()
         }),
@@ -179,6 +183,16 @@ pub(super) async fn serving(
             .await?;
     }
     Ok(Arc::new(serving))
+}
+
+fn https_ports(numbers: &[u32]) -> Result<BTreeSet<u16>, ApiError> {
+    let ports: Option<BTreeSet<u16>> = numbers
+        .iter()
+        .map(|number| u16::try_from(*number).ok())
+        .collect();
+    ports
+        .filter(|ports| ports.len() <= 64 && !ports.contains(&0))
+        .ok_or_else(|| invalid("httpsPorts", "must be at most 64 ports from 1 to 65535"))
 }
 
 fn unless_zero(time: u64) -> Option<u64> {

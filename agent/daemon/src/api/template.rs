@@ -84,6 +84,7 @@ impl TemplateService for TemplateApi {
                     memory_bytes
                 },
                 free_bytes: free_bytes.max(MIN_FREE_BYTES),
+                min_free_bytes: free_bytes,
                 requester,
             },
         };

@@ -36,6 +36,8 @@ pub struct Builds {
     pub cluster: Arc<Cluster>,
     pub workers: Workers,
     pub mirrors: Vec<String>,
+    /// QEMU's CPU model for templates. Empty for the best one.
+    pub cpu_model: String,
     pub running: Mutex<BTreeSet<BuildId>>,
 }
 
@@ -88,6 +90,8 @@ impl Builds {
             cpus: build.spec.cpus,
             memory_bytes: build.spec.memory_bytes,
             free_bytes: build.spec.free_bytes,
+            min_free_bytes: build.spec.min_free_bytes,
+            cpu_model: self.cpu_model.clone(),
             // With a limit, an administrator has said what the owner's guests may reach.
             public_only: state.egress_limit(&build.owner).is_none(),
             mirrors: self.mirrors.clone(),

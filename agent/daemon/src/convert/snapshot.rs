@@ -122,6 +122,7 @@ pub fn snapshot(
             .map(|id| id.to_string())
             .unwrap_or_default(),
         copies_on_disk: snapshot.copies_on_disk(),
+        unsuitable_nodes: unsuitable_nodes(state, snapshot),
         copies: snapshot
             .copies
             .iter()
@@ -203,4 +204,19 @@ pub fn pause_ms(operation: &Operation) -> f64 {
         .get(&0)
         .filter(|_| operation.kind == OperationKind::Move);
     moved.map_or(0.0, |result| ms(result.running_us))
+}
+
+fn unsuitable_nodes(state: &State, snapshot: &Snapshot) -> Vec<String> {
+    let Some(content) = &snapshot.content else {
+        return Vec::new();
+    };
+    let suits = |host| domain::compatible::suits(host, content, snapshot.spec.accelerator);
+
+    snapshot
+        .nodes
+        .iter()
+        .filter_map(|id| state.nodes.get(id))
+        .filter(|node| !node.capacity.as_ref().is_none_or(suits))
+        .map(|node| node.name.clone())
+        .collect()
 }

@@ -138,6 +138,12 @@ pub fn vm(
         by_guest: vm.by_guest,
         sleep_after_ms: vm.serving.sleep_after.unwrap_or(0),
         exposed: vm.serving.exposed.iter().copied().map(u32::from).collect(),
+        sandbox: vm
+            .serving
+            .sandbox
+            .as_ref()
+            .filter(|_| by.sees(&vm.ownership.owner))
+            .map(gateway::sandbox_message),
         ..spec::message(&vm.spec)
     }
 }

@@ -23,6 +23,7 @@ use trust::{
     },
 };
 
+use super::options::Accel;
 use super::{
     addresses::{apply_peer_addresses, listen_ip},
     host::{Host as HostSetup, inspect_host},
@@ -114,7 +115,20 @@ pub(super) async fn assemble(
         options.vm_uid_base,
     );
     let processor = os::processor::describe().context("cannot identify the processor")?;
-    let fitness = HostFitness::new(Arc::clone(&engine), helper, processor).await;
+    let fitness = HostFitness::new(
+        Arc::clone(&engine),
+        helper,
+        processor,
+        options.accel != Accel::Tcg,
+    )
+    .await;
+    if options.accel == Accel::Kvm {
+        fitness
+            .now()
+            .kvm
+            .context("--accel kvm cannot be met; --accel auto falls back to software emulation")?;
+    }
+
     let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
     let arriving = Arriving::new(Arc::clone(&engine), cancel.clone(), tasks.clone());
     let fence = Arc::new(Fence::new(
@@ -251,6 +265,7 @@ pub(super) async fn assemble(
             slots: Default::default(),
         },
         mirrors: options.registry_mirror.clone(),
+        cpu_model: options.template_cpu.model().to_owned(),
         running: Default::default(),
     });
     let node = Arc::new(Node {

@@ -32,6 +32,38 @@ pub enum WriteTracking {
     Off,
 }
 
+/// The accelerators of a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum Accel {
+    /// KVM if it can run a processor, and otherwise software emulation.
+    #[default]
+    Auto,
+    /// KVM. Without it, the agent does not start.
+    Kvm,
+    /// Software emulation. KVM is not used.
+    Tcg,
+}
+
+/// The processor of the templates that a node builds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
+pub enum TemplateCpu {
+    /// All features of this host's processor.
+    #[default]
+    Best,
+    /// Fewer features, with which the template also runs on other processors of the same vendor.
+    Portable,
+}
+
+impl TemplateCpu {
+    /// The CPU model for a VM's request.
+    pub fn model(self) -> &'static str {
+        match self {
+            Self::Best => "",
+            Self::Portable => domain::compatible::PORTABLE_CPU,
+        }
+    }
+}
+
 /// An option that is on or off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Switch {
@@ -126,6 +158,9 @@ pub struct RunOptions {
     /// Unlimited by default.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     pub transfer_rate: Option<u64>,
+    /// How this node runs the VMs that ask for no accelerator.
+    #[arg(long, value_enum, env = "FPAGENT_ACCEL", default_value_t)]
+    pub accel: Accel,
     /// The QEMU program.
     #[arg(long, value_name = "PROGRAM", default_value = "qemu-system-x86_64")]
     pub qemu: PathBuf,
@@ -156,6 +191,9 @@ pub struct RunOptions {
         value_delimiter = ','
     )]
     pub registry_mirror: Vec<String>,
+    /// The processor of the templates that this node builds. Use the same value on all nodes.
+    #[arg(long, value_enum, default_value_t)]
+    pub template_cpu: TemplateCpu,
     /// Whether the kernel tracks writes to guests' memory.
     #[arg(long, value_enum, default_value_t)]
     pub write_tracking: WriteTracking,

@@ -117,7 +117,7 @@ fn kvm(node: &Node) -> HostCheck {
         Ok(()) => result(
             "kvm",
             HostCheckResult::Ok,
-            "a process with a VM's user and groups can use KVM",
+            "a process with a VM's user and groups can run a processor with KVM",
             "",
         ),
         Err(problem) => result(

@@ -69,6 +69,7 @@ pub struct HostFitness {
     engine: Arc<Engine>,
     /// An unprivileged user and group id, like those of VMs' processes.
     user: (u32, u32),
+    may_use_kvm: bool,
     kvm: RwLock<Result<(), KvmProblem>>,
     tsc_khz: Option<u32>,
     processor: Arc<str>,
@@ -76,10 +77,16 @@ pub struct HostFitness {
 
 impl HostFitness {
     /// Creates the checker, and tests KVM as `user`. Takes half a second.
-    pub async fn new(engine: Arc<Engine>, user: (u32, u32), processor: String) -> Self {
+    pub async fn new(
+        engine: Arc<Engine>,
+        user: (u32, u32),
+        processor: String,
+        may_use_kvm: bool,
+    ) -> Self {
         let fitness = Self {
             engine,
             user,
+            may_use_kvm,
             kvm: RwLock::new(Err(KvmProblem::NoDevice)),
             tsc_khz: qemu::host::tsc_khz(),
             processor: processor.into(),
@@ -101,6 +108,11 @@ impl HostFitness {
 
     /// Tests KVM again. The result applies to VMs that start from now on.
     pub async fn test_kvm(&self) {
+        if !self.may_use_kvm {
+            *self.kvm.write() = Err(KvmProblem::TurnedOff);
+            return;
+        }
+
         let Ok(program) = self.engine.qemu.program() else {
             return;
         };

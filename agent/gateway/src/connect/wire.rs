@@ -12,6 +12,7 @@ use futures::{
 use hyper::{HeaderMap, StatusCode};
 use prost::Message as _;
 use serde_json::{Value, json};
+use tokio::io::AsyncRead;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LinesCodec};
 use tonic::Status;
 use tonic_types::{StatusExt as _, pb};
@@ -47,8 +48,11 @@ pub enum Framing {
 
 impl Framing {
     pub fn read(self, request: Request) -> Result<Messages, Status> {
-        let reader = body::reader(request)?;
-        Ok(match self {
+        Ok(self.split(body::reader(request)?))
+    }
+
+    pub fn split(self, reader: Box<dyn AsyncRead + Send + Unpin>) -> Messages {
+        match self {
             Self::Whole => stream::once(body::message(reader)).boxed(),
             Self::Lines => {
                 let lines =
@@ -72,7 +76,7 @@ impl Framing {
                     .and_then(unwrap)
                     .boxed()
             }
-        })
+        }
     }
 
     /// Builds the answer of a call. `kind` is its content type.

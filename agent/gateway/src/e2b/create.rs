@@ -8,11 +8,12 @@ use proto::v1::{
     vm_service_client::VmServiceClient,
 };
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tonic::Status;
-use ulid::Ulid;
 
 use super::{
+    GUEST_PORT,
+    fields::NoOthers,
     guest::Call,
     life,
     outgoing::Outgoing,
@@ -22,11 +23,10 @@ use super::{
 };
 use crate::{
     answer::{self, Answer},
-    body::{self, Request, header, unsupported},
+    body::{self, Request, invalid, unsupported},
     caller::change,
     limits::QUEUE_MS,
-    sandbox::{Sandbox, masked_host, vm_of},
-    secret::{hex, sha256},
+    sandbox::{Sandbox, masked_host, sandbox_message, vm_of},
 };
 
 /// Time for a boot in milliseconds. A sandbox's own time-out begins after it.
@@ -36,7 +36,7 @@ const MEMORY: u32 = 512;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct New {
+pub struct New {
     #[serde(rename = "templateID")]
     template: String,
     timeout: Option<u32>,
@@ -57,6 +57,8 @@ struct New {
     env_vars: Pairs,
     iam: Option<Value>,
     volume_mounts: Vec<Value>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 #[derive(Default, Deserialize)]
@@ -64,31 +66,35 @@ struct New {
 struct NetworkOptions {
     allow_public_traffic: Option<bool>,
     mask_request_host: Option<String>,
+    expose_localhost_ports: Option<bool>,
+    https_ports: Option<Vec<u32>>,
     #[serde(flatten)]
     outgoing: Outgoing,
-    #[serde(flatten)]
-    others: Map<String, Value>,
 }
 
 impl New {
     /// Refuses options that would have no effect, and reads the network's options.
-    fn settings(&mut self) -> Result<v1::Sandbox, Status> {
+    pub fn settings(&mut self) -> Result<v1::Sandbox, Status> {
         if self.iam.is_some() || !self.volume_mounts.is_empty() {
             return Err(unsupported("volumes and workload identities"));
         }
         let NetworkOptions {
             allow_public_traffic,
             mask_request_host,
+            expose_localhost_ports,
+            https_ports,
             mut outgoing,
-            others,
         } = self.network.take().unwrap_or_default();
-        for (name, value) in &others {
-            match (name.as_str(), value) {
-                ("exposeLocalhostPorts", Value::Bool(true)) | (_, Value::Null) => {}
-                (_, Value::Array(list)) if list.is_empty() => {}
-                _ => return Err(unsupported(&format!("the network option {name}"))),
-            }
+        if expose_localhost_ports == Some(false) {
+            return Err(unsupported("turning off exposeLocalhostPorts"));
         }
+        let https_ports = https_ports.unwrap_or_default();
+        if https_ports.contains(&GUEST_PORT.into()) {
+            return Err(invalid(format_args!(
+                "httpsPorts cannot have the port {GUEST_PORT}"
+            )));
+        }
+
         outgoing.internet = self.internet;
         self.egress = outgoing.policy()?;
         let host_mask = mask_request_host.unwrap_or_default();
@@ -106,13 +112,13 @@ impl New {
             public,
             drops_memory: self.auto_pause_memory == Some(false),
             host_mask,
+            https_ports,
         })
     }
 }
 
 pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
-    let key = header(request.headers(), "idempotency-key").to_owned();
-    let request_id = request_id(&key);
+    let request_id = team.request_id();
     let mut new: New = body::json(request).await?;
     let settings = new.settings()?;
     let template = template(
@@ -122,8 +128,7 @@ pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
     )?;
 
     let mut unclaimed = Unclaimed::new(&team.caller, name(&request_id));
-    if !key.is_empty() {
-        // The client can return with its key, and must then get the same sandbox.
+    if team.may_repeat() {
         unclaimed.claim();
     }
     let sandbox = match template {
@@ -211,30 +216,31 @@ async fn boot(
 pub struct Fork {
     timeout: Option<u32>,
     count: Option<u32>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> {
     let Sandbox { vm, settings, .. } = team.find(id).await?;
+    let request_id = team.request_id();
     let request = ForkRequest {
         source: vm.id.to_string(),
         count: asked.count.unwrap_or(1),
-        name: name(&request_id("")),
+        name: name(&request_id),
+        request_id,
         sandbox: Some(v1::Sandbox {
-            template: settings.template,
-            metadata: settings.metadata,
             timeout_ms: timeout(asked.timeout),
-            pauses: settings.pauses,
-            resumes: settings.resumes,
-            retention_ms: settings.retention.unwrap_or(0),
-            public: settings.is_public,
-            drops_memory: settings.drops_memory,
-            host_mask: settings.host_mask.unwrap_or_default(),
+            ..sandbox_message(&settings)
         }),
         queue_ms: QUEUE_MS,
         ..ForkRequest::default()
     };
 
     let mut unclaimed = Unclaimed::new(&team.caller, request.name.clone());
+    if team.may_repeat() {
+        unclaimed.claim();
+    }
+
     let mut results = Vec::new();
     for forked in change!(team.caller, VmServiceClient::fork, request)
         .await?
@@ -265,14 +271,6 @@ async fn child(team: &Team, forked: ForkedVm) -> Result<Sandbox, Status> {
 fn created(team: &Team, vm: &str) -> Result<Sandbox, Status> {
     let found = vm_of(vm).and_then(|vm| Sandbox::of(&team.caller.agent.state(), vm));
     found.ok_or_else(|| Status::aborted("the sandbox has ended already"))
-}
-
-/// The request id for a client's idempotency key, or a new one.
-fn request_id(key: &str) -> String {
-    hex(&match key {
-        "" => sha256(&Ulid::new().to_bytes()),
-        key => sha256(key.as_bytes()),
-    })
 }
 
 fn name(request_id: &str) -> String {

@@ -79,7 +79,7 @@ pub async fn download(
 }
 
 /// Reads `Range`. `None` for all but one range of bytes: the answer is then the whole file (RFC 9110, section 14.2).
-fn byte_range(text: &str) -> Option<ByteRange> {
+pub fn byte_range(text: &str) -> Option<ByteRange> {
     match text.strip_prefix("bytes=")?.split_once('-')? {
         ("", count) => count.parse().ok().map(ByteRange::Last),
         (first, "") => Some(ByteRange::Between(first.parse().ok()?, u64::MAX)),

@@ -13,6 +13,7 @@ use serde::Deserialize;
 use tonic::Status;
 
 use super::{
+    fields::NoOthers,
     guest::Call,
     outgoing::Outgoing,
     team::{Team, timeout},
@@ -36,10 +37,13 @@ pub struct LifeOptions {
     /// False keeps only the disk.
     memory: Option<bool>,
     require_healthy_guest: Option<bool>,
+    auto_pause: Option<bool>,
     cpu_count: Option<u32>,
     #[serde(rename = "memoryMB")]
     memory_size: Option<u32>,
     paused_retention_seconds: Option<u32>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 pub async fn kill(team: &Team, vm: VmId) -> Result<Answer, Status> {
@@ -84,6 +88,12 @@ pub async fn pause(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, 
 pub async fn connect(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
     check_size(&sandbox.vm.spec, asked.cpu_count, asked.memory_size)?;
+    if asked.auto_pause == Some(true) && !sandbox.settings.pauses {
+        return Err(unsupported(
+            "autoPause when a sandbox is resumed: set it when the sandbox is created",
+        ));
+    }
+
     let timeout = timeout(asked.timeout);
     if sandbox.is_paused() || team.caller.agent.now() + timeout > sandbox.settings.ends_at {
         set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
@@ -123,6 +133,8 @@ pub async fn set_timeout(team: &Team, id: &str, asked: LifeOptions) -> Result<An
 #[derive(Deserialize)]
 pub struct Refresh {
     duration: Option<u32>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 /// Keeps a sandbox for at least this long. Never shortens its time-out.

@@ -92,8 +92,18 @@ pub fn position(created_at: Millis, name: &str) -> u128 {
 /// Answers with one page of entries, which are sorted by id. A page begins at an id, so deletions do not shift it.
 pub fn page<T>(
     query: &Query,
+    all: Vec<(u128, T)>,
+    describe: impl Fn(&T) -> Value,
+) -> Result<Answer, Status> {
+    page_within(query, all, describe, |entries| entries)
+}
+
+/// Like [`page`], for an answer that `wrap` makes of the entries.
+pub fn page_within<T>(
+    query: &Query,
     mut all: Vec<(u128, T)>,
     describe: impl Fn(&T) -> Value,
+    wrap: impl FnOnce(Value) -> Value,
 ) -> Result<Answer, Status> {
     let limit = query
         .parse::<NonZeroUsize>("limit")?
@@ -105,13 +115,9 @@ pub fn page<T>(
     if !ascends {
         all.reverse();
     }
-    let mut answer = answer::json(
-        StatusCode::OK,
-        &all.iter()
-            .take(limit)
-            .map(|(_, one)| describe(one))
-            .collect(),
-    );
+
+    let entries = all.iter().take(limit).map(|(_, one)| describe(one));
+    let mut answer = answer::json(StatusCode::OK, &wrap(entries.collect()));
     if let Some((next, _)) = all.get(limit) {
         answer
             .headers_mut()

@@ -9,11 +9,24 @@ use tonic::Status;
 use super::team::{Team, time};
 use crate::{
     answer::{self, Answer},
-    body::Query,
+    body::{Query, invalid},
 };
 
 /// Default and maximum number of lines of a log.
 const LINES: usize = 1000;
+
+/// The levels of lines, the lowest first.
+const LEVELS: [&str; 4] = ["debug", "info", "warn", "error"];
+
+/// The levels that a request asks for: its `level` and all above.
+pub fn levels(query: &Query) -> Result<&'static [&'static str], Status> {
+    let lowest = query.get("level").unwrap_or("debug");
+    let index = LEVELS
+        .iter()
+        .position(|level| *level == lowest)
+        .ok_or_else(|| invalid("level must be debug, info, warn or error"))?;
+    Ok(&LEVELS[index..])
+}
 
 /// Answers with the last lines of the console. The console stores no times, so all have that of the sandbox's creation.
 pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
@@ -34,10 +47,11 @@ pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status
         .parse::<u64>("cursor")?
         .or(query.parse("start")?)
         .is_some_and(|from| from > vm.created_at);
+    let is_wanted = !is_read && levels(query)?.contains(&"info");
     let mut lines: Vec<_> = String::from_utf8_lossy(&console)
         .lines()
         .rev()
-        .filter(|line| !is_read && line.contains(query.get("search").unwrap_or_default()))
+        .filter(|line| is_wanted && line.contains(query.get("search").unwrap_or_default()))
         .take(query.parse("limit")?.unwrap_or(LINES).min(LINES))
         .map(|line| json!({"timestamp": time(vm.created_at), "level": "info", "message": line, "line": line, "fields": {}}))
         .collect();

@@ -1,9 +1,10 @@
 //! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
 
-mod binary;
+pub mod binary;
 mod capacity;
-mod create;
-mod files;
+pub mod create;
+mod fields;
+pub mod files;
 mod guest;
 mod inside;
 mod life;
@@ -16,7 +17,7 @@ mod secrets;
 mod signed;
 mod snapshots;
 mod team;
-mod templates;
+pub mod templates;
 mod unclaimed;
 
 use hyper::StatusCode;
@@ -52,6 +53,7 @@ pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Requ
                 caller,
                 domain,
                 origin,
+                idempotency_key: body::header(request.headers(), "idempotency-key").to_owned(),
             },
             request,
         )

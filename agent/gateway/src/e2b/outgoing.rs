@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tonic::Status;
 
+use super::fields::NoOthers;
 use crate::body::{invalid, unsupported};
 
 /// Begins the placeholder of a secret. Its name and `}` follow.
@@ -30,18 +31,24 @@ pub struct Outgoing {
     dns_servers: Option<Vec<String>>,
     rules: Option<BTreeMap<String, Vec<Transformation>>>,
     egress_proxy: Option<Value>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Transformation {
     transform: Transform,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Transform {
     headers: BTreeMap<String, String>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 impl Outgoing {

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{
+    fields::NoOthers,
     lists::{page, position},
     outgoing::placeholder,
     team::{Team, time},
@@ -30,6 +31,8 @@ pub struct New {
     value: String,
     metadata: Option<Labels>,
     randomized_placeholder: Option<bool>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 fn name_of(id: &str) -> String {
@@ -97,6 +100,7 @@ async fn store(team: &Team, name: &str, new: New, replace: bool) -> Result<(), S
         value: new.value,
         labels: new.metadata.unwrap_or_default(),
         replace,
+        request_id: team.request_id(),
         ..Default::default()
     };
     change!(team.caller, EgressServiceClient::create_secret, request)

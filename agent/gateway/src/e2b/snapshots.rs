@@ -9,9 +9,11 @@ use proto::v1::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tonic::Status;
-use ulid::Ulid;
 
-use super::team::{Team, untagged};
+use super::{
+    fields::NoOthers,
+    team::{Team, untagged},
+};
 use crate::{
     answer::{self, Answer},
     body::unsupported,
@@ -25,6 +27,8 @@ const UNTAGGED_TTL: u64 = 300_000;
 pub struct New {
     name: Option<String>,
     memory: Option<bool>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 pub fn describe<'a>(references: impl Iterator<Item = (&'a str, &'a str)>) -> Value {
@@ -45,11 +49,12 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
     }
     let mut request = CreateSnapshotRequest {
         vm: team.find(id).await?.vm.id.to_string(),
+        request_id: team.request_id(),
         ..Default::default()
     };
     let name = new
         .name
-        .unwrap_or_else(|| format!("snapshot-{}", Ulid::new()))
+        .unwrap_or_else(|| format!("snapshot-{:.26}", request.request_id))
         .to_ascii_lowercase();
     let name = untagged(&name);
     let (template, tag) = split_tag(name);
@@ -61,7 +66,8 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
         .next()
         .is_none();
     // This needs no tags, and so also works while a cluster has older agents.
-    let is_plain = is_new && names::is_valid(name);
+    // A repeated request would find the name taken, and so differ from the first.
+    let is_plain = is_new && !team.may_repeat() && names::is_valid(name);
     match is_plain {
         true => name.clone_into(&mut request.name),
         false => {

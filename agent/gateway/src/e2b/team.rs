@@ -7,12 +7,13 @@ use domain::{Build, Millis, State, egress::Scope};
 use prost_types::Timestamp;
 use serde_json::{Value, json};
 use tonic::Status;
+use ulid::Ulid;
 
 use super::outgoing;
 use crate::{
     caller::Caller,
     sandbox::Sandbox,
-    secret::{Purpose, token},
+    secret::{Purpose, hex, sha256, token},
 };
 
 /// The version of E2B's guest agent whose features are offered. Clients choose their requests by it.
@@ -27,9 +28,24 @@ pub struct Team {
     pub domain: String,
     /// The gateway's URL as the caller knows it.
     pub origin: String,
+    /// The header with which the client can repeat this request. May be empty.
+    pub idempotency_key: String,
 }
 
 impl Team {
+    /// True if the client can repeat this request, and must then get the same result.
+    pub fn may_repeat(&self) -> bool {
+        !self.idempotency_key.is_empty()
+    }
+
+    /// The request id for the client's idempotency key, or a new one.
+    pub fn request_id(&self) -> String {
+        hex(&match self.idempotency_key.as_str() {
+            "" => sha256(&Ulid::new().to_bytes()),
+            key => sha256(key.as_bytes()),
+        })
+    }
+
     /// The builds of one of the owner's templates, oldest first.
     pub fn builds<'a>(&self, state: &'a State, template: &str) -> impl Iterator<Item = &'a Build> {
         let all = state.builds.values().map(|build| &**build);
@@ -69,6 +85,9 @@ impl Team {
         let policy = vm.spec.egress_policy();
         let mut network = outgoing::describe(&policy);
         network.insert("allowPublicTraffic".to_owned(), settings.is_public.into());
+        if !settings.https_ports.is_empty() {
+            network.insert("httpsPorts".to_owned(), json!(settings.https_ports));
+        }
         if let Some(mask) = &settings.host_mask {
             network.insert("maskRequestHost".to_owned(), mask.as_str().into());
         }

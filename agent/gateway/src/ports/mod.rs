@@ -3,6 +3,7 @@
 mod access;
 mod address;
 mod headers;
+mod https;
 mod pool;
 
 use std::sync::Arc;

@@ -12,11 +12,13 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
+    io::{AsyncRead, AsyncWrite},
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, timeout},
 };
 use tonic::Status;
 
+use super::https;
 use crate::{
     body::Request,
     caller::Caller,
@@ -84,14 +86,7 @@ impl Pool {
                 }
             }
         }
-        let tunnel = Tunnel::open(caller, vm.id, End::Port(port)).await?;
-        let (mut sender, connection) = http1::Builder::new()
-            .title_case_headers(true)
-            .handshake(TokioIo::new(tunnel))
-            .await
-            .map_err(broken)?;
-        // The connection's errors reach the request or the body that they concern.
-        tokio::spawn(connection.with_upgrades());
+        let mut sender = connect(caller, vm, port).await?;
         let answer = sender.send_request(request).await.map_err(broken)?;
         Ok((answer, self.keep(route, sender, place)))
     }
@@ -145,6 +140,34 @@ impl Pool {
     fn shared(&self) -> MutexGuard<'_, Shared> {
         self.0.lock()
     }
+}
+
+async fn connect(caller: &Caller, vm: &Vm, port: u16) -> Result<Sender, Status> {
+    let tunnel = Tunnel::open(caller, vm.id, End::Port(port)).await?;
+    let sandbox = vm.serving.sandbox.as_ref();
+    if !sandbox.is_some_and(|sandbox| sandbox.https_ports.contains(&port)) {
+        return handshake(tunnel).await;
+    }
+
+    match https::connect(tunnel).await {
+        Ok(stream) => handshake(stream).await,
+        Err(error) => Err(Status::aborted(format!(
+            "port {port} is in httpsPorts, but TLS with the guest failed: {error}"
+        ))),
+    }
+}
+
+async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<Sender, Status> {
+    let (sender, connection) = http1::Builder::new()
+        .title_case_headers(true)
+        .handshake(TokioIo::new(stream))
+        .await
+        .map_err(broken)?;
+    // The connection's errors reach the request or the body that they concern.
+    tokio::spawn(connection.with_upgrades());
+    Ok(sender)
 }
 
 fn broken(error: hyper::Error) -> Status {

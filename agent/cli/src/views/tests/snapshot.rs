@@ -4,7 +4,7 @@ use proto::v1;
 use serde_json::json;
 
 use super::{check_columns, check_json};
-use crate::views::snapshot::SnapshotView;
+use crate::{output, views::snapshot::SnapshotView};
 
 #[test]
 fn a_snapshot_is_printed() {
@@ -16,6 +16,7 @@ fn a_snapshot_is_printed() {
     };
     let snapshot = SnapshotView::from(v1::Snapshot {
         build: String::new(),
+        unsuitable_nodes: Vec::new(),
         tags: Vec::new(),
         id: "01C".into(),
         name: "golden".into(),
@@ -61,4 +62,28 @@ fn a_snapshot_is_printed() {
         }),
     );
     check_columns(&snapshot);
+}
+
+#[test]
+fn a_table_fits_a_terminal_and_keeps_what_identifies_a_row() {
+    let id = "01ARZ3NDEKTSV4RRFFQ69G5FAV";
+    for (name, identifier) in [("my-template", "my-template"), ("", id)] {
+        let snapshot = SnapshotView::from(v1::Snapshot {
+            id: id.into(),
+            name: name.into(),
+            vm_name: "my-template-built".into(),
+            nodes: vec!["a-long-host-name".into(); 3],
+            ..Default::default()
+        });
+
+        let mut text = Vec::new();
+        let hidden = output::fitted(&mut text, &[snapshot], 80).unwrap();
+        let text = String::from_utf8(text).unwrap();
+
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert!(
+            text.contains(identifier) && hidden.contains(&"NODES"),
+            "{text}"
+        );
+    }
 }

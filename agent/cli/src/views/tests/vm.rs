@@ -14,6 +14,7 @@ fn a_vm_is_printed() {
     let vm = VmView::from(v1::Vm {
         fork_ms: 0.0,
         cpu_seconds: 0.0,
+        sandbox: None,
         id: "01A".into(),
         name: "demo-1".into(),
         node: "host-b".into(),

@@ -16,7 +16,7 @@ use crate::{
     answer::{self, Answer},
     body::{Query, invalid},
     caller::change,
-    e2b::team::Team,
+    e2b::{fields::NoOthers, logs::levels, team::Team},
 };
 
 /// Default number of lines in a page of the log.
@@ -32,6 +32,8 @@ pub struct NewBuild {
     #[serde(rename = "memoryMB")]
     memory: u32,
     min_free_disk_mb: u32,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
@@ -47,7 +49,7 @@ pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
         cpus: new.cpu_count,
         memory_bytes: u64::from(new.memory) << 20,
         free_bytes: u64::from(new.min_free_disk_mb) << 20,
-        ..Default::default()
+        request_id: team.request_id(),
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
     let (id, name) = (
@@ -108,23 +110,48 @@ async fn read(team: &Team, id: &str, offset: u32, limit: u32) -> Result<ReadBuil
     Ok(retry(attempt).await?.into_inner())
 }
 
-fn describe(line: &BuildLogLine) -> Value {
-    let level = if line.text.starts_with("warning:") {
+fn level(line: &BuildLogLine) -> &'static str {
+    if line.text.starts_with("warning:") {
         "warn"
     } else {
         "info"
-    };
-    json!({"timestamp": line.time.unwrap_or_default().to_string(), "level": level, "message": line.text})
+    }
+}
+
+fn describe(line: &BuildLogLine) -> Value {
+    json!({"timestamp": line.time.unwrap_or_default().to_string(), "level": level(line), "message": line.text})
+}
+
+/// Returns all lines of the log that have one of these levels.
+async fn read_all(team: &Team, id: &str, levels: &[&str]) -> Result<Vec<BuildLogLine>, Status> {
+    let mut lines = Vec::new();
+    loop {
+        match read(team, id, lines.len() as u32, 0).await? {
+            part if !part.log_problem.is_empty() => {
+                return Err(Status::unavailable(part.log_problem));
+            }
+            part if part.lines.is_empty() => break,
+            part => lines.extend(part.lines),
+        }
+    }
+
+    lines.retain(|line| levels.contains(&level(line)));
+    Ok(lines)
 }
 
 pub async fn status(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
-    let read = read(
-        team,
-        id,
-        query.parse("logsOffset")?.unwrap_or(0),
-        query.parse("limit")?.unwrap_or(0),
-    )
-    .await?;
+    let offset = query.parse("logsOffset")?.unwrap_or(0);
+    let limit = query.parse("limit")?;
+    let mut read = read(team, id, offset, limit.unwrap_or(0)).await?;
+
+    let levels = levels(query)?;
+    if !levels.contains(&"info") {
+        // The offset counts only the lines that the client gets.
+        let all = read_all(team, id, levels).await?.into_iter();
+        let limit = limit.map_or(PAGE, |limit| limit as usize);
+        read.lines = all.skip(offset as usize).take(limit).collect();
+    }
+
     let build = read.build.unwrap_or_default();
     let status = match build.state() {
         BuildState::Waiting => "waiting",
@@ -152,16 +179,7 @@ pub async fn status(team: &Team, id: &str, query: &Query) -> Result<Answer, Stat
 
 /// Answers with the lines from the time `cursor` on, or up to it.
 pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
-    let mut lines = Vec::new();
-    loop {
-        match read(team, id, lines.len() as u32, 0).await? {
-            part if !part.log_problem.is_empty() => {
-                return Err(Status::unavailable(part.log_problem));
-            }
-            part if part.lines.is_empty() => break,
-            part => lines.extend(part.lines),
-        }
-    }
+    let mut lines = read_all(team, id, levels(query)?).await?;
     let is_backward = query.get("direction") == Some("backward");
     if is_backward {
         lines.reverse();

@@ -12,7 +12,7 @@ use crate::{
     answer::{self, Answer},
     body::Query,
     e2b::{
-        lists::{page, position},
+        lists::{page, page_within, position},
         team::{GUEST_VERSION, Team, time},
     },
 };
@@ -182,11 +182,14 @@ pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
     })
 }
 
-pub async fn show(team: &Team, name: &str) -> Result<Answer, Status> {
+pub async fn show(team: &Team, name: &str, query: &Query) -> Result<Answer, Status> {
     let entry = find(team, name).await?;
     let mut shown = entry.describe(&team.caller.agent.state());
-    shown["builds"] = entry.builds().into_values().rev().collect();
-    Ok(answer::json(StatusCode::OK, &shown))
+    let builds = entry.builds().into_iter().collect();
+    page_within(query, builds, Value::clone, |builds| {
+        shown["builds"] = builds;
+        shown
+    })
 }
 
 pub async fn builds(team: &Team, name: &str, query: &Query) -> Result<Answer, Status> {

@@ -3,7 +3,7 @@
 mod builds;
 mod catalog;
 pub mod lookup;
-mod recipe;
+pub mod recipe;
 mod tags;
 pub mod uploads;
 
@@ -32,7 +32,7 @@ pub async fn route(
         ("GET", ["aliases", name @ ..]) => catalog::alias(team, &name.join("/")).await,
         ("POST", ["tags"]) => tags::assign(team, body::json(request).await?).await,
         ("DELETE", ["tags"]) => tags::remove(team, body::json(request).await?).await,
-        ("GET", [name]) => catalog::show(team, name).await,
+        ("GET", [name]) => catalog::show(team, name, query).await,
         ("PATCH", [name]) => tags::publish(team, name, body::json(request).await?).await,
         ("DELETE", [name]) => tags::delete(team, name).await,
         ("GET", [name, "tags"]) => catalog::tags(team, name).await,

@@ -7,7 +7,10 @@ use proto::v1::{
 use serde::Deserialize;
 use tonic::Status;
 
-use crate::body::{invalid, unsupported};
+use crate::{
+    body::{invalid, unsupported},
+    e2b::fields::NoOthers,
+};
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -19,6 +22,8 @@ pub struct Recipe {
     steps: Vec<Step>,
     start_cmd: Option<String>,
     ready_cmd: Option<String>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 #[derive(Deserialize)]
@@ -46,6 +51,8 @@ struct Step {
     args: Vec<String>,
     files_hash: Option<String>,
     force: Option<bool>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 impl Recipe {

@@ -17,7 +17,10 @@ use crate::{
     answer::{self, Answer},
     body::invalid,
     caller::change,
-    e2b::team::{Team, untagged},
+    e2b::{
+        fields::NoOthers,
+        team::{Team, untagged},
+    },
 };
 
 #[derive(Deserialize)]
@@ -25,6 +28,8 @@ pub struct Tags {
     #[serde(alias = "target")]
     name: String,
     tags: Vec<String>,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 impl Tags {
@@ -51,7 +56,7 @@ pub async fn assign(team: &Team, asked: Tags) -> Result<Answer, Status> {
         snapshot: snapshot.id.to_string(),
         template,
         tags,
-        ..Default::default()
+        request_id: team.request_id(),
     };
     change!(team.caller, TemplateServiceClient::tag_template, request).await?;
     Ok(answer::json(StatusCode::CREATED, &shown))
@@ -112,6 +117,8 @@ async fn untag(team: &Team, template: &str, tags: Vec<String>) -> Result<Answer,
 #[derive(Deserialize)]
 pub struct Visibility {
     public: bool,
+    #[serde(flatten)]
+    _others: NoOthers,
 }
 
 /// Shares all versions with all owners, or stops that.
