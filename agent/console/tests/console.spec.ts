@@ -199,6 +199,24 @@ test("a guest's texts stay text, and its pages cannot use the session", async ({
   expect(await guest.evaluate("localStorage.session")).toBe(key);
 });
 
+test("a sandbox is found by its metadata and by E2B's id", async ({ page, request }) => {
+  const headers = { "x-api-key": fp("key create e2b --role operator --owner admin") };
+  const post = async (path: string, data: object) => (await request.post(path, { data, headers })).json();
+  const { sandboxID } = await post("/sandboxes", { templateID: "warm", metadata: { episode: "e-4711" } });
+  await post(`/sandboxes/${sandboxID}/fork`, { count: 2 });
+
+  await page.goto(fp("open"));
+  const sandboxes = page.getByRole("treeitem", { name: /sandbox-/ });
+  await page.getByRole("searchbox").fill(sandboxID);
+  await expect(sandboxes).toHaveCount(1);
+  await sandboxes.click();
+  await expect(page.locator(".view")).toContainText("episode=e-4711");
+  await expect(page.locator(".view").getByRole("link", { name: "@warm" })).toBeVisible();
+  await page.getByRole("searchbox").fill("e-4711");
+  await expect(sandboxes).toHaveCount(3);
+  await inspect(page, "sandboxes");
+});
+
 test("a lost connection is repaired, and a killed node is reported", async ({ page, context }) => {
   await page.goto(fp("open"));
   await expect(card(page, "web")).toBeVisible();

@@ -2,9 +2,11 @@
 
 import type { VNode } from "preact";
 import { type Api, call } from "../api/client";
+import { snapshots, vms } from "../api/cluster";
 import { nameOf } from "../api/session";
 import { count, duration, pairs, size, time, word } from "../format";
 import { href } from "../route";
+import { snapshotName } from "../tree/forest";
 import { Chart } from "../ui/chart";
 import { useLoad } from "../ui/load";
 import { Command, Facts, Problem } from "../ui/parts";
@@ -21,6 +23,31 @@ async function sample(id: string | undefined, signal: AbortSignal, samples: Samp
   const [at, last] = [Date.now() / 1000, samples.at(-1)];
   const cpu = last?.vm.cpuSeconds ? Math.max(0, ((vm.cpuSeconds ?? 0) - last.vm.cpuSeconds) / (at - last.at)) : 0;
   return [...samples.slice(-120), { at, cpu, memory: Number(vm.memoryUse?.privateBytes ?? 0), vm }];
+}
+
+const tags = (values?: Record<string, string>): VNode[] | undefined =>
+  values &&
+  pairs(values).map((pair) => (
+    <span key={pair} class="tag">
+      {pair}
+    </span>
+  ));
+
+function vmLink(id?: string, name?: string): VNode | string | undefined {
+  if (!id) return undefined;
+  return vms.value.has(id) ? <a href={href(`#/vm/${id}`)}>{name}</a> : `${name} (deleted)`;
+}
+
+/** The named snapshot of its parent from which a VM comes, or else that parent. A pause adds snapshots of the VM itself. */
+function origin(vm: Api["Vm"]): VNode | string | undefined {
+  let snapshot = snapshots.value.get(vm.snapshot ?? "");
+  while (snapshot && snapshot.vm === vm.id) snapshot = snapshots.value.get(snapshot.parent ?? "");
+
+  const name = snapshot && snapshot.vm === vm.parent && snapshotName(snapshot);
+  if (name) return <a href={href(`#/snapshot/${snapshot?.id}`)}>@{name}</a>;
+  // The template says more than the VM of its build.
+  if (vm.sandbox && !vms.value.has(vm.parent ?? "")) return undefined;
+  return vmLink(vm.parent, vm.parentName);
 }
 
 export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
@@ -49,20 +76,16 @@ export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
       <Facts
         of={{
           Host: vm.node,
-          "Forked from": vm.parent && <a href={href(`#/vm/${vm.parent}`)}>{vm.parentName}</a>,
+          "Forked from": origin(vm),
+          Template: vm.sandbox?.template,
+          Metadata: tags(vm.sandbox?.metadata),
           "Fork took": vm.forkMs && duration(vm.forkMs),
           Image: vm.image,
           Machine: `${count(vm.cpus ?? 0, "processor")}, ${size(vm.memoryBytes)} memory, ${size(vm.diskBytes)} disk`,
           "Shared memory": memoryUse && size(memoryUse.sharedBytes),
           "Free in the guest": guest?.availableBytes && size(guest.availableBytes),
           System: guest && [guest.os, guest.kernel].filter(Boolean).join(", "),
-          Labels:
-            vm.labels &&
-            pairs(vm.labels).map((label) => (
-              <span key={label} class="tag">
-                {label}
-              </span>
-            )),
+          Labels: tags(vm.labels),
           "Public ports": vm.exposed?.join(", "),
           Owner: vm.owner,
           Created: time(vm.createdAt),
@@ -81,7 +104,7 @@ export function SnapshotOverview({ snapshot }: { snapshot: Api["Snapshot"] }): V
       {snapshot.reason && <p class="problem">{snapshot.reason}</p>}
       <Facts
         of={{
-          VM: snapshot.vm && <a href={href(`#/vm/${snapshot.vm}`)}>{snapshot.vmName}</a>,
+          VM: !snapshot.build && vmLink(snapshot.vm, snapshot.vmName),
           "VM was paused": snapshot.capture?.pauseMs && duration(snapshot.capture.pauseMs),
           Image: snapshot.image,
           Tags: snapshot.tags?.join(", "),

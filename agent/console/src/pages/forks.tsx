@@ -46,7 +46,7 @@ export function Forks(): VNode {
 }
 
 function Nothing({ query }: { query: string }): VNode {
-  if (query) return <Empty>No name, host, state or label matches “{query}”.</Empty>;
+  if (query) return <Empty>No name, id, host, state, label or metadata matches “{query}”.</Empty>;
   if (!isOperator()) return <Empty>There are no VMs that you may see. Ask their owner to share one.</Empty>;
   return (
     <Empty command="vm create web --image tiny --wait">
@@ -73,7 +73,7 @@ function Toolbar(): VNode {
         type="search"
         aria-label="Search"
         aria-keyshortcuts="/"
-        placeholder="Search name, host, state or label"
+        placeholder="Search name, id, label or metadata"
         value={parameter("q")}
         onInput={(event) => setParameter("q", event.currentTarget.value)}
       />

@@ -105,11 +105,22 @@ export function Canvas({
   );
 }
 
+/** Siblings differ at the end of their names, so a long name loses its middle. */
+function Name({ name }: { name: string }): VNode {
+  if (name.length <= 12) return <strong>{name}</strong>;
+  return (
+    <strong class="long">
+      <span class="start">{name.slice(0, -6)}</span>
+      {name.slice(-6)}
+    </strong>
+  );
+}
+
 function Card({ branch: { kind, name, detail, took, states } }: { branch: Branch }): VNode {
   return (
     <>
       {{ vm: <span class="state" />, snapshot: <Camera />, group: <Layers /> }[kind]}
-      <strong>{name}</strong>
+      <Name name={name} />
       {took && (
         <span class="took" title="Time until the fork ran">
           {took}

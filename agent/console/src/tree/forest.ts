@@ -25,7 +25,8 @@ export const snapshotName = ({ name, tags }: Api["Snapshot"]): string | undefine
 
 function ofVm(id: string, vm: Api["Vm"]): Branch {
   const state = word(vm.state);
-  const text = [id, vm.name, vm.owner, vm.node, state, ...pairs(vm.labels)].join(" ").toLowerCase();
+  const facts = [id, vm.name, vm.owner, vm.node, state, vm.sandbox?.template];
+  const text = [...facts, ...pairs(vm.labels), ...pairs(vm.sandbox?.metadata)].join(" ").toLowerCase();
   return {
     kind: "vm",
     id,
@@ -81,9 +82,12 @@ export function forest(vms: Map<string, Api["Vm"]>, snapshots: Map<string, Api["
   return roots;
 }
 
+/** E2B's id of a sandbox is the VM's id and 16 secret digits. Other words stay as they are. */
+const vmOfSandbox = (word: string): string => word.replace(/^([0-7][0-9a-z]{25})[0-9a-f]{16}$/, "$1");
+
 /** Keeps the branches that have all words of `query`, and their ancestors. */
 export function search(branches: Branch[], query: string): Branch[] {
-  const words = query.toLowerCase().split(" ").filter(Boolean);
+  const words = query.toLowerCase().split(" ").filter(Boolean).map(vmOfSandbox);
   const keep = (branch: Branch): Branch[] => {
     const children = branch.children.flatMap(keep);
     return children.length > 0 || words.every((one) => branch.text.includes(one)) ? [{ ...branch, children }] : [];
