@@ -16,6 +16,8 @@ Targets:
   frame, host_end, guest_end, pair, messages   the channel between the guest agent and its host
   token                                        join tokens
   archive                                      exported snapshots
+  egress                                       TLS, HTTP and DNS of guests in the egress proxy
+  gateway                                      requests to the HTTP gateway
   settings                                     the agent's settings file
   disk                                         disks of images
   stored                                       data on a node's disk

@@ -1,14 +1,16 @@
 //! Fuzz targets for all code that reads untrusted bytes: the channel between a guest's agent and its host, join tokens,
-//! settings files, disks of images, data on a node's disk, messages between nodes, snapshot streams, and
-//! exported snapshots. Each target accepts any bytes and panics if a property does not hold.
+//! settings files, disks of images, data on a node's disk, messages between nodes, snapshot streams, exported snapshots,
+//! the egress proxy and the HTTP gateway. Each target accepts any bytes and panics if a property does not hold.
 //!
 //! `deploy/fuzz.sh` runs the targets with an engine that chooses the bytes by the code that they reach. The tests of
 //! this crate run the targets with the inputs in `corpus`.
 
 mod archive;
 mod disk;
+mod egress;
 mod end;
 mod frame;
+mod gateway;
 mod input;
 mod memory;
 mod messages;
@@ -23,7 +25,7 @@ mod token;
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 12] = [
+pub const TARGETS: [Target; 14] = [
     ("frame", frame::run),
     ("host_end", end::host),
     ("guest_end", end::guest),
@@ -36,4 +38,6 @@ pub const TARGETS: [Target; 12] = [
     ("peers", records::peers),
     ("stream", stream::run),
     ("archive", archive::run),
+    ("egress", egress::run),
+    ("gateway", gateway::run),
 ];
