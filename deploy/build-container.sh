@@ -7,7 +7,8 @@ usage() {
 usage: deploy/build-container.sh OUT_DIR
 
 Builds OUT_DIR/debian.tar for tests, as `docker save` would write it: Debian 12 with Docker, Node.js, Python and git,
-whose entry point is systemd. Does nothing if the file is up to date. Needs root, and takes about a minute.
+whose entry point is systemd. Its apt has no sources.
+Does nothing if the file is up to date. Needs root, and takes about a minute.
 USAGE
 }
 
@@ -26,7 +27,8 @@ trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
 
 say "installing Debian with Docker"
-mmdebstrap --quiet --variant=essential --include=systemd-sysv,docker.io,nodejs,python3,python3-pip,procps,curl,git,sudo \
+mmdebstrap --quiet --variant=essential --include=systemd-sysv,docker.io,nodejs,python3,python3-pip,procps,curl,git,sudo,apt \
+    --customize-hook=': >"$1/etc/apt/sources.list"' \
     --dpkgopt=force-unsafe-io --dpkgopt='path-exclude=/usr/share/doc/*' --dpkgopt='path-exclude=/usr/share/locale/*' \
     --dpkgopt='path-exclude=/usr/share/man/*' bookworm "$work/layer.tar" "deb [trusted=yes] $(mirror bookworm) bookworm main" >&2
 cat >"$work/config.json" <<JSON

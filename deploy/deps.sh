@@ -22,7 +22,7 @@ Options:
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
-           promtool in .local, for the alert rules and the dashboard
+           promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
 USAGE
@@ -79,13 +79,13 @@ rust_is_new_enough() {
         [ -n "$version" ] && [ "$(printf '%s\n%s\n' "$wanted" "$version" | sort -V | head -n 1)" = "$wanted" ]
 }
 
-# Installs our own Python package and its type checker, and for all tests also the clients of the HTTP gateway. Does
-# nothing if their files have not changed.
+# Installs our own Python package, its type checker and E2B's client, and for all tests also the other clients of the HTTP
+# gateway. Does nothing if their files have not changed.
 install_clients() (
     cd "$repo"
     sum=$(cat tests/clients/{requirements.txt,package.json} clients/python/{pyproject.toml,hatch_build.py} \
         proto/proto/forkypig/v1/* | sha256sum | cut -c 1-16)
-    packages=(-c tests/clients/requirements.txt hatchling mypy types-protobuf) stamp=.local/python/checker-$sum
+    packages=(-c tests/clients/requirements.txt e2b hatchling mypy pytest types-protobuf) stamp=.local/python/checker-$sum
     if [ "$with_all_tests" = 1 ]; then packages=(-r tests/clients/requirements.txt) stamp=.local/python/clients-$sum; fi
     if [ ! -e "$stamp" ] || [ ! -d clients/python/forkypig/v1 ]; then
         say "installing Python packages"
@@ -187,21 +187,22 @@ install_nextest() (
 )
 if [ "$with_tests" = 1 ] && ! cargo nextest --version >/dev/null 2>&1; then install_nextest; fi
 # Unpacks the package of a server into .local/PROGRAM. Installing it would also start a service.
-unpack_server() ( # PROGRAM PACKAGE
-    if [ -x "$repo/.local/$1/usr/bin/$1" ] || command -v "$1" >/dev/null; then return; fi
+unpack_server() ( # PROGRAM PACKAGE...
+    if [ -d "$repo/.local/$1/usr" ] || command -v "$1" >/dev/null; then return; fi
     say "downloading $2"
     fetched=$(mktemp -d)
     trap 'rm -rf "$fetched"' EXIT
     chmod 755 "$fetched"
     cd "$fetched"
-    apt-get download -qq "$2" 2>/dev/null || { update && apt-get download -qq "$2"; }
-    dpkg-deb -x ./*.deb root
+    apt-get download -qq "${@:2}" 2>/dev/null || { update && apt-get download -qq "${@:2}"; }
+    for package in ./*.deb; do dpkg-deb -x "$package" root; done
     mkdir -p "$repo/.local"
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
 if [ "$with_all_tests" = 1 ]; then
     unpack_server docker-registry docker-registry
+    unpack_server squid squid libecap3 libltdl7 libnetfilter-conntrack3 libnfnetlink0
     unpack_server prometheus prometheus
     # Since Debian 13, promtool has a package of its own.
     [ -x "$repo/.local/prometheus/usr/bin/promtool" ] || unpack_server promtool promtool

@@ -1,7 +1,8 @@
 """The world outside a test's hosts: a name server, web and echo servers, a package index, and two upstream proxies.
 
 tests/src/internet.rs runs this in a network namespace that has all the addresses below. The argument is a folder with
-server.pem. Each query and request adds a line to `seen` in it.
+server.pem. Each query and request adds a line to `seen` in it. While it has the file `moved`, a.example has
+another address.
 """
 
 import base64
@@ -41,6 +42,8 @@ def resolve(query):
         at += 1 + query[at]
     name = ".".join(labels).lower()
     note(f"dns {name}")
+    if (FOLDER / "moved").exists():
+        NAMES["a.example"] = "192.0.2.8"
     has_answer = name in NAMES and query[at + 1:at + 3] == b"\0\1"
     head = query[:2] + struct.pack("!5H", 0x8180 if name in NAMES else 0x8183, 1, has_answer, 0, 0)
     record = b"\xc0\x0c" + struct.pack("!HHIH", 1, 1, 60, 4) + socket.inet_aton(NAMES[name]) if has_answer else b""
@@ -85,10 +88,16 @@ class Web(BaseHTTPRequestHandler):
     def do_GET(self):
         token = self.headers["authorization"]
         note(f"http {self.headers['host']} {self.path} {token}")
+        note(f"at {self.connection.getsockname()[0]} {self.path}")
         body = {
             "/simple/piglet/": f'<a href="/{WHEEL}">{WHEEL}</a>'.encode(), f"/{WHEEL}": wheel(),
             "/large": bytes(1 << 20), "/repository/info/refs?service=git-upload-pack": b"",
         }.get(self.path, json.dumps({"authorized": token is not None}).encode())
+        if "/debian/" in self.path:
+            file = FOLDER / "debian" / self.path.rsplit("/", 1)[1]
+            if not file.exists():
+                return self.send_error(404)
+            body = file.read_bytes()
         self.send_response(200)
         self.send_header("content-type", "text/html")
         self.send_header("content-length", str(len(body)))

@@ -39,6 +39,7 @@ pub mod session;
 mod sizes;
 pub mod small_disk;
 pub mod soundness;
+pub mod squid;
 mod timeouts;
 pub mod users;
 pub mod witness;

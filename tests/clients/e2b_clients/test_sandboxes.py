@@ -1,6 +1,7 @@
 import datetime
 import shlex
 import socket
+import subprocess
 import time
 
 import e2b
@@ -9,6 +10,15 @@ import pytest
 
 from e2b_clients.conftest import Awaiting, inside
 from support import URL, fp, new_key, shell, unique, until
+
+HTTPS_SERVER = """
+import http.server, ssl
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+tls.load_cert_chain("certificate", "key")
+server = http.server.HTTPServer(("127.0.0.1", 8443), http.server.SimpleHTTPRequestHandler)
+server.socket = tls.wrap_socket(server.socket, server_side=True)
+server.serve_forever()
+"""
 
 
 def ids(paginator):
@@ -213,6 +223,45 @@ def test_host_mask(Sandbox):
     for wrong in "a\r\nb: c", "bücher.test", "http://app.test", "ann@app.test:80", "app.test:port", ":80":
         with pytest.raises(e2b.SandboxException, match="maskRequestHost"):
             Sandbox.create(network={"mask_request_host": wrong})
+
+
+def test_https_ports(Sandbox, tmp_path):
+    """`https_ports`"""
+    request = "openssl req -x509 -newkey ed25519 -nodes -subj /CN=other -keyout key -out certificate"
+    subprocess.run(request.split(), cwd=tmp_path, check=True)
+    with Sandbox.create(network={"https_ports": [8443]}) as sandbox:
+        for name in "key", "certificate":
+            sandbox.files.write(name, (tmp_path / name).read_text())
+        sandbox.files.write("serve.py", HTTPS_SERVER)
+        sandbox.commands.run("python3 serve.py", background=True, timeout=0)
+
+        headers = {"host": sandbox.get_host(8443)}
+        until(lambda: httpx.get(f"{URL}/serve.py", headers=headers, timeout=60).text == HTTPS_SERVER)
+        assert sandbox.get_info().network["https_ports"] == [8443]
+    for wrong in 0, 49983, 70000:
+        with pytest.raises(e2b.SandboxException, match="httpsPorts"):
+            Sandbox.create(network={"https_ports": [wrong]})
+
+
+def test_no_field_is_ignored(box, key):
+    """`Idempotency-Key` of forks and snapshots; `level` of logs; errors for unknown fields"""
+    api = httpx.Client(base_url=URL, headers={"X-API-Key": key}, timeout=60)
+    path = f"/sandboxes/{box.sandbox_id}"
+
+    def twice(call):
+        headers = {"Idempotency-Key": unique()}
+        return [api.post(f"{path}/{call}", headers=headers, json={}).raise_for_status().json() for _ in range(2)]
+
+    [fork] = {answer[0]["sandbox"]["sandboxID"] for answer in twice("fork")}
+    [snapshot] = {answer["snapshotID"] for answer in twice("snapshots")}
+    assert e2b.Sandbox.kill(fork) and e2b.Sandbox.delete_snapshot(snapshot)
+    assert api.get(f"/v2{path}/logs?level=error").json()["logs"] == []
+
+    for call, fields in [("/sandboxes", {"gpus": 1}), ("/sandboxes", {"network": {"gpus": 1}}),
+                         (f"{path}/pause", {"gpus": 1}), ("/v3/templates", {"gpus": 1})]:
+        refusal = api.post(call, json=fields)
+        assert refusal.status_code == 400 and "gpus" in refusal.text
+    api.post(f"{path}/timeout", json={"timeout": 900, "gpus": None}).raise_for_status()
 
 
 def test_keys_and_refreshes(Sandbox):

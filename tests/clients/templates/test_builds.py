@@ -45,6 +45,46 @@ def test_the_images_user_and_folder_are_the_defaults(image, build):
     assert output("plain", "echo $USER $PWD") == ["user", "/home/user"]
 
 
+def test_variables_are_expanded_in_all_steps(image, build, tmp_path):
+    (tmp_path / "file").write_text("text")
+    recipe = (image().set_envs({"WHO": "ann", "APP": "/srv/app", "TOOLS": "$HOME/bin:$UNSET"})
+              .set_user("$WHO").set_workdir("${APP}/src").copy("file", "$APP/copy", user="$WHO"))
+    assert "warning: the variable UNSET is not set" in build(recipe, "expanded")
+    said = output("expanded", "echo $USER $PWD $TOOLS; busybox stat -c %U /srv/app/copy")
+    assert said == ["ann", "/srv/app/src", "/root/bin:", "ann"]
+
+
+def test_a_copy_leaves_existing_folders_alone(image, build, tmp_path):
+    for folder in "tmp", "etc", "bin", "new/deep":
+        (tmp_path / "root" / folder).mkdir(parents=True)
+        (tmp_path / "root" / folder / "a.txt").write_text("text")
+    build(image().copy("root", "/", mode=0o700).copy("root/**/*.txt", "/opt/"), "merged")
+    said = output("merged", "busybox stat -c %U:%a /tmp /etc /bin /usr/bin /usr/bin/a.txt /new /opt/new/deep")
+    assert said == ["root:1777", "root:755", "root:777", "root:755", "user:700", "user:700", "user:755"]
+
+
+def test_the_machine_is_finalized_as_at_e2b(image, build):
+    files = "/home/user/own /code/own /usr/local/own"
+    settings = "echo vm.max_map_count=262144 >/etc/sysctl.conf; echo export FROM_RC=yes >/home/user/.bashrc"
+    build(image().run_cmd(f"busybox mkdir -p /usr/local; busybox touch {files}; {settings}", user="root"), "final")
+    build(Template().from_template("final"), "booted", memory_mb=320)
+
+    limits = "$(</proc/sys/fs/inotify/max_user_watches) $(</proc/sys/vm/max_map_count)"
+    for name in "final", "booted":
+        said = output(name, f"echo | busybox tee {files} && . /.e2b && echo $TEMPLATE_ID $FROM_RC $SHELL {limits}")
+        assert said == [name, "yes", "/bin/bash", "65536", "262144"]
+
+    assert "\nfpbuild-" not in fp("image", "ls") and "\nfpbuild-" in fp("image", "ls", "--all")
+    assert "fpbuild-" not in fp("snapshot", "ls") and '"name": "fpbuild-' in fp("snapshot", "ls", "-o", "json")
+
+
+def test_the_requested_space_is_free_after_the_steps(image, build):
+    build(image().run_cmd("busybox fallocate -l 4G big"), "roomy", min_free_disk_mb=9000)
+    build(Template().from_template("roomy"), "roomier", min_free_disk_mb=90000)
+    for name, least in ("roomy", 9000), ("roomier", 90000):
+        assert least <= int(output(name, "busybox df -m /")[-3]) < least * 1.1
+
+
 def test_tags_lists_sharing_and_deletion(image, build, key):
     build(image(), "my_api:v1.0", tags=["old"])
     first = Template.assign_tags("my_api:v1.0", ["default", "latest"]).build_id
@@ -85,13 +125,19 @@ def test_failures_name_their_cause(image, build, capsys):
     assert "refused (limit of the owner: egress public)" in capsys.readouterr().out
 
 
+def works_in(process, folder):
+    try:
+        return process.stat().st_uid == folder.stat().st_uid and (process / "fd/4").readlink() == folder.resolve()
+    except (FileNotFoundError, ProcessLookupError):
+        return False  # Another process of this host has just ended.
+
+
 def test_a_build_has_no_privileges_and_can_be_cancelled(image):
     info = Template.build_in_background(image().run_cmd("echo asleep; busybox sleep 600"), "slow", cpu_count=1,
                                         memory_mb=256)
     until(lambda: "\nasleep" in fp("template", "logs", info.build_id))
     [folder] = Path(os.environ["FP_DATA_DIR"]).parent.glob("*/builds/work/*")
-    of_user = [one for one in Path("/proc").glob("[0-9]*") if one.stat().st_uid == folder.stat().st_uid]
-    [worker] = [one for one in of_user if os.path.realpath(one / "fd/4") == str(folder)]
+    [worker] = [one for one in Path("/proc").glob("[0-9]*") if works_in(one, folder)]
     assert worker.stat().st_uid != 0
     assert (worker / "ns/net").readlink() != Path("/proc/self/ns/net").readlink()
     fp("template", "cancel", info.build_id)

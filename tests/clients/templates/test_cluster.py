@@ -1,7 +1,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from e2b import BuildException, Sandbox
+from e2b import BuildException, Sandbox, Template
+from support import data
 
 
 def test_twenty_builds_run_each_step_once(image, build):
@@ -24,3 +25,16 @@ def test_a_lost_node_fails_its_build(image, build):
     with pytest.raises(BuildException, match=r"node node\d was lost or restarted during the build"):
         build(image("web").run_cmd("echo asleep; busybox sleep 600"), "lost")
     build(image("web").run_cmd("true"), "lost")
+
+
+def test_before_an_upgrade(image, build):
+    build(image().run_cmd("echo ran | busybox tee note"), "old")
+    with Sandbox.create("old") as box:
+        assert data("vm", "show", box.sandbox_id[:26])["cpuModel"].startswith("qemu64")
+
+
+def test_after_an_upgrade(image, build):
+    """The caller's new QEMU only claims another version, and loads no snapshot. So the builds end before their fork."""
+    for recipe in image().run_cmd("echo ran | busybox tee note"), Template().from_template("old"):
+        with pytest.raises(BuildException, match="exit status 7"):
+            build(recipe.run_cmd("busybox grep ran note && exit 7"), "new")

@@ -250,7 +250,16 @@ fn only_missing_layers_pass_through_a_registry() -> anyhow::Result<()> {
     let first = memory::write(&sender, "web", "a", 32)?;
     memory::snapshot(&sender, "web", "one")?;
     assert_eq!(fp(&sender, "push one team/web")?.code, 2);
-    let whole = moved(&sender, "push one REGISTRY/web:v1")?;
+    let whole = moved(&sender, "push one REGISTRY/web:v1 --max-layers 2")?;
+
+    let top = script(
+        folder,
+        &format!(
+            "skopeo inspect --raw --tls-verify=false docker://{}/web:v1",
+            registry.address
+        ),
+    )?;
+    assert!(top.contains("image.index"), "{top}");
 
     let largest = script(folder, "ls -S $(find registry -name data) | head -1")?;
     let blob = folder.join(largest.trim());
@@ -262,7 +271,7 @@ fn only_missing_layers_pass_through_a_registry() -> anyhow::Result<()> {
     fp(&receiver, "pull REGISTRY/web:v1")?.refused(&["push"])?;
     is_empty(&receiver)?;
     assert_eq!(
-        moved(&sender, "push one REGISTRY/web:v1")?,
+        moved(&sender, "push one REGISTRY/web:v1 --max-layers 2")?,
         bytes.len() as u64
     );
 

@@ -10,6 +10,7 @@ use harness::{
     image::Image,
     internet::{Internet, LAN, LINK_LOCAL, OWN},
     processes, repository, secrecy,
+    squid::Squid,
     users::Users,
     wait_for,
 };
@@ -29,6 +30,16 @@ fn with_vm(nodes: usize, options: &[&str]) -> anyhow::Result<Internet> {
         &[("v", &[&["--node", "node1"], options].concat())],
     )?;
     Ok(internet)
+}
+
+/// Imports the container image with real clients as `real`.
+fn import_debian(cluster: &Cluster) -> anyhow::Result<()> {
+    let archive = repository().join(".local/image/container/debian.tar");
+    let import = format!(
+        "import real docker-archive:{} --timeout 10m",
+        archive.display()
+    );
+    harness::containers::image(cluster, &import)?.success()
 }
 
 /// Runs `fpagent WORDS` through the last node.
@@ -162,14 +173,14 @@ fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
         "[ $(busybox wget -qO- http://a.example/large | wc -c) = 1048576 ] && ! busybox ping -c 1 -W 1 192.0.2.9",
     )?;
 
-    // An allowed name does not open another address, and an allowed address does not open another name.
+    // An allowed name leads only to its own address, and an allowed address does not open another name.
     assert_eq!(
         statuses(cluster, "192.0.2.8", &["x.wild.example"])?,
         ["200"]
     );
     assert_eq!(
         statuses(cluster, "192.0.2.11", &["x.wild.example"])?,
-        [""; 0]
+        ["200"]
     );
     assert_eq!(
         statuses(cluster, "192.0.2.7", &["shared.example"])?,
@@ -179,7 +190,8 @@ fn a_guest_reaches_only_what_its_policy_allows() -> anyhow::Result<()> {
         statuses(cluster, "192.0.2.7", &["a.example", "shared.example"])?,
         ["200", "421"]
     );
-    ensure!(!internet.has_seen("http shared.example") && !internet.has_seen("/192.0.2.11"));
+    ensure!(!internet.has_seen("http shared.example") && !internet.has_seen("at 192.0.2.11"));
+    ensure!(internet.has_seen("at 192.0.2.8 /192.0.2.11"));
 
     run(cluster, "fork v --name heir --node node2")?;
     run(cluster, "fork v --name other --egress none")?;
@@ -332,15 +344,7 @@ fn connections_are_bounded_and_use_the_upstream_proxy() -> anyhow::Result<()> {
 fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::Result<()> {
     let internet = Internet::start(2, &[])?;
     let cluster = &internet.cluster;
-    let archive = repository().join(".local/image/container/debian.tar");
-    harness::containers::image(
-        cluster,
-        &format!(
-            "import real docker-archive:{} --timeout 10m",
-            archive.display()
-        ),
-    )?
-    .success()?;
+    import_debian(cluster)?;
     run(
         cluster,
         "vm create v --image real --memory 1G --node node1 --allow index.example:443 --wait --timeout 5m -- sleep infinity",
@@ -363,12 +367,18 @@ fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::
         "https://a.example",
         "http://index.example",
         "--resolve evil.example:443:192.0.2.11 https://evil.example",
-        "--resolve index.example:443:192.0.2.9 https://index.example/elsewhere",
         "-k https://192.0.2.11/elsewhere",
     ] {
         ensure!(in_vm("v", &format!("{curl} {other}"))?.code != 0, "{other}");
     }
     ensure!(!internet.has_seen("evil.example") && !internet.has_seen("elsewhere"));
+
+    in_vm(
+        "v",
+        &format!("{curl} --resolve index.example:443:192.0.2.9 https://index.example/moved"),
+    )?
+    .success()?;
+    ensure!(internet.has_seen("at 192.0.2.11 /moved"));
 
     run(cluster, "vm egress v --egress none")?;
     run(cluster, "fork v -n 10 --name f")?;
@@ -479,5 +489,85 @@ fn real_clients_install_packages_and_get_secrets_that_stay_outside() -> anyhow::
             .out
             .contains("needs the secret api")
     );
+    Ok(())
+}
+
+#[test]
+fn a_cached_address_of_an_allowed_name_connects_after_a_resume_and_a_move() -> anyhow::Result<()> {
+    let internet = with_vm(2, &["--allow", "a.example"])?;
+    let cluster = &internet.cluster;
+    check_reach(cluster, "v", &["a.example"], &[])?;
+    fs::write(internet.file("moved"), "")?;
+
+    run(cluster, "vm suspend v")?;
+    run(cluster, "vm resume v")?;
+    check_reach(cluster, "v", &["192.0.2.7"], &["192.0.2.9"])?;
+
+    // The other node has never seen the old address.
+    run(cluster, "vm move v --node node2")?;
+    assert_eq!(statuses(cluster, "192.0.2.7", &["a.example"])?, ["200"]);
+    ensure!(internet.has_seen("at 192.0.2.8 /192.0.2.7"));
+    Ok(())
+}
+
+/// Makes a repository for apt with the package `piglet`.
+const DEBIAN_REPOSITORY: &str = r#"
+mkdir -p debian piglet/DEBIAN
+printf 'Package: piglet\nVersion: 1\nArchitecture: all\nMaintainer: none\nDescription: none\n' >piglet/DEBIAN/control
+dpkg-deb -b piglet debian/piglet.deb
+cd debian
+cp ../piglet/DEBIAN/control Packages
+printf 'Filename: piglet.deb\nSize: %s\nSHA256: %.64s\n' $(wc -c <piglet.deb) "$(sha256sum piglet.deb)" >>Packages
+"#;
+
+/// Asks for the record in which browsers find the keys for ECH, and expects an answer without error and without records.
+const ASK_FOR_ECH: &str = r#"python3 -c "
+import socket
+server = socket.socket(type=socket.SOCK_DGRAM)
+server.sendto(b'\0\1\1\0\0\1' + bytes(6) + b'\3ech\7example\0\0\x41\0\1', ('10.0.2.3', 53))
+assert server.recv(512)[3:8] == b'\x80\0\1\0\0'"
+"#;
+
+#[test]
+fn apt_pip_and_git_work_through_squid() -> anyhow::Result<()> {
+    let mut internet = Internet::start(1, &[])?;
+    let squid = Squid::start(&internet, "a.example index.example")?;
+    internet.restart_agents(&["--egress-proxy", &squid.url])?;
+    let cluster = &internet.cluster;
+    harness::containers::script(cluster.folder(), DEBIAN_REPOSITORY)?;
+
+    import_debian(cluster)?;
+    run(
+        cluster,
+        "vm create v --image real --memory 1G --wait --timeout 5m -- sleep infinity",
+    )?;
+    let trusted = internet.file("trusted.pem");
+    run(cluster, &format!("cp {} v:/trusted.pem", trusted.display()))?;
+
+    for script in [
+        "echo 'deb [trusted=yes] http://a.example/debian ./' >/etc/apt/sources.list",
+        "apt-get update && apt-get install -y piglet",
+        "pip install --break-system-packages --cert /trusted.pem -i https://index.example/simple piglet",
+        "git -c http.sslCAInfo=/trusted.pem ls-remote https://a.example/repository",
+        "! curl -f http://shared.example/unlisted && ! curl -k https://shared.example/unlisted",
+        // The address was last resolved for shared.example.
+        "curl -fk --resolve a.example:443:192.0.2.7 https://a.example/",
+        // Nothing listens there, but the request must reach Squid without a tunnel.
+        "curl http://a.example:8080/other-port",
+        ASK_FOR_ECH,
+    ] {
+        let words = ["exec", "v", "--timeout", "5m", "--", "sh", "-c", script];
+        cluster.node(1).fp(&words)?.success()?;
+    }
+
+    for request in [
+        "GET http://a.example/debian/piglet.deb",
+        "CONNECT index.example:443",
+        "CONNECT shared.example:443",
+        "GET http://a.example:8080/other-port",
+    ] {
+        squid.wait_logged("access.log", request)?;
+    }
+    ensure!(!internet.has_seen("unlisted") && !internet.has_seen("ech.example"));
     Ok(())
 }

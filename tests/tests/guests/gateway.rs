@@ -9,7 +9,11 @@ use std::{
 
 use anyhow::Context as _;
 use harness::{
-    cluster::TIMEOUT, containers::Registry, gateway::Gateways, guests::amount, image::Image,
+    cluster::TIMEOUT,
+    containers::{self, Registry},
+    gateway::Gateways,
+    guests::amount,
+    image::Image,
     wait_for,
 };
 
@@ -18,6 +22,17 @@ fn with_debian() -> anyhow::Result<Gateways> {
     gateways.cluster.import("tiny", "")?;
     gateways.cluster.import_image("debian", Image::Debian, "")?;
     Ok(gateways)
+}
+
+#[test]
+fn the_python_client_of_e2b_uses_a_sandbox() -> anyhow::Result<()> {
+    let gateways = Gateways::start(1, &[])?;
+    let cluster = &gateways.cluster;
+    let config = serde_json::json!({"Cmd": ["busybox", "sleep", "inf"], "User": "web"});
+    containers::save(cluster.folder(), "small.tar", "amd64", &config)?;
+    containers::image(cluster, "import small docker-archive:small.tar")?.success()?;
+
+    gateways.pytest(&["test_one_sandbox.py"])
 }
 
 #[test]

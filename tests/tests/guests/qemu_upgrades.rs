@@ -30,6 +30,18 @@ fn replace(file: &Path, make: impl FnOnce(&Path) -> std::io::Result<()>) -> anyh
     Ok(fs::rename(new, file)?)
 }
 
+/// Installs the real QEMU at `qemu`, except for the version that it reports.
+pub fn install_newer(qemu: &Path) -> anyhow::Result<()> {
+    let newer = format!(
+        "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 'QEMU emulator version 99.1.0'\nexec '{}' \"$@\"\n",
+        installed()?.display()
+    );
+    replace(qemu, |new| {
+        fs::write(new, newer)?;
+        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
+    })
+}
+
 #[test]
 fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
     let mut cluster = Cluster::with_guests(1)?;
@@ -42,15 +54,7 @@ fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {
     boot(&cluster, 1, &[("vm", &[])])?;
     shell(&cluster, 1, "vm", "echo kept > /run/note")?;
 
-    // The real QEMU, except for the version that it reports.
-    let newer = format!(
-        "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 'QEMU emulator version 99.1.0'\nexec '{}' \"$@\"\n",
-        installed.display()
-    );
-    replace(&qemu, |new| {
-        fs::write(new, newer)?;
-        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
-    })?;
+    install_newer(&qemu)?;
     let node = cluster.node(1);
     let reason = ["runs on QEMU", "replaced by 99.1.0", "Restart the VM"];
     node.fp(&["vm", "suspend", "vm"])?.refused(&reason)?;

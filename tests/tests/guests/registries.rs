@@ -1,4 +1,4 @@
-//! Pulls from registries that fail, limit requests, or need a proxy or an authority of their own.
+//! Pulls from and pushes to registries that fail, limit requests, or need a proxy or an authority of their own.
 
 use std::{
     fs,
@@ -106,4 +106,30 @@ fn a_registry_is_reached_through_a_proxy_with_a_private_authority() -> anyhow::R
         "mkdir -p certs.d/registry.test; mv ca.crt certs.d/registry.test/",
     )?;
     import("b", &[])?.success().map(drop)
+}
+
+#[test]
+fn a_push_outlasts_denials_rate_limits_and_an_expired_token() -> anyhow::Result<()> {
+    let cluster = harness::archives::with_export()?;
+    let registry = Unreliable::start(&cluster, &[])?;
+
+    let push = format!("push warm 127.0.0.1:{}/new", registry.port);
+    let pushed = harness::archives::run(&cluster, cluster.folder(), &push)?;
+    pushed.success()?;
+
+    assert!(
+        pushed.err.contains("waiting 2 s") && !pushed.err.contains("waiting 1 s"),
+        "{pushed:?}"
+    );
+    let seen = fs::read_to_string(cluster.folder().join("requests"))?;
+    for answer in [
+        "403 blobs",
+        "429 uploads",
+        "401 blobs",
+        "503 token",
+        "201 manifests",
+    ] {
+        assert!(seen.contains(answer), "{answer}: {seen}");
+    }
+    Ok(())
 }

@@ -119,3 +119,37 @@ fn builds_share_their_steps_and_end_with_their_node() -> anyhow::Result<()> {
     gateways.cluster.node_mut(node).start()?;
     wait_until_nothing_is_left(&gateways)
 }
+
+#[test]
+fn builds_use_no_snapshots_that_a_new_qemu_cannot_load() -> anyhow::Result<()> {
+    let (mut gateways, registry) = start(1)?;
+    let newer = gateways.cluster.folder().join("qemu");
+    crate::qemu_upgrades::install_newer(&newer)?;
+
+    for (qemu, test) in [
+        (
+            "qemu-system-x86_64",
+            "test_cluster.py::test_before_an_upgrade",
+        ),
+        (
+            &*newer.to_string_lossy(),
+            "test_cluster.py::test_after_an_upgrade",
+        ),
+    ] {
+        let options = [
+            "--http",
+            &gateways.addresses[0],
+            "--qemu",
+            qemu,
+            "--template-cpu=portable",
+            "--accel=tcg",
+        ];
+        gateways.cluster.node_mut(1).restart_with(&options)?;
+        gateways.cluster.wait_online(1)?;
+        assert!(pytest(&gateways, &registry, test).status()?.success());
+    }
+
+    let doctor = gateways.cluster.node(1).fp(&["doctor"])?;
+    assert!(doctor.out.contains("--accel tcg"), "{doctor:?}");
+    Ok(())
+}

@@ -1,15 +1,19 @@
 """A registry for the OCI layout `layout` that fails each kind of request once. Prints its port, and logs to `requests`.
 
+It also takes pushes to the repository `new`, whose content it hides with 403, and discards them.
 With --proxy it is an HTTPS proxy, and itself the registry at the other end of each tunnel.
 """
 
 import json
 import ssl
 import sys
+import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 failed: set[str] = set()
+token = "t"
+busy_until = 0.0
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
 
@@ -33,10 +37,13 @@ class Registry(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         kind, name = self.path.split("?")[0].split("/")[-2:]
         if name == "token":
-            is_failing = Path("token-server-fails").exists()
-            return self.answer(503, b"Service Unavailable") if is_failing else self.answer(200, b'{"token": "t"}')
-        if self.headers["Authorization"] != "Bearer t":
+            if Path("token-server-fails").exists() or token != "t" and fails_first("renewal"):
+                return self.answer(503, b"Service Unavailable", "token")
+            return self.answer(200, json.dumps({"token": token}).encode())
+        if self.headers["Authorization"] != f"Bearer {token}":
             return self.answer(401, b"")
+        if self.path.startswith("/v2/new/"):
+            return self.answer(403, b"", kind)
         if kind == "manifests" and fails_first(kind):
             return self.answer(429, b"", kind)
         if not name.startswith("sha256:"):
@@ -46,12 +53,29 @@ class Registry(BaseHTTPRequestHandler):
             return self.answer(206, content[int(wanted.removeprefix("bytes=").rstrip("-")):], kind)
         self.answer(200, content, kind, is_cut=kind == "blobs" and fails_first(name))
 
+    do_HEAD = do_GET
+
+    def do_POST(self) -> None:
+        global busy_until
+        if fails_first("upload"):
+            busy_until = time.monotonic() + 2
+        self.answer(429 if time.monotonic() < busy_until else 202, b"", "uploads")
+
+    def do_PUT(self) -> None:
+        global token
+        self.rfile.read(int(self.headers["Content-Length"]))
+        token = "renewed"
+        is_valid = self.headers["Authorization"] == f"Bearer {token}"
+        self.answer(201 if is_valid else 401, b"", self.path.split("/")[3])
+
     def answer(self, status: int, content: bytes, kind: str = "", is_cut: bool = False) -> None:
         with open("requests", "a") as log:
             print("cut" if is_cut else status, kind, file=log)
         scheme = "https" if "--proxy" in sys.argv else "http"
         self.send_response(status)
         self.send_header("WWW-Authenticate", f'Bearer realm="{scheme}://{self.headers["Host"]}/token"')
+        self.send_header("Location", "/v2/new/blobs/uploads/1?state=a")
+        self.send_header("Retry-After", "2" if kind == "uploads" else "unknown")
         self.send_header("Content-Length", str(len(content)))
         self.end_headers()
         self.wfile.write(content[:len(content) // 2] if is_cut else content)

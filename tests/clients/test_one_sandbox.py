@@ -1,0 +1,31 @@
+"""The life of one sandbox, through E2B's own client. Unlike the other tests here, this is one of the default tests."""
+
+import pytest
+from e2b import Sandbox, TimeoutException
+
+from support import fp, until
+
+
+@pytest.fixture(scope="session", autouse=True)
+def template():
+    """Makes `base` of a container image with only busybox and bash."""
+    fp("vm", "create", "base", "--image", "small", "--memory", "128M", "--wait", "--timeout", "5m")
+    fp("snapshot", "create", "base", "base")
+    fp("vm", "rm", "--force", "base")
+
+
+def test_a_sandbox_runs_forks_pauses_and_ends():
+    with Sandbox.create(metadata={"job": "7"}, envs={"WORD": "oink"}) as box:
+        box.files.write("note", "kept")
+        box.pause()
+        box.connect()
+        with box.fork()[0] as fork:
+            assert fork.commands.run("echo $WORD $(<note)").stdout == "oink kept\n"
+            assert fork.get_info().metadata == {"job": "7"}
+
+        # A time-out ends a launcher, but not its server.
+        with pytest.raises(TimeoutException):
+            box.commands.run("busybox sleep 600 & echo $! >server; wait", timeout=5)
+        until(lambda: not box.commands.list())
+        assert "sleeping" in box.commands.run("busybox cat /proc/$(<server)/status").stdout
+    assert Sandbox.list().next_items() == []
