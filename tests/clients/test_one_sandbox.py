@@ -23,9 +23,12 @@ def test_a_sandbox_runs_forks_pauses_and_ends():
             assert fork.commands.run("echo $WORD $(<note)").stdout == "oink kept\n"
             assert fork.get_info().metadata == {"job": "7"}
 
-        # A time-out ends a launcher, but not its server.
-        with pytest.raises(TimeoutException):
-            box.commands.run("busybox sleep 600 & echo $! >server; wait", timeout=5)
-        until(lambda: not box.commands.list())
-        assert "sleeping" in box.commands.run("busybox cat /proc/$(<server)/status").stdout
+        # A time-out ends a launcher, but not its server. On a busy host, a short one may come before the server.
+        for seconds in 2, 10, 60:
+            with pytest.raises(TimeoutException):
+                box.commands.run("busybox sleep 600 & echo $! >pid; busybox mv pid server; wait", timeout=seconds)
+            until(lambda: not box.commands.list())
+            if box.files.exists("server"):
+                break
+        assert box.commands.run("busybox readlink /proc/$(<server)/exe").stdout.endswith("busybox\n")
     assert Sandbox.list().next_items() == []

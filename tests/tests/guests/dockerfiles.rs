@@ -111,9 +111,9 @@ RUN --mount=type=cache,target=/cache --mount=from=base,source=/tree,target=/from
     cat /cache/kept /from/a/one >>/seen && ! ip route | grep -q default
 document
 END
-RUN busybox mkdir -p -m 700 /copy/a
+RUN busybox mkdir -p -m 711 /copy/a
 COPY --from=base --parents /tree/./**/two /copy/
-RUN test $(busybox stat -c %a /copy/a) = 700
+RUN test $(busybox stat -c %a /copy/a) = 711
 RUN --mount=type=secret,id=key,required --mount=type=secret,id=key,env=KEY --mount=type=secret,id=other \
     test "$KEY" = "$(cat /run/secrets/key)" && echo ${#KEY} >>/seen
 "#;

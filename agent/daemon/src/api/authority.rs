@@ -129,7 +129,9 @@ impl Authorities {
         let data = DataDir::new(self.vms.engine().layout.root());
         while current.is_newer(data.replacement().map_err(internal)?.as_ref()) {
             if Instant::now() >= deadline {
-                return Err(ApiError::WorkFailed("the replacement is finished, but this node has not saved that yet: see its log".to_owned()));
+                let problem =
+                    "the replacement is finished, but not saved here: see this node's log";
+                return Err(ApiError::WorkFailed(problem.to_owned()));
             }
             sleep(SAVED_POLL_INTERVAL).await;
         }

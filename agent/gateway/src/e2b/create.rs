@@ -12,9 +12,8 @@ use serde_json::{Value, json};
 use tonic::Status;
 
 use super::{
-    GUEST_PORT,
     fields::NoOthers,
-    guest::Call,
+    guest::{Call, GUEST_PORT},
     life,
     outgoing::Outgoing,
     team::{Team, timeout, untagged},

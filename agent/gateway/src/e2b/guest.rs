@@ -17,6 +17,8 @@ use crate::{
     tunnel::{End, Tunnel},
 };
 
+/// The port at which the clients expect commands and files.
+pub const GUEST_PORT: u16 = 49983;
 /// Largest piece of an upload, and largest answer that is parsed here, in bytes.
 const PIECE: usize = 64 << 10;
 

@@ -24,16 +24,13 @@ use hyper::StatusCode;
 use percent_encoding::percent_decode_str;
 use tonic::Status;
 
-pub use self::inside::in_guest;
 use self::team::Team;
+pub use self::{guest::GUEST_PORT, inside::in_guest};
 use crate::{
     admission::Visit,
     answer::{self, Answer},
     body::{self, Query, Request},
 };
-
-/// The port at which the clients expect commands and files.
-pub const GUEST_PORT: u16 = 49983;
 
 /// Answers a request to `E2B_API_URL`.
 pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Request) -> Answer {
