@@ -198,27 +198,31 @@ fn a_disk_that_cannot_get_an_agent_is_forked_with_a_warning() -> anyhow::Result<
     Ok(())
 }
 
+/// Takes the root file system, the kernel and the initrd out of `$disk`.
+const EXTRACT_KERNEL: &str = r#"
+start=$(sfdisk --json "$disk" | jq '.partitiontable.partitions | max_by(.size).start')
+dd if="$disk" of=root.raw bs=1M iflag=skip_bytes skip=$((start * 512)) conv=sparse
+debugfs -R 'rdump /boot .' root.raw
+mv boot/vmlinuz-* vmlinuz
+mv boot/initrd.img-* initrd.img
+"#;
+
 #[test]
 fn a_foreign_disk_with_a_separate_kernel_gets_an_agent() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let fp = |words: &str| harness::archives::run(&cluster, cluster.folder(), words)?.success();
 
-    // The tiny image's initrd mounts the whole disk, so this takes the root partition out of its disk.
-    let extract = format!(
-        r#"start=$(sfdisk --json '{disk}' | jq '.partitiontable.partitions | max_by(.size).start')
-        dd if='{disk}' of=root.raw bs=1M iflag=skip_bytes skip=$((start * 512)) conv=sparse
-        ln -s '{tiny}' tiny"#,
-        disk = disk("openrc"),
-        tiny = harness::image::Image::Tiny.folder().display()
-    );
-    harness::containers::script(cluster.folder(), &extract)?;
+    harness::containers::script(
+        cluster.folder(),
+        &format!("disk='{}'{EXTRACT_KERNEL}", disk("openrc")),
+    )?;
 
-    let files = "--kernel tiny/vmlinuz --initrd tiny/initrd --disk root.raw";
+    let files = "--kernel vmlinuz --initrd initrd.img --disk root.raw";
     fp(&format!(
-        "image import foreign {files} --cmdline console=ttyS0 --boot-timeout 5m"
+        "image import foreign {files} --cmdline root=/dev/vda --boot-timeout 10m"
     ))?;
     fp(&format!(
-        "vm create v --image foreign --wait --timeout {BOOT}"
+        "vm create v --image foreign --memory 512M --cmdline console=ttyS0 --wait --timeout {BOOT}"
     ))?;
     fp("fork v --name copy")?;
     assert_eq!(shell(&cluster, 1, "copy", "hostname")?.trim(), "copy");

@@ -65,11 +65,12 @@ impl Witness {
         let later = self
             .last
             .wait_for(|last| last.is_some_and(|last| last > since));
-        match timeout(TIMEOUT, later).await.context("no answer")? {
-            Ok(_) => Ok(()),
-            // `end` returns the cause.
-            Err(closed) => Err(closed).context("the measurement has ended"),
+        if timeout(TIMEOUT, later).await.context("no answer")?.is_ok() {
+            return Ok(());
         }
+
+        let failure = (&mut self.task).await?;
+        failure.map(drop).context("the measurement has ended")
     }
 
     /// Stops measuring. Returns the gaps, longest first.
