@@ -81,6 +81,32 @@ enum End {
     Unsound(String),
 }
 
+impl End {
+    /// What the session's streams are told.
+    fn reason(&self) -> String {
+        match self {
+            Self::Gone => "the VM's process has ended or was replaced".to_owned(),
+            Self::NewIdentity => "the VM was reset to another moment".to_owned(),
+            Self::NewAgent => "the guest's agent was started anew".to_owned(),
+            Self::Unsound(why) => why.clone(),
+        }
+    }
+}
+
+/// Breaks the streams of a session when it is dropped. [`run`] may drop a session before that has seen the end of its
+/// connection, and the streams would then wait for ever.
+struct OpenStreams {
+    link: Link,
+    reason: String,
+}
+
+impl Drop for OpenStreams {
+    fn drop(&mut self) {
+        self.link
+            .lose(&Broken::Lost(std::mem::take(&mut self.reason)));
+    }
+}
+
 /// Runs sessions on one connection until it is closed.
 async fn speak(
     identities: &mut Identities,
@@ -194,6 +220,10 @@ async fn session(
         Err(end) => return end,
     };
     let link = Link::new(Side::Host, greeting.session);
+    let mut streams = OpenStreams {
+        link: link.clone(),
+        reason: End::Gone.reason(),
+    };
     if begun.elapsed() > STALE_CLOCK {
         link.note(&Note {
             what: Some(note::What::ClockNs(now_ns())),
@@ -222,12 +252,7 @@ async fn session(
             });
         } => End::Gone,
     };
-    link.lose(&Broken::Lost(match &end {
-        End::Gone => "the VM's process has ended or was replaced".to_owned(),
-        End::NewIdentity => "the VM was reset to another moment".to_owned(),
-        End::NewAgent => "the guest's agent was started anew".to_owned(),
-        End::Unsound(why) => why.clone(),
-    }));
+    streams.reason = end.reason();
     end
 }
 

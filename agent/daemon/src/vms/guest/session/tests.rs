@@ -186,6 +186,20 @@ async fn a_guest_that_becomes_somebody_else_is_greeted_anew_and_streams_end() {
 }
 
 #[tokio::test]
+async fn streams_end_with_their_vm_although_the_connection_is_still_open() {
+    let (host, mut fake) = host().await;
+    host.guest.introduce(identity("vm.1"));
+    fake.welcome(|_| ()).await;
+    let session = speaking(&host.guest, "vm.1").await;
+    let stream = session.link.open(&Request::default()).unwrap();
+
+    drop(host.guest);
+
+    let taken = timeout(TIMEOUT, stream.take(0)).await.unwrap();
+    assert!(matches!(taken, Err(Broken::Lost(_))));
+}
+
+#[tokio::test]
 async fn a_guests_agent_that_is_started_anew_is_greeted_anew_and_streams_end() {
     let (host, mut fake) = host().await;
     host.guest.introduce(identity("vm.1"));
