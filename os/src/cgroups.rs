@@ -44,6 +44,12 @@ struct Setting {
     value: String,
 }
 
+impl Setting {
+    fn is_set_in(&self, group: &Path) -> bool {
+        fs::read_to_string(group.join(self.file)).is_ok_and(|value| value.trim() == self.value)
+    }
+}
+
 impl Limits {
     /// True if there are no limits.
     pub fn is_empty(&self) -> bool {
@@ -179,6 +185,7 @@ impl Cgroups {
             other => other?,
         }
         drop(ended);
+
         if limits.pids.is_none() && agent_group.controllers.contains("pids") {
             fs::write(path.join("pids.max"), DEFAULT_MAX_THREADS)?;
         }
@@ -187,6 +194,7 @@ impl Cgroups {
                 fs::write(path.join(setting.file), &setting.value)?;
             }
         }
+
         let procs = File::options()
             .write(true)
             .open(path.join("cgroup.procs"))?;
@@ -210,13 +218,7 @@ impl Cgroups {
         if limits.is_empty() {
             return Vec::new();
         }
-        let why = |setting: &Setting| match &self.agent_group {
-            Err(why) => why.to_string(),
-            Ok(agent_group) if !agent_group.controllers.contains(setting.controller) => {
-                format!("cgroup v2 has no {} controller here", setting.controller)
-            }
-            Ok(_) => "the VM's process was started without the limit; restart the VM".to_owned(),
-        };
+
         let group = self.of(pid);
         unset_limits(group.as_deref(), limits)
             .iter()
@@ -224,10 +226,20 @@ impl Cgroups {
                 format!(
                     "the {} limit is not enforced: {}",
                     setting.what,
-                    why(setting)
+                    self.why_unset(setting)
                 )
             })
             .collect()
+    }
+
+    fn why_unset(&self, setting: &Setting) -> String {
+        match &self.agent_group {
+            Err(why) => why.to_string(),
+            Ok(agent_group) if !agent_group.controllers.contains(setting.controller) => {
+                format!("cgroup v2 has no {} controller here", setting.controller)
+            }
+            Ok(_) => "the VM's process was started without the limit; restart the VM".to_owned(),
+        }
     }
 
     /// Removes the group of an ended process.
@@ -326,14 +338,10 @@ fn read_words(file: &Path) -> io::Result<BTreeSet<String>> {
 
 /// Returns the limits that are not set in a group.
 fn unset_limits(group: Option<&Path>, limits: &Limits) -> Vec<Setting> {
-    let is_set = |setting: &Setting| {
-        group.is_some_and(|group| {
-            fs::read_to_string(group.join(setting.file))
-                .is_ok_and(|value| value.trim() == setting.value)
-        })
-    };
     let mut settings = limits.settings();
-    settings.retain(|setting| !is_set(setting));
+    if let Some(group) = group {
+        settings.retain(|setting| !setting.is_set_in(group));
+    }
     settings
 }
 
@@ -341,14 +349,15 @@ fn unset_limits(group: Option<&Path>, limits: &Limits) -> Vec<Setting> {
 /// the host was out of memory.
 pub fn ran_out_of_memory(group: &Path) -> bool {
     // The file is missing if there is no memory controller or the group was removed.
-    fs::read_to_string(group.join("memory.events")).is_ok_and(|text| {
-        let count = |name: &str| {
-            text.lines()
-                .filter_map(|line| line.split_once(' '))
-                .any(|(key, value)| key == name && value != "0")
-        };
-        count("oom") && count("oom_kill")
-    })
+    fs::read_to_string(group.join("memory.events"))
+        .is_ok_and(|events| has_event(&events, "oom") && has_event(&events, "oom_kill"))
+}
+
+fn has_event(events: &str, name: &str) -> bool {
+    events
+        .lines()
+        .filter_map(|line| line.split_once(' '))
+        .any(|(key, count)| key == name && count != "0")
 }
 
 /// A new group without a process.

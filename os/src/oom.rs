@@ -53,11 +53,12 @@ pub fn killed(pid: u32, started: u64) -> io::Result<Option<Cause>> {
 /// Returns how long the host was suspended since its boot. Process start times include this time, timestamps in the log
 /// do not.
 fn slept_us() -> u64 {
-    let us = |clock| {
-        let time = clock_gettime(clock);
-        time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
-    };
-    us(ClockId::Boottime).saturating_sub(us(ClockId::Monotonic))
+    clock_us(ClockId::Boottime).saturating_sub(clock_us(ClockId::Monotonic))
+}
+
+fn clock_us(clock: ClockId) -> u64 {
+    let time = clock_gettime(clock);
+    time.tv_sec as u64 * 1_000_000 + time.tv_nsec as u64 / 1000
 }
 
 /// Why the kernel killed a process.

@@ -43,14 +43,14 @@ struct Known {
 
 #[derive(Debug, Default)]
 struct First {
-    wanted: usize,
+    holders: usize,
     until: Option<Instant>,
     group: Option<PathBuf>,
 }
 
 impl First {
     fn is_over(&self, now: Instant) -> bool {
-        self.wanted == 0 && self.until.is_none_or(|until| until <= now)
+        self.holders == 0 && self.until.is_none_or(|until| until <= now)
     }
 }
 
@@ -107,7 +107,7 @@ impl Priorities {
     pub fn first(self: &Arc<Self>, process: ProcessId, group: Option<&Path>) -> RaisedPriority {
         let mut known = self.known();
         let first = known.first.entry(process.pid).or_default();
-        first.wanted += 1;
+        first.holders += 1;
         first.group = group.map(Path::to_owned);
         let is_new = known.set.insert(process.pid, FIRST_NICE) != Some(FIRST_NICE);
         if is_new {
@@ -145,11 +145,12 @@ impl RaisedPriority {
 impl Drop for RaisedPriority {
     fn drop(&mut self) {
         let mut known = self.priorities.known();
-        let (pid, now) = (self.process.pid, Instant::now());
+        let pid = self.process.pid;
+        let now = Instant::now();
         let Some(first) = known.first.get_mut(&pid) else {
             return;
         };
-        first.wanted = first.wanted.saturating_sub(1);
+        first.holders = first.holders.saturating_sub(1);
         if !self.longer.is_zero() {
             first.until = Some(now + self.longer);
         }

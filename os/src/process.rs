@@ -188,13 +188,10 @@ fn is_zombie(pid: u32) -> bool {
 
 /// Processor time that a process has used.
 pub fn cpu_time(pid: u32) -> io::Result<Duration> {
-    let ticks = |field| {
-        let text = stat_field(pid, field)?;
-        text.parse::<u64>().map_err(io::Error::other)
-    };
-    let ticks = ticks(14)? + ticks(15)?;
+    let user_ticks: u64 = stat_field(pid, 14)?.parse().map_err(io::Error::other)?;
+    let system_ticks: u64 = stat_field(pid, 15)?.parse().map_err(io::Error::other)?;
     Ok(Duration::from_millis(
-        ticks * 1000 / rustix::param::clock_ticks_per_second(),
+        (user_ticks + system_ticks) * 1000 / rustix::param::clock_ticks_per_second(),
     ))
 }
 

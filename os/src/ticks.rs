@@ -12,7 +12,8 @@ pub const IDLE_TICK: Duration = Duration::from_secs(1);
 /// divide [`IDLE_TICK`], or be a multiple of it.
 pub fn next_tick(period: Duration) -> Sleep {
     static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let (origin, now) = (*ORIGIN, Instant::now());
+    let origin = *ORIGIN;
+    let now = Instant::now();
     sleep_until(now + until_multiple(now - origin, period))
 }
 

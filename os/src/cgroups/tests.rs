@@ -103,17 +103,44 @@ fn without_groups_all_limits_are_reported_as_not_enforced() {
     assert!(wrong.controllers().is_err());
 }
 
-/// Works with the controllers that this host has: a process starts inside its group, its reported limits are those
-/// of the kernel, and no group is left at the end.
+#[test]
+fn a_new_group_gets_the_limits_that_have_a_controller() {
+    let parent = fake("");
+    let cgroups = Cgroups {
+        agent_group: Ok(AgentCgroup {
+            mount: parent.path().to_owned(),
+            path: parent.path().to_owned(),
+            controllers: ["cpu", "pids"].map(String::from).into(),
+        }),
+        ended: Mutex::default(),
+    };
+    let group = parent.path().join("vm");
+    fs::create_dir(&group).unwrap();
+    fs::write(group.join("cgroup.procs"), "").unwrap();
+
+    cgroups.prepare("vm", &Limits::default()).unwrap().unwrap();
+    let max_threads = fs::read_to_string(group.join("pids.max")).unwrap();
+    assert_eq!(max_threads, DEFAULT_MAX_THREADS);
+
+    cgroups.prepare("vm", &limits()).unwrap().unwrap();
+    let unset = unset_limits(Some(&group), &limits());
+    let reasons: Vec<_> = unset
+        .iter()
+        .map(|setting| cgroups.why_unset(setting))
+        .collect();
+    assert_eq!(reasons, ["cgroup v2 has no memory controller here"]);
+}
+
+/// Needs a writable cgroup v2, with any controllers or none: a process starts inside its group, its reported limits are
+/// those of the kernel, and no group is left at the end.
 #[tokio::test]
 async fn a_process_is_started_in_its_group() {
     let name = format!("fpagent-test-{}", std::process::id());
     let cgroups = Cgroups::open(None, &name);
-    let Ok(controllers) = cgroups.controllers() else {
-        // The message shows in the test's output that nothing was tested.
-        eprintln!("no cgroup v2: {:?}", cgroups.controllers());
-        return;
-    };
+    let controllers = cgroups
+        .controllers()
+        .expect("this test needs a writable cgroup v2");
+
     let limits = Limits {
         pids: Some(20),
         ..limits()
@@ -127,12 +154,14 @@ async fn a_process_is_started_in_its_group() {
         ..Spawn::new("sleep", &["60"], output)
     })
     .unwrap();
+
     let pid = process.id().pid;
     assert_eq!(cgroups.of(pid), Some(path.clone()));
     let score = fs::read_to_string(format!("/proc/{pid}/oom_score_adj")).unwrap();
     assert_eq!(score.trim(), "123");
-    let not = cgroups.not_enforced(pid, &limits);
-    assert_eq!(not.len(), 3 - controllers.len(), "{not:?}");
+    let unenforced = cgroups.not_enforced(pid, &limits);
+    assert_eq!(unenforced.len(), 3 - controllers.len(), "{unenforced:?}");
+
     // A process without limits has a group as well.
     let other = cgroups.prepare("two", &Limits::default()).unwrap().unwrap();
     if controllers.contains(&"pids") {
@@ -141,6 +170,7 @@ async fn a_process_is_started_in_its_group() {
     }
     cgroups.remove(&other.path);
     assert!(!other.path.exists());
+
     // The group is still in use. It is removed later.
     cgroups.remove(&path);
     assert!(path.exists());
@@ -148,6 +178,7 @@ async fn a_process_is_started_in_its_group() {
     process.wait().await.unwrap();
     let next = cgroups.prepare("three", &limits).unwrap().unwrap();
     assert!(!path.exists() && next.path.exists());
+
     let root = path.parent().unwrap().to_owned();
     drop(cgroups);
     assert!(!root.exists());
