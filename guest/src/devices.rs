@@ -1,5 +1,5 @@
-//! Finds out whether a system uses a PCI device. Linux removes a device from its driver even under a mounted file system,
-//! so both hosts and guests check this before they give a device up.
+//! Finds out whether a system uses a PCI device. Linux removes a device from its driver even under a mounted file
+//! system, so both hosts and guests check this before they give a device up.
 
 use std::{
     fs::{self, File},
@@ -23,7 +23,8 @@ pub enum InUse {
 
 /// Returns a use of the device with this folder in `/sys`, or of a device below it.
 pub fn find_use(device: &Path) -> io::Result<Option<InUse>> {
-    let (mut folders, mut files) = (vec![device.to_owned()], Vec::new());
+    let mut folders = vec![device.to_owned()];
+    let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder)? {
             let entry = entry?;
@@ -31,6 +32,7 @@ pub fn find_use(device: &Path) -> io::Result<Option<InUse>> {
                 folders.push(entry.path());
             }
         }
+
         // Most folders are no devices, and have none of these files.
         let read = |name| fs::read_to_string(folder.join(name)).unwrap_or_default();
         let subsystem = fs::read_link(folder.join("subsystem")).unwrap_or_default();
@@ -51,6 +53,7 @@ pub fn find_use(device: &Path) -> io::Result<Option<InUse>> {
             files.push(Path::new("/dev").join(name));
         }
     }
+
     files.extend(nvidia_file(device));
     find_opener(&files)
 }
@@ -72,11 +75,13 @@ fn is_up(flags: &str) -> bool {
 
 /// With multipathing, an NVMe controller has only a hidden disk such as `nvme0c1n2`. Programs use `nvme0n2`.
 fn visible_disk(name: &str) -> String {
-    let parts = || {
-        let (subsystem, rest) = name.strip_prefix("nvme")?.split_once('c')?;
-        Some(format!("nvme{subsystem}n{}", rest.split_once('n')?.1))
-    };
-    parts().unwrap_or_else(|| name.to_owned())
+    if let Some(numbers) = name.strip_prefix("nvme")
+        && let Some((subsystem, rest)) = numbers.split_once('c')
+        && let Some((_controller, namespace)) = rest.split_once('n')
+    {
+        return format!("nvme{subsystem}n{namespace}");
+    }
+    name.to_owned()
 }
 
 /// True if the kernel uses the disk or one of its partitions: see `O_EXCL` in open(2).

@@ -1,5 +1,5 @@
-//! Code shared by `fpguest`, the program inside a guest, and the host: the [`channel`] between their agents, and copying
-//! [`files`] over the channel.
+//! Code shared by `fpguest`, the program inside a guest, and the host: the [`channel`] between their agents, and
+//! copying [`files`] over the channel.
 
 pub mod channel;
 pub mod container;

@@ -1,9 +1,10 @@
 //! The protocol between the HTTP gateway and the sandbox service of a guest's agent, which runs commands and handles
 //! files for E2B's clients.
 //!
-//! A call is one byte stream of [`Frame`]s. The gateway sends a [`Call`], and for uploads data and [`PayloadKind::Done`]. The
-//! guest answers with messages and data, and then [`PayloadKind::Done`] or [`PayloadKind::Failed`]. Requests and messages are JSON
-//! with E2B's field names, so the gateway passes most of them on unchanged. Data is not encoded: that is slow in a guest.
+//! A call is one byte stream of [`Frame`]s. The gateway sends a [`Call`], and for uploads data and
+//! [`PayloadKind::Done`]. The guest answers with messages and data, and then [`PayloadKind::Done`] or
+//! [`PayloadKind::Failed`]. Requests and messages are JSON with E2B's field names, so the gateway passes most of them
+//! on unchanged. Data is not encoded: that is slow in a guest.
 
 use std::{collections::BTreeMap, io};
 
@@ -223,8 +224,8 @@ pub enum What {
     },
     /// Adds variables to the environment of all later commands.
     SetEnvironment(Pairs),
-    /// Answers with a current [`Sample`]. If the caller sends an inclusive range of times, a list of the recorded samples in
-    /// that range follows. Older agents send no list.
+    /// Answers with a current [`Sample`]. If the caller sends an inclusive range of times, a list of the recorded
+    /// samples in that range follows. Older agents send no list.
     Metrics,
     /// Writes all cached data to the disk.
     Sync,

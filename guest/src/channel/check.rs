@@ -18,7 +18,8 @@ pub enum BadWelcome {
     Unreadable(#[from] prost::DecodeError),
     /// The guest's agent supports no protocol version that this agent supports.
     #[error(
-        "the guest's agent supports no protocol version that this agent supports ({OLDEST} to {NEWEST}); its own version is {0:?}"
+        "the guest's agent supports no protocol version that this agent supports ({OLDEST} to {NEWEST}); its own \
+         version is {0:?}"
     )]
     Version(String),
     /// The guest confirmed another incarnation than the one it was sent.
@@ -32,20 +33,20 @@ pub enum BadWelcome {
 /// # Errors
 /// Returns the reason why no session can begin.
 pub fn welcome(payload: Bytes, incarnation: &str) -> Result<Welcome, BadWelcome> {
-    let said = Welcome::decode(payload)?;
-    let agent_version = shown(&said.agent_version);
-    if !(OLDEST..=NEWEST).contains(&said.version) {
+    let message = Welcome::decode(payload)?;
+    let agent_version = shown(&message.agent_version);
+    if !(OLDEST..=NEWEST).contains(&message.version) {
         return Err(BadWelcome::Version(agent_version));
     }
-    if said.incarnation != incarnation {
+    if message.incarnation != incarnation {
         return Err(BadWelcome::Another);
     }
     Ok(Welcome {
         agent_version,
-        failed: failed(said.failed),
-        os: shown(&said.os),
-        kernel: shown(&said.kernel),
-        ..said
+        failed: failed(message.failed),
+        os: shown(&message.os),
+        kernel: shown(&message.kernel),
+        ..message
     })
 }
 
@@ -69,22 +70,22 @@ pub fn shown(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn said(change: impl FnOnce(&mut Welcome)) -> Result<Welcome, BadWelcome> {
-        let mut said = Welcome {
+    fn check_changed(change: impl FnOnce(&mut Welcome)) -> Result<Welcome, BadWelcome> {
+        let mut message = Welcome {
             version: NEWEST,
             incarnation: "vm.1".to_owned(),
             ..Welcome::default()
         };
-        change(&mut said);
-        welcome(said.encode_to_vec().into(), "vm.1")
+        change(&mut message);
+        welcome(message.encode_to_vec().into(), "vm.1")
     }
 
     #[test]
     fn an_answer_is_cut_to_what_may_be_kept() {
         let long = "\u{1b}[2J".repeat(1000);
-        let kept = said(|said| {
-            said.os = long.clone();
-            said.failed = vec![
+        let kept = check_changed(|message| {
+            message.os = long.clone();
+            message.failed = vec![
                 Failed {
                     step: long.clone(),
                     reason: String::new(),
@@ -102,10 +103,10 @@ mod tests {
     #[test]
     fn whoever_lies_is_found_out() {
         for version in [0, NEWEST + 1] {
-            let incompatible = said(|said| said.version = version).unwrap_err();
+            let incompatible = check_changed(|message| message.version = version).unwrap_err();
             assert!(matches!(incompatible, BadWelcome::Version(_)));
         }
-        let incompatible = said(|said| said.incarnation = "vm.10".to_owned());
+        let incompatible = check_changed(|message| message.incarnation = "vm.10".to_owned());
         assert_eq!(incompatible, Err(BadWelcome::Another));
         let incompatible = welcome(Bytes::from_static(&[255; 9]), "vm.1");
         assert!(matches!(incompatible, Err(BadWelcome::Unreadable(_))));

@@ -143,9 +143,12 @@ impl Frame {
         if body.len() < HEAD {
             return Err(Malformed::Short);
         }
-        let (session, stream) = (body.get_u64_le(), body.get_u32_le());
+
+        let session = body.get_u64_le();
+        let stream = body.get_u32_le();
         let length = body.get_u32_le() as usize;
-        let (kind, lane) = (body.get_u8(), body.get_u8());
+        let kind = body.get_u8();
+        let lane = body.get_u8();
         if body.len() != length {
             return Err(Malformed::Length);
         }
@@ -216,11 +219,15 @@ impl Decoder {
     fn find_next(&mut self) -> Option<Result<Frame, Malformed>> {
         loop {
             if self.searched == 0 && !self.skipping {
-                let is_end = |byte: &&u8| **byte == DELIMITER;
-                let empty = self.pending.iter().take_while(is_end).count();
+                let empty = self
+                    .pending
+                    .iter()
+                    .take_while(|byte| **byte == DELIMITER)
+                    .count();
                 self.pending.advance(empty);
                 self.fruitless += empty;
             }
+
             let unseen = self.pending.get(self.searched..)?;
             let Some(end) = memchr::memchr(DELIMITER, unseen) else {
                 return self.without_end();
@@ -229,6 +236,7 @@ impl Decoder {
             let encoded = self.pending.split_to(end);
             self.pending.advance(1);
             self.searched = 0;
+
             if std::mem::take(&mut self.skipping) {
                 self.fruitless += encoded.len();
                 continue;

@@ -171,15 +171,27 @@ impl Mux {
         Ok(id)
     }
 
+    /// Returns whether either side has opened a stream. It may have ended since.
+    fn was_opened(&self, id: u32) -> bool {
+        let highest = if Side::of_stream(id) == self.side {
+            self.next.saturating_sub(2)
+        } else {
+            self.seen
+        };
+        (1..=highest).contains(&id)
+    }
+
     /// Processes a received frame of this session.
     ///
     /// # Errors
     /// Returns an error if the other side violated the protocol.
     pub fn receive(&mut self, frame: Frame) -> Result<FrameOutcome, Violation> {
-        let (id, lane) = (frame.stream, usize::from(frame.lane));
+        let id = frame.stream;
+        let lane = usize::from(frame.lane);
         if frame.kind == FrameKind::Open {
             return self.opened(id, frame.payload);
         }
+
         if lane >= LANES
             || matches!(
                 frame.kind,
@@ -188,17 +200,14 @@ impl Mux {
         {
             return Err(Violation::Sense);
         }
-        let highest = match Side::of_stream(id) == self.side {
-            true => self.next.saturating_sub(2),
-            false => self.seen,
-        };
-        if id == 0 || id > highest {
+        if !self.was_opened(id) {
             return Err(Violation::Stream);
         }
         let Some(stream) = self.streams.get_mut(&id) else {
             // The stream ended here while the frame was in transit.
             return Ok(FrameOutcome::Handled);
         };
+
         match frame.kind {
             FrameKind::Data => {
                 stream.receive_data(lane, frame.payload)?;
@@ -341,6 +350,16 @@ impl Mux {
         }
     }
 
+    /// Returns the position of a stream's `Open` frame among the frames that wait to be sent.
+    fn unsent_open(&self, id: u32) -> Option<usize> {
+        if Side::of_stream(id) != self.side {
+            return None;
+        }
+        self.answers
+            .iter()
+            .rposition(|frame| frame.stream == id && frame.kind == FrameKind::Open)
+    }
+
     /// Aborts and removes a stream. If the stream is being closed, lets it finish instead.
     pub fn abandon(&mut self, id: u32, why: Broken) {
         let Some(stream) = self.streams.get_mut(&id) else {
@@ -353,11 +372,7 @@ impl Mux {
                 return;
             }
             stream.abort(why.clone());
-            let is_open = |frame: &Frame| frame.stream == id && frame.kind == FrameKind::Open;
-            let unsent_open = (Side::of_stream(id) == self.side)
-                .then(|| self.answers.iter().rposition(is_open))
-                .flatten();
-            match unsent_open {
+            match self.unsent_open(id) {
                 // The other side has not seen the stream yet, so it needs no reset.
                 Some(index) => drop(self.answers.remove(index)),
                 None => self.answer(id, FrameKind::Reset, 0, why.encode()),

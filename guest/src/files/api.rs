@@ -5,9 +5,9 @@ use proto::v1;
 use super::{Content, Done, Have, Piece, PieceKind, Reply, SenderMessage, TreeEnd, Wanted};
 
 /// Converts a sender's message for a copy into a VM.
-pub fn copy_in(said: SenderMessage) -> v1::copy_in_request::Part {
+pub fn copy_in(message: SenderMessage) -> v1::copy_in_request::Part {
     use v1::copy_in_request::Part;
-    match said {
+    match message {
         SenderMessage::Piece(piece) => Part::Piece(piece_message(piece)),
         SenderMessage::Content(content) => Part::Content(content_message(content)),
         SenderMessage::End(end) => Part::End(end_message(end)),
@@ -15,9 +15,9 @@ pub fn copy_in(said: SenderMessage) -> v1::copy_in_request::Part {
 }
 
 /// Converts a sender's message for a copy out of a VM.
-pub fn copy_out(said: SenderMessage) -> v1::copy_out_response::Part {
+pub fn copy_out(message: SenderMessage) -> v1::copy_out_response::Part {
     use v1::copy_out_response::Part;
-    match said {
+    match message {
         SenderMessage::Piece(piece) => Part::Piece(piece_message(piece)),
         SenderMessage::Content(content) => Part::Content(content_message(content)),
         SenderMessage::End(end) => Part::End(end_message(end)),
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn what_is_said_is_the_same_on_the_other_side() {
-        let said = [
+        let messages = [
             SenderMessage::Piece(Piece {
                 path: vec![b"a".to_vec(), b"\xff".to_vec()],
                 kind: PieceKind::Link.into(),
@@ -198,8 +198,8 @@ mod tests {
                 paths: vec![b"a/socket".to_vec()],
             }),
         ];
-        for one in said {
-            assert_eq!(super::said(copy_out(one.clone())), one);
+        for one in messages {
+            assert_eq!(said(copy_out(one.clone())), one);
         }
         let have = Some(Have { bytes: 1, crc32: 2 });
         for one in [

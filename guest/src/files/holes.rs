@@ -38,9 +38,10 @@ impl Extents {
             // cannot report holes.
             Err(_) => offset,
         };
-        self.end = match start == bytes {
-            true => bytes,
-            false => seek(&self.file, SeekFrom::Hole(start)).unwrap_or(bytes),
+        self.end = if start == bytes {
+            bytes
+        } else {
+            seek(&self.file, SeekFrom::Hole(start)).unwrap_or(bytes)
         };
         seek(&self.file, SeekFrom::Start(start))?;
         Ok(start)

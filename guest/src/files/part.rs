@@ -113,14 +113,12 @@ fn lock(file: &File) -> Result<(), Errno> {
 /// folder that others can write to, anybody may have replaced it; the sender of a tree may have
 /// done so as well.
 fn own_size(folder: impl AsFd, part: &[u8], file: impl AsFd) -> Result<Option<u64>, Errno> {
-    let (stat, there) = (
-        fstat(file)?,
-        statat(folder, part, AtFlags::SYMLINK_NOFOLLOW)?,
-    );
+    let stat = fstat(file)?;
+    let at_path = statat(folder, part, AtFlags::SYMLINK_NOFOLLOW)?;
     let is_own = FileType::from_raw_mode(stat.st_mode) == FileType::RegularFile
         && stat.st_nlink == 1
         && stat.st_uid == rustix::process::geteuid().as_raw()
-        && (stat.st_dev, stat.st_ino) == (there.st_dev, there.st_ino);
+        && (stat.st_dev, stat.st_ino) == (at_path.st_dev, at_path.st_ino);
     Ok(is_own.then_some(u64::try_from(stat.st_size).unwrap_or_default()))
 }
 

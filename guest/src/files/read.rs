@@ -61,6 +61,7 @@ pub fn send(
         From::Path(path) => Pieces::Tree(Walk::new(&path)?),
         From::Reader(reader) => Pieces::Reader(Some(reader)),
     };
+
     let mut ahead: VecDeque<Ahead> = VecDeque::new();
     let mut more = true;
     loop {
@@ -76,6 +77,7 @@ pub fn send(
                 ahead.pop_front();
             }
         }
+
         match ahead.pop_front() {
             Some(Ahead::File(offered)) => {
                 let Reply::Wanted(wanted) = ends.hear()? else {
@@ -83,7 +85,7 @@ pub fn send(
                         "it reported the end before all files were sent",
                     ));
                 };
-                give(*offered, wanted, ends, meter)?;
+                send_file(*offered, wanted, ends, meter)?;
             }
             Some(Ahead::Other) => {}
             None if more => {}
@@ -93,7 +95,16 @@ pub fn send(
             ahead.pop_front();
         }
     }
-    let left_out = pieces.left_out();
+
+    finish(pieces.left_out(), ends, meter)
+}
+
+/// Announces the end, and waits for the receiver's confirmation.
+fn finish(
+    left_out: TreeEnd,
+    ends: &mut Ends<SenderMessage, Reply>,
+    meter: &Meter,
+) -> Result<(), CopyError> {
     Meter::add(&meter.left_out, left_out.left_out);
     meter.name(left_out.paths.clone());
     ends.say(SenderMessage::End(left_out))?;
@@ -156,7 +167,7 @@ fn now_ns() -> i64 {
 }
 
 /// Sends the needed part of a file.
-fn give(
+fn send_file(
     offered: Offered,
     wanted: Wanted,
     ends: &mut Ends<SenderMessage, Reply>,
@@ -173,10 +184,11 @@ fn give(
         Meter::add(&meter.spared, bytes.unwrap_or_default());
         return Ok(());
     }
+
     let failed = |error: io::Error| CopyError::io(&path, error);
     let mut offset = 0;
     let mut extents = None;
-    let mut reader: Box<dyn Read> = match content {
+    let reader: Box<dyn Read> = match content {
         Origin::Reader(reader) => reader,
         Origin::File(source) => {
             let file = source.open().map_err(|error| failed(error.into()))?;
@@ -201,6 +213,21 @@ fn give(
         }
     };
     Meter::add(&meter.spared, offset);
+
+    send_content(reader, extents, &path, offset, bytes, ends, meter)
+}
+
+/// Sends a file of size `bytes` in chunks, from `offset` on, where `reader` stands. With `extents`, skips its holes.
+fn send_content(
+    mut reader: Box<dyn Read>,
+    mut extents: Option<Extents>,
+    path: &[u8],
+    mut offset: u64,
+    bytes: Option<u64>,
+    ends: &mut Ends<SenderMessage, Reply>,
+    meter: &Meter,
+) -> Result<(), CopyError> {
+    let failed = |error: io::Error| CopyError::io(path, error);
     let mut has_begun = false;
     loop {
         if let (Some(extents), Some(bytes)) = (&mut extents, bytes) {
@@ -213,6 +240,7 @@ fn give(
             offset = data;
         }
         has_begun = true;
+
         let left = bytes.map_or(u64::MAX, |bytes| bytes.saturating_sub(offset));
         let mut chunk = BytesMut::zeroed(left.min(CHUNK as u64) as usize);
         let count = if left == 0 {
@@ -223,10 +251,11 @@ fn give(
         chunk.truncate(count);
         if count == 0 && left > 0 && bytes.is_some() {
             return Err(CopyError::at(
-                &path,
+                path,
                 "the file became shorter while it was read",
             ));
         }
+
         let last = count == 0 || count as u64 == left;
         let content = Content {
             offset,

@@ -208,10 +208,8 @@ impl Walk {
             FileType::RegularFile => {
                 let mut piece = self.piece(PieceKind::File, &stat);
                 piece.bytes = size(&stat, || fstatfs(&**folder).map(|fs| fs.f_type as u32));
-                Ok(Some((
-                    piece,
-                    Some(FoundFile::In(Rc::clone(folder), name.to_vec())),
-                )))
+                let file = FoundFile::In(Rc::clone(folder), name.to_vec());
+                Ok(Some((piece, Some(file))))
             }
             FileType::Directory => {
                 let piece = self.piece(PieceKind::Folder, &stat);

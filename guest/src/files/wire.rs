@@ -1,5 +1,5 @@
-//! A conversation about files on a stream of the guest's channel: content goes over lane 0, all else as messages, which say how much
-//! of it is what. Used by either end: the guest's agent and the host's.
+//! A conversation about files on a stream of the guest's channel: content goes over lane 0, all else as messages, which
+//! say how much of it is what. Used by either end: the guest's agent and the host's.
 
 use bytes::Bytes;
 
@@ -17,8 +17,8 @@ const PIECE: usize = 32 << 10;
 ///
 /// # Errors
 /// The stream has ended.
-pub async fn say(stream: &Stream, said: SenderMessage) -> Result<(), Broken> {
-    let (what, mut content) = match said {
+pub async fn say(stream: &Stream, message: SenderMessage) -> Result<(), Broken> {
+    let (what, mut content) = match message {
         SenderMessage::Piece(piece) => (What::Piece(piece), Bytes::new()),
         SenderMessage::End(end) => (What::End(end), Bytes::new()),
         SenderMessage::Content(content) => {
@@ -71,7 +71,7 @@ pub struct MessageAssembler {
 }
 
 impl MessageAssembler {
-    /// What is said next. Nothing is lost when it is not waited for to the end.
+    /// Receives the sender's next message. Dropping the future loses nothing.
     ///
     /// # Errors
     /// The stream has ended.
@@ -79,8 +79,9 @@ impl MessageAssembler {
         loop {
             if let Some(run) = &mut self.run {
                 if run.bytes > 0 && self.rest.is_empty() {
-                    let ended = || Broken::Failed("content is missing".to_owned());
-                    self.rest = stream.take(0).await?.ok_or_else(ended)?;
+                    let bytes = stream.take(0).await?;
+                    self.rest =
+                        bytes.ok_or_else(|| Broken::Failed("content is missing".to_owned()))?;
                 }
                 let left = usize::try_from(run.bytes).unwrap_or(usize::MAX);
                 let bytes = self.rest.split_to(self.rest.len().min(left).min(CHUNK));
@@ -98,12 +99,13 @@ impl MessageAssembler {
                 }
                 return Ok(SenderMessage::Content(content));
             }
+
             let heard = stream.hear::<FromSender>().await?;
             match heard.ok_or(Broken::Closed)?.what {
                 Some(What::Piece(piece)) => return Ok(SenderMessage::Piece(piece)),
                 Some(What::End(end)) => return Ok(SenderMessage::End(end)),
                 Some(What::Run(run)) => self.run = Some(run),
-                // Of a newer side.
+                // A message of a newer sender.
                 None => {}
             }
         }

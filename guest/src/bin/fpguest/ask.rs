@@ -32,6 +32,7 @@ pub fn run(ask: &Ask) -> io::Result<()> {
         // The host ends the VM immediately, so unsaved data would be lost.
         rustix::fs::sync();
     }
+
     let mut answers = send(ask)?;
     let mut failed = false;
     loop {
@@ -62,6 +63,7 @@ pub fn run(ask: &Ask) -> io::Result<()> {
             }
         }
     }
+
     if failed {
         return Err(io::Error::other("not all children ended with exit code 0"));
     }
@@ -142,15 +144,16 @@ fn format_fork(answer: &Value) -> String {
         return format!("0 {}", answer["index"]);
     }
     let children = answer["children"].as_array();
-    let line = |child: &Value| {
-        let name = child["name"].as_str().unwrap_or_default();
-        match child["error"].as_str().unwrap_or_default() {
-            "" => name.to_owned(),
-            error => format!("{name} {error}"),
-        }
-    };
-    let lines: Vec<String> = children.into_iter().flatten().map(line).collect();
+    let lines: Vec<String> = children.into_iter().flatten().map(format_child).collect();
     lines.join("\n")
+}
+
+fn format_child(child: &Value) -> String {
+    let name = child["name"].as_str().unwrap_or_default();
+    match child["error"].as_str().unwrap_or_default() {
+        "" => name.to_owned(),
+        error => format!("{name} {error}"),
+    }
 }
 
 /// Formats the end of a child: its name and exit code, or the reason if it has no exit code.

@@ -41,15 +41,11 @@ fn needs(name: &str, argument: &'static str) -> UsageError {
 
 /// Parses the arguments of a command.
 pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
-    let one = |what| match words {
-        [word] => Ok(word.clone()),
-        _ => Err(needs(command, what)),
-    };
     let ask = match command {
         "survey" => return Ok(Command::Survey),
         "fork" => parse_fork(words)?,
         "exit" => {
-            let code = one("CODE")?;
+            let code = only_argument(command, words, "CODE")?;
             let parsed = code.parse();
             let code = parsed.map_err(|_| UsageError::Code(code))?;
             Ask::Exit { code }
@@ -57,7 +53,9 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
         "wait" => Ask::Wait {
             children: words.to_vec(),
         },
-        "get" => Ask::Get { key: one("KEY")? },
+        "get" => Ask::Get {
+            key: only_argument(command, words, "KEY")?,
+        },
         "agent" | "entrypoint" | "identity" | "watch" | "up" if !words.is_empty() => {
             return Err(UsageError::ExtraArguments(command.to_owned()));
         }
@@ -71,8 +69,20 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
     Ok(Command::Ask(ask))
 }
 
+fn only_argument(
+    command: &str,
+    words: &[String],
+    name: &'static str,
+) -> Result<String, UsageError> {
+    match words {
+        [word] => Ok(word.clone()),
+        _ => Err(needs(command, name)),
+    }
+}
+
 fn parse_fork(words: &[String]) -> Result<Ask, UsageError> {
-    let (mut count, mut fork_name) = (1, String::new());
+    let mut count = 1;
+    let mut fork_name = String::new();
     let mut words = words.iter();
     while let Some(name) = words.next() {
         let value = words.next().ok_or_else(|| needs(name, "a value"))?;

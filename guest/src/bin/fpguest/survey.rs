@@ -90,46 +90,53 @@ fn freeze(out: &mut impl Write) -> io::Result<()> {
 
 /// Prints `MODE UID GID SIZE CTIME STAMP PATH` for `root` and all below it, ordered by the parts of the paths.
 fn files(root: &Path, out: &mut impl Write) -> io::Result<()> {
-    let mounts = fs::read_to_string("/proc/mounts")?;
-    let unreadable =
-        mounts
-            .lines()
-            .filter_map(|line| match line.split(' ').collect::<Vec<_>>()[..] {
-                [_, path, kind, ..] if UNREADABLE.iter().any(|start| kind.starts_with(start)) => {
-                    Some(path.replace("\\040", " "))
-                }
-                _ => None,
-            });
-    let skipped: Vec<String> = unreadable.chain(VOLATILE.map(String::from)).collect();
+    let skipped = skipped_paths()?;
     let mut pending = Vec::from_iter(
         unless_gone(root, root.symlink_metadata())?.map(|found| (root.to_owned(), found)),
     );
     while let Some((path, found)) = pending.pop() {
-        let size = match found.is_dir() {
-            true => 0,
-            false if path.as_os_str() == HOSTS => io::copy(&mut content(&path)?, &mut io::sink())?,
-            false => found.len() + found.rdev(),
-        };
-        let stamp = found.ctime_nsec() as u64 ^ found.ino() << 30 ^ found.mtime() as u64;
-        write!(
-            out,
-            "{} {} {} {size} {} {stamp} ",
-            found.mode(),
-            found.uid(),
-            found.gid(),
-            found.ctime().max(0)
-        )?;
-        out.write_all(path.as_os_str().as_bytes())?;
-        out.write_all(b"\0")?;
+        print_file(&path, &found, out)?;
         if found.is_dir() {
-            pending.extend(
-                unless_gone(&path, children(&path, &skipped))?
-                    .into_iter()
-                    .flatten(),
-            );
+            let children = unless_gone(&path, children(&path, &skipped))?;
+            pending.extend(children.into_iter().flatten());
         }
     }
     Ok(())
+}
+
+fn skipped_paths() -> io::Result<Vec<String>> {
+    let mut paths = Vec::new();
+    for line in fs::read_to_string("/proc/mounts")?.lines() {
+        if let [_, path, kind, ..] = line.split(' ').collect::<Vec<_>>()[..]
+            && UNREADABLE.iter().any(|start| kind.starts_with(start))
+        {
+            paths.push(path.replace("\\040", " "));
+        }
+    }
+    paths.extend(VOLATILE.map(String::from));
+    Ok(paths)
+}
+
+fn print_file(path: &Path, file: &Metadata, out: &mut dyn Write) -> io::Result<()> {
+    let size = if file.is_dir() {
+        0
+    } else if path.as_os_str() == HOSTS {
+        io::copy(&mut content(path)?, &mut io::sink())?
+    } else {
+        file.len() + file.rdev()
+    };
+    let stamp = file.ctime_nsec() as u64 ^ file.ino() << 30 ^ file.mtime() as u64;
+
+    write!(
+        out,
+        "{} {} {} {size} {} {stamp} ",
+        file.mode(),
+        file.uid(),
+        file.gid(),
+        file.ctime().max(0)
+    )?;
+    out.write_all(path.as_os_str().as_bytes())?;
+    out.write_all(b"\0")
 }
 
 /// Lists a folder in descending order.
@@ -188,10 +195,8 @@ fn content(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 fn sum(content: Box<dyn Read>) -> io::Result<String> {
-    let (mut hasher, mut content) = (
-        crc32fast::Hasher::new(),
-        io::BufReader::with_capacity(64 << 10, content),
-    );
+    let mut hasher = crc32fast::Hasher::new();
+    let mut content = io::BufReader::with_capacity(64 << 10, content);
     while let piece @ [_, ..] = content.fill_buf()? {
         hasher.update(piece);
         let length = piece.len();

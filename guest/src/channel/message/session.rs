@@ -188,6 +188,17 @@ pub struct Failed {
     pub reason: String,
 }
 
+impl Failed {
+    /// Returns the failure of `step`, if its result is one.
+    pub fn of(step: &str, result: Result<(), impl ToString>) -> Option<Self> {
+        let reason = result.err()?.to_string();
+        Some(Self {
+            step: step.to_owned(),
+            reason,
+        })
+    }
+}
+
 /// A note about a session.
 #[derive(Clone, PartialEq, Message)]
 pub struct Note {

@@ -48,15 +48,12 @@ impl Broken {
     /// Decodes a reason. Unknown codes count as [`Self::Cancelled`].
     pub(super) fn decode(payload: &[u8]) -> Self {
         let (code, reason) = payload.split_first().unwrap_or((&1, &[]));
-        let reason = || {
-            let cut = &reason[..reason.len().min(Self::MAX_REASON)];
-            String::from_utf8_lossy(cut).into_owned()
-        };
+        let reason = String::from_utf8_lossy(&reason[..reason.len().min(Self::MAX_REASON)]);
         match code {
             0 => Self::Closed,
-            2 => Self::Failed(reason()),
+            2 => Self::Failed(reason.into_owned()),
             3 => Self::Forked,
-            4 => Self::Lost(reason()),
+            4 => Self::Lost(reason.into_owned()),
             _ => Self::Cancelled,
         }
     }

@@ -157,14 +157,17 @@ impl Stream {
         if incoming.ended || (payload.is_empty() && !is_message) {
             return Err(Violation::Sense);
         }
-        let cost = match is_message {
-            true => message_cost(&payload),
-            false => payload.len() as u32,
+
+        let cost = if is_message {
+            message_cost(&payload)
+        } else {
+            payload.len() as u32
         };
-        incoming.granted = match incoming.granted.checked_sub(cost) {
-            Some(left) => left,
-            None => return Err(Violation::Window),
-        };
+        incoming.granted = incoming
+            .granted
+            .checked_sub(cost)
+            .ok_or(Violation::Window)?;
+
         if is_message {
             incoming.messages.push_back(payload);
         } else {
@@ -179,6 +182,7 @@ impl Stream {
         if self.broken.is_some() {
             return None;
         }
+
         // Messages go first: they are few and describe the data that follows.
         for lane in [3, 0, 1, 2] {
             let out = &mut self.outgoing[lane];
@@ -190,6 +194,7 @@ impl Stream {
                 }
                 continue;
             };
+
             let payload = if number == MESSAGES {
                 let cost = message_cost(first);
                 if cost > out.window {
@@ -209,10 +214,12 @@ impl Stream {
                 }
                 piece
             };
+
             out.queued -= payload.len();
             wake(&mut out.waker);
             return Some((FrameKind::Data, number, payload));
         }
+
         let all_sent = self.outgoing.iter().all(|out| out.queue.is_empty());
         (self.closing && all_sent).then(|| (FrameKind::Close, 0, Bytes::new()))
     }

@@ -24,41 +24,11 @@ pub(super) enum Root {
 /// Resolves the destination as `cp` does. Follows links that are part of the user's path.
 pub(super) fn resolve(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root, CopyError> {
     let bytes = path.as_os_str().as_bytes();
-    let failed = |error: io::Error| CopyError::io(bytes, error);
-    let open = |folder: &Path| {
-        let folder = if folder.as_os_str().is_empty() {
-            Path::new(".")
-        } else {
-            folder
-        };
-        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        openat(CWD, folder, flags, Mode::empty())
-            .map_err(|error| CopyError::io(folder.as_os_str().as_bytes(), error))
-    };
     let real;
     let path = match fs::metadata(path) {
-        Ok(there) if there.is_dir() => {
-            let folder = open(path)?;
-            if name.is_empty() {
-                return match kind {
-                    PieceKind::Folder => Ok(Root::Itself(folder, bytes.to_vec())),
-                    _ => Err(CopyError::at(
-                        bytes,
-                        "this is a folder, and the source has no name; append a file name",
-                    )),
-                };
-            }
-            if !check::is_name(name) {
-                return Err(CopyError::unsound("the name of the source is invalid"));
-            }
-            return Ok(Root::In(Place {
-                folder: Rc::new(folder),
-                name: name.to_vec(),
-                path: shown(bytes, &[name.to_vec()]),
-            }));
-        }
+        Ok(existing) if existing.is_dir() => return resolve_in_folder(path, name, kind),
         Ok(_) => {
-            real = fs::canonicalize(path).map_err(failed)?;
+            real = fs::canonicalize(path).map_err(|error| CopyError::io(bytes, error))?;
             &real
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -67,14 +37,50 @@ pub(super) fn resolve(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root,
             }
             path
         }
-        Err(error) => return Err(failed(error)),
+        Err(error) => return Err(CopyError::io(bytes, error)),
     };
+
     let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(CopyError::at(bytes, "there is no such file or folder"));
     };
     Ok(Root::In(Place {
-        folder: Rc::new(open(folder)?),
+        folder: Rc::new(open_folder(folder)?),
         name: name.as_bytes().to_vec(),
         path: bytes.to_vec(),
     }))
+}
+
+/// Resolves a destination that is an existing folder.
+fn resolve_in_folder(path: &Path, name: &[u8], kind: PieceKind) -> Result<Root, CopyError> {
+    let bytes = path.as_os_str().as_bytes();
+    let folder = open_folder(path)?;
+    if name.is_empty() {
+        return match kind {
+            PieceKind::Folder => Ok(Root::Itself(folder, bytes.to_vec())),
+            _ => Err(CopyError::at(
+                bytes,
+                "this is a folder, and the source has no name; append a file name",
+            )),
+        };
+    }
+
+    if !check::is_name(name) {
+        return Err(CopyError::unsound("the name of the source is invalid"));
+    }
+    Ok(Root::In(Place {
+        folder: Rc::new(folder),
+        name: name.to_vec(),
+        path: shown(bytes, &[name.to_vec()]),
+    }))
+}
+
+fn open_folder(path: &Path) -> Result<OwnedFd, CopyError> {
+    let path = if path.as_os_str().is_empty() {
+        Path::new(".")
+    } else {
+        path
+    };
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    openat(CWD, path, flags, Mode::empty())
+        .map_err(|error| CopyError::io(path.as_os_str().as_bytes(), error))
 }

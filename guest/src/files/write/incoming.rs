@@ -3,7 +3,7 @@
 
 use std::{
     fs::File,
-    io::{self, Seek as _, SeekFrom, Write as _},
+    io::{Seek as _, SeekFrom, Write as _},
     os::fd::OwnedFd,
     rc::Rc,
 };
@@ -35,34 +35,16 @@ impl Incoming {
     /// Writes a chunk of content. Returns the number of bytes that were already there, and the size
     /// of the hole before this chunk.
     pub(super) fn write(&mut self, content: Content) -> Result<(u64, u64), CopyError> {
-        let failed = |path: &[u8], error: io::Error| CopyError::io(path, error);
-        let (mut spared, begins) = (0, self.open.is_none());
+        let begins = self.open.is_none();
+        let spared = if begins { content.offset } else { 0 };
         let (file, at) = match &mut self.open {
             Some(open) => open,
             None => {
-                let opened = match content.offset {
-                    0 => part::begin(&*self.folder, &self.part),
-                    offset if self.have.is_some_and(|have| have.bytes == offset) => {
-                        spared = offset;
-                        part::resume(&*self.folder, &self.part, offset)
-                    }
-                    _ => {
-                        return Err(CopyError::unsound(
-                            "the content of a file begins at a wrong offset",
-                        ));
-                    }
-                };
-                let file = opened.map_err(|error| match error {
-                    Errno::AGAIN => CopyError::at(&self.path, "another copy is writing this file"),
-                    Errno::STALE => CopyError::at(
-                        &self.path,
-                        "the partial file of an earlier copy was deleted or changed",
-                    ),
-                    error => failed(&self.path, error.into()),
-                })?;
+                let file = self.open_part(content.offset)?;
                 self.open.insert((file, content.offset))
             }
         };
+
         let hole = content.offset.checked_sub(*at);
         let Some(hole) = hole.filter(|hole| *hole == 0 || self.bytes.is_some()) else {
             return Err(CopyError::unsound("the content of a file is out of order"));
@@ -74,6 +56,7 @@ impl Incoming {
         if content.bytes.is_empty() && !content.last && !begins {
             return Err(CopyError::unsound("a chunk of content is empty"));
         }
+
         let written = match hole {
             0 => Ok(()),
             // Extend the file first: no write follows a hole at the end of a file.
@@ -83,8 +66,9 @@ impl Incoming {
         };
         written
             .and_then(|()| file.write_all(&content.bytes))
-            .map_err(|error| failed(&self.path, error))?;
+            .map_err(|error| CopyError::io(&self.path, error))?;
         *at = end;
+
         if content.last {
             if self.bytes.is_some_and(|bytes| end != bytes) {
                 return Err(CopyError::unsound("a file is shorter than announced"));
@@ -94,9 +78,31 @@ impl Incoming {
                 .and_then(|()| {
                     renameat(&*self.folder, &self.part[..], &*self.folder, &self.name[..])
                 })
-                .map_err(|error| failed(&self.path, error.into()))?;
+                .map_err(|error| CopyError::io(&self.path, error))?;
         }
         Ok((spared, hole))
+    }
+
+    /// Opens the partial file for content that begins at `offset`.
+    fn open_part(&self, offset: u64) -> Result<File, CopyError> {
+        let opened = if offset == 0 {
+            part::begin(&*self.folder, &self.part)
+        } else if self.have.is_some_and(|have| have.bytes == offset) {
+            part::resume(&*self.folder, &self.part, offset)
+        } else {
+            return Err(CopyError::unsound(
+                "the content of a file begins at a wrong offset",
+            ));
+        };
+
+        opened.map_err(|error| match error {
+            Errno::AGAIN => CopyError::at(&self.path, "another copy is writing this file"),
+            Errno::STALE => CopyError::at(
+                &self.path,
+                "the partial file of an earlier copy was deleted or changed",
+            ),
+            error => CopyError::io(&self.path, error),
+        })
     }
 
     /// Removes the partial file, if it exists.

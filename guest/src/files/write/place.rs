@@ -76,21 +76,23 @@ impl Place {
         if more < MIN_CHECKED {
             return Ok(());
         }
+
         let disk = fstatvfs(&*self.folder).map_err(|error| self.failed(error))?;
         // Root may also use the blocks that the file system reserves for root.
-        let free = match rustix::process::geteuid().is_root() {
-            true => disk.f_bfree,
-            false => disk.f_bavail,
+        let free = if rustix::process::geteuid().is_root() {
+            disk.f_bfree
+        } else {
+            disk.f_bavail
         };
         let free = free.saturating_mul(disk.f_frsize);
         if more <= free {
             return Ok(());
         }
-        let mib = |bytes: u64| bytes >> 20;
+
         let problem = format!(
             "no space is left on its disk: the file needs {} MiB, and {} MiB are free",
-            mib(more).max(1),
-            mib(free)
+            (more >> 20).max(1),
+            free >> 20
         );
         Err(CopyError::at(&self.path, problem))
     }
@@ -127,21 +129,23 @@ impl Place {
         })
     }
 
+    fn set_link_time(&self, name: &[u8], modified_ns: i64) -> Result<(), Errno> {
+        let times = times(modified_ns);
+        utimensat(&*self.folder, name, &times, AtFlags::SYMLINK_NOFOLLOW)
+    }
+
     /// Creates a symbolic link, or keeps an existing one with the same target.
     pub(super) fn create_link(&self, piece: &Piece) -> Result<(), CopyError> {
-        let stamp = |name: &[u8]| {
-            let times = times(piece.modified_ns);
-            utimensat(&*self.folder, name, &times, AtFlags::SYMLINK_NOFOLLOW)
-        };
         if let Some(there) = self.existing_entry()?
             && FileType::from_raw_mode(there.st_mode) == FileType::Symlink
             && readlinkat(&*self.folder, &self.name[..], Vec::new())
                 .is_ok_and(|target| target.to_bytes() == piece.target)
         {
             // A link that belongs to another user keeps its modification time.
-            let _as_it_is = stamp(&self.name);
+            let _as_it_is = self.set_link_time(&self.name, piece.modified_ns);
             return Ok(());
         }
+
         let part = part::part_name(&self.name);
         let make = || symlinkat(&piece.target[..], &*self.folder, &part[..]);
         let made = match make() {
@@ -150,7 +154,7 @@ impl Place {
             }
             other => other,
         };
-        made.and_then(|()| stamp(&part))
+        made.and_then(|()| self.set_link_time(&part, piece.modified_ns))
             .and_then(|()| renameat(&*self.folder, &part[..], &*self.folder, &self.name[..]))
             .map_err(|error| self.failed(error))
     }
@@ -175,17 +179,15 @@ impl Folder {
         let Some((mode, modified_ns)) = self.final_attributes else {
             return Ok(());
         };
-        let set = || {
-            if self.is_new {
-                fchmod(&*self.folder, Mode::from_raw_mode(mode as RawMode))?;
-            }
-            futimens(&*self.folder, &times(modified_ns))
-        };
-        match set() {
+        if !self.is_new {
             // An existing folder may belong to another user. Its attributes then stay unchanged.
-            Err(error) if self.is_new => Err(CopyError::io(&self.path, error)),
-            _ => Ok(()),
+            let _unchanged = futimens(&*self.folder, &times(modified_ns));
+            return Ok(());
         }
+
+        fchmod(&*self.folder, Mode::from_raw_mode(mode as RawMode))
+            .and_then(|()| futimens(&*self.folder, &times(modified_ns)))
+            .map_err(|error| CopyError::io(&self.path, error))
     }
 }
 

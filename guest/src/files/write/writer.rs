@@ -19,43 +19,42 @@ pub(super) fn receive_to_writer(
     }
     Meter::add(&meter.total, piece.bytes.unwrap_or_default());
     ends.say(Reply::Wanted(Wanted::default()))?;
+
     let mut at = 0;
     loop {
-        match ends.hear()? {
-            SenderMessage::Content(content) => {
-                check::content(&content).map_err(CopyError::unsound)?;
-                let count = content.bytes.len() as u64;
-                if content.offset != at {
-                    return Err(CopyError::unsound("the content of a file is out of order"));
-                }
-                at += count;
-                let too_long = piece.bytes.is_some_and(|bytes| at > bytes);
-                let too_short = content.last && piece.bytes.is_some_and(|bytes| at != bytes);
-                if too_long || too_short || content.gone {
-                    return Err(CopyError::unsound(
-                        "the length of a file differs from the announced length",
-                    ));
-                }
-                writer
-                    .write_all(&content.bytes)
-                    .and_then(|()| writer.flush())
-                    .map_err(|error| match error.kind() {
-                        io::ErrorKind::BrokenPipe => CopyError::NoReader,
-                        _ => CopyError::io("standard output", error),
-                    })?;
-                Meter::add(&meter.bytes, count);
-                if content.last {
-                    break;
-                }
-            }
-            _ => {
-                return Err(CopyError::unsound(
-                    "a message other than content was sent within a file",
-                ));
-            }
+        let SenderMessage::Content(content) = ends.hear()? else {
+            return Err(CopyError::unsound(
+                "a message other than content was sent within a file",
+            ));
+        };
+        check::content(&content).map_err(CopyError::unsound)?;
+        let count = content.bytes.len() as u64;
+        if content.offset != at {
+            return Err(CopyError::unsound("the content of a file is out of order"));
+        }
+        at += count;
+        let too_long = piece.bytes.is_some_and(|bytes| at > bytes);
+        let too_short = content.last && piece.bytes.is_some_and(|bytes| at != bytes);
+        if too_long || too_short || content.gone {
+            return Err(CopyError::unsound(
+                "the length of a file differs from the announced length",
+            ));
+        }
+
+        writer
+            .write_all(&content.bytes)
+            .and_then(|()| writer.flush())
+            .map_err(|error| match error.kind() {
+                io::ErrorKind::BrokenPipe => CopyError::NoReader,
+                _ => CopyError::io("standard output", error),
+            })?;
+        Meter::add(&meter.bytes, count);
+        if content.last {
+            break;
         }
     }
     Meter::add(&meter.files, 1);
+
     match ends.hear()? {
         SenderMessage::End(_) => ends.say(Reply::Done(Done::default())),
         _ => Err(CopyError::unsound("another message follows the only file")),

@@ -1,8 +1,9 @@
-//! Ends the connections that a guest has lost with its QEMU process: in a fork, and after a reset, a suspension or a move.
+//! Ends the connections that a guest has lost with its QEMU process: in a fork, and after a reset, a suspension or a
+//! move.
 //!
 //! The kernel would notice only when a program sends. So the agent sends each connection a SYN in the name of its peer.
-//! The kernel answers that with an ACK to the real peer (RFC 5961, section 4). QEMU resets a connection that it does not
-//! know, and a peer that is still there ignores the ACK.
+//! The kernel answers that with an ACK to the real peer (RFC 5961, section 4). QEMU resets a connection that it does
+//! not know, and a peer that is still there ignores the ACK.
 
 use std::{
     collections::BTreeMap,
@@ -29,8 +30,7 @@ pub fn probe_all() -> io::Result<()> {
         return Ok(());
     }
     let own = File::open(format!("{OWN}/ns/net"))?;
-    let enter =
-        |file: &File| move_into_link_name_space(file.as_fd(), Some(LinkNameSpaceType::Network));
+
     for process in other_namespaces()? {
         // The process may have ended.
         if let Ok(namespace) = File::open(process.join("ns/net")) {
@@ -43,14 +43,21 @@ pub fn probe_all() -> io::Result<()> {
     Ok(())
 }
 
+fn enter(namespace: &File) -> rustix::io::Result<()> {
+    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+}
+
+fn namespace_of(process: &Path) -> io::Result<PathBuf> {
+    fs::read_link(process.join("ns/net"))
+}
+
 /// Returns one process of each other network namespace.
 fn other_namespaces() -> io::Result<impl Iterator<Item = PathBuf>> {
-    let namespace = |process: &Path| fs::read_link(process.join("ns/net"));
     let processes = fs::read_dir("/proc")?.flatten().map(|entry| entry.path());
     let mut all: BTreeMap<_, _> = processes
-        .filter_map(|process| Some((namespace(&process).ok()?, process)))
+        .filter_map(|process| Some((namespace_of(&process).ok()?, process)))
         .collect();
-    all.remove(&namespace(Path::new(OWN))?);
+    all.remove(&namespace_of(Path::new(OWN))?);
     Ok(all.into_values())
 }
 
@@ -62,8 +69,12 @@ fn probe(process: &Path) -> io::Result<()> {
             && !remote.ip().is_loopback()
             && remote.ip() != local.ip()
         {
-            let (family, flags) = (AddressFamily::INET, SocketFlags::CLOEXEC);
-            let raw = socket_with(family, SocketType::RAW, flags, Some(ipproto::RAW))?;
+            let raw = socket_with(
+                AddressFamily::INET,
+                SocketType::RAW,
+                SocketFlags::CLOEXEC,
+                Some(ipproto::RAW),
+            )?;
             sendto(raw, &syn(remote, local), SendFlags::empty(), &local)?;
         }
     }

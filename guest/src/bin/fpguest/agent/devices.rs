@@ -50,10 +50,12 @@ pub async fn answer(stream: Stream, devices: Devices, identity: &Identity) {
         .iter()
         .map(|port| Path::new("/sys/bus/pci/devices").join(port));
     let ports: Vec<PathBuf> = ports.collect();
-    let done = match devices.detach {
-        true => detach(&ports, identity).await,
-        false => attach(&ports, identity).await,
+    let done = if devices.detach {
+        detach(&ports, identity).await
+    } else {
+        attach(&ports, identity).await
     };
+
     let error = done
         .err()
         .map(|error| error.to_string())

@@ -28,8 +28,8 @@ pub fn has_cloud_init(root: &Root, id: &str) -> bool {
         || root.file("var/lib/cloud/instances").join(id).exists()
 }
 
-/// If cloud-init has installed this agent in this boot, waits until it has finished, and turns it off. Later boots have no
-/// disk with settings, and on some systems cloud-init would take them for the first boot of a new machine.
+/// If cloud-init has installed this agent in this boot, waits until it has finished, and turns it off. Later boots have
+/// no disk with settings, and on some systems cloud-init would take them for the first boot of a new machine.
 ///
 /// # Errors
 /// Returns the errors that cloud-init reports.

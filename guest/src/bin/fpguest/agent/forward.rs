@@ -21,17 +21,17 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Connects to the port and forwards data until both directions have ended.
 pub async fn run(stream: Stream, request: Forward) {
-    let answer = |error: String| Answer { error };
     let connection = match connect(&request).await {
         Ok(connection) => connection,
         Err(error) => {
-            if stream.tell(&answer(error.to_string())).await.is_ok() {
+            let error = error.to_string();
+            if stream.tell(&Answer { error }).await.is_ok() {
                 stream.close();
             }
             return;
         }
     };
-    if stream.tell(&answer(String::new())).await.is_err() {
+    if stream.tell(&Answer::default()).await.is_err() {
         return;
     }
     // On an error `carry` has already ended both sides.

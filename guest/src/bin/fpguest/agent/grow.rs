@@ -65,6 +65,7 @@ fn root(disk_bytes: u64) -> io::Result<()> {
     if is_off() {
         return Ok(());
     }
+
     let mounts = fs::read("/proc/self/mounts")?;
     let mounts = String::from_utf8_lossy(&mounts);
     let (source, kind) = root_mount(&mounts).ok_or_else(|| unsupported("/ is no mount point"))?;
@@ -82,6 +83,7 @@ fn root(disk_bytes: u64) -> io::Result<()> {
     if mounted.f_flag.contains(StatVfsMountFlags::RDONLY) {
         return Err(unsupported("it is mounted read-only"));
     }
+
     // Files on btrfs have the number of no real device. The source may be a missing `/dev/root`.
     let device = block_device(fs::metadata("/")?.dev())
         .or_else(|_| block_device(fs::metadata(source)?.rdev()))
@@ -89,6 +91,7 @@ fn root(disk_bytes: u64) -> io::Result<()> {
     if disk_bytes > 0 && device.join("dm").exists() {
         return Err(unsupported("it is on LVM or an encrypted volume"));
     }
+
     match device
         .parent()
         .filter(|_| device.join("partition").exists())
@@ -99,6 +102,7 @@ fn root(disk_bytes: u64) -> io::Result<()> {
         }
         None => wait_for_size(&device, disk_bytes)?,
     }
+
     let blocks = number(&device, "size")? * SECTOR / mounted.f_bsize.max(SECTOR);
     // This call does nothing if the file system already has this size.
     resize(&fs::File::open("/")?, blocks)
@@ -108,7 +112,9 @@ fn root(disk_bytes: u64) -> io::Result<()> {
 fn root_mount(mounts: &str) -> Option<(&str, &str)> {
     mounts.lines().rev().find_map(|line| {
         let mut fields = line.split(' ');
-        let (source, target, kind) = (fields.next()?, fields.next()?, fields.next()?);
+        let source = fields.next()?;
+        let target = fields.next()?;
+        let kind = fields.next()?;
         (target == "/").then_some((source, kind))
     })
 }

@@ -7,7 +7,7 @@ mod network;
 mod root;
 
 use std::{
-    fs::{self, File, Metadata},
+    fs::{self, File},
     io,
     os::unix::fs::{FileExt as _, MetadataExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
@@ -20,7 +20,9 @@ use fp_guest::{
 };
 use rustix::time::{ClockId, Timespec, clock_gettime, clock_settime};
 
-use self::network::{CARD_TIMEOUT, CARDS, all_cards, configure, first_card, wait_for_card};
+use self::network::{
+    CARD_TIMEOUT, CARDS, all_cards, configure, first_card, invalid, wait_for_card, without_mac,
+};
 #[cfg(test)]
 pub use self::root::temporary;
 pub use self::{
@@ -35,6 +37,8 @@ const MIN_CLOCK_ERROR: Duration = Duration::from_millis(1);
 const STATE: &str = "run/forkypig";
 /// The file in [`STATE`] that contains the guest's incarnation.
 const INCARNATION: &str = "incarnation";
+/// The file in [`STATE`] that is mounted over `/etc/machine-id`.
+const MACHINE_ID: &str = "machine-id";
 
 /// Open files and other state for applying identities. Everything is opened once and inherited by
 /// forks. Under emulation, a fork spends most of its first steps on code that its process has not
@@ -57,38 +61,36 @@ pub struct Tools {
 impl Tools {
     /// Applies an identity. Runs all steps even if some fail, and returns the failed ones.
     pub fn apply(&mut self, hello: &Hello, identity: &Identity) -> Vec<Failed> {
-        let mut all = Vec::new();
-        let mut step = |step: &str, result: io::Result<()>| {
-            all.extend(result.err().map(|error| Failed {
-                step: step.to_owned(),
-                reason: error.to_string(),
-            }));
-        };
-        step("entropy", self.add_entropy(&hello.entropy));
-        step("clock", set_clock(hello.clock_ns));
-        step("machine-id", self.set_machine_id(&identity.machine_id));
+        let mut steps = vec![
+            ("entropy", self.add_entropy(&hello.entropy)),
+            ("clock", set_clock(hello.clock_ns)),
+            ("machine-id", self.set_machine_id(&identity.machine_id)),
+        ];
         if let Some(network) = &identity.network {
-            step("network", self.set_network(Path::new(CARDS), network));
+            steps.push(("network", self.set_network(Path::new(CARDS), network)));
         }
         if let Some(group) = &identity.group {
-            step("group-network", self.set_group(Path::new(CARDS), group));
+            steps.push(("group-network", self.set_group(Path::new(CARDS), group)));
         }
         if let Some(settings) = &identity.container {
-            step("container", change_container(settings));
+            steps.push(("container", change_container(settings)));
         }
-        step(
-            "incarnation",
-            self.remember_incarnation(&identity.incarnation),
-        );
+        let remembered = self.remember_incarnation(&identity.incarnation);
+        steps.push(("incarnation", remembered));
+
         // The host name is set last, because this wakes the programs that watch it, such as systemd
         // and its journal. They would compete for the processor.
         let named = rustix::system::sethostname(identity.name.as_bytes());
-        step("hostname", named.map_err(io::Error::from));
+        steps.push(("hostname", named.map_err(io::Error::from)));
         if identity.secrets_lost {
             let lost = "the host's agent restarted before the secrets were delivered";
-            step("secrets", Err(io::Error::other(lost)));
+            steps.push(("secrets", Err(io::Error::other(lost))));
         }
-        all
+
+        steps
+            .into_iter()
+            .filter_map(|(step, result)| Failed::of(step, result))
+            .collect()
     }
 
     fn add_entropy(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -111,24 +113,27 @@ impl Tools {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             other => other?,
         };
-        let own = || Ok::<_, io::Error>(state_folder(&self.root)?.join("machine-id"));
+
         let file = match &self.machine_id {
             Some(file) => file,
-            None => self.machine_id.insert(open_for_rewriting(&own()?)?),
+            None => {
+                let source = state_folder(&self.root)?.join(MACHINE_ID);
+                self.machine_id.insert(open_for_rewriting(&source)?)
+            }
         };
         // All ids have the same length, so this overwrites the previous one completely.
         file.write_all_at(format!("{id}\n").as_bytes(), 0)?;
-        let inode = |file: &Metadata| (file.dev(), file.ino());
-        if inode(&file.metadata()?) != inode(&visible) {
+
+        let written = file.metadata()?;
+        if (written.dev(), written.ino()) != (visible.dev(), visible.ino()) {
             // The file is not mounted yet, or systemd has removed the mount while booting.
-            rustix::mount::mount_bind(&own()?, &path)?;
+            rustix::mount::mount_bind(state_folder(&self.root)?.join(MACHINE_ID), &path)?;
         }
         Ok(())
     }
 
     /// Sets the MAC address of the first card. Configures the card if its configuration changed.
     fn set_network(&mut self, cards: &Path, network: &Network) -> io::Result<()> {
-        let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
         let mac: [u8; 6] = network
             .mac
             .as_slice()
@@ -137,9 +142,10 @@ impl Tools {
         let card = match &self.card {
             Some(card) => card,
             None => {
-                let timeout = match self.has_no_card {
-                    true => Duration::ZERO,
-                    false => CARD_TIMEOUT,
+                let timeout = if self.has_no_card {
+                    Duration::ZERO
+                } else {
+                    CARD_TIMEOUT
                 };
                 let first = wait_for_card(timeout, || first_card(cards))?;
                 self.has_no_card = first.is_none();
@@ -150,10 +156,7 @@ impl Tools {
         if card.mac()? != mac {
             card.set_mac(mac)?;
         }
-        let without_mac = |network: &Network| Network {
-            mac: Vec::new(),
-            ..network.clone()
-        };
+
         if self.network.as_ref().map(without_mac) != Some(without_mac(network)) {
             configure(&self.root, card, network)?;
         }

@@ -42,13 +42,14 @@ impl Layers {
         }
     }
 
-    /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect others.
-    pub fn apply(&mut self, wanted: &[Mount]) -> Result<(), LayerError> {
+    /// Mounts and unmounts layers. Makes no system call if nothing has changed. A failure at one path does not affect
+    /// others.
+    pub fn apply(&mut self, desired: &[Mount]) -> Result<(), LayerError> {
         let before = self.mounted.all.clone();
         let removed = before
             .iter()
-            .filter(|old| wanted.iter().all(|new| new.path != old.path));
-        let added = wanted.iter().filter(|new| !before.contains(new));
+            .filter(|old| desired.iter().all(|new| new.path != old.path));
+        let added = desired.iter().filter(|new| !before.contains(new));
         let changes = removed
             .map(|old| (&old.path, None))
             .chain(added.map(|new| (&new.path, Some(new))));
@@ -57,8 +58,8 @@ impl Layers {
     }
 
     /// Applies the host's request, and finds the slots that are still in use.
-    pub fn answer(&mut self, wanted: &[Mount]) -> Result<Mounted, LayerError> {
-        let error = self.apply(wanted).err();
+    pub fn answer(&mut self, desired: &[Mount]) -> Result<Mounted, LayerError> {
+        let error = self.apply(desired).err();
         let used = match self.layer_disk() {
             Err(LayerError::NoLayerDisk) => Vec::new(),
             layer_disk => layer_disk?.close_unused()?,

@@ -150,13 +150,10 @@ async fn carry_out(
         Ask::Get { key } => match get(agent, &key) {
             Some(value) => say(writer, &value).await,
             None => {
-                refuse(
-                    writer,
-                    &format!(
-                        "no setting or secret {key:?} was given with the request for this fork"
-                    ),
-                )
-                .await
+                let error = format!(
+                    "no setting or secret {key:?} was given with the request for this fork"
+                );
+                refuse(writer, &error).await
             }
         },
         Ask::Identity => {
@@ -275,13 +272,15 @@ async fn fork(agent: &Agent, count: u32, name: String) -> Value {
         return json!({ "error": error.to_string() });
     }
     let request: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+
     let (sender, mut child) = oneshot::channel();
     agent.me().forks.insert(request.clone(), sender);
-    let asked = Fork {
+    let fork_request = Fork {
         count,
         name,
         request: request.clone(),
     };
+
     let answer = loop {
         tokio::select! {
             // In a child, both branches can be ready. The child's identity decides.
@@ -294,28 +293,33 @@ async fn fork(agent: &Agent, count: u32, name: String) -> Value {
                 }
                 Err(_) => json!({ "error": FORKED_BY_OTHERS }),
             },
-            forked = ask_for_fork(agent, &asked) => match forked {
-                Ok(forked) if forked.error.is_empty() => {
-                    let children: Vec<Value> = forked
-                        .children
-                        .iter()
-                        .map(|child| json!({ "name": child.name, "id": child.id, "error": child.error }))
-                        .collect();
-                    break json!({ "role": "parent", "children": children });
-                }
-                Ok(forked) => break json!({ "error": forked.error }),
+            forked = ask_for_fork(agent, &fork_request) => match forked {
+                Ok(forked) => break answer_for_parent(&forked),
                 // Repeat the request. Its id is the same, so the host does not fork again.
                 Err(Broken::Lost(_)) => {}
                 Err(broken) => break json!({ "error": broken.to_string() }),
             },
         }
     };
+
     agent.me().forks.remove(&request);
     answer
 }
 
-async fn ask_for_fork(agent: &Agent, asked: &Fork) -> Result<Forked, Broken> {
-    let request = Request::from(request::What::Fork(asked.clone()));
+fn answer_for_parent(forked: &Forked) -> Value {
+    if !forked.error.is_empty() {
+        return json!({ "error": forked.error });
+    }
+    let children: Vec<Value> = forked
+        .children
+        .iter()
+        .map(|child| json!({ "name": child.name, "id": child.id, "error": child.error }))
+        .collect();
+    json!({ "role": "parent", "children": children })
+}
+
+async fn ask_for_fork(agent: &Agent, fork_request: &Fork) -> Result<Forked, Broken> {
+    let request = Request::from(request::What::Fork(fork_request.clone()));
     let stream = link(agent).await?.open(&request)?;
     let forked = stream.hear::<Forked>().await?;
     forked

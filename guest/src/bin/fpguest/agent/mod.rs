@@ -16,11 +16,11 @@ mod layers;
 pub mod local;
 mod oom;
 mod port;
+mod runner;
 mod sandbox;
 mod settle;
 mod shared;
 mod tcp;
-mod terminal;
 mod trust;
 pub mod users;
 
@@ -103,6 +103,7 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
     // The host may still use a session with a previous process of this agent. The frame is short
     // enough, so sending cannot fail.
     let _short_enough = wire.send(&Frame::begun());
+
     loop {
         // Ignore malformed data. A fork can cut off a frame, and without a valid frame there is no
         // session that an error could be reported to.
@@ -119,6 +120,7 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
                 continue;
             }
         };
+
         if frame.kind == FrameKind::Hello {
             greet(agent, &mut wire, &mut link, &frame);
             continue;
@@ -130,6 +132,7 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
             hear(agent, current, frame.payload);
             continue;
         }
+
         match current.receive(frame) {
             Ok(FrameOutcome::Handled) => {}
             Ok(FrameOutcome::Opened { stream, request }) => {
@@ -160,14 +163,16 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
     };
     let begun = Instant::now();
     let version = NEWEST.min(hello.newest);
-    let speaks = version >= OLDEST.max(hello.oldest);
+    let is_compatible = version >= OLDEST.max(hello.oldest);
     let is_new = link
         .as_ref()
         .is_none_or(|link| link.session() != frame.session);
-    let mut was_forked = false;
-    if let (Some(identity), true) = (&hello.identity, speaks) {
-        was_forked = take_identity(agent, &hello, identity);
-    }
+
+    let was_forked = match &hello.identity {
+        Some(identity) if is_compatible => take_identity(agent, &hello, identity),
+        _ => false,
+    };
+
     if is_new {
         if let Some(old) = link.take() {
             old.lose(&if was_forked {
@@ -177,16 +182,17 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
             });
         }
         wire.begin_anew();
-        if speaks {
+        if is_compatible {
             *link = Some(Link::new(Side::Guest, frame.session));
         }
         agent.link.send_replace(link.clone());
         tokio::spawn(end_lost_connections());
     }
+
     let me = agent.me();
     let (incarnation, failed) = me.identity_applied.clone().unwrap_or_default();
     let welcome = Welcome {
-        version: if speaks { version } else { 0 },
+        version: if is_compatible { version } else { 0 },
         agent_version: env!("CARGO_PKG_VERSION").to_owned(),
         incarnation,
         failed,
@@ -235,56 +241,70 @@ fn take_identity(agent: &Arc<Agent>, hello: &Hello, identity: &Identity) -> bool
         .map(|(incarnation, _)| incarnation);
     // A restarted agent knows only the stored incarnation.
     let before = before.or_else(|| identity::remembered_incarnation(&agent.root));
-    let is_news = before.as_ref() != Some(&identity.incarnation);
-    {
-        let mut me = agent.me();
-        if is_news {
-            let mut failed = me.tools.apply(hello, &identity);
-            failed.extend(me.layers.apply(&identity.mounts).err().map(|error| Failed {
-                step: "layers".to_owned(),
-                reason: error.to_string(),
-            }));
-            let trusted = trust::install(&agent.root, &identity.egress_authority);
-            failed.extend(trusted.err().map(|error| Failed {
-                step: "egress-authority".to_owned(),
-                reason: error.to_string(),
-            }));
-            failed.extend(me.failed_growth.take().filter(|_| before.is_none()));
-            me.identity_applied = Some((identity.incarnation.clone(), failed));
-            me.settled = false;
-        } else if me.identity_applied.is_none() {
-            me.identity_applied = Some((identity.incarnation.clone(), Vec::new()));
-            me.settled = identity::was_settled(&agent.root, &identity.incarnation);
-        }
-        if is_news && let Some(waiting) = me.forks.remove(&identity.asked_for) {
-            // The program that requested the fork may have ended.
-            let _gone = waiting.send(Arc::clone(&identity));
-        }
-        if is_news && before.is_some() {
-            // The remaining programs requested their forks in the VM that this one was forked from.
-            // Drop their requests, even those not sent yet, so that they are not repeated here.
-            me.forks.clear();
-        }
+    let is_new = before.as_ref() != Some(&identity.incarnation);
+
+    if is_new {
+        apply_identity(agent, hello, &identity, before.is_none());
+    } else {
+        recall_identity(agent, &identity);
     }
+
+    // A repeated greeting must not replace secrets that the guest already has.
     let known = agent.identity.borrow().clone();
-    let secrets_again = known
+    let needs_secrets = known
         .as_ref()
         .is_none_or(|known| known.incarnation != identity.incarnation || known.secrets.is_empty());
-    if secrets_again {
+    if needs_secrets {
         agent.identity.send_replace(Some(Arc::clone(&identity)));
     }
-    if !agent.me().settled && (is_news || known.is_none()) {
-        // A VM that was reset or booted keeps its SSH host keys.
-        let is_another = identity.origin() == Origin::Fork;
-        let (sender, word) = oneshot::channel();
-        {
-            let mut me = agent.me();
-            me.wants_host_keys = is_another && agent.image.wants_host_keys;
-            me.settle = Some(sender);
-        }
-        tokio::spawn(settle(Arc::clone(agent), identity, word));
+
+    if !agent.me().settled && (is_new || known.is_none()) {
+        prepare_follow_up(agent, identity);
     }
-    is_news && before.is_some()
+    is_new && before.is_some()
+}
+
+/// Runs the first steps of a new identity, and answers the program that requested this fork.
+fn apply_identity(agent: &Agent, hello: &Hello, identity: &Arc<Identity>, is_first: bool) {
+    let mut me = agent.me();
+    let mut failed = me.tools.apply(hello, identity);
+    failed.extend(Failed::of("layers", me.layers.apply(&identity.mounts)));
+    let trusted = trust::install(&agent.root, &identity.egress_authority);
+    failed.extend(Failed::of("egress-authority", trusted));
+    failed.extend(me.failed_growth.take().filter(|_| is_first));
+    me.identity_applied = Some((identity.incarnation.clone(), failed));
+    me.settled = false;
+
+    if let Some(waiting) = me.forks.remove(&identity.asked_for) {
+        // The program that requested the fork may have ended.
+        let _gone = waiting.send(Arc::clone(identity));
+    }
+    if !is_first {
+        // The remaining programs requested their forks in the VM that this one was forked from.
+        // Drop their requests, even those not sent yet, so that they are not repeated here.
+        me.forks.clear();
+    }
+}
+
+/// Restores the state of an identity that a previous process of this agent has applied.
+fn recall_identity(agent: &Agent, identity: &Identity) {
+    let mut me = agent.me();
+    if me.identity_applied.is_none() {
+        me.identity_applied = Some((identity.incarnation.clone(), Vec::new()));
+        me.settled = identity::was_settled(&agent.root, &identity.incarnation);
+    }
+}
+
+/// Starts the task that runs the slow steps of an identity when the host sends [`Settle`].
+fn prepare_follow_up(agent: &Arc<Agent>, identity: Arc<Identity>) {
+    let (sender, receiver) = oneshot::channel();
+    let mut me = agent.me();
+    // A VM that was reset or booted keeps its SSH host keys.
+    me.wants_host_keys = identity.origin() == Origin::Fork && agent.image.wants_host_keys;
+    me.settle = Some(sender);
+    drop(me);
+
+    tokio::spawn(settle(Arc::clone(agent), identity, receiver));
 }
 
 /// Runs the follow-up steps of an identity when the host asks for them, and reports the result.
@@ -324,15 +344,16 @@ async fn settle(agent: Arc<Agent>, identity: Arc<Identity>, word: oneshot::Recei
     }
 }
 
+fn log_clock_error(result: io::Result<()>) {
+    if let Err(error) = result {
+        eprintln!("fpguest agent: cannot set the clock: {error}");
+    }
+}
+
 fn hear(agent: &Agent, link: &Link, payload: Bytes) {
-    let tell = |set: io::Result<()>| {
-        if let Err(error) = set {
-            eprintln!("fpguest agent: cannot set the clock: {error}");
-        }
-    };
     match Note::decode(payload).map(|note| note.what) {
-        Ok(Some(note::What::ClockNs(ns))) => tell(identity::set_clock(ns)),
-        Ok(Some(note::What::ShiftClockNs(ns))) => tell(kernel::shift_clock(ns)),
+        Ok(Some(note::What::ClockNs(ns))) => log_clock_error(identity::set_clock(ns)),
+        Ok(Some(note::What::ShiftClockNs(ns))) => log_clock_error(kernel::shift_clock(ns)),
         Ok(Some(note::What::AskClock(ask))) => {
             let clock = Clock {
                 ask,

@@ -30,7 +30,8 @@ fn victims() -> io::Result<Vec<String>> {
         .read(true)
         .custom_flags(libc::O_NONBLOCK)
         .open("/dev/kmsg")?;
-    let (mut record, mut all) = ([0; 8192], Vec::new());
+    let mut record = [0; 8192];
+    let mut all = Vec::new();
     // Each read returns one record.
     while let Ok(length @ 1..) = log.read(&mut record) {
         // The words are near the start, and a long search would make the host wait.

@@ -37,8 +37,8 @@ pub enum StepError {
     Reload(io::Error),
     #[error("the hook ran longer than {} s and was ended", HOOK_TIMEOUT.as_secs())]
     HookTimeout,
-    #[error("{status}: {said}")]
-    Hook { status: ExitStatus, said: String },
+    #[error("{status}: {stderr}")]
+    Hook { status: ExitStatus, stderr: String },
 }
 
 /// Runs all steps, and returns the failed ones. `message` is the host's message that starts them.
@@ -49,20 +49,13 @@ pub async fn settle(
     message: Settle,
 ) -> Vec<Failed> {
     let mut failed = Vec::new();
-    let mut note = |step: String, result: Result<(), StepError>| {
-        failed.extend(result.err().map(|error| Failed {
-            step,
-            reason: error.to_string(),
-        }));
-    };
     let kept = identity::keep_hostname(root, &identity.name);
-    note("hostname".to_owned(), kept.map_err(StepError::Io));
+    failed.extend(Failed::of("hostname", kept));
     if wants_host_keys {
-        note(
-            "ssh-host-keys".to_owned(),
-            take_keys(root, message.host_keys),
-        );
+        let taken = take_keys(root, message.host_keys);
+        failed.extend(Failed::of("ssh-host-keys", taken));
     }
+
     if let Some(first) = message.first_boot
         && !first_boot::has_cloud_init(root, &identity.fork_id)
     {
@@ -74,20 +67,22 @@ pub async fn settle(
                 first_boot::run_script(root, &first.user_data).await,
             ),
         ] {
-            note(step.to_owned(), result.map_err(StepError::Io));
+            failed.extend(Failed::of(step, result));
         }
     }
     let finished = first_boot::wait_for_cloud_init(root).await;
-    note("cloud-init".to_owned(), finished.map_err(StepError::Io));
+    failed.extend(Failed::of("cloud-init", finished));
+
     if identity.origin() == Origin::Fork {
         match hooks(&root.file(HOOKS)) {
             Ok(hooks) => {
                 for hook in hooks {
                     let name = hook.file_name().unwrap_or_default().to_string_lossy();
-                    note(format!("hook {name}"), run(&hook, &[], identity).await);
+                    let result = run(&hook, &[], identity).await;
+                    failed.extend(Failed::of(&format!("hook {name}"), result));
                 }
             }
-            Err(error) => note("hooks".to_owned(), Err(error.into())),
+            Err(error) => failed.extend(Failed::of("hooks", Err(error))),
         }
     }
     failed
@@ -164,11 +159,11 @@ pub async fn run(hook: &Path, arguments: &[String], identity: &Identity) -> Resu
     if output.status.success() {
         return Ok(());
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said: String = said.trim().chars().take(MAX_ERRORS).collect();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr: String = stderr.trim().chars().take(MAX_ERRORS).collect();
     Err(StepError::Hook {
         status: output.status,
-        said,
+        stderr,
     })
 }
 

@@ -30,8 +30,9 @@ impl Socket {
 /// Returns the sockets in the network namespace of the process with this folder in `/proc`.
 pub fn sockets(process: &Path) -> Vec<Socket> {
     // The kernel may lack IPv6, and the process may have ended.
-    let table = |name| fs::read_to_string(process.join(name)).unwrap_or_default();
-    let tables = ["net/tcp", "net/tcp6"].map(table).concat();
+    let tables = ["net/tcp", "net/tcp6"]
+        .map(|name| fs::read_to_string(process.join(name)).unwrap_or_default())
+        .concat();
     tables.lines().filter_map(parse).collect()
 }
 

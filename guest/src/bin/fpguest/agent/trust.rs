@@ -64,9 +64,9 @@ fn for_bundle(
     own_bytes: u64,
 ) -> impl Iterator<Item = (&'static str, &'static str)> + use<> {
     // These variables replace a program's own list, so the system's list must have the other authorities.
-    let has_others =
-        |bundle: &&str| fs::metadata(root.file(bundle)).is_ok_and(|file| file.len() > own_bytes);
-    let bundle = BUNDLES.into_iter().find(has_others);
+    let bundle = BUNDLES
+        .into_iter()
+        .find(|bundle| fs::metadata(root.file(bundle)).is_ok_and(|file| file.len() > own_bytes));
     let replacing = bundle
         .into_iter()
         .flat_map(|bundle| [("SSL_CERT_FILE", bundle), ("REQUESTS_CA_BUNDLE", bundle)]);
@@ -78,7 +78,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
     let missing: Vec<PathBuf> = path
         .ancestors()
         .skip(1)
-        .take_while(|it| !it.exists())
+        .take_while(|folder| !folder.exists())
         .map(Into::into)
         .collect();
     for folder in missing.iter().rev() {

@@ -80,29 +80,14 @@ fn hostname() -> String {
     names.nodename().to_string_lossy().into_owned()
 }
 
-fn resolve(passwd: &str, groups: &str, wanted: &str) -> Option<User> {
-    let (name, group) = wanted.split_once(':').unwrap_or((wanted, ""));
-    let number = |text: &str| {
-        if text == "root" {
-            Some(0)
-        } else {
-            text.parse().ok()
-        }
-    };
-    let unlisted = |uid| User {
-        name: name.to_owned(),
-        home: "/".to_owned(),
-        shell: "/bin/sh".to_owned(),
-        uid,
-        gid: 0,
-        groups: Vec::new(),
-    };
-    let mut user = parse(passwd, groups, name).or_else(|| number(name).map(unlisted))?;
+fn resolve(passwd: &str, groups: &str, spec: &str) -> Option<User> {
+    let (name, group) = spec.split_once(':').unwrap_or((spec, ""));
+    let mut user = parse(passwd, groups, name).or_else(|| unlisted_user(name))?;
     if !group.is_empty() {
         let line = groups
             .lines()
             .find(|line| line.split(':').next() == Some(group));
-        user.gid = number(
+        user.gid = parse_id(
             line.and_then(|line| line.split(':').nth(2))
                 .unwrap_or(group),
         )?;
@@ -111,33 +96,49 @@ fn resolve(passwd: &str, groups: &str, wanted: &str) -> Option<User> {
     Some(user)
 }
 
-fn parse(passwd: &str, group: &str, wanted: &str) -> Option<User> {
-    let fields = |line: &str| -> Option<User> {
-        let fields: Vec<&str> = line.split(':').collect();
-        let [name, _, uid, gid, _, home, shell] = fields[..] else {
-            return None;
-        };
-        let or = |value: &str, otherwise: &str| match value {
-            "" => otherwise.to_owned(),
-            value => value.to_owned(),
-        };
-        Some(User {
-            name: name.to_owned(),
-            home: or(home, "/"),
-            shell: or(shell, "/bin/sh"),
-            uid: uid.parse().ok()?,
-            gid: gid.parse().ok()?,
-            groups: Vec::new(),
-        })
+fn parse_id(text: &str) -> Option<u32> {
+    if text == "root" {
+        Some(0)
+    } else {
+        text.parse().ok()
+    }
+}
+
+/// Returns root or a numbered user that has no line in `/etc/passwd`.
+fn unlisted_user(name: &str) -> Option<User> {
+    Some(User {
+        name: name.to_owned(),
+        home: "/".to_owned(),
+        shell: "/bin/sh".to_owned(),
+        uid: parse_id(name)?,
+        gid: 0,
+        groups: Vec::new(),
+    })
+}
+
+fn parse_passwd_line(line: &str) -> Option<User> {
+    let fields: Vec<&str> = line.split(':').collect();
+    let [name, _, uid, gid, _, home, shell] = fields[..] else {
+        return None;
     };
-    let users = || passwd.lines().filter_map(fields);
-    let by_number = || {
-        let uid: u32 = wanted.parse().ok()?;
-        users().find(|user| user.uid == uid)
-    };
-    let mut user = users()
-        .find(|user| user.name == wanted)
-        .or_else(by_number)?;
+    Some(User {
+        name: name.to_owned(),
+        home: if home.is_empty() { "/" } else { home }.to_owned(),
+        shell: if shell.is_empty() { "/bin/sh" } else { shell }.to_owned(),
+        uid: uid.parse().ok()?,
+        gid: gid.parse().ok()?,
+        groups: Vec::new(),
+    })
+}
+
+fn parse(passwd: &str, group: &str, name_or_id: &str) -> Option<User> {
+    let mut users = passwd.lines().filter_map(parse_passwd_line);
+    let by_name = users.clone().find(|user| user.name == name_or_id);
+    let mut user = by_name.or_else(|| {
+        let uid: u32 = name_or_id.parse().ok()?;
+        users.find(|user| user.uid == uid)
+    })?;
+
     user.groups = group
         .lines()
         .filter_map(|line| {
@@ -161,7 +162,7 @@ mod tests {
 
     #[test]
     fn users_are_named_as_in_container_images() {
-        let ids = |wanted| resolve(PASSWD, GROUP, wanted).map(|user| (user.uid, user.gid));
+        let ids = |spec| resolve(PASSWD, GROUP, spec).map(|user| (user.uid, user.gid));
         assert_eq!(ids("ann:wheel"), Some((1000, 10)));
         assert_eq!(ids("65532"), Some((65532, 0)));
         assert_eq!(ids("7:8"), Some((7, 8)));

@@ -1,7 +1,7 @@
 //! The PID namespace of a container image, in which its entry point is process 1.
 //!
-//! All other programs run in this namespace, also the agent, and `/proc` shows it. So process ids mean the same to all of
-//! them. The kernel kills them when the entry point ends. A new agent then tells the host the exit code.
+//! All other programs run in this namespace, also the agent, and `/proc` shows it. So process ids mean the same to all
+//! of them. The kernel kills them when the entry point ends. A new agent then tells the host the exit code.
 
 use std::{
     fs::{self, File},
@@ -51,15 +51,21 @@ impl Container {
         let config = or_log("cannot read the stop signal", Config::load()).flatten();
         let signal = config.and_then(|config| config.stop_signal());
         let signal = signal.unwrap_or(libc::SIGTERM);
+
         let status = fs::read_to_string("/proc/1/status").unwrap_or_default();
-        let mask = |name: &str| {
-            let digits = status.lines().find_map(|line| line.strip_prefix(name))?;
-            u64::from_str_radix(digits.trim(), 16).ok()
-        };
-        let handled = mask("SigCgt:").unwrap_or_default() | mask("SigBlk:").unwrap_or_default();
+        let handled = Self::signal_mask(&status, "SigCgt:") | Self::signal_mask(&status, "SigBlk:");
         // While a process waits for signals, they do not show as blocked.
         let waits = fs::read_to_string("/proc/1/wchan").is_ok_and(|at| at.contains("sigtimedwait"));
         runs && sys::send(self.first, signal) && (waits || handled >> (signal - 1) & 1 == 1)
+    }
+
+    /// Parses a set of signals in the text of `/proc/PID/status`.
+    fn signal_mask(status: &str, field: &str) -> u64 {
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(field))
+            .and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok())
+            .unwrap_or_default()
     }
 
     /// Returns whether no other process runs beside the entry point. It may not reap those that have ended.

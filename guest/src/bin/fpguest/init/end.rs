@@ -58,6 +58,7 @@ pub fn machine(
         }
         let _none = kill_process(container.first, Signal::KILL);
     }
+
     // This process can start no thread while its children start in another namespace.
     container.inspect(Container::leave);
     // These calls fail if no such process is left.
@@ -70,6 +71,7 @@ pub fn machine(
     sync();
     let clean = mount_remount("/", MountFlags::RDONLY, "");
     or_log("cannot remount the disk read-only", clean);
+
     let command = match ending {
         Ending::PowerOff => RebootCommand::PowerOff,
         Ending::Halt => RebootCommand::Halt,

@@ -1,5 +1,6 @@
-//! `fpguest entrypoint`: process 1 in the PID namespace of a container image. It reaps orphans until it is told to start,
-//! and then becomes the image's program. So programs that a build has left running share the namespace with that program.
+//! `fpguest entrypoint`: process 1 in the PID namespace of a container image. It reaps orphans until it is told to
+//! start, and then becomes the image's program. So programs that a build has left running share the namespace with that
+//! program.
 //!
 //! The program's terminal is the VM's console, so an image whose command is a shell keeps running.
 

@@ -80,13 +80,10 @@ pub fn all(run: &'static str, is_container: bool) {
 
 /// Returns whether a file system is mounted at this folder.
 fn is_mounted(folder: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).map(|found| found.dev()).ok();
-    folder
-        .parent()
-        .is_some_and(|parent| match (device(folder), device(parent)) {
-            (Some(own), Some(above)) => own != above,
-            _ => false,
-        })
+    match (fs::metadata(folder), folder.parent().map(fs::metadata)) {
+        (Ok(own), Some(Ok(parent))) => own.dev() != parent.dev(),
+        _ => false,
+    }
 }
 
 #[cfg(test)]

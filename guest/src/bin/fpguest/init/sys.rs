@@ -68,29 +68,30 @@ fn no_signals() -> libc::sigset_t {
 /// terminal, that becomes the controlling terminal.
 pub fn lead_session(command: &mut Command) -> &mut Command {
     let none = no_signals();
-    let in_child = move || {
-        // SAFETY: the set is initialized, and a null pointer is allowed for the previous mask.
-        unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const none, ptr::null_mut()) };
-        setsid()?;
-        // This fails if standard input is not a terminal, or if the terminal already belongs to
-        // another session. The program then runs without a controlling terminal.
-        let _none = ioctl_tiocsctty(stdin());
-        Ok(())
-    };
-    // SAFETY: between fork and exec, the closure only makes system calls and uses no shared memory.
-    unsafe { command.pre_exec(in_child) }
+    // SAFETY: between fork and exec, `enter_session` only makes system calls and uses no shared memory.
+    unsafe { command.pre_exec(move || enter_session(&none)) }
 }
 
-/// Starts the first process of a new PID namespace, and mounts that namespace's `/proc` over the old one. Later children
-/// of this process start in it, too. The program inherits the blocked signals, so none is lost.
+fn enter_session(blocked: &libc::sigset_t) -> io::Result<()> {
+    // SAFETY: the set is initialized, and a null pointer is allowed for the previous mask.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, blocked, ptr::null_mut()) };
+    setsid()?;
+    // This fails if standard input is not a terminal, or if the terminal already belongs to
+    // another session. The program then runs without a controlling terminal.
+    let _none = ioctl_tiocsctty(stdin());
+    Ok(())
+}
+
+/// Starts the first process of a new PID namespace, and mounts that namespace's `/proc` over the old one. Later
+/// children of this process start in it, too. The program inherits the blocked signals, so none is lost.
 pub fn spawn_in_new_pid_namespace(command: &mut Command) -> io::Result<Pid> {
     // SAFETY: this flag changes nothing in the calling process itself.
     if unsafe { libc::unshare(libc::CLONE_NEWPID) } != 0 {
         return Err(io::Error::last_os_error());
     }
-    let in_child = || Ok(mount(c"proc", c"/proc", c"proc", DATA, None)?);
     // SAFETY: between fork and exec, the closure only makes a system call.
-    let child = unsafe { command.pre_exec(in_child) }.spawn()?;
+    unsafe { command.pre_exec(|| Ok(mount(c"proc", c"/proc", c"proc", DATA, None)?)) };
+    let child = command.spawn()?;
     Ok(Pid::from_child(&child))
 }
 

@@ -33,9 +33,10 @@ const CONTAINER: System = System {
 impl System {
     /// Returns the system that is booting.
     pub fn find() -> Self {
-        match Path::new(CONTAINER.program).exists() {
-            true => CONTAINER,
-            false => TINY,
+        if Path::new(CONTAINER.program).exists() {
+            CONTAINER
+        } else {
+            TINY
         }
     }
 }

@@ -51,15 +51,15 @@ impl Calls {
     }
 
     /// Gives a stream to the program that it continues.
-    pub fn resume(&self, stream: Stream, asked: &Continue) {
-        let program = self.by_key().get(&asked.key).cloned();
+    pub fn resume(&self, stream: Stream, request: &Continue) {
+        let program = self.by_key().get(&request.key).cloned();
         let Some(program) = program else {
             return stream.fail("the program has ended");
         };
         let next = Next {
             stream,
-            received: asked.received,
-            aborts: asked.abort,
+            received: request.received,
+            aborts: request.abort,
         };
         if let Err(refused) = program.try_send(next) {
             let next = refused.into_inner();

@@ -4,11 +4,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use fp_guest::channel::{link::Stream, message::FromProgram};
-use tokio::{
-    io::{AsyncWrite, AsyncWriteExt as _},
-    sync::mpsc,
-    task::JoinSet,
-};
+use tokio::{io::AsyncWriteExt as _, sync::mpsc, task::JoinSet};
+
+use crate::agent::runner::InputPipe;
 
 /// The host is told after this many bytes that they have arrived.
 const REPORT: u64 = 64 << 10;
@@ -31,7 +29,7 @@ struct State {
 
 impl Input {
     /// Creates the input of a program, which may have none.
-    pub fn new(pipe: Option<impl AsyncWrite + Send + Unpin + 'static>) -> Self {
+    pub fn new(pipe: Option<InputPipe>) -> Self {
         let mut writing = JoinSet::new();
         let sender = pipe.map(|mut pipe| {
             let (sender, mut receiver) = mpsc::channel::<Bytes>(1);

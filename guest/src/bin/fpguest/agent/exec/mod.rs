@@ -8,35 +8,33 @@
 mod calls;
 mod input;
 mod output;
-pub mod start;
 
 use std::{
-    io,
-    process::ExitStatus,
+    os::unix::process::ExitStatusExt as _,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use fp_guest::channel::{
     link::Stream,
-    message::{Continue, Exec, FromProgram, Identity, Received, ToProgram, program::End},
+    message::{Continue, Exec, FromProgram, Received, ToProgram, program::End},
     mux::Broken,
 };
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{process::Child, sync::watch, task::JoinHandle, time::sleep};
+use rustix::process::Signal;
+use tokio::{sync::watch, task::JoinHandle, time::sleep};
 
 use self::{
     calls::{Next, Registered},
     input::Input,
     output::Output,
-    start::{Program, set_size, start},
 };
-use super::{shared::Agent, terminal::Terminal};
+use super::{
+    runner::{self, Control, Exit, OutputPipe, Process, Program},
+    shared::Agent,
+};
 
 pub use self::calls::Calls;
 
-/// Time between SIGTERM and SIGKILL for a program that is to end.
-const GRACE: Duration = Duration::from_secs(2);
 /// How long a program waits for its stream to be continued while the host's agent is there.
 const RETURN: Duration = Duration::from_secs(30);
 /// How long a program waits for the host's agent. An upgrade of the agent takes less.
@@ -47,11 +45,13 @@ const PIECE: usize = 32 << 10;
 /// A running program, as its streams see it.
 #[derive(Debug)]
 struct Call {
-    group: Pid,
-    terminal: Option<Terminal>,
+    control: Control,
     input: Input,
     /// Standard output and standard error.
     outputs: [Arc<Output>; 2],
+    /// The tasks that fill `outputs`.
+    readers: [JoinHandle<()>; 2],
+    begun: Instant,
     /// The last message to the host, once the program has ended.
     end: watch::Sender<Option<FromProgram>>,
     has_key: bool,
@@ -67,113 +67,58 @@ pub async fn run(agent: Arc<Agent>, stream: Stream, request: Exec) {
         };
         return agent.calls.resume(stream, &from_start);
     }
+
     let begun = Instant::now();
-    let program = match start(&request) {
+    let Program {
+        process,
+        control,
+        input,
+        outputs,
+    } = match runner::start(&request) {
         Ok(program) => program,
-        Err(error) => {
-            let reported = FromProgram {
-                end: Some(End::NotStarted(error.to_string())),
-                ..FromProgram::default()
-            };
-            if stream.tell(&reported).await.is_ok() {
-                stream.close();
-            }
-            return;
-        }
+        Err(error) => return report_not_started(stream, error.to_string()).await,
     };
+
+    let registered = agent.calls.register(request.key);
+    let has_key = registered.has_key();
+    let [(output, output_reader), (errors, errors_reader)] =
+        outputs.map(|pipe| read(pipe, has_key));
+    let call = Arc::new(Call {
+        control,
+        input: Input::new(input),
+        outputs: [output, errors],
+        readers: [output_reader, errors_reader],
+        begun,
+        end: watch::Sender::new(None),
+        has_key,
+    });
+    let serving = tokio::spawn(serve(agent, Arc::clone(&call), stream, registered));
+
     let limit = match request.timeout_ms {
         0 => Duration::MAX,
         ms => Duration::from_millis(ms),
     };
-    let registered = agent.calls.register(request.key);
-    let Program {
-        mut child,
-        group,
-        input,
-        output,
-        errors,
-        terminal,
-    } = program;
-    let hangs_up = terminal.is_some();
-    let (output, reading_output) = read(output, registered.has_key());
-    let (errors, reading_errors) = read(errors, registered.has_key());
-    // Background processes keep their pipes after the call: their output is read and discarded. A
-    // terminal is closed with the call, as when a user hangs up.
-    let stop_reading = || {
-        output.discard();
-        errors.discard();
-        if hangs_up {
-            reading_output.abort();
-            reading_errors.abort();
-        }
-    };
-    let call = Arc::new(Call {
-        group,
-        terminal,
-        input: Input::new(input),
-        outputs: [Arc::clone(&output), Arc::clone(&errors)],
-        end: watch::Sender::new(None),
-        has_key: registered.has_key(),
-    });
-    let mut serving = tokio::spawn(serve(agent, Arc::clone(&call), stream, registered));
+    call.supervise(process, limit, serving).await;
+}
 
-    let mut timed_out = false;
-    let status = tokio::select! {
-        status = child.wait() => status,
-        broken = &mut serving => {
-            if matches!(broken, Ok(Broken::Forked)) {
-                // The program continues in this child. Its output is still read, so that it does
-                // not block on a full pipe.
-                output.discard();
-                errors.discard();
-                tokio::spawn(async move { drop(child.wait().await) });
-                return;
-            }
-            let _ignored = terminate(&mut child, group).await;
-            return stop_reading();
-        }
-        () = sleep(limit) => {
-            timed_out = true;
-            terminate(&mut child, group).await
-        }
+async fn report_not_started(stream: Stream, reason: String) {
+    let report = FromProgram {
+        end: Some(End::NotStarted(reason)),
+        ..FromProgram::default()
     };
-    let end = match status {
-        _ if timed_out => End::TimedOut(true),
-        Ok(status) => end_of(status),
-        Err(error) => End::NotStarted(format!(
-            "the exit status of the program cannot be read: {error}"
-        )),
-    };
-    tokio::select! {
-        _settled = async { tokio::join!(output.settled(), errors.settled()) } => {}
-        // The host ended the stream.
-        _gone = &mut serving => return stop_reading(),
+    if stream.tell(&report).await.is_ok() {
+        stream.close();
     }
-    output.finish();
-    errors.finish();
-    call.end.send_replace(Some(FromProgram {
-        end: Some(end),
-        took_us: begun.elapsed().as_micros() as u64,
-        input_taken: None,
-    }));
-    // The task cannot panic or be cancelled, and the reason for its end does not matter any more.
-    let _sent = serving.await;
-    stop_reading();
 }
 
 /// Starts to read an output of a program.
-fn read(pipe: Option<start::Output>, keeps: bool) -> (Arc<Output>, JoinHandle<()>) {
+fn read(pipe: Option<OutputPipe>, keeps: bool) -> (Arc<Output>, JoinHandle<()>) {
     let output = Arc::new(Output::new(keeps));
-    let reading = tokio::spawn({
+    let reader = tokio::spawn({
         let output = Arc::clone(&output);
-        async move {
-            match pipe {
-                Some(pipe) => output.read(pipe).await,
-                None => output.finish(),
-            }
-        }
+        async move { output.read(pipe).await }
     });
-    (output, reading)
+    (output, reader)
 }
 
 /// Serves the host's streams, one after the other. Returns when the last one has ended, with its
@@ -212,12 +157,9 @@ async fn serve(
 /// Waits until a stream that was lost will not be continued any more, or until this guest is a fork
 /// or was reset.
 async fn given_up(agent: &Agent) -> Broken {
-    let (mut link, mut identity) = (agent.link.subscribe(), agent.identity.subscribe());
-    let incarnation = |identity: &Option<Arc<Identity>>| {
-        let identity = identity.as_ref();
-        identity.map(|identity| identity.incarnation.clone())
-    };
-    let before = incarnation(&identity.borrow_and_update());
+    let mut link = agent.link.subscribe();
+    let mut identity = agent.identity.subscribe();
+    let before = incarnation(agent);
     loop {
         let timeout = match *link.borrow_and_update() {
             Some(_) => RETURN,
@@ -226,7 +168,7 @@ async fn given_up(agent: &Agent) -> Broken {
         tokio::select! {
             _changed = link.changed() => {}
             _changed = identity.changed() => {
-                if incarnation(&identity.borrow_and_update()) != before {
+                if incarnation(agent) != before {
                     return Broken::Forked;
                 }
             }
@@ -235,7 +177,67 @@ async fn given_up(agent: &Agent) -> Broken {
     }
 }
 
+fn incarnation(agent: &Agent) -> Option<String> {
+    Some(agent.identity.borrow().as_ref()?.incarnation.clone())
+}
+
 impl Call {
+    /// Waits until the program ends, its time is over, or the host's last stream has ended (`serving`).
+    async fn supervise(
+        &self,
+        mut process: Process,
+        limit: Duration,
+        mut serving: JoinHandle<Broken>,
+    ) {
+        tokio::select! {
+            exit = process.wait(limit) => {
+                if matches!(exit, Exit::TimedOut) {
+                    process.terminate_group().await;
+                }
+                self.report_end(exit, serving).await;
+            }
+            broken = &mut serving => {
+                if matches!(broken, Ok(Broken::Forked)) {
+                    // The program continues in this child, and keeps its terminal.
+                    self.discard_output();
+                    return process.detach();
+                }
+                process.terminate_group().await;
+            }
+        }
+
+        // Background processes keep their pipes. A terminal is closed with the call, as when a user hangs up.
+        self.discard_output();
+        if self.control.terminal.is_some() {
+            self.readers.iter().for_each(JoinHandle::abort);
+        }
+    }
+
+    /// Sends the rest of the output and the program's result, unless the host ends the stream first.
+    async fn report_end(&self, exit: Exit, mut serving: JoinHandle<Broken>) {
+        let [output, errors] = &self.outputs;
+        tokio::select! {
+            _settled = async { tokio::join!(output.settled(), errors.settled()) } => {}
+            _gone = &mut serving => return,
+        }
+        output.finish();
+        errors.finish();
+
+        self.end.send_replace(Some(FromProgram {
+            end: Some(end_of(exit)),
+            took_us: self.begun.elapsed().as_micros() as u64,
+            input_taken: None,
+        }));
+        // The task cannot panic or be cancelled, and the reason for its end does not matter any more.
+        let _sent = serving.await;
+    }
+
+    fn discard_output(&self) {
+        for output in &self.outputs {
+            output.discard();
+        }
+    }
+
     /// Serves one stream until it ends.
     async fn converse(&self, stream: &Stream) -> Broken {
         let tell = async {
@@ -263,14 +265,9 @@ impl Call {
 
     /// Sends the program's output, and how it ended. The host then closes the stream.
     async fn send_output(&self, stream: &Stream) -> Result<(), Broken> {
-        let send = async |lane: u8, output: &Output| {
-            while let Some(bytes) = output.next(PIECE).await {
-                stream.send(lane, bytes).await?;
-            }
-            stream.end(lane);
-            Ok::<_, Broken>(())
-        };
-        tokio::try_join!(send(1, &self.outputs[0]), send(2, &self.outputs[1]))?;
+        let [output, errors] = &self.outputs;
+        tokio::try_join!(send_lane(stream, 1, output), send_lane(stream, 2, errors))?;
+
         let mut end = self.end.subscribe();
         let end = end.wait_for(Option::is_some).await;
         // The sender is not dropped, so this cannot fail.
@@ -284,25 +281,25 @@ impl Call {
     /// the stream ends.
     async fn hear(&self, stream: &Stream) -> Broken {
         loop {
-            let asked = match stream.hear::<ToProgram>().await {
-                Ok(Some(asked)) => asked,
+            let message = match stream.hear::<ToProgram>().await {
+                Ok(Some(message)) => message,
                 Ok(None) => return Broken::Closed,
                 Err(broken) => return broken,
             };
-            if let (Some(size), Some(terminal)) = (asked.size, &self.terminal) {
+            if let (Some(size), Some(terminal)) = (message.size, &self.control.terminal) {
                 // This fails if the terminal is already closed.
-                let _gone = set_size(terminal.as_fd(), size);
+                let _gone = terminal.resize(size);
             }
-            if let Some(received) = asked.received {
+            if let Some(received) = message.received {
                 self.outputs[0].received(received.output);
                 self.outputs[1].received(received.errors);
             }
-            let signal = i32::try_from(asked.signal)
+            let signal = i32::try_from(message.signal)
                 .ok()
                 .and_then(Signal::from_named_raw);
             if let Some(signal) = signal {
                 // This fails if the program has already ended.
-                let _ended = kill_process_group(self.group, signal);
+                let _ended = self.control.signal(signal);
             }
         }
     }
@@ -315,22 +312,23 @@ impl Call {
     }
 }
 
-fn end_of(status: ExitStatus) -> End {
-    use std::os::unix::process::ExitStatusExt as _;
-    match (status.code(), status.signal()) {
-        (Some(code), _) => End::Code(code),
-        (None, signal) => End::Signal(signal.unwrap_or_default()),
+async fn send_lane(stream: &Stream, lane: u8, output: &Output) -> Result<(), Broken> {
+    while let Some(bytes) = output.next(PIECE).await {
+        stream.send(lane, bytes).await?;
     }
+    stream.end(lane);
+    Ok(())
 }
 
-/// Terminates a program and its process group. Sends SIGTERM first, then SIGKILL.
-async fn terminate(child: &mut Child, group: Pid) -> io::Result<ExitStatus> {
-    // The signal fails if the whole group has already ended.
-    let _ended = kill_process_group(group, Signal::TERM);
-    if let Ok(status) = tokio::time::timeout(GRACE, child.wait()).await {
-        let _ended = kill_process_group(group, Signal::KILL);
-        return status;
+fn end_of(exit: Exit) -> End {
+    match exit {
+        Exit::Status(status) => match status.code() {
+            Some(code) => End::Code(code),
+            None => End::Signal(status.signal().unwrap_or_default()),
+        },
+        Exit::TimedOut => End::TimedOut(true),
+        Exit::Unknown(error) => End::NotStarted(format!(
+            "the exit status of the program cannot be read: {error}"
+        )),
     }
-    let _ended = kill_process_group(group, Signal::KILL);
-    child.wait().await
 }

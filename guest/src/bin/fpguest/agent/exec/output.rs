@@ -1,26 +1,14 @@
 //! Reads the output of a program, and keeps it until the host has it.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use fp_guest::channel::replay::Replay;
-use tokio::{
-    io::{AsyncRead, AsyncReadExt as _},
-    sync::watch,
-    task::yield_now,
-    time::timeout,
-};
+use tokio::{sync::watch, task::yield_now, time::timeout};
+
+use crate::agent::runner::{DRAIN, OutputPipe};
 
 /// The program waits while this many bytes are kept. Larger than what a host may receive before it
 /// reports that, which is 64 KiB.
 const MOST: usize = 512 << 10;
-/// The size of a read in bytes.
-const READ: usize = 32 << 10;
-/// The size of a read in bytes for output that is discarded.
-const DISCARD: usize = 4 << 10;
-/// How long to wait for more output after the program has ended. Other processes may still hold its
-/// output open.
-const DRAIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 struct State {
@@ -45,26 +33,28 @@ impl Output {
     }
 
     /// Reads a program's output until all writers have closed it. What comes after
-    /// [`Output::finish`] is discarded, so that background processes neither block nor get a broken
-    /// pipe.
-    pub async fn read(&self, mut pipe: impl AsyncRead + Unpin) {
-        let mut buffer = vec![0; READ];
-        // A terminal reports its end as an error.
-        while let Ok(count @ 1..) = pipe.read(&mut buffer).await {
-            if !self.push(&buffer[..count]).await {
-                buffer.truncate(DISCARD);
-                buffer.shrink_to_fit();
+    /// [`Output::finish`] is discarded.
+    pub async fn read(&self, pipe: Option<OutputPipe>) {
+        let Some(mut pipe) = pipe else {
+            return self.finish();
+        };
+        while let Some(bytes) = pipe.read().await {
+            if !self.push(bytes).await {
+                return pipe.discard().await;
             }
         }
         self.finish();
     }
 
+    async fn wait_until(&self, condition: fn(&State) -> bool) {
+        // The sender is not dropped, so this cannot fail.
+        drop(self.0.subscribe().wait_for(condition).await);
+    }
+
     /// Appends bytes when there is room. Returns `false` if the output has ended.
     async fn push(&self, bytes: &[u8]) -> bool {
-        let mut state = self.0.subscribe();
-        let has_room = |state: &State| state.ended || state.bytes.kept() < MOST;
-        // The sender is not dropped, so this cannot fail.
-        drop(state.wait_for(has_room).await);
+        self.wait_until(|state| state.ended || state.bytes.kept() < MOST)
+            .await;
         self.0.send_if_modified(|state| {
             if !state.ended {
                 state.bytes.push(bytes);
@@ -106,10 +96,8 @@ impl Output {
 
     /// Returns the next bytes to send, at most `most`, or `None` at the end.
     pub async fn next(&self, most: usize) -> Option<Bytes> {
-        let mut state = self.0.subscribe();
-        let has_next = |state: &State| state.ended || state.bytes.has_next();
-        // The sender is not dropped, so this cannot fail.
-        drop(state.wait_for(has_next).await);
+        self.wait_until(|state| state.ended || state.bytes.has_next())
+            .await;
         let mut next = None;
         self.0.send_if_modified(|state| {
             next = state.bytes.take_next(most);

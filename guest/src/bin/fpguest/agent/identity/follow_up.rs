@@ -30,21 +30,20 @@ pub fn keep_hostname(root: &Root, name: &str) -> io::Result<()> {
 
 /// Replaces the host name in the `127.0.1.1` line of `/etc/hosts`.
 fn renamed_hosts(text: &str, before: &str, name: &str) -> String {
-    let line = |line: &str| {
-        let is_own = line
-            .split_whitespace()
-            .next()
-            .is_some_and(|address| address == "127.0.1.1");
-        if !is_own {
-            return line.to_owned();
+    let mut hosts = String::new();
+    for line in text.lines() {
+        if line.split_whitespace().next() == Some("127.0.1.1") {
+            let words: Vec<_> = line
+                .split_whitespace()
+                .map(|word| if word == before { name } else { word })
+                .collect();
+            hosts.push_str(&words.join("\t"));
+        } else {
+            hosts.push_str(line);
         }
-        let words = line.split_whitespace();
-        let renamed = words.map(|word| if word == before { name } else { word });
-        renamed.collect::<Vec<_>>().join("\t")
-    };
-    let mut lines: Vec<String> = text.lines().map(line).collect();
-    lines.push(String::new());
-    lines.join("\n")
+        hosts.push('\n');
+    }
+    hosts
 }
 
 /// Writes a small file in place. Does nothing if the content is already correct.

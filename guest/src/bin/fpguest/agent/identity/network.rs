@@ -26,9 +26,20 @@ const HOST_SEARCH: &str = "# From the host:\nsearch ";
 /// Pause between two checks for a network card.
 const CARD_PAUSE: Duration = Duration::from_millis(20);
 
+pub(super) fn invalid(problem: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, problem)
+}
+
+/// Returns the settings that [`configure`] applies.
+pub(super) fn without_mac(network: &Network) -> Network {
+    Network {
+        mac: Vec::new(),
+        ..network.clone()
+    }
+}
+
 /// Configures a network card, except for its MAC address.
 pub(super) fn configure(root: &Root, card: &Card, network: &Network) -> io::Result<()> {
-    let invalid = |what: &str| io::Error::new(io::ErrorKind::InvalidData, what.to_owned());
     let address: Ipv4Addr = network
         .address
         .parse()
@@ -44,6 +55,10 @@ pub(super) fn configure(root: &Root, card: &Card, network: &Network) -> io::Resu
             .map_err(|_| invalid("the IPv4 address of the gateway is invalid"))?;
         card.set_gateway(gateway)?;
     }
+    configure_resolver(root, network)
+}
+
+fn configure_resolver(root: &Root, network: &Network) -> io::Result<()> {
     let resolver = root.file("etc/resolv.conf");
     let before = read_if_exists(&resolver)?.unwrap_or_default();
     let mut text = format!("nameserver {}\n", network.dns);
@@ -88,10 +103,9 @@ pub(super) fn wait_for_card(
 
 /// Returns the first network card that has a device and is not on a group's network.
 pub(super) fn first_card(cards: &Path) -> io::Result<Option<Found>> {
-    let is_of_group = |card: &Found| card.mac.and_then(group::number_of).is_some();
     Ok(all_cards(cards)?
         .into_iter()
-        .find(|card| !is_of_group(card)))
+        .find(|card| card.mac.and_then(group::number_of).is_none()))
 }
 
 /// Returns all network cards that have a device, sorted by name.

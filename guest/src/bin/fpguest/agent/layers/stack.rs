@@ -34,7 +34,8 @@ impl Staged {
         flags: MountFlags,
         options: &str,
     ) -> io::Result<Self> {
-        let (path, options) = (format!("{STAGE}/{name}"), CString::new(options)?);
+        let path = format!("{STAGE}/{name}");
+        let options = CString::new(options)?;
         fs::create_dir_all(&path)?;
         match mount::mount(source, &path, kind, flags, options.as_c_str()) {
             Ok(()) => Ok(Self(path)),
@@ -69,41 +70,33 @@ pub fn load_modules() -> io::Result<()> {
 }
 
 /// Mounts layers. With `replaces`, the earlier mount at the path is removed once the new one is ready.
-pub fn mount(layer_disk: &LayerDisk, wanted: &Mount, replaces: bool) -> io::Result<()> {
-    let stage = |slot: &u32| {
-        Staged::new(
-            &slot.to_string(),
-            &layer_disk.open(*slot)?,
-            "erofs",
-            MountFlags::RDONLY,
-            "",
-        )
-    };
-    let mut layers = wanted
-        .slots
-        .iter()
-        .rev()
-        .map(stage)
-        .collect::<io::Result<Vec<_>>>()?;
-    let whole = match (layers.len(), wanted.is_read_only) {
+pub fn mount(layer_disk: &LayerDisk, spec: &Mount, replaces: bool) -> io::Result<()> {
+    let mut layers = Vec::new();
+    for slot in spec.slots.iter().rev() {
+        let device = layer_disk.open(*slot)?;
+        let layer = Staged::new(&slot.to_string(), &device, "erofs", MountFlags::RDONLY, "")?;
+        layers.push(layer);
+    }
+    let whole = match (layers.len(), spec.is_read_only) {
         (0, _) => return Err(io::ErrorKind::InvalidInput.into()),
         (1, true) => layers.remove(0),
-        _ => overlay(wanted, &layers)?,
+        _ => overlay(spec, &layers)?,
     };
-    fs::create_dir_all(&wanted.path)?;
+
+    fs::create_dir_all(&spec.path)?;
     if replaces {
-        unmount(&wanted.path)?;
+        unmount(&spec.path)?;
     }
-    Ok(mount::mount_bind(&whole.0, &wanted.path)?)
+    Ok(mount::mount_bind(&whole.0, &spec.path)?)
 }
 
 /// Combines layers, topmost first.
-fn overlay(wanted: &Mount, layers: &[Staged]) -> io::Result<Staged> {
+fn overlay(spec: &Mount, layers: &[Staged]) -> io::Result<Staged> {
     let lower: Vec<&str> = layers.iter().map(|layer| layer.0.as_str()).collect();
     let mut options = format!("index=off,lowerdir={}", lower.join(":"));
-    if !wanted.is_read_only {
+    if !spec.is_read_only {
         let [upper, work] =
-            ["changes", "work"].map(|name| format!("{CHANGES}/{}/{name}", wanted.key));
+            ["changes", "work"].map(|name| format!("{CHANGES}/{}/{name}", spec.key));
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)

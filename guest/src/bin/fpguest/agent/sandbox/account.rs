@@ -56,9 +56,10 @@ impl Account {
 
     /// Makes a command's working directory absolute.
     pub fn working_directory(&self, text: &str) -> PathBuf {
-        match Path::new(text).starts_with("~") {
-            true => self.path(text),
-            false => self.folder.join(text).components().collect(),
+        if Path::new(text).starts_with("~") {
+            self.path(text)
+        } else {
+            self.folder.join(text).components().collect()
         }
     }
 

@@ -13,7 +13,7 @@ use fp_guest::{
     channel::message::{Exec, Size},
     sandbox::{Failure, Frame, PayloadKind, Pty, Selector, Start},
 };
-use rustix::process::{Pid, Signal, kill_process_group};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::{
     io::AsyncWriteExt as _,
@@ -28,10 +28,11 @@ use super::{
     output::Followers,
     talk::Talk,
 };
-use crate::agent::{
-    exec::start::{self, Input, Program},
-    terminal::Terminal,
-};
+use crate::agent::runner::{self, Control, Exit, InputPipe, OutputPipe, Process};
+
+const KILLED: &str = "the command was killed at its time limit";
+const HELD_OPEN: &str =
+    "a background process kept the command's output open until the time limit: redirect its output";
 
 /// The running commands, by process id.
 #[derive(Clone, Default)]
@@ -44,101 +45,126 @@ impl fmt::Debug for Commands {
 }
 
 pub struct RunningCommand {
-    asked: Start,
-    group: Pid,
-    input: sync::Mutex<Option<Input>>,
-    terminal: Option<Terminal>,
+    request: Start,
+    control: Control,
+    input: sync::Mutex<Option<InputPipe>>,
     followers: Followers,
 }
 
 impl Commands {
     /// Starts a command. Its output is not read before the caller's next `await`, so the caller can follow all of it.
-    pub fn start(&self, account: &Account, asked: Start) -> io::Result<Arc<RunningCommand>> {
-        let mut program =
-            start::start(&as_exec(account, &asked)?).map_err(|error| invalid(error.to_string()))?;
+    pub fn start(&self, account: &Account, request: Start) -> io::Result<Arc<RunningCommand>> {
+        let program = runner::start(&as_exec(account, &request)?)
+            .map_err(|error| invalid(error.to_string()))?;
         let command = Arc::new(RunningCommand {
-            asked,
-            group: program.group,
-            input: program.input.take().into(),
-            terminal: program.terminal.take(),
+            request,
+            control: program.control,
+            input: program.input.into(),
             followers: Followers::default(),
         });
         self.all().insert(command.pid(), Arc::clone(&command));
-        tokio::spawn(self.clone().attend(Arc::clone(&command), program));
+        tokio::spawn(
+            self.clone()
+                .attend(Arc::clone(&command), program.process, program.outputs),
+        );
         Ok(command)
     }
 
-    async fn attend(self, command: Arc<RunningCommand>, mut program: Program) {
+    /// Passes a command's output and then its result to its followers.
+    async fn attend(
+        self,
+        command: Arc<RunningCommand>,
+        process: Process,
+        [output, errors]: [Option<OutputPipe>; 2],
+    ) {
+        let followers = &command.followers;
+        let kind = match command.control.terminal {
+            Some(_) => PayloadKind::Terminal,
+            None => PayloadKind::Data,
+        };
+
         let ended = watch::Sender::new(false);
         let waiting = async {
-            let limit = command
-                .asked
-                .timeout
-                .map_or(Duration::MAX, Duration::from_millis);
-            let begun = Instant::now();
-            let status = timeout(limit, program.child.wait()).await;
-            if status.is_err() {
-                // As at E2B, its children continue: a server that npm or make has started outlives the clients' default limit.
-                let _has_ended = program.child.kill().await;
-            }
-            self.all().remove(&command.pid());
-            // Children may write after the command has ended, as `tee` does. A terminal's session ends with its leader.
-            let is_held_open = status.is_ok()
-                && command.terminal.is_none()
-                && timeout(limit.saturating_sub(begun.elapsed()), ended.closed())
-                    .await
-                    .is_err();
+            let status = self.wait(&command, process, &ended).await;
             ended.send_replace(true);
-            match status {
-                Err(_) => Err("the command was killed at its time limit"),
-                Ok(_) if is_held_open => Err(
-                    "a background process kept the command's output open until the time limit: redirect its output",
-                ),
-                Ok(status) => Ok(status),
-            }
-        };
-        let kind = if command.terminal.is_some() {
-            PayloadKind::Terminal
-        } else {
-            PayloadKind::Data
+            status
         };
         let (status, (), ()) = tokio::join!(
             waiting,
-            command
-                .followers
-                .pass(program.output, kind, ended.subscribe()),
-            command
-                .followers
-                .pass(program.errors, PayloadKind::Errors, ended.subscribe()),
+            followers.pass(output, kind, ended.subscribe()),
+            followers.pass(errors, PayloadKind::Errors, ended.subscribe()),
         );
+
         let last = match status {
-            Ok(Ok(status)) => Frame::json(
+            Ok(status) => Frame::json(
                 PayloadKind::Message,
                 &json!({"event": {"end": end(status)}}),
             ),
-            Ok(Err(error)) => Frame::json(PayloadKind::Failed, &Failure::from(error)),
-            Err(reason) => Frame::json(PayloadKind::Failed, &Failure::TimedOut(reason.to_owned())),
+            Err(failure) => Frame::json(PayloadKind::Failed, &failure),
         };
-        command.followers.end(last.ok());
+        followers.end(last.ok());
     }
 
-    pub fn find(&self, wanted: &Selector) -> io::Result<Arc<RunningCommand>> {
+    /// Waits for the end of a command and of its outputs, within its time limit. Each open output subscribes to
+    /// `ended`.
+    async fn wait(
+        &self,
+        command: &RunningCommand,
+        mut process: Process,
+        ended: &watch::Sender<bool>,
+    ) -> Result<ExitStatus, Failure> {
+        let limit = command
+            .request
+            .timeout
+            .map_or(Duration::MAX, Duration::from_millis);
+        let begun = Instant::now();
+
+        let exit = process.wait(limit).await;
+        let timed_out = matches!(exit, Exit::TimedOut);
+        if timed_out {
+            // As at E2B, its children continue: a server that npm or make has started outlives the clients' default
+            // limit.
+            process.kill().await;
+        }
+        self.all().remove(&command.pid());
+
+        // Children may write after the command has ended, as `tee` does. A terminal's session ends with its leader.
+        if !timed_out && command.control.terminal.is_none() {
+            timeout(limit.saturating_sub(begun.elapsed()), ended.closed())
+                .await
+                .map_err(|_| Failure::TimedOut(HELD_OPEN.to_owned()))?;
+        }
+
+        match exit {
+            Exit::Status(status) => Ok(status),
+            Exit::TimedOut => Err(Failure::TimedOut(KILLED.to_owned())),
+            Exit::Unknown(error) => Err(error.into()),
+        }
+    }
+
+    pub fn find(&self, selector: &Selector) -> io::Result<Arc<RunningCommand>> {
         let all = self.all();
-        let found = match wanted {
+        let found = match selector {
             Selector::Pid(pid) => all.get(pid),
-            Selector::Tag(tag) => all.values().find(|one| one.asked.tag.as_ref() == Some(tag)),
+            Selector::Tag(tag) => all
+                .values()
+                .find(|one| one.request.tag.as_ref() == Some(tag)),
         };
         found.cloned().ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("no running command has {wanted:?}"),
+                format!("no running command has {selector:?}"),
             )
         })
     }
 
     pub fn list(&self) -> Value {
-        let describe = |one: &Arc<RunningCommand>| json!({"pid": one.pid(), "tag": one.asked.tag, "config": one.asked.process});
-        json!({"processes": self.all().values().map(describe).collect::<Value>()})
+        let processes: Value = self
+            .all()
+            .values()
+            .map(|command| command.describe())
+            .collect();
+        json!({"processes": processes})
     }
 
     fn all(&self) -> MutexGuard<'_, BTreeMap<u32, Arc<RunningCommand>>> {
@@ -148,7 +174,11 @@ impl Commands {
 
 impl RunningCommand {
     fn pid(&self) -> u32 {
-        self.group.as_raw_nonzero().get().unsigned_abs()
+        self.control.pid()
+    }
+
+    fn describe(&self) -> Value {
+        json!({"pid": self.pid(), "tag": self.request.tag, "config": self.request.process})
     }
 
     /// Sends the output from now on, and how the command ends.
@@ -179,7 +209,7 @@ impl RunningCommand {
     }
 
     pub async fn close_input(&self) -> io::Result<()> {
-        if self.terminal.is_some() {
+        if self.control.terminal.is_some() {
             return Err(invalid("a terminal's input cannot be closed: send Ctrl-D"));
         }
         *self.input.lock().await = None;
@@ -188,10 +218,11 @@ impl RunningCommand {
 
     pub fn resize(&self, pty: Pty) -> io::Result<()> {
         let terminal = self
+            .control
             .terminal
             .as_ref()
             .ok_or_else(|| invalid("the command has no terminal"))?;
-        start::set_size(terminal.as_fd(), size(pty))
+        terminal.resize(size(pty))
     }
 
     /// Signals the command and the processes that it has started.
@@ -201,18 +232,18 @@ impl RunningCommand {
             "SIGNAL_SIGKILL" => Signal::KILL,
             _ => return Err(invalid(format!("unknown signal {name:?}"))),
         };
-        Ok(kill_process_group(self.group, signal)?)
+        self.control.signal(signal)
     }
 }
 
-fn as_exec(account: &Account, asked: &Start) -> io::Result<Exec> {
-    let process = &asked.process;
+fn as_exec(account: &Account, request: &Start) -> io::Result<Exec> {
+    let process = &request.process;
     let cwd = account.working_directory(process.cwd.as_deref().unwrap_or_default());
     if !cwd.is_dir() {
         return Err(at(&cwd)(invalid("the working directory does not exist")));
     }
     let shared = environment::load()?;
-    let variables = asked.about.iter().chain(&shared).chain(&process.envs);
+    let variables = request.about.iter().chain(&shared).chain(&process.envs);
     Ok(Exec {
         argv: [&process.cmd]
             .into_iter()
@@ -224,8 +255,8 @@ fn as_exec(account: &Account, asked: &Start) -> io::Result<Exec> {
             .collect(),
         cwd: cwd.into_os_string().into_vec(),
         user: account.name.clone(),
-        terminal: asked.pty.map(size),
-        input: asked.stdin.unwrap_or(true),
+        terminal: request.pty.map(size),
+        input: request.stdin.unwrap_or(true),
         ..Exec::default()
     })
 }

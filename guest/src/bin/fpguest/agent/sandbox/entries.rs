@@ -24,22 +24,9 @@ pub struct Names {
 
 impl Names {
     pub fn load() -> Self {
-        let entry = |line: &str| {
-            let mut fields = line.split(':');
-            let name = fields.next()?.to_owned();
-            Some((fields.nth(1)?.parse().ok()?, name))
-        };
-        let read = |file| {
-            fs::read_to_string(file)
-                .unwrap_or_default()
-                .lines()
-                .rev()
-                .filter_map(entry)
-                .collect()
-        };
         Self {
-            users: read("/etc/passwd"),
-            groups: read("/etc/group"),
+            users: read_names("/etc/passwd"),
+            groups: read_names("/etc/group"),
         }
     }
 
@@ -52,9 +39,7 @@ impl Names {
             .is_symlink()
             .then(|| fs::canonicalize(path).or_else(|_| fs::read_link(path)))
             .transpose()?;
-        let name = |all: &BTreeMap<u32, String>, id: u32| {
-            all.get(&id).cloned().unwrap_or_else(|| id.to_string())
-        };
+
         let modified = i128::from(own.mtime()) * 1_000_000_000 + i128::from(own.mtime_nsec());
         let modified = OffsetDateTime::from_unix_timestamp_nanos(modified).ok();
         Ok(json!({
@@ -64,8 +49,8 @@ impl Names {
             "size": own.len(),
             "mode": shown.mode() & 0o777,
             "permissions": permissions(&own),
-            "owner": name(&self.users, own.uid()),
-            "group": name(&self.groups, own.gid()),
+            "owner": name_or_id(&self.users, own.uid()),
+            "group": name_or_id(&self.groups, own.gid()),
             "modifiedTime": modified.and_then(|time| time.format(&Rfc3339).ok()),
             "symlinkTarget": target.as_deref().map(Path::to_string_lossy),
             "isSymlink": own.is_symlink(),
@@ -87,10 +72,10 @@ impl Names {
             }
             let walked = self.describe(&entry.path()).and_then(|described| {
                 all.push(described);
-                match depth > 1 && entry.file_type()?.is_dir() {
-                    true => self.walk(&entry.path(), depth - 1, all),
-                    false => Ok(()),
+                if depth > 1 && entry.file_type()?.is_dir() {
+                    self.walk(&entry.path(), depth - 1, all)?;
                 }
+                Ok(())
             });
             match walked {
                 // The entry was deleted meanwhile.
@@ -116,17 +101,36 @@ pub fn list(folder: &Path, depth: u32) -> io::Result<Value> {
 pub fn metadata(path: &Path) -> Pairs {
     let mut names = [0; ATTRIBUTES];
     let length = listxattr(path, &mut names).unwrap_or(0);
-    let read = |name| {
-        let name = str::from_utf8(name).ok()?;
-        let key = name.strip_prefix(METADATA)?.to_owned();
-        let mut value = [0; ATTRIBUTES];
-        let length = getxattr(path, name, &mut value).ok()?;
-        Some((key, String::from_utf8_lossy(&value[..length]).into_owned()))
-    };
     names[..length]
         .split(|byte| *byte == 0)
-        .filter_map(read)
+        .filter_map(|name| metadata_entry(path, name))
         .collect()
+}
+
+fn metadata_entry(path: &Path, attribute: &[u8]) -> Option<(String, String)> {
+    let attribute = str::from_utf8(attribute).ok()?;
+    let key = attribute.strip_prefix(METADATA)?.to_owned();
+    let mut value = [0; ATTRIBUTES];
+    let length = getxattr(path, attribute, &mut value).ok()?;
+    Some((key, String::from_utf8_lossy(&value[..length]).into_owned()))
+}
+
+/// Reads the names of users or groups by their ids. The first line with an id counts.
+fn read_names(file: &str) -> BTreeMap<u32, String> {
+    fs::read_to_string(file)
+        .unwrap_or_default()
+        .lines()
+        .rev()
+        .filter_map(|line| {
+            let mut fields = line.split(':');
+            let name = fields.next()?.to_owned();
+            Some((fields.nth(1)?.parse().ok()?, name))
+        })
+        .collect()
+}
+
+fn name_or_id(names: &BTreeMap<u32, String>, id: u32) -> String {
+    names.get(&id).cloned().unwrap_or_else(|| id.to_string())
 }
 
 fn kind(file: &fs::Metadata) -> (&'static str, char) {
@@ -139,15 +143,10 @@ fn kind(file: &fs::Metadata) -> (&'static str, char) {
 
 /// The permissions as `ls -l` shows them.
 fn permissions(file: &fs::Metadata) -> String {
-    let letter = |(index, letter)| {
-        if file.mode() & (0o400_u32 >> index) == 0 {
-            '-'
-        } else {
-            letter
-        }
-    };
-    [kind(file).1]
-        .into_iter()
-        .chain("rwxrwxrwx".char_indices().map(letter))
-        .collect()
+    let mut text = String::from(kind(file).1);
+    for (index, letter) in "rwxrwxrwx".char_indices() {
+        let is_set = file.mode() & (0o400 >> index) != 0;
+        text.push(if is_set { letter } else { '-' });
+    }
+    text
 }

@@ -1,4 +1,5 @@
-//! The variables of a sandbox. They often hold credentials, so they are kept in the guest and not in the cluster's state.
+//! The variables of a sandbox. They often hold credentials, so they are kept in the guest and not in the cluster's
+//! state.
 
 use std::{
     fs::{self, File},

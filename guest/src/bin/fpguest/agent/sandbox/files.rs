@@ -153,7 +153,8 @@ pub fn make_folder(account: &Account, path: &Path) -> io::Result<Value> {
 }
 
 pub fn rename(account: &Account, from: &str, to: &str) -> io::Result<Value> {
-    let (from, to) = (account.path(from), account.path(to));
+    let from = account.path(from);
+    let to = account.path(to);
     fs::symlink_metadata(&from).map_err(at(&from))?;
     account.make_parents(&to)?;
     fs::rename(&from, &to).map_err(at(&to))?;

@@ -1,5 +1,5 @@
-//! The history of a sandbox's metrics. Recording begins with the first call of the sandbox service in a VM, and does not
-//! continue in its forks. So VMs that are not used as sandboxes take no samples.
+//! The history of a sandbox's metrics. Recording begins with the first call of the sandbox service in a VM, and does
+//! not continue in its forks. So VMs that are not used as sandboxes take no samples.
 
 use std::{
     collections::VecDeque,
@@ -46,16 +46,19 @@ struct Recording {
 impl History {
     /// Begins or continues to record, at the short interval. In a fork, first discards the parent's samples.
     pub fn record(&self, identities: Identities) {
-        let (vm, mut recording) = (vm_of(&identities), self.recording());
+        let vm = vm_of(&identities);
+        let mut recording = self.recording();
         if recording.vm != vm {
             *recording = Recording {
                 vm: vm.clone(),
                 ..Recording::default()
             };
         }
+
         recording.called.notify_one();
         if recording.task.as_ref().is_none_or(JoinHandle::is_finished) {
-            let (history, called) = (self.clone(), Arc::clone(&recording.called));
+            let history = self.clone();
+            let called = Arc::clone(&recording.called);
             recording.task = Some(tokio::spawn(async move {
                 if let Err(error) = history
                     .sample_while(|| vm_of(&identities) == vm, &called)
@@ -79,7 +82,8 @@ impl History {
     }
 
     async fn sample_while(&self, is_same_vm: impl Fn() -> bool, called: &Notify) -> io::Result<()> {
-        let (mut meter, mut was_woken) = (Meter::start()?, false);
+        let mut meter = Meter::start()?;
+        let mut was_woken = false;
         sleep(INTERVAL).await;
         while is_same_vm() {
             let sample = meter.sample()?;

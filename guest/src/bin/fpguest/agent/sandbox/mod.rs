@@ -51,6 +51,7 @@ impl Service {
         let Call { user, what } =
             serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
         let account = Account::find(&user)?;
+
         let answer = match what {
             What::Start(start) => return self.commands.start(&account, start)?.follow(talk).await,
             What::Connect { process } => return self.commands.find(&process)?.follow(talk).await,
@@ -63,6 +64,7 @@ impl Service {
                 empty(self.commands.find(&process)?.close_input().await)?
             }
             What::Input { process } => empty(self.commands.find(&process)?.feed(talk).await)?,
+
             What::Stat(place) => entries::stat(&account.path(&place.path))?,
             What::ListDir(place) => {
                 blocking(move || entries::list(&account.path(&place.path), place.depth)).await?
@@ -85,19 +87,15 @@ impl Service {
                 sources,
                 destination,
             } => blocking(move || files::compose(&account, &sources, &destination)).await?,
+
             What::WatchDir(place) => return Ok(watch::follow(&account, place, talk).await?),
             What::CreateWatcher(place) => self.watchers.create(&account, place)?,
             What::GetWatcherEvents { watcher_id } => self.watchers.events(&watcher_id)?,
             What::RemoveWatcher { watcher_id } => empty(self.watchers.remove(&watcher_id))?,
+
             What::Environment { about } => json!(environment::list(about)?),
             What::SetEnvironment(variables) => empty(environment::add(variables))?,
-            What::Metrics => {
-                talk.tell(&json!(metrics::measure().await?)).await?;
-                let period =
-                    serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
-                let samples = Frame::json(PayloadKind::Message, &self.history.within(&period))?;
-                return Ok(talk.send(&samples).await?);
-            }
+            What::Metrics => return self.report_metrics(talk).await,
             What::Sync => empty(
                 blocking(|| {
                     rustix::fs::sync();
@@ -107,6 +105,14 @@ impl Service {
             )?,
         };
         Ok(talk.tell(&answer).await?)
+    }
+
+    /// Sends the current metrics, and then the samples of the period with which the caller answers.
+    async fn report_metrics(&self, talk: &mut Talk) -> Result<(), Failure> {
+        talk.tell(&json!(metrics::measure().await?)).await?;
+        let period = serde_json::from_slice(&talk.next().await?.1).map_err(io::Error::from)?;
+        let samples = Frame::json(PayloadKind::Message, &self.history.within(&period))?;
+        Ok(talk.send(&samples).await?)
     }
 }
 

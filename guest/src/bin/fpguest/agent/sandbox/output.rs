@@ -9,26 +9,22 @@ use std::{
 use bytes::Bytes;
 use fp_guest::sandbox::{Failure, Frame, PayloadKind};
 use tokio::{
-    io::{self, AsyncReadExt as _},
     sync::{Semaphore, mpsc, watch},
     time::{Instant, sleep, timeout_at},
 };
 
-use crate::agent::exec::start::Output;
+use crate::agent::runner::{DRAIN, OutputPipe};
 
-/// The size of a read in bytes.
-const READ: usize = 32 << 10;
 /// Bytes that are buffered for a follower.
 const BACKLOG: usize = 4 << 20;
 /// Bytes that a buffered frame takes beside its payload.
 const OVERHEAD: usize = 128;
 /// A follower with a full backlog is cut off once it has taken nothing for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-const CUT_OFF: &str = "the command's output was not read for 30 s, so the rest was dropped; the command continues, and commands.connect follows it again";
-/// How long to wait for more output after `ended`. Other processes may hold its output open.
-const DRAIN: Duration = Duration::from_millis(100);
+const CUT_OFF: &str = "the command's output was not read for 30 s, so the rest was dropped; the command \
+                       continues, and commands.connect follows it again";
 /// Number of reads after `ended`: enough to empty a pipe of 1 MiB.
-const LAST_READS: usize = 33;
+const LAST_READS: usize = (1 << 20) / OutputPipe::READ + 1;
 
 /// The command's end of a follower's backlog.
 #[derive(Clone)]
@@ -114,12 +110,12 @@ impl Followers {
     /// Passes on one output, until it is closed, or empty after the caller has stopped waiting (`ended`).
     pub async fn pass(
         &self,
-        output: Option<Output>,
+        output: Option<OutputPipe>,
         kind: PayloadKind,
         mut ended: watch::Receiver<bool>,
     ) {
         let Some(mut output) = output else { return };
-        let (mut buffer, mut last_reads) = (vec![0; READ], 0);
+        let mut last_reads = 0;
         while last_reads < LAST_READS {
             let quiet = async {
                 drop(ended.wait_for(|ended| *ended).await);
@@ -127,17 +123,14 @@ impl Followers {
             };
             let read = tokio::select! {
                 biased;
-                read = output.read(&mut buffer) => read,
+                read = output.read() => read,
                 () = quiet => break,
             };
-            // A terminal reports its end as an error.
-            let Ok(count @ 1..) = read else { return };
-            self.send(Frame(kind, Bytes::copy_from_slice(&buffer[..count])))
-                .await;
+            let Some(bytes) = read else { return };
+            self.send(Frame(kind, Bytes::copy_from_slice(bytes))).await;
             last_reads += usize::from(*ended.borrow());
         }
-        // Background processes must neither block nor get a broken pipe.
-        tokio::spawn(async move { io::copy(&mut output, &mut io::sink()).await });
+        tokio::spawn(output.discard());
     }
 
     /// Sends a last frame, and lets all followers go.
@@ -180,8 +173,8 @@ mod tests {
         let stalled = followers.add();
         let slow = tokio::spawn(read_all(followers.add(), STALL_TIMEOUT / 2));
 
-        let frame = Frame(PayloadKind::Data, vec![0; READ].into());
-        let count = 10 * BACKLOG / READ;
+        let frame = Frame(PayloadKind::Data, vec![0; OutputPipe::READ].into());
+        let count = 10 * BACKLOG / OutputPipe::READ;
         for _ in 0..count {
             followers.send(frame.clone()).await;
         }

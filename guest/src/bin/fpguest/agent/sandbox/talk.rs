@@ -63,7 +63,8 @@ impl Talk {
         while let Ok(Some(_)) = self.stream.take(LANE).await {}
     }
 
-    /// Sends the last frame. The caller ends the stream: if this side did, an upload would break before its error arrives.
+    /// Sends the last frame. The caller ends the stream: if this side did, an upload would break before its error
+    /// arrives.
     pub async fn finish(self, outcome: Result<(), Failure>) {
         let last = outcome.map_or_else(
             |failure| Frame::json(PayloadKind::Failed, &failure),

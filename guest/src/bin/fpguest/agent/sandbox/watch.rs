@@ -129,11 +129,11 @@ struct Watcher {
 impl Watcher {
     /// Watches a folder. A recursive watcher passes everything below it to `found`.
     fn add(&mut self, folder: &Path, found: &mut dyn FnMut(PathBuf)) -> io::Result<()> {
-        let wanted = KINDS.iter().fold(WatchFlags::ONLYDIR, |all, (one, _)| {
+        let mask = KINDS.iter().fold(WatchFlags::ONLYDIR, |all, (one, _)| {
             all | WatchFlags::from_bits_retain(one.bits())
         });
         self.folders.insert(
-            inotify::add_watch(&self.queue, folder, wanted)?,
+            inotify::add_watch(&self.queue, folder, mask)?,
             folder.to_owned(),
         );
         if self.is_recursive {
@@ -189,7 +189,8 @@ impl Watcher {
 /// Reads the waiting events with one system call.
 fn read(queue: &OwnedFd) -> io::Result<Vec<(i32, ReadFlags, Option<PathBuf>)>> {
     let mut buffer = [MaybeUninit::uninit(); 4096];
-    let (mut reader, mut all) = (inotify::Reader::new(queue, &mut buffer), Vec::new());
+    let mut reader = inotify::Reader::new(queue, &mut buffer);
+    let mut all = Vec::new();
     while all.is_empty() || !reader.is_buffer_empty() {
         let event = reader.next()?;
         all.push((

@@ -1,0 +1,15 @@
+//! Runs programs, for both `exec` and the sandbox service: starts them, reads their output, signals them, and waits for
+//! their end. The callers decide who gets the output, and what happens at a time limit.
+
+mod pipe;
+mod process;
+mod start;
+mod terminal;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    pipe::{DRAIN, InputPipe, OutputPipe},
+    process::{Control, Exit, Process},
+    start::{Program, start},
+};
