@@ -1,25 +1,68 @@
 //! Builds the shared library that is preloaded into QEMU. The library is embedded in the agent's binary, and the agent
 //! writes it to a file when it starts.
 
-use std::{env, error::Error, path::PathBuf};
+use std::{
+    env,
+    error::Error,
+    fmt::Write as _,
+    fs,
+    path::{Path, PathBuf},
+};
+
+const SOURCES: [&str; 3] = [
+    "preload/egress.c",
+    "preload/write_tracking.c",
+    "preload/guest_memory.c",
+];
+
+/// The generated headers, each with the Rust file that defines its constants.
+const HEADERS: [(&str, &str); 2] = [
+    ("memory_protocol.h", "src/preload/protocol.rs"),
+    ("egress_protocol.h", "../agent/egress/src/protocol.rs"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    const SOURCES: [&str; 3] = [
-        "preload/egress.c",
-        "preload/write_tracking.c",
-        "preload/guest_memory.c",
-    ];
+    let out_dir = PathBuf::from(env::var("OUT_DIR")?);
+    for (header, source) in HEADERS {
+        println!("cargo:rerun-if-changed={source}");
+        fs::write(out_dir.join(header), c_header(source)?)?;
+    }
+    compile(&out_dir)
+}
+
+/// Translates each `pub const NAME: TYPE = VALUE;` of a Rust file to `#define NAME (VALUE)`.
+fn c_header(source: &str) -> Result<String, Box<dyn Error>> {
+    let mut header = format!("/* Generated from {source}. */\n");
+    for line in fs::read_to_string(source)?.lines() {
+        if let Some(constant) = line.strip_prefix("pub const ") {
+            let (name, value) = name_and_value(constant)
+                .ok_or_else(|| format!("{source}: cannot translate `{line}` to C"))?;
+            writeln!(header, "#define {name} ({value})")?;
+        }
+    }
+    Ok(header)
+}
+
+fn name_and_value(constant: &str) -> Option<(&str, &str)> {
+    let (name, rest) = constant.split_once(':')?;
+    let (_type, value) = rest.split_once(" = ")?;
+    Some((name, value.strip_suffix(';')?))
+}
+
+fn compile(out_dir: &Path) -> Result<(), Box<dyn Error>> {
     for source in SOURCES {
         println!("cargo:rerun-if-changed={source}");
     }
-    let library = PathBuf::from(env::var("OUT_DIR")?).join("write_tracking.so");
+
     let status = cc::Build::new()
         .get_compiler()
         .to_command()
-        .args([
-            "-O2", "-Wall", "-Werror", "-shared", "-pthread", "-fPIC", "-s", "-o",
-        ])
-        .arg(&library)
+        .args(["-O2", "-Wall", "-Wextra", "-Werror"])
+        .args(["-shared", "-pthread", "-fPIC", "-s"])
+        .arg("-I")
+        .arg(out_dir)
+        .arg("-o")
+        .arg(out_dir.join("write_tracking.so"))
         .args(SOURCES)
         .status()?;
     if !status.success() {

@@ -18,13 +18,13 @@
 #include <sys/un.h>
 #include <unistd.h>
 
-#define SOCKETS "run/egress-"
+#include "egress_protocol.h"
+
 /* A Unix socket is not writable while more than a quarter of its send buffer is unread. Linux doubles SO_SNDBUF. */
-#define PADDING (32 << 10)
 #define SEND_BUFFER (2 * PADDING)
 
-enum kind { TCP = 1, UDP, PING, REFUSED };
-struct header { uint8_t kind, zero; in_port_t port; in_addr_t address; };
+struct header { uint8_t kind, version; in_port_t port; in_addr_t address; };
+_Static_assert(sizeof(struct header) == HEADER, "the proxy expects another header");
 
 static int peer_name(int fd, void *address, socklen_t *length)
 {
@@ -36,7 +36,7 @@ static int leads_to_proxy(int fd)
     struct sockaddr_un peer = {0};
     socklen_t length = sizeof peer;
     return peer_name(fd, &peer, &length) == 0 && peer.sun_family == AF_UNIX &&
-           strncmp(peer.sun_path, SOCKETS, strlen(SOCKETS)) == 0;
+           (strcmp(peer.sun_path, STREAM_SOCKET) == 0 || strcmp(peer.sun_path, PACKET_SOCKET) == 0);
 }
 
 static int is_closed(int fd)
@@ -68,9 +68,9 @@ static int replace_by_proxy(int fd, int type, const char *path)
     return replace(fd, other);
 }
 
-static ssize_t send_with_header(int fd, enum kind kind, const struct sockaddr_in *to, const void *bytes, size_t length)
+static ssize_t send_with_header(int fd, uint8_t kind, const struct sockaddr_in *to, const void *bytes, size_t length)
 {
-    struct header header = {kind, 0, to->sin_port, to->sin_addr.s_addr};
+    struct header header = {kind, VERSION, to->sin_port, to->sin_addr.s_addr};
     struct iovec parts[] = {{&header, sizeof header}, {(void *)bytes, length}};
     struct msghdr message = {.msg_iov = parts, .msg_iovlen = 2};
     ssize_t sent = sendmsg(fd, &message, MSG_NOSIGNAL);
@@ -83,7 +83,7 @@ int connect(int fd, __CONST_SOCKADDR_ARG to, socklen_t length)
     if (to.__sockaddr__->sa_family != AF_INET)
         return syscall(SYS_connect, fd, to.__sockaddr__, length);
     int size = SEND_BUFFER;
-    int is_sent = replace_by_proxy(fd, SOCK_STREAM, SOCKETS "stream.sock") == 0 &&
+    int is_sent = replace_by_proxy(fd, SOCK_STREAM, STREAM_SOCKET) == 0 &&
                   setsockopt(fd, SOL_SOCKET, SO_SNDBUF, &size, sizeof size) == 0 &&
                   send_with_header(fd, TCP, to.__sockaddr_in__, padding, PADDING) == PADDING;
     errno = is_sent ? EINPROGRESS : ECONNREFUSED;
@@ -107,7 +107,7 @@ ssize_t sendto(int fd, const void *bytes, size_t length, int flags, __CONST_SOCK
     /* A ping socket sends only once, so it still has its protocol here. */
     int protocol = 0;
     getsockopt(fd, SOL_SOCKET, SO_PROTOCOL, &protocol, &(socklen_t){sizeof protocol});
-    if ((!leads_to_proxy(fd) || is_closed(fd)) && replace_by_proxy(fd, SOCK_SEQPACKET, SOCKETS "packet.sock") < 0)
+    if ((!leads_to_proxy(fd) || is_closed(fd)) && replace_by_proxy(fd, SOCK_SEQPACKET, PACKET_SOCKET) < 0)
         return -1;
     ssize_t sent = send_with_header(fd, protocol == IPPROTO_ICMP ? PING : UDP, to.__sockaddr_in__, bytes, length);
     /* A packet that finds no room is lost. An error would end the guest's socket. */

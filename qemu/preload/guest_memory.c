@@ -18,21 +18,18 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
-#define PAGE 4096ul
-/* The unit in which guests report free memory. */
-#define BLOCK (2ul << 20)
-/* The most descriptors that one message can carry (SCM_MAX_FD). */
-#define MAX_FILES 253
-#define NO_FILE UINT32_MAX
+#include "memory_protocol.h"
 
-enum operation { STATUS, TAKE_STATUS, MAP, SEAL, OVERLAY };
-/* The state of a block. TAKE_STATUS removes NEWLY_FREED. */
-enum { FREED = 1, NEWLY_FREED = 2, HAS_FILE = 4 };
+#define PAGE 4096ul
+#define BLOCK (BLOCK_PAGES * PAGE)
+/* A flag in the state of a block, which the agent ignores. */
+#define HAS_FILE 4
+_Static_assert(!(HAS_FILE & (FREED | NEWLY_FREED)), "the flags of a block overlap");
 
 /* Followed by `extents` extents. */
 struct request { uint32_t operation, extents; };
 struct extent { uint32_t page, pages, file, file_page; };
-/* For STATUS and TAKE_STATUS, followed by the state of each block. */
+/* Followed by the state of each block for STATUS and TAKE_STATUS, and by a uint32_t for GET_VERSION. */
 struct answer { int32_t error, is_shared; };
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -148,17 +145,26 @@ static int receive(int agent, struct request *request, int *files, size_t *file_
     return length == sizeof *request;
 }
 
+static size_t answer_length(uint32_t operation)
+{
+    if (operation == STATUS || operation == TAKE_STATUS)
+        return sizeof(struct answer) + block_count;
+    return sizeof(struct answer) + (operation == GET_VERSION ? sizeof(uint32_t) : 0);
+}
+
 static void carry_out(int agent, const struct request *request, const struct extent *extents, const int *files,
                       size_t file_count)
 {
-    int is_status = request->operation == STATUS || request->operation == TAKE_STATUS;
-    size_t length = sizeof(struct answer) + (is_status ? block_count : 0);
+    size_t length = answer_length(request->operation);
     struct answer *answer = calloc(1, length);
     if (!answer)
         return;
+
     char *aside = MAP_FAILED;
     pthread_mutex_lock(&lock);
-    if (is_status) {
+    if (request->operation == GET_VERSION) {
+        memcpy(answer + 1, &(uint32_t){VERSION}, sizeof(uint32_t));
+    } else if (request->operation == STATUS || request->operation == TAKE_STATUS) {
         memcpy(answer + 1, blocks, block_count);
         for (size_t block = 0; request->operation == TAKE_STATUS && block < block_count; block++)
             blocks[block] &= ~NEWLY_FREED;
@@ -174,9 +180,11 @@ static void carry_out(int agent, const struct request *request, const struct ext
     }
     answer->is_shared = is_shared;
     pthread_mutex_unlock(&lock);
+
     /* If the agent has ended, the next one asks for the status. */
     send(agent, answer, length, MSG_NOSIGNAL);
     free(answer);
+
     if (aside != MAP_FAILED) {
         /* Leaves the processor to the rest of the capture. */
         usleep(20000);
@@ -195,6 +203,7 @@ static void *serve(void *unused)
             usleep(1000);
             continue;
         }
+
         struct request request;
         int files[MAX_FILES];
         size_t file_count = 0;
@@ -205,6 +214,7 @@ static void *serve(void *unused)
                 carry_out(agent, &request, extents, files, file_count);
             free(extents);
         }
+
         while (file_count)
             close(files[--file_count]);
         close(agent);
@@ -215,7 +225,7 @@ static void *serve(void *unused)
 /* Takes charge of a new block of RAM if it is the main memory. */
 static void notice(char *address, size_t length)
 {
-    const char *settings = getenv("FP_MEMORY");
+    const char *settings = getenv(VARIABLE);
     if (!settings || sscanf(settings, "%zu %d %d", &size, &listener, &shared_file) != 3 || length != size)
         return;
     memory = address;

@@ -4,6 +4,10 @@
 //! All functions block. The answers are untrusted, since a guest may control the process. They affect only the VM's own
 //! snapshots.
 
+mod protocol;
+#[cfg(test)]
+mod tests;
+
 use std::{
     fs::{self, File},
     io::{self, IoSlice, Read as _, Write as _},
@@ -19,32 +23,31 @@ use std::{
 use os::PAGE;
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
 
+pub use self::protocol::{BLOCK_PAGES, VARIABLE, VERSION};
+use self::protocol::{FREED, MAX_FILES, NEWLY_FREED, NO_FILE};
 use crate::{
     layout::VmDir,
-    memory_map::{MAX_FILES, MemoryMap},
+    memory_map::{self, MemoryMap},
     page_set::push,
 };
 
-/// The environment variable with the library's settings.
-pub const VARIABLE: &str = "FP_MEMORY";
+const _: () = assert!(memory_map::MAX_FILES <= MAX_FILES);
+
 /// Name of the library's socket in the VM's folder.
 pub const SOCKET: &str = "memory";
-/// The unit in which guests report free memory, pages.
-pub const BLOCK_PAGES: u32 = 512;
 
 /// How long the library may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(20);
-const NO_FILE: u32 = u32::MAX;
-const FREED: u8 = 1;
-const NEWLY_FREED: u8 = 2;
 
 #[derive(Clone, Copy)]
+#[repr(u32)]
 enum Operation {
-    Status,
-    TakeStatus,
-    Map,
-    Seal,
-    Overlay,
+    Status = protocol::STATUS,
+    TakeStatus = protocol::TAKE_STATUS,
+    Map = protocol::MAP,
+    Seal = protocol::SEAL,
+    Overlay = protocol::OVERLAY,
+    GetVersion = protocol::GET_VERSION,
 }
 
 /// Returns the value of [`VARIABLE`]. `socket` and `shared` are numbers of descriptors in the QEMU process.
@@ -106,6 +109,20 @@ impl Library {
         Self { dir, pages }
     }
 
+    /// Returns the version of the library's protocol. It differs from [`VERSION`] if another release has started the
+    /// process.
+    pub fn version(&self) -> io::Result<u32> {
+        if let Some(mut socket) = self.probe(Operation::GetVersion)? {
+            let mut version = [0; 4];
+            socket.read_exact(&mut version)?;
+            return Ok(u32::from_ne_bytes(version));
+        }
+
+        // The first two versions cannot be asked, and differ only in this operation.
+        let has_overlay = self.probe(Operation::Overlay)?.is_some();
+        Ok(if has_overlay { 2 } else { 1 })
+    }
+
     /// Returns the state of the memory.
     pub fn status(&self) -> io::Result<Status> {
         self.read_status(Operation::Status)
@@ -119,7 +136,8 @@ impl Library {
     /// Replaces the memory by private mappings. `files` are those of `map`, in its order.
     pub fn map(&self, map: &MemoryMap, files: &[File]) -> io::Result<()> {
         let extents = map.extents().iter().filter_map(|extent| {
-            let (source, pages) = (extent.source?, &extent.pages);
+            let source = extent.source?;
+            let pages = &extent.pages;
             Some([
                 pages.start,
                 pages.end - pages.start,
@@ -132,14 +150,19 @@ impl Library {
             .map(drop)
     }
 
-    /// Replaces `runs` by private mappings of the same pages of `file`. The guest must be paused. In a process of release
-    /// a1c107c, this fails with `EINVAL` even without any runs.
+    /// Replaces `runs` by private mappings of the same pages of `file`. The guest must be paused. With a library of
+    /// version 1, this fails as `Unsupported` even without any runs.
     pub fn overlay(&self, file: &File, runs: &[Range<u32>]) -> io::Result<()> {
         let extents = runs
             .iter()
             .map(|run| [run.start, run.end - run.start, 0, run.start]);
-        self.call(Operation::Overlay, extents.collect(), &[file.as_fd()])
-            .map(drop)
+        match self.call(Operation::Overlay, extents.collect(), &[file.as_fd()]) {
+            Err(error) if is_refusal(&error) && self.version()? < 2 => Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "an older agent has started the VM's process; restart the VM",
+            )),
+            answer => answer.map(drop),
+        }
     }
 
     /// Turns shared memory into a private mapping of the same file, which then never changes. The guest must be paused.
@@ -161,6 +184,15 @@ impl Library {
         Ok(Status { is_shared, blocks })
     }
 
+    /// Sends a request without extents. Returns `None` if the library does not know the operation.
+    fn probe(&self, operation: Operation) -> io::Result<Option<UnixStream>> {
+        match self.call(operation, Vec::new(), &[]) {
+            Ok((_, socket)) => Ok(Some(socket)),
+            Err(error) if is_refusal(&error) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Sends a request. Returns whether the memory is shared, and the connection with the rest of the answer.
     fn call(
         &self,
@@ -171,6 +203,7 @@ impl Library {
         let mut socket = UnixStream::connect(self.dir.socket(SOCKET)?.path())?;
         socket.set_read_timeout(Some(TIMEOUT))?;
         socket.set_write_timeout(Some(TIMEOUT))?;
+
         let head = [operation as u32, extents.len() as u32];
         let words = head.iter().chain(extents.as_flattened());
         let request: Vec<u8> = words.flat_map(|word| word.to_ne_bytes()).collect();
@@ -197,6 +230,11 @@ impl Library {
             [error, _] => Err(io::Error::from_raw_os_error(error)),
         }
     }
+}
+
+/// All versions answer an invalid request or an unknown operation with `EINVAL`.
+fn is_refusal(error: &io::Error) -> bool {
+    error.raw_os_error() == Some(libc::EINVAL)
 }
 
 fn explain_silence(error: io::Error) -> io::Error {

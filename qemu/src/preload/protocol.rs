@@ -1,0 +1,31 @@
+//! The numbers of the protocol between the agent and `preload/guest_memory.c`. `build.rs` makes a C header of this
+//! file, so each constant takes one line, and its value must also be valid in C.
+//!
+//! A process keeps its library through upgrades of the agent. So a new version only adds operations.
+
+/// The version of this build's library.
+pub const VERSION: u32 = 3;
+
+/// The environment variable with the library's settings.
+pub const VARIABLE: &str = "FP_MEMORY";
+/// The unit in which guests report free memory, pages.
+pub const BLOCK_PAGES: u32 = 512;
+/// The most descriptors that one request can carry (`SCM_MAX_FD`).
+pub const MAX_FILES: usize = 253;
+/// The file of an extent that is anonymous memory.
+pub const NO_FILE: u32 = 0xffffffff;
+
+// Operations of version 1.
+pub const STATUS: u32 = 0;
+pub const TAKE_STATUS: u32 = 1;
+pub const MAP: u32 = 2;
+pub const SEAL: u32 = 3;
+/// Since version 2.
+pub const OVERLAY: u32 = 4;
+/// Since version 3.
+pub const GET_VERSION: u32 = 5;
+
+// Flags in the state of a block. The library uses the flag 4 for itself.
+pub const FREED: u8 = 1;
+/// Removed by [`TAKE_STATUS`].
+pub const NEWLY_FREED: u8 = 2;
