@@ -1,5 +1,5 @@
-//! Messages between the agent and the proxy: JSON, one message a line, over a Unix socket. Each message is answered before
-//! the next one is sent.
+//! Messages between the agent and the proxy: JSON, one message a line, over a Unix socket. Each message is answered
+//! before the next one is sent.
 
 use std::{
     collections::BTreeMap,
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::upstream::UpstreamProxy;
 
-/// Raise this with every change of these messages or of how a policy is enforced. A proxy outlives upgrades of the agent,
-/// and ends only if the agent's version is another one.
+/// Raise this with every change of these messages or of how a policy is enforced. A proxy outlives upgrades of the
+/// agent, and ends only if the agent's version is another one.
 pub const VERSION: u32 = 2;
 
 /// Messages from the agent.

@@ -47,6 +47,7 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
         }
         return Ok(());
     };
+
     let mut flow = Flow {
         proxy,
         vm,
@@ -56,6 +57,7 @@ pub async fn serve(proxy: &Proxy, vm: &Vm, guest: UnixStream) -> io::Result<()> 
     };
     let mut grants = vm.grant.subscribe();
     let mut queries = FuturesUnordered::new();
+
     loop {
         tokio::select! {
             biased;
@@ -141,7 +143,8 @@ impl Flow<'_> {
         let Some((kind, outside)) = &self.outside else {
             return;
         };
-        let (kind, mut payload) = (*kind, Vec::with_capacity(MAX_PACKET));
+        let kind = *kind;
+        let mut payload = Vec::with_capacity(MAX_PACKET);
         if let Ok((_, SocketAddr::V4(from))) = outside.try_recv_buf_from(&mut payload)
             && self.route(kind, from, false).await.is_some()
         {

@@ -72,37 +72,16 @@ pub async fn forward(
     server: impl Stream,
     is_http2: bool,
 ) -> io::Result<()> {
-    let (server, mut builder) = (
-        TokioIo::new(server),
-        auto::Builder::new(TokioExecutor::new()),
-    );
-    builder
-        .http1()
-        .preserve_header_case(true)
-        .half_close(true)
-        .auto_date_header(false);
-    let (sender, server_side) = if is_http2 {
-        let (sender, side) = http2::handshake(TokioExecutor::new(), server)
-            .await
-            .map_err(io::Error::other)?;
-        (Sender::Two(sender), side.boxed())
-    } else {
-        let handshake = http1::Builder::new()
-            .preserve_header_case(true)
-            .handshake(server)
-            .await;
-        let (sender, side) = handshake.map_err(io::Error::other)?;
-        (
-            Sender::One(Mutex::new(sender)),
-            side.with_upgrades().boxed(),
-        )
-    };
+    let (sender, server_side) = handshake(server, is_http2)
+        .await
+        .map_err(io::Error::other)?;
     let exchange = Arc::new(Exchange {
         site,
         sender,
         is_upgrading: AtomicBool::new(false),
         upgraded: Default::default(),
     });
+
     let own = Arc::clone(&exchange);
     let service = service_fn(move |request| {
         Arc::clone(&own)
@@ -110,7 +89,14 @@ pub async fn forward(
             .map(Ok::<_, Infallible>)
             .boxed()
     });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .preserve_header_case(true)
+        .half_close(true)
+        .auto_date_header(false);
     let mut guest_side = pin!(builder.serve_connection_with_upgrades(TokioIo::new(guest), service));
+
     let served = tokio::select! {
         served = &mut guest_side => served,
         // A request that this concerns gets the error.
@@ -122,11 +108,40 @@ pub async fn forward(
         }
     };
     served.map_err(io::Error::other)?;
+
     let upgraded = exchange.upgraded.lock().take();
     match upgraded {
         Some(copying) => copying.await,
         None => Ok(()),
     }
+}
+
+/// Begins HTTP with a server. The returned future drives the connection.
+async fn handshake(
+    server: impl Stream,
+    is_http2: bool,
+) -> hyper::Result<(Sender, BoxFuture<'static, hyper::Result<()>>)> {
+    let server = TokioIo::new(server);
+    if is_http2 {
+        let (sender, connection) = http2::handshake(TokioExecutor::new(), server).await?;
+        return Ok((Sender::Two(sender), connection.boxed()));
+    }
+
+    let (sender, connection) = http1::Builder::new()
+        .preserve_header_case(true)
+        .handshake(server)
+        .await?;
+    Ok((
+        Sender::One(Mutex::new(sender)),
+        connection.with_upgrades().boxed(),
+    ))
+}
+
+fn unusable_header(name: &str, problem: &str) -> Refusal {
+    (
+        StatusCode::BAD_GATEWAY,
+        format!("the header {name} {problem}"),
+    )
 }
 
 /// Answers the first request of a connection with an error, because there is no server for it.
@@ -252,26 +267,23 @@ impl Site {
     fn inject_headers<B>(&self, host: &str, request: &mut Request<B>) -> Result<(), Refusal> {
         let grant = self.vm.grant();
         for rule in grant.rights.headers(host, self.target.socket.port()) {
-            let unusable = |what: String| {
-                (
-                    StatusCode::BAD_GATEWAY,
-                    format!("the header {} {what}", rule.name),
-                )
-            };
             let mut value = String::new();
             for (text, secret) in rule.pieces() {
                 value.push_str(text);
                 if let Some(name) = secret {
-                    let missing =
-                        || unusable(format!("needs the secret {name}, which does not exist"));
-                    value.push_str(&grant.secrets.get(name).ok_or_else(missing)?.0);
+                    let Some(secret) = grant.secrets.get(name) else {
+                        let problem = format!("needs the secret {name}, which does not exist");
+                        return Err(unusable_header(&rule.name, &problem));
+                    };
+                    value.push_str(&secret.0);
                 }
             }
+
             let header = HeaderName::try_from(&rule.name)
                 .ok()
                 .zip(HeaderValue::try_from(value).ok());
             let (name, mut value) =
-                header.ok_or_else(|| unusable("is not valid in HTTP".to_owned()))?;
+                header.ok_or_else(|| unusable_header(&rule.name, "is not valid in HTTP"))?;
             // Keeps the value out of HTTP/2's compression, whose sizes could reveal it.
             value.set_sensitive(true);
             request.headers_mut().insert(name, value);

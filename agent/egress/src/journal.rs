@@ -22,17 +22,14 @@ static TOTALS: [[AtomicU64; 2]; Protocol::ALL.len()] =
     [const { [const { AtomicU64::new(0) }; 2] }; _];
 
 pub fn totals() -> Vec<(Protocol, bool, u64)> {
-    let total = |protocol, is_allowed| {
-        (
-            protocol,
-            is_allowed,
-            counter(protocol, is_allowed).load(Ordering::Relaxed),
-        )
-    };
-    Protocol::ALL
-        .into_iter()
-        .flat_map(|protocol| [total(protocol, true), total(protocol, false)])
-        .collect()
+    let mut totals = Vec::new();
+    for protocol in Protocol::ALL {
+        for is_allowed in [true, false] {
+            let count = counter(protocol, is_allowed).load(Ordering::Relaxed);
+            totals.push((protocol, is_allowed, count));
+        }
+    }
+    totals
 }
 
 fn counter(protocol: Protocol, is_allowed: bool) -> &'static AtomicU64 {

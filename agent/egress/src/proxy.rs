@@ -70,6 +70,7 @@ impl Proxy {
             }
             return Ok(());
         }
+
         let pid = Pid::from_raw(process.pid.cast_signed()).ok_or(io::ErrorKind::InvalidInput)?;
         let pidfd = match pidfd_open(pid, PidfdFlags::NONBLOCK) {
             Err(rustix::io::Errno::SRCH) => return Ok(()),
@@ -78,15 +79,16 @@ impl Proxy {
         let vm = Arc::new(Vm::new(process.uid, grant, Arc::clone(&self.records)));
         self.vms
             .send_modify(|vms| drop(vms.insert(process.pid, Arc::clone(&vm))));
+
         let proxy = Arc::clone(self);
         tokio::spawn(async move {
             // An error means that the runtime ends.
             let _ended = pidfd.readable().await;
             proxy.vms.send_if_modified(|vms| {
-                let is_it = vms
+                let is_current = vms
                     .get(&process.pid)
                     .is_some_and(|known| Arc::ptr_eq(known, &vm));
-                is_it && vms.remove(&process.pid).is_some()
+                is_current && vms.remove(&process.pid).is_some()
             });
         });
         Ok(())
@@ -102,6 +104,7 @@ impl Proxy {
         if let Some(vm) = find(&vms.borrow()) {
             return Some(vm);
         }
+
         let _slot = self.waiting.take(MAX_WAITING)?;
         let granted = timeout(GRANT_TIMEOUT, vms.wait_for(|vms| find(vms).is_some())).await;
         find(&*granted.ok()?.ok()?)

@@ -24,8 +24,9 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// resets both sides.
 pub async fn relay(mut guest: UnixStream, mut server: TcpStream, first: Vec<u8>) -> io::Result<()> {
     set_socket_linger(&server, Some(Duration::ZERO))?;
-    let ((mut from_guest, mut to_guest), (mut from_server, mut to_server)) =
-        (guest.split(), server.split());
+    let (mut from_guest, mut to_guest) = guest.split();
+    let (mut from_server, mut to_server) = server.split();
+
     let mut upload = pin!(async {
         to_server.write_all(&{ first }).await?;
         copy(&mut from_guest, &mut to_server).await?;
@@ -33,6 +34,7 @@ pub async fn relay(mut guest: UnixStream, mut server: TcpStream, first: Vec<u8>)
         Ok::<_, io::Error>(from_guest)
     });
     let mut download = pin!(copy(&mut from_server, &mut to_guest));
+
     let uploaded = tokio::select! {
         downloaded = &mut download => {
             downloaded?;
@@ -57,8 +59,8 @@ pub async fn finish(guest: &mut UnixStream) -> io::Result<()> {
     copy(guest, &mut sink()).await
 }
 
-/// Copies until the end, and passes the end on. Keeps a buffer only while the receiver has no room: most connections are
-/// idle most of the time.
+/// Copies until the end, and passes the end on. Keeps a buffer only while the receiver has no room: most connections
+/// are idle most of the time.
 async fn copy(
     from: &mut (impl AsyncRead + Unpin),
     to: &mut (impl AsyncWrite + Unpin),

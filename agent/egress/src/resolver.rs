@@ -76,8 +76,9 @@ impl Resolver {
             } else {
                 NEXT_AFTER
             };
-            let asked = timeout(limit, ask(*server, query, transport)).await;
-            outcome = asked.unwrap_or_else(|elapsed| Err(elapsed.into()));
+            outcome = timeout(limit, ask(*server, query, transport))
+                .await
+                .unwrap_or_else(|elapsed| Err(elapsed.into()));
 
             if outcome.as_deref().is_ok_and(is_final) {
                 break;
@@ -117,13 +118,12 @@ pub fn addresses(answer: &[u8]) -> Vec<Ipv4Addr> {
     let records = Packet::parse(answer)
         .map(|packet| packet.answers)
         .unwrap_or_default();
-    let address = |data: &RData<'_>| match data {
-        RData::A(record) => Some(record.address.into()),
-        _ => None,
-    };
     records
         .iter()
-        .filter_map(|record| address(&record.rdata))
+        .filter_map(|record| match &record.rdata {
+            RData::A(record) => Some(record.address.into()),
+            _ => None,
+        })
         .collect()
 }
 

@@ -41,6 +41,7 @@ pub fn run(uid: u32, qemu_gid: u32) -> io::Result<()> {
     let streams = listen_for_qemu(STREAM_SOCKET, SocketType::STREAM, qemu_gid)?;
     let packets = listen_for_qemu(PACKET_SOCKET, SocketType::SEQPACKET, qemu_gid)?;
     become_user(uid, uid)?;
+
     let threads = std::thread::available_parallelism()
         .map_or(1, usize::from)
         .min(MAX_THREADS);
@@ -141,46 +142,50 @@ async fn talk(proxy: &Arc<Proxy>, mut agent: UnixStream) -> io::Result<()> {
     let (from, mut to) = agent.split();
     let mut lines = BufReader::new(from).lines();
     while let Some(line) = lines.next_line().await? {
-        let done = |outcome: io::Result<()>| {
-            outcome.map_or_else(
-                |error| ToAgent::Failed(error.to_string()),
-                |()| ToAgent::Done,
-            )
-        };
-        let answer = match serde_json::from_str(&line)? {
-            ToProxy::Hello(VERSION) => ToAgent::Done,
-            ToProxy::Hello(_) => {
-                return Err(io::Error::new(
-                    io::ErrorKind::Unsupported,
-                    "the agent has another version",
-                ));
-            }
-            ToProxy::Configure(settings) => done(proxy.configure(settings)),
-            ToProxy::Grant(all) => done(
-                all.into_iter()
-                    .try_for_each(|(process, grant)| proxy.grant(process, grant)),
-            ),
-            ToProxy::Connections { pid, after_us } => {
-                let entries = proxy
-                    .vms
-                    .borrow()
-                    .get(&pid)
-                    .map(|vm| vm.journal.after(after_us));
-                ToAgent::Connections(entries.unwrap_or_default())
-            }
-            ToProxy::Count => ToAgent::Counts(Counts {
-                decisions: journal::totals(),
-                open: proxy
-                    .vms
-                    .borrow()
-                    .values()
-                    .map(|vm| u64::from(vm.streams.get() + vm.sockets.get()))
-                    .sum(),
-            }),
-        };
+        let answer = answer(proxy, serde_json::from_str(&line)?)?;
         let mut line = serde_json::to_vec(&answer)?;
         line.push(b'\n');
         to.write_all(&line).await?;
     }
     Ok(())
+}
+
+/// Carries out a request of the agent. Fails only if the agent has another version.
+fn answer(proxy: &Arc<Proxy>, request: ToProxy) -> io::Result<ToAgent> {
+    Ok(match request {
+        ToProxy::Hello(VERSION) => ToAgent::Done,
+        ToProxy::Hello(_) => {
+            return Err(io::Error::new(
+                io::ErrorKind::Unsupported,
+                "the agent has another version",
+            ));
+        }
+        ToProxy::Configure(settings) => done_or_failed(proxy.configure(settings)),
+        ToProxy::Grant(grants) => done_or_failed(
+            grants
+                .into_iter()
+                .try_for_each(|(process, grant)| proxy.grant(process, grant)),
+        ),
+        ToProxy::Connections { pid, after_us } => {
+            let vms = proxy.vms.borrow();
+            let entries = vms.get(&pid).map(|vm| vm.journal.after(after_us));
+            ToAgent::Connections(entries.unwrap_or_default())
+        }
+        ToProxy::Count => ToAgent::Counts(Counts {
+            decisions: journal::totals(),
+            open: proxy
+                .vms
+                .borrow()
+                .values()
+                .map(|vm| u64::from(vm.streams.get() + vm.sockets.get()))
+                .sum(),
+        }),
+    })
+}
+
+fn done_or_failed(outcome: io::Result<()>) -> ToAgent {
+    match outcome {
+        Ok(()) => ToAgent::Done,
+        Err(error) => ToAgent::Failed(error.to_string()),
+    }
 }

@@ -1,5 +1,5 @@
-//! A SOCKS 5 server (RFC 1928 and 1929) that applies an egress policy. The agent runs it for the processes of builds, which
-//! pull images and have no network of their own.
+//! A SOCKS 5 server (RFC 1928 and 1929) that applies an egress policy. The agent runs it for the processes of builds,
+//! which pull images and have no network of their own.
 
 use std::{
     io,
@@ -50,13 +50,17 @@ pub async fn serve(
 }
 
 async fn read_request(client: &mut TcpStream, password: &str) -> io::Result<(String, u16)> {
-    let (_version, _methods) = (client.read_u8().await?, read_field(client).await?);
+    let _version = client.read_u8().await?;
+    let _methods = read_field(client).await?;
     client.write_all(&[VERSION, WITH_PASSWORD]).await?;
-    let (version, _user) = (client.read_u8().await?, read_field(client).await?);
+
+    let version = client.read_u8().await?;
+    let _user = read_field(client).await?;
     if read_field(client).await? != password {
         return Err(io::Error::other("the password of the proxy is wrong"));
     }
     client.write_all(&[version, SUCCEEDED]).await?;
+
     let host = match client.read_u32().await?.to_be_bytes() {
         [VERSION, CONNECT, _, IPV4] => Ipv4Addr::from(client.read_u32().await?).to_string(),
         [VERSION, CONNECT, _, NAME] => read_field(client)
@@ -120,11 +124,11 @@ async fn connect(
 }
 
 fn require(verdict: Verdict) -> io::Result<()> {
-    match verdict.is_allowed {
-        true => Ok(()),
-        false => Err(io::Error::new(
-            io::ErrorKind::PermissionDenied,
-            format!("refused ({})", verdict.rule),
-        )),
+    if verdict.is_allowed {
+        return Ok(());
     }
+    Err(io::Error::new(
+        io::ErrorKind::PermissionDenied,
+        format!("refused ({})", verdict.rule),
+    ))
 }

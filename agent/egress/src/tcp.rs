@@ -171,6 +171,7 @@ impl Flow<'_> {
         else {
             return Ok(());
         };
+
         let rights = &self.vm.grant().rights;
         let port = self.target().socket.port();
         match opening {
@@ -415,6 +416,8 @@ impl Flow<'_> {
             );
             return Err(io::ErrorKind::PermissionDenied.into());
         };
+
+        // The server comes first, because the guest is offered the protocol that the server chooses.
         match tls.connect(server, &name, protocols).await {
             Ok(server) => {
                 let protocol = server.get_ref().1.alpn_protocol();
@@ -425,6 +428,7 @@ impl Flow<'_> {
                     .err()
                     .map(|error| format!("TLS with the guest: {error}"));
                 self.vm.record(&self.target(), decision, problem);
+
                 let site = Site {
                     is_verified: true,
                     ..self.site(Some(name))

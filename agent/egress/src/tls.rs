@@ -1,4 +1,5 @@
-//! Opens the TLS of hosts that have header rules: the proxy is the server for the guest, and a client of the real server.
+//! Opens the TLS of hosts that have header rules: the proxy is the server for the guest, and a client of the real
+//! server.
 
 use std::{io, sync::Arc};
 
@@ -59,10 +60,10 @@ pub fn authorities(pem: &str) -> io::Result<RootCertStore> {
             .add(certificate.map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
     }
-    match roots.is_empty() && !pem.is_empty() {
-        true => Err(io::Error::other("it has no certificate in PEM form")),
-        false => Ok(roots),
+    if roots.is_empty() && !pem.is_empty() {
+        return Err(io::Error::other("it has no certificate in PEM form"));
     }
+    Ok(roots)
 }
 
 pub(crate) fn client_config(roots: RootCertStore) -> Result<ClientConfig, rustls::Error> {

@@ -54,7 +54,7 @@ impl FromStr for UpstreamProxy {
         };
         let authority = url
             .authority()
-            .filter(|it| it.port().is_some())
+            .filter(|authority| authority.port().is_some())
             .ok_or(BadProxyUrl)?
             .as_str();
         let (login, address) = authority

@@ -141,14 +141,13 @@ impl Vm {
 
     /// Judges an address as each of its names. Returns an allowed one if there is any.
     fn by_known_names(&self, rights: &Rights, target: &Target) -> Option<Decision> {
-        let judge = |name: String| Decision {
-            verdict: rights.judge(&target.named(Some(&name))),
-            name: Some(name),
-        };
         self.names
             .of(target.address())
             .into_iter()
-            .map(judge)
+            .map(|name| Decision {
+                verdict: rights.judge(&target.named(Some(&name))),
+                name: Some(name),
+            })
             .min_by_key(|one| !one.verdict.is_allowed)
     }
 
