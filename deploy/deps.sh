@@ -4,7 +4,7 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/deps.sh [--test-default | --test] [--bench]
+usage: deploy/deps.sh [--test-default | --test] [--bench] [--release]
 
 Installs the packages that building and running Forky Pig needs, if they are missing: QEMU 8.2 or newer,
 static busybox, cpio, e2fsprogs, a C compiler and a few small tools. Installs Rust with rustup if it is
@@ -22,19 +22,23 @@ Options:
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
-           promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy
+           promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy. If this
+           machine has micromamba, installs actionlint and cargo-deny from conda-forge (in .local/linters)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
+  --release
+           also install what deploy/release.sh needs: Python's venv
 USAGE
 }
 
-with_tests=0 with_all_tests=0 with_bench=0
+with_tests=0 with_all_tests=0 with_bench=0 with_release=0
 while [ $# -gt 0 ]; do
     case $1 in
         -h | --help) usage; exit 0 ;;
         --test-default) with_tests=1 ;;
         --test) with_tests=1 with_all_tests=1 ;;
         --bench) with_bench=1 ;;
+        --release) with_release=1 ;;
         *) usage >&2; exit 2 ;;
     esac
     shift
@@ -47,6 +51,8 @@ needed=(busybox:busybox-static cc:build-essential cpio:cpio curl:curl flock:util
 if [ "$with_tests" = 1 ]; then
     needed+=(bsdtar:libarchive-tools flake8:flake8 git:git ip:iproute2 jq:jq mypy:mypy shellcheck:shellcheck
         ssh-keyscan:openssh-client strace:strace)
+fi
+if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
     python3 -c 'import ensurepip' 2>/dev/null || needed+=(ensurepip:python3-venv)
 fi
 if [ "$with_all_tests" = 1 ]; then
@@ -200,7 +206,16 @@ unpack_server() ( # PROGRAM PACKAGE...
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
+# The supported systems do not package these two, and building them takes long. deploy/test.sh skips a missing one.
+install_linters() {
+    local prefix=$repo/.local/linters
+    if [ -x "$prefix/bin/cargo-deny" ] || ! command -v micromamba >/dev/null; then return; fi
+    say "installing actionlint and cargo-deny from conda-forge"
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
+        actionlint=1.7.12 cargo-deny=0.19.0 >/dev/null || say "cannot install actionlint and cargo-deny"
+}
 if [ "$with_all_tests" = 1 ]; then
+    install_linters
     unpack_server docker-registry docker-registry
     unpack_server squid squid libecap3 libltdl7 libnetfilter-conntrack3 libnfnetlink0
     unpack_server prometheus prometheus

@@ -16,6 +16,19 @@ export FP_BEGUN
 say() { printf '==> %d:%02d %s\n' $(((EPOCHSECONDS - FP_BEGUN) / 60)) $(((EPOCHSECONDS - FP_BEGUN) % 60)) "$*" >&2; }
 die() { printf '%s: %s\n' "$(basename "$0")" "$*" >&2; exit 1; }
 
+# The commit that `fpagent --version` shows. Sources without a clone may lie inside another repository.
+if [ -z "${FP_COMMIT:-}" ] && [ -e "$repo/.git" ] && FP_COMMIT=$(git -C "$repo" rev-parse --short=7 HEAD 2>/dev/null); then
+    export FP_COMMIT
+fi
+
+# Prints the version in Cargo.toml. Fails if the Python package has another one.
+product_version() {
+    local line
+    line=$(grep -m 1 '^version = ' "$repo/Cargo.toml")
+    grep -qFx "$line" "$repo/clients/python/pyproject.toml" || die "set $line in clients/python/pyproject.toml"
+    cut -d '"' -f 2 <<<"$line"
+}
+
 target_dir() { printf '%s\n' "${CARGO_TARGET_DIR:-$repo/target}"; }
 
 # Sets `fpagent` to the path of the agent's program: FPAGENT if it is set, or else a build with PROFILE of Cargo.toml

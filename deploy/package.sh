@@ -31,7 +31,7 @@ for tool in dpkg-deb dpkg-shlibdeps gzip; do
     command -v "$tool" >/dev/null || die "$tool is missing; deploy/deps.sh installs it"
 done
 
-say "building the optimized agent"
+[ -n "${FPAGENT:-}" ] || say "building the optimized agent"
 find_fpagent dist
 image=$repo/.local/image/tiny
 "$repo/deploy/build-image.sh" tiny "$image"
@@ -79,8 +79,8 @@ Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, e2fsprogs, init-sys
 Recommends: ovmf, ca-certificates, erofs-utils, pci.ids
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Description: forks running virtual machines as fork(2) forks processes
- Turns a running QEMU guest into many independent running guests within
- milliseconds, on this host or on other hosts. The guests share memory and
+ Turns a running QEMU guest into many independent running guests,
+ on this host or on other hosts. The guests share memory and
  disk copy-on-write. Every host runs this agent; the agents form a cluster.
 CONTROL
 printf '/etc/fpagent/fpagent.conf\n' >"$root/DEBIAN/conffiles"

@@ -1,0 +1,59 @@
+# Tests each change, and makes the release files for a tag.
+# This workflow has not run on GitHub. `deploy/test.sh --all` checks it with actionlint.
+name: CI
+
+on:
+  push:
+    branches: [main]
+    tags: ["v*"]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: actions/cache@v4
+        with:
+          path: ~/.cache/forkypig
+          key: test-${{ hashFiles('.ci/run', 'rust-toolchain.toml', 'Cargo.lock', '**/Cargo.toml', '**/requirements.txt') }}
+      - name: Test as root
+        run: sudo --set-home env FP_CACHE="$HOME/.cache/forkypig" .ci/run
+      - name: Give root's files back to the runner, which saves the cache
+        run: sudo chown -R "$USER" . "$HOME/.cache/forkypig"
+
+  release:
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    needs: test
+    runs-on: ubuntu-24.04
+    # The supported system with the oldest C library.
+    container: debian:12
+    timeout-minutes: 120
+    steps:
+      - name: Install git, so that the build knows its commit
+        run: |
+          apt-get update -qq
+          apt-get install -y -qq ca-certificates git
+          git config --system safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - name: Make the release files
+        # rustup expects the user's own home directory.
+        run: HOME=/root deploy/release.sh
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release-files
+          path: target/release-files
+          if-no-files-found: error

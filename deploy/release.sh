@@ -1,0 +1,57 @@
+#!/usr/bin/env bash
+# Makes the files of a release.
+. "$(dirname "$0")/lib.sh"
+
+usage() {
+    cat <<'USAGE'
+usage: deploy/release.sh [DIR]
+
+Makes the files of a release in DIR (default: target/release-files), and prints their paths. Publishes nothing.
+
+  fpagent_VERSION+TIME.COMMIT_amd64.deb   the Debian package (deploy/package.sh)
+  fpagent-VERSION-x86_64-linux.tar.xz     the package's files, for systems without dpkg
+  forkypig-VERSION-py3-none-any.whl       the Python package
+  SHA256SUMS                              their checksums, for `sha256sum --check`
+
+First installs missing packages (deploy/deps.sh). Run it on Debian 12, the oldest supported system: the agent
+does not run with an older C library than the one it was built with.
+
+Environment:
+  FPAGENT   the agent's program to release. By default, builds the optimized agent, which takes long
+USAGE
+}
+
+case "${1:-}" in
+    -h | --help) usage; exit 0 ;;
+    -*) usage >&2; exit 2 ;;
+esac
+[ $# -le 1 ] || { usage >&2; exit 2; }
+out=${1:-$(target_dir)/release-files}
+mkdir -p "$out"
+
+version=$(product_version)
+"$repo/deploy/deps.sh" --release >&2
+hash -r
+find_fpagent dist
+[ "$("$fpagent" --version | cut -d ' ' -f 2)" = "$version" ] || die "$fpagent is not of version $version"
+
+# DIR gets the files only when all of them are complete.
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+files=$work/files
+package=$(FPAGENT=$fpagent "$repo/deploy/package.sh" "$files" | tail -n 1)
+
+say "making the archive"
+name=fpagent-$version-x86_64-linux
+dpkg-deb --extract "$package" "$work/$name"
+tar -C "$work" --sort=name --owner=0 --group=0 --numeric-owner -c "$name" | xz -T0 >"$files/$name.tar.xz"
+
+say "building the wheel"
+python3 -m venv "$work/python"
+"$work/python/bin/pip" wheel --quiet --disable-pip-version-check --no-deps --wheel-dir "$files" "$repo/clients/python" >&2
+
+(cd "$files" && sha256sum -- *.deb *.tar.xz *.whl >SHA256SUMS)
+for file in "$files"/*; do
+    mv "$file" "$out/"
+    printf '%s\n' "$out/${file##*/}"
+done
