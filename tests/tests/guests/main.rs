@@ -11,6 +11,7 @@ mod dockerfiles;
 mod egress;
 mod endings;
 mod everyday;
+mod examples;
 mod exec;
 mod files;
 mod first_boot;
