@@ -19,9 +19,10 @@ With such arguments, only these tests run, without the checks of released versio
 
 Options:
   --all    run every test: also random faults, density, Debian and cloud guests, foreign clients, the guides,
-           and a guest's life in an emulated host with KVM. Ends with a list of what it had to skip
+           the examples, cargo-deny, actionlint, and a guest's life in an emulated host with KVM. Ends with
+           a list of what it had to skip
   --part   run one part of --all. Together, these parts are all of it:
-             units      tests without agents and guests, and the examples in doc comments
+             units      tests without agents and guests, the examples in doc comments, cargo-deny and actionlint
              released   the checks of released versions
              kvm        a guest's life in an emulated host with KVM
              engine, access, cluster, forking, guests    the test program of this name
@@ -114,8 +115,12 @@ lint_scripts() {
     say "running the linters of scripts"
     git grep -lzE '^#!/.*sh$' -- .ci agent deploy | xargs -0 shellcheck --external-sources --source-path=SCRIPTDIR --severity=warning
     git ls-files -z '*.py' | xargs -0 flake8 --max-line-length 120
-    git ls-files -z '*.py' ':!clients' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
-    (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client")
+    git ls-files -z '*.py' ':!clients' ':!examples' ':!tests/clients' | xargs -0 mypy --strict --no-error-summary --cache-dir "$cache/mypy"
+    (cd clients/python && "$repo/.local/python/bin/python" -m mypy --no-error-summary --cache-dir "$cache/mypy-client" \
+        forkypig hatch_build.py ../../examples)
+    product_version >/dev/null
+    (cd agent/console && sha256sum --check --quiet --strict dist/SHA256SUMS) ||
+        die "the web console's bundle does not match its sources: run 'npm run build' in agent/console"
     if has_node; then (cd agent/console && npm run --silent check); fi
 }
 
@@ -238,13 +243,33 @@ if is_complete && ! has_node; then
     skip "E2B's TypeScript client: it needs Node.js 20.18 or newer, with npm"
     export FP_TEST_WITHOUT_NODE=1
 fi
-has_node || skip "the checks of the web console's source: they need Node.js 20.18 or newer, with npm"
+has_node || skip "the linter and unit tests of the web console: they need Node.js 20.18 or newer, with npm"
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
     skip "the web console in a browser: it needs Node.js and /usr/bin/chromium" 'test(/^web_console::/)'
 fi
 if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of control groups: cgroup v2 is not mounted"; fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 
+check_dependencies() {
+    local checks=(bans licenses sources)
+    if [ "$size" = full ] && cargo-deny fetch db; then
+        checks+=(advisories)
+    else
+        skip "the advisories of cargo-deny: they need --full, and access to RustSec's database"
+    fi
+    say "checking the dependencies: ${checks[*]}"
+    cargo-deny --locked check --allow duplicate "${checks[@]}"
+}
+has_linter() { # PROGRAM
+    command -v "$1" >/dev/null && return
+    skip "$1: install it, or micromamba, with which deploy/deps.sh --test installs it"
+    return 1
+}
+if [ $# = 0 ] && is_complete && has_part units; then
+    PATH+=:$repo/.local/linters/bin
+    if has_linter cargo-deny; then check_dependencies || failed=1; fi
+    if has_linter actionlint; then actionlint .github/workflows/*.yml || failed=1; fi
+fi
 # nextest does not run examples in doc comments. rustdoc would read all crates again even if there are none.
 if has_part units && git grep -qE '^\s*//[/!](\s*```|\s{5})' -- '*/src/*.rs'; then
     say "testing the examples in doc comments"

@@ -1,6 +1,8 @@
 // Bundles the console into dist/, which the gateway embeds. With --check, fails if dist/ does not match the source.
 
+import { createHash } from "node:crypto";
 import { mkdirSync, readdirSync, readFileSync, writeFileSync } from "node:fs";
+import { relative } from "node:path";
 import { build } from "esbuild";
 
 const { outputFiles, metafile } = await build({
@@ -31,8 +33,18 @@ const licenses = [...packages].sort().map((folder) => {
   return `## ${folder.replace("node_modules/", "")}\n\n${readFileSync(`${folder}/${file}`, "utf8")}`;
 });
 
+const bundle = [...outputFiles, { path: "dist/licenses.txt", text: licenses.join("\n") }];
+
+// With these checksums, deploy/test.sh notices an outdated bundle also on a machine without Node.js.
+const sources = ["build.ts", "package-lock.json", "tsconfig.json", ...Object.keys(metafile.inputs).sort()]
+  .filter((path) => !path.startsWith("node_modules/"))
+  .map((path) => ({ path, text: readFileSync(path, "utf8") }));
+const checksums = [...sources, ...bundle].map(
+  ({ path, text }) => `${createHash("sha256").update(text).digest("hex")}  ${relative(".", path)}\n`,
+);
+
 mkdirSync("dist", { recursive: true });
-for (const { path, text } of [...outputFiles, { path: "dist/licenses.txt", text: licenses.join("\n") }]) {
+for (const { path, text } of [...bundle, { path: "dist/SHA256SUMS", text: checksums.join("") }]) {
   if (!process.argv.includes("--check")) writeFileSync(path, text);
   else if (readFileSync(path, "utf8") !== text) throw new Error(`${path} is outdated: run "npm run build"`);
 }

@@ -157,9 +157,12 @@ fn a_bad_archive_is_refused_and_leaves_nothing() -> anyhow::Result<()> {
                 "/machine/cpuModel",
                 json!("max -drive file=/etc/shadow"),
             )?,
-            "cpu",
+            "cpuModel: may hold letters, digits and _.,=+- only",
         ),
-        (with_value(&whole, "/name", json!("../warm"))?, "name"),
+        (
+            with_value(&whole, "/name", json!("../warm"))?,
+            r#"name: "../warm" is not a name"#,
+        ),
     ] {
         fs::write(folder.join("bad.fps"), bytes)?;
         run(&receiver, folder, "snapshot import bad.fps")?.refused(&[words])?;
