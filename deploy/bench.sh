@@ -43,7 +43,7 @@ Commands:
                      emulated host (deploy/test-hosts.sh), where only ratios mean anything, and a pass
                      of msb can take an hour. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
                      products, also writes its tables into docs/benchmarks.md
-  work               measures guests that work between their forks, on one node: a Debian guest that runs six
+  work               measures busy guests on one node: a Debian guest that runs six
                      commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s
                      (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
   archives           pushes a guest with PostgreSQL to another cluster, compares export and import with zstd, and

@@ -19,6 +19,8 @@ pub mod image;
 pub mod internet;
 pub mod lineage;
 pub mod linear;
+#[cfg(test)]
+mod manual;
 pub mod memory;
 mod minimal;
 #[cfg(test)]

@@ -30,12 +30,22 @@ pub struct Page {
 }
 
 impl Page {
-    /// Reads a page below `docs/`. Code blocks that name a language show files, and are left out.
+    /// Reads a page below `docs/`. In a `console` block, commands follow a `$`. Blocks that name another language show
+    /// files, and are left out.
     pub fn read(name: &str) -> anyhow::Result<Self> {
         let text = fs::read_to_string(repository().join("docs").join(name))?;
         // The parts between the marks of code blocks are text and code by turns.
         let blocks = text.split("```").skip(1).step_by(2);
-        let script: String = blocks.filter(|block| block.starts_with('\n')).collect();
+        let mut script = String::new();
+        for block in blocks {
+            if block.starts_with('\n') {
+                script.push_str(block);
+            } else if block.starts_with("console\n") {
+                for command in block.lines().filter_map(|line| line.strip_prefix("$ ")) {
+                    script.extend(["\n", command]);
+                }
+            }
+        }
         ensure!(!script.trim().is_empty(), "{name} has no commands");
         Ok(Self { script })
     }

@@ -1,4 +1,4 @@
-"""Prints the records of `measure` as Markdown tables: medians, ratios to the peers, and goals."""
+"""Prints the records of `measure` as Markdown tables: medians, and ratios to the peers."""
 import argparse
 import json
 import statistics
@@ -14,26 +14,22 @@ PEERS = ("msb", "smol")
 
 @dataclass(frozen=True)
 class Row:
-    """A figure and its goal. Less is better in all figures."""
+    """A figure of the comparison. Less is better in all figures."""
 
     figure: str
     title: str
-    goal: str
-    # The goal is that each peer's median is at least `min_ratio` times ours, or else that ours is at most `limit`.
-    min_ratio: float = 1
-    limit: float | None = None
     peers: tuple[str, ...] = PEERS
     decimals: int = 2
 
 
 ROWS = (
-    Row("first_fork", "first fork, until the copy answers, s", "faster than both"),
-    Row("next_fork", "next fork, until the copy answers, s", "3 times faster than both", min_ratio=3),
-    Row("longest_stop", "the parent's longest stop, s", "2 times shorter than both", min_ratio=2),
-    Row("copy_read", f"the copy reads its newest {NEXT_WRITE_MIB} MiB, s", "as fast as both"),
-    Row("forks_memory", "three forks: host memory with page cache, MiB", "no more than both", decimals=0),
-    Row("next_snapshot", "next snapshot, until it is on disk, s", "2 times faster", min_ratio=2, peers=("msb",)),
-    Row("next_snapshot_disk", "next snapshot, MiB", "at most 60", limit=60, peers=("msb",), decimals=0),
+    Row("first_fork", "first fork, until the copy answers, s"),
+    Row("next_fork", "next fork, until the copy answers, s"),
+    Row("longest_stop", "the parent's longest stop, s"),
+    Row("copy_read", f"the copy reads its newest {NEXT_WRITE_MIB} MiB, s"),
+    Row("forks_memory", "three forks: host memory with page cache, MiB", decimals=0),
+    Row("next_snapshot", "next snapshot, until it is on disk, s", peers=("msb",)),
+    Row("next_snapshot_disk", "next snapshot, MiB", peers=("msb",), decimals=0),
 )
 
 
@@ -45,17 +41,6 @@ def medians(passes: list[Record]) -> dict[str, dict[str, float]]:
             values[one["product"]].setdefault(figure, []).extend(measured)
     return {product: {figure: statistics.median(measured) for figure, measured in figures.items()}
             for product, figures in values.items()}
-
-
-def verdict(row: Row, ours: float | None, ratios: dict[str, float]) -> str:
-    """Returns `met`, `missed`, or `-` if that depends on a product that was not measured."""
-    if ours is None:
-        return "-"
-    if row.limit is not None:
-        return "met" if ours <= row.limit else "missed"
-    if any(ratio < row.min_ratio for ratio in ratios.values()):
-        return "missed"
-    return "met" if all(peer in ratios for peer in row.peers) else "-"
 
 
 def number(value: float | None, decimals: int) -> str:
@@ -74,9 +59,9 @@ def comparison(results: dict[str, dict[str, float]]) -> str:
         ours = values.get("fp")
         ratios = {peer: values[peer] / ours for peer in row.peers if peer in values and ours is not None and ours > 0}
         rows.append([row.title, *(number(values.get(product), row.decimals) for product in TITLES),
-                     *(number(ratios.get(peer), 2) for peer in PEERS), row.goal, verdict(row, ours, ratios)])
+                     *(number(ratios.get(peer), 2) for peer in PEERS)])
     ratio_titles = [f"{TITLES[peer]} / {TITLES['fp']}" for peer in PEERS]
-    return table(["median", *TITLES.values(), *ratio_titles, "goal", "result"], rows)
+    return table(["median", *TITLES.values(), *ratio_titles], rows)
 
 
 def guest_speed(ours: dict[str, float]) -> str:

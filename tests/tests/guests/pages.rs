@@ -28,8 +28,6 @@ fn tutorial() -> anyhow::Result<()> {
     let printed = page
         .before("fpagent cp", "mkdir docs; touch docs/page")?
         .replace(&[
-            ("-n 6", "-n 2"),
-            ("-n 20", "-n 3"),
             (
                 "fpagent exec try -it",
                 r"on_terminal 'exit\n' fpagent exec try -it",
