@@ -92,6 +92,7 @@ impl Visit<'_> {
             .find(identify)
             .await?
             .ok_or_else(|| self.refuse("unknown API key or access token"))?;
+
         let state = agent.state();
         if !self.accepts_link
             && state
@@ -103,6 +104,7 @@ impl Visit<'_> {
                 self.refuse("this key belongs to a sign-in link: open the link in a browser")
             );
         }
+
         let user = holder(&state, key, agent.now());
         let user = user
             .ok_or_else(|| self.refuse(&format!("the API key {key} has expired or was revoked")))?;

@@ -62,8 +62,9 @@ impl dyn Agent {
     /// only once a second, but clients expect the effect at once.
     pub(crate) async fn await_timeout(&self, vm: VmId) {
         let mut published = self.published();
-        let is_overdue = |one: Sandbox| !one.is_paused() && one.settings.ends_at <= self.now();
-        let effect = published.wait_for(|now| !Sandbox::of(&now.view, vm).is_some_and(is_overdue));
+        let effect = published.wait_for(|now| {
+            !Sandbox::of(&now.view, vm).is_some_and(|sandbox| sandbox.is_overdue(self.now()))
+        });
         drop(timeout(TIMEOUT_EFFECT, effect).await);
     }
 

@@ -8,7 +8,8 @@ use hyper::{
     body::Frame,
     header::{self, HeaderValue},
 };
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use tonic::{Code, Status, body::Body};
 use tonic_types::StatusExt as _;
 
@@ -41,8 +42,9 @@ pub fn whole(status: StatusCode, kind: &'static str, content: impl Into<Bytes>) 
     new(status, kind, Body::new(Full::new(content.into())))
 }
 
-pub fn json(status: StatusCode, value: &Value) -> Answer {
-    whole(status, JSON, format!("{value}\n"))
+/// An answer of one line of JSON. The fields of objects are sorted by name.
+pub fn json(status: StatusCode, content: &impl Serialize) -> Answer {
+    whole(status, JSON, format!("{}\n", json!(content)))
 }
 
 pub fn nothing() -> Answer {
@@ -62,11 +64,24 @@ pub fn streamed(
 }
 
 /// An error outside the Connect protocol. This is also E2B's format.
+#[derive(Serialize)]
+pub struct Problem {
+    code: u16,
+    message: String,
+}
+
+impl Problem {
+    pub fn new(status: StatusCode, message: &str) -> Self {
+        Self {
+            code: status.as_u16(),
+            message: message.to_owned(),
+        }
+    }
+}
+
+/// Answers with a [`Problem`].
 pub fn problem(status: StatusCode, message: &str) -> Answer {
-    json(
-        status,
-        &json!({"code": status.as_u16(), "message": message}),
-    )
+    json(status, &Problem::new(status, message))
 }
 
 /// Like [`problem`], for an error of the API with its hint.

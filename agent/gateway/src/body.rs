@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures::TryStreamExt as _;
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, http::uri::Authority};
+use percent_encoding::percent_decode_str;
 use serde::de::DeserializeOwned;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _},
@@ -26,6 +27,16 @@ pub fn header<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
         .get(name)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default()
+}
+
+/// The content type in lower case, without its parameters.
+pub fn media_type(headers: &HeaderMap) -> String {
+    header(headers, "content-type")
+        .split(';')
+        .next()
+        .unwrap_or_default()
+        .trim()
+        .to_ascii_lowercase()
 }
 
 /// The host and port that the client has asked for.
@@ -48,8 +59,8 @@ pub fn is_cross_origin(request: &Request) -> bool {
 
 /// The credentials in the header `Authorization`, if they are of this scheme.
 pub fn authorization<'a>(headers: &'a HeaderMap, scheme: &str) -> Option<&'a str> {
-    let (given, credentials) = header(headers, "authorization").split_once(' ')?;
-    given
+    let (sent_scheme, credentials) = header(headers, "authorization").split_once(' ')?;
+    sent_scheme
         .eq_ignore_ascii_case(scheme)
         .then(|| credentials.trim())
 }
@@ -61,6 +72,10 @@ pub fn basic(headers: &HeaderMap) -> Option<(String, String)> {
         .ok()?;
     let (user, password) = str::from_utf8(&pair).ok()?.split_once(':')?;
     Some((user.to_owned(), password.to_owned()))
+}
+
+pub fn percent_decoded(text: &str) -> String {
+    percent_decode_str(text).decode_utf8_lossy().into_owned()
 }
 
 /// The parameters of a URL.
@@ -81,6 +96,11 @@ impl Query {
             .iter()
             .filter(move |(key, _)| key == name)
             .map(|(_, value)| value.as_str())
+    }
+
+    /// The values of a parameter that may be repeated or separated by commas.
+    pub fn list(&self, name: &'static str) -> Vec<&str> {
+        self.all(name).flat_map(|list| list.split(',')).collect()
     }
 
     pub fn get(&self, name: &'static str) -> Option<&str> {
@@ -114,7 +134,8 @@ pub fn reader(request: Request) -> Result<Box<dyn AsyncRead + Send + Unpin>, Sta
 
 /// Reads one message, of limited size and in limited time.
 pub async fn message(from: impl AsyncRead + Unpin) -> Result<Bytes, Status> {
-    let (mut limited, mut bytes) = (from.take(limits::MESSAGE as u64 + 1), Vec::new());
+    let mut limited = from.take(limits::MESSAGE as u64 + 1);
+    let mut bytes = Vec::new();
     match timeout(limits::READ_TIMEOUT, limited.read_to_end(&mut bytes)).await {
         Ok(Ok(..=limits::MESSAGE)) => Ok(bytes.into()),
         Ok(Ok(_)) => Err(invalid("a message may have 4 MiB at most")),

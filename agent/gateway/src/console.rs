@@ -19,7 +19,8 @@ const ISOLATION: [(&str, &str); 5] = [
     (
         "content-security-policy",
         "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self'; connect-src 'self'; \
-         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'",
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+         require-trusted-types-for 'script'; trusted-types 'none'",
     ),
     ("cross-origin-opener-policy", "same-origin"),
     ("cross-origin-resource-policy", "same-origin"),
@@ -69,10 +70,11 @@ pub async fn answer(request: &Request) -> Answer {
     else {
         return answer::problem(StatusCode::NOT_FOUND, "the web console is at GET /");
     };
+
     let mut answer = answer::whole(StatusCode::OK, asset.kind, asset.content);
     if body::header(request.headers(), "accept-encoding")
         .split(',')
-        .any(|one| one.trim() == "gzip")
+        .any(|encoding| encoding.trim() == "gzip")
     {
         match asset
             .compressed
@@ -84,6 +86,7 @@ pub async fn answer(request: &Request) -> Answer {
         }
         answer::set(&mut answer, header::CONTENT_ENCODING, "gzip");
     }
+
     // After an upgrade, a browser must not combine old and new files.
     answer::set(&mut answer, header::CACHE_CONTROL, "no-store");
     for (name, value) in ISOLATION {

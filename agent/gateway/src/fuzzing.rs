@@ -1,4 +1,5 @@
-//! Gives any bytes to the gateway's private parsers, for `tests/fuzz`. Each function panics if a property does not hold.
+//! Gives any bytes to the gateway's private parsers, for `tests/fuzz`.
+//! Each function panics if a property does not hold.
 
 use std::io::Cursor;
 

@@ -1,7 +1,8 @@
 //! Describes the JSON API in OpenAPI 3.1, from the protobuf descriptors and their comments.
 
 use prost_reflect::{
-    DescriptorPool, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor, MethodDescriptor,
+    DescriptorPool, EnumDescriptor, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor,
+    MethodDescriptor,
 };
 use serde_json::{Map, Value, json};
 
@@ -12,33 +13,6 @@ use crate::{
 
 /// Returns the description as JSON.
 pub fn describe(api: &DescriptorPool) -> String {
-    let mut paths = Map::new();
-    // A host joins with a token, never with a key.
-    for service in api
-        .services()
-        .filter(|one| one.package_name() == PACKAGE && one.name() != "JoinService")
-    {
-        for method in service.methods() {
-            paths.insert(
-                format!("/{}/{}", service.full_name(), method.name()),
-                json!({"post": operation(&method)}),
-            );
-        }
-    }
-    let messages = api
-        .all_messages()
-        .filter(|one| one.package_name() == PACKAGE && !one.is_map_entry());
-    let mut schemas: Map<_, _> = messages
-        .map(|one| (one.name().to_owned(), object(&one)))
-        .collect();
-    for one in api.all_enums().filter(|one| one.package_name() == PACKAGE) {
-        let names: Value = one.values().map(|value| value.name().to_owned()).collect();
-        let description = comment(&one.parent_file(), one.path());
-        schemas.insert(
-            one.name().to_owned(),
-            json!({"type": "string", "enum": names, "description": description}),
-        );
-    }
     let error = json!({"type": "object", "properties": {
         "code": {"type": "string"},
         "message": {"type": "string"},
@@ -48,9 +22,9 @@ pub fn describe(api: &DescriptorPool) -> String {
         "openapi": "3.1.0",
         "info": {"title": "Forky Pig", "version": PACKAGE},
         "security": [{"key": []}],
-        "paths": paths,
+        "paths": paths(api),
         "components": {
-            "schemas": schemas,
+            "schemas": schemas(api),
             "responses": {"Error": {"description": "The call failed.", "content": {JSON: {"schema": error}}}},
             "securitySchemes": {"key": {"type": "http", "scheme": "bearer"}},
         },
@@ -58,8 +32,36 @@ pub fn describe(api: &DescriptorPool) -> String {
     format!("{whole:#}\n")
 }
 
+fn paths(api: &DescriptorPool) -> Map<String, Value> {
+    let mut paths = Map::new();
+    // A host joins with a token, never with a key.
+    for service in api
+        .services()
+        .filter(|service| service.package_name() == PACKAGE && service.name() != "JoinService")
+    {
+        for method in service.methods() {
+            paths.insert(
+                format!("/{}/{}", service.full_name(), method.name()),
+                json!({"post": operation(&method)}),
+            );
+        }
+    }
+    paths
+}
+
+fn schemas(api: &DescriptorPool) -> Map<String, Value> {
+    let messages = api
+        .all_messages()
+        .filter(|message| message.package_name() == PACKAGE && !message.is_map_entry())
+        .map(|message| (message.name().to_owned(), object(&message)));
+    let enums = api
+        .all_enums()
+        .filter(|kind| kind.package_name() == PACKAGE)
+        .map(|kind| (kind.name().to_owned(), enumeration(&kind)));
+    messages.chain(enums).collect()
+}
+
 fn operation(method: &MethodDescriptor) -> Value {
-    let content = |message: MessageDescriptor, is_stream| json!({(if is_stream { LINES } else { JSON }): {"schema": reference(message.name())}});
     let streams = method.is_client_streaming() || method.is_server_streaming();
     json!({
         "operationId": method.name(),
@@ -71,6 +73,17 @@ fn operation(method: &MethodDescriptor) -> Value {
             "default": {"$ref": "#/components/responses/Error"},
         },
     })
+}
+
+fn content(message: MessageDescriptor, is_stream: bool) -> Value {
+    let media_type = if is_stream { LINES } else { JSON };
+    json!({media_type: {"schema": reference(message.name())}})
+}
+
+fn enumeration(kind: &EnumDescriptor) -> Value {
+    let names: Value = kind.values().map(|value| value.name().to_owned()).collect();
+    let description = comment(&kind.parent_file(), kind.path());
+    json!({"type": "string", "enum": names, "description": description})
 }
 
 fn object(message: &MessageDescriptor) -> Value {
@@ -106,11 +119,11 @@ fn value(kind: Kind) -> Value {
         Kind::Int64 | Kind::Uint64 | Kind::Sint64 | Kind::Fixed64 | Kind::Sfixed64 => {
             json!({"type": "string", "format": "int64"})
         }
-        Kind::Message(one) if one.full_name() == "google.protobuf.Timestamp" => {
+        Kind::Message(descriptor) if descriptor.full_name() == "google.protobuf.Timestamp" => {
             json!({"type": "string", "format": "date-time"})
         }
-        Kind::Message(one) => reference(one.name()),
-        Kind::Enum(one) => reference(one.name()),
+        Kind::Message(descriptor) => reference(descriptor.name()),
+        Kind::Enum(descriptor) => reference(descriptor.name()),
     }
 }
 

@@ -54,8 +54,8 @@ pub enum StartError {
 }
 
 impl Options {
-    /// The address of the gateway for browsers. A certificate for web addresses covers the names below the domain, but not
-    /// always the domain itself.
+    /// The address of the gateway for browsers. A certificate for web addresses covers the names below the domain, but
+    /// not always the domain itself.
     pub fn url(&self) -> Option<String> {
         let address = self.http?;
         Some(match (&self.http_cert, &*self.http_domain) {
@@ -87,10 +87,10 @@ fn address(text: &str) -> io::Result<SocketAddr> {
 
 fn domain(text: &str) -> io::Result<String> {
     let domain = text.to_ascii_lowercase();
-    match domain.split('.').all(domain::names::is_valid) {
-        true => Ok(domain),
-        false => Err(io::Error::other(
+    if !domain.split('.').all(domain::names::is_valid) {
+        return Err(io::Error::other(
             "must be a name such as vms.example.com, without scheme, wildcard or port",
-        )),
+        ));
     }
+    Ok(domain)
 }

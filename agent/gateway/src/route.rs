@@ -63,6 +63,7 @@ impl Gateway {
                 "the headers are larger than 32 KiB",
             );
         }
+
         let visit = Visit {
             admission: &self.admission,
             from,
@@ -75,13 +76,7 @@ impl Gateway {
             }
             Some(address) => self.ports.answer(visit, &address, request).await,
             None if path == "/files" => e2b::in_guest(visit, None, request).await,
-            None if path == "/health" => match self.admission.agent.has_caught_up() {
-                true => answer::nothing(),
-                false => answer::problem(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    "this node has not reached its cluster since it started",
-                ),
-            },
+            None if path == "/health" => self.health(),
             None if path == "/openapi.json" => {
                 answer::whole(StatusCode::OK, answer::JSON, self.openapi.clone())
             }
@@ -95,5 +90,15 @@ impl Gateway {
             }
             None => e2b::manage(visit, &self.domain, self.has_tls, request).await,
         }
+    }
+
+    fn health(&self) -> Answer {
+        if self.admission.agent.has_caught_up() {
+            return answer::nothing();
+        }
+        answer::problem(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "this node has not reached its cluster since it started",
+        )
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{self, Phase, Power, State, Vm, VmId};
+use domain::{self, Millis, Phase, Power, State, Vm, VmId};
 use guest::sandbox::Pairs;
 use hyper::{header::HeaderValue, http::uri::Authority};
 use proto::v1;
@@ -29,9 +29,10 @@ pub fn vm_of(id: &str) -> Option<VmId> {
 
 /// True if a name has the form of a sandbox's id.
 pub fn is_id(name: &str) -> bool {
-    let is_secret =
-        |digits: &str| digits.len() == 16 && digits.bytes().all(|one| one.is_ascii_hexdigit());
-    vm_of(name).is_some() && name.get(ulid::ULID_LEN..).is_some_and(is_secret)
+    let secret = name.get(ulid::ULID_LEN..).unwrap_or_default();
+    vm_of(name).is_some()
+        && secret.len() == 16
+        && secret.bytes().all(|digit| digit.is_ascii_hexdigit())
 }
 
 /// The header `Host` that a sandbox's mask gives to the requests for a port.
@@ -42,12 +43,12 @@ pub fn masked_host(mask: &str, port: u16) -> Result<HeaderValue, Status> {
             && !text.contains('@')
             && (parsed.host() == text || parsed.port().is_some())
     });
-    match is_valid {
-        true => text.parse().map_err(invalid),
-        false => Err(invalid(
+    if !is_valid {
+        return Err(invalid(
             "maskRequestHost must be HOST or HOST:PORT in ASCII, such as localhost:${PORT}",
-        )),
+        ));
     }
+    text.parse().map_err(invalid)
 }
 
 /// The settings of a sandbox, as the API writes them.
@@ -101,6 +102,11 @@ impl Sandbox {
     /// E2B knows only running and paused sandboxes. A VM that has ended counts as paused, because its disk is kept.
     pub fn is_paused(&self) -> bool {
         self.vm.power != Power::Running || matches!(self.vm.phase, Phase::Stopped | Phase::Failed)
+    }
+
+    /// True if the sandbox runs past its time-out.
+    pub fn is_overdue(&self, now: Millis) -> bool {
+        !self.is_paused() && self.settings.ends_at <= now
     }
 
     /// True if the sandbox runs, or a request resumes it.

@@ -61,19 +61,23 @@ pub fn start(
     let Some(address) = options.http else {
         return Ok(None);
     };
+
     let threads = Builder::new_multi_thread()
         .thread_name("http")
         .enable_all()
         .build()
         .map_err(StartError::Threads)?;
     let handle = threads.handle().clone();
-    let (running, _inside) = (Running(Some(threads)), handle.enter());
+    let running = Running(Some(threads));
+    let _inside = handle.enter();
+
     let files = options.http_cert.as_ref().zip(options.http_key.as_ref());
     let tls = files
         .map(|(certificate, key)| tls::follow(certificate, key))
         .transpose()?;
     let listener = listen(address).map_err(|error| StartError::Listen(address, error))?;
     let gateway = Arc::new(Gateway::new(options, Arc::new(agent))?);
+
     tracing::info!(%address, tls = tls.is_some(), "serving HTTP");
     tokio::spawn(Arc::clone(&gateway).tidy());
     tokio::spawn(stop.run_until_cancelled_owned(accept(listener, tls, gateway)));
@@ -149,10 +153,12 @@ impl Client {
 
     async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let requests = watch::Sender::new(0);
-        let (count, from) = (requests.subscribe(), self.from);
+        let count = requests.subscribe();
+        let from = self.from;
         let service = service_fn(move |request: Request<Incoming>| {
             let mut request = request.map(Draining::from);
-            let (gateway, open) = (Arc::clone(&self.gateway), Open::new(&requests));
+            let gateway = Arc::clone(&self.gateway);
+            let open = Open::new(&requests);
             // A WebSocket outlives this task, and still counts as a connection.
             request.extensions_mut().insert(Arc::clone(&self.place));
             async move {
@@ -165,6 +171,7 @@ impl Client {
                 }))
             }
         });
+
         let mut server = auto::Builder::new(TokioExecutor::new());
         server.http1().max_buf_size(2 * limits::HEADERS as usize);
         // With a smaller connection window, a few stalled uploads would stop all other requests of their client.
@@ -174,6 +181,7 @@ impl Client {
             .max_concurrent_streams(limits::STREAMS)
             .initial_stream_window_size(512 << 10)
             .initial_connection_window_size(16 << 20);
+
         tokio::select! {
             served = server.serve_connection_with_upgrades(TokioIo::new(stream), service) => {
                 if let Err(error) = served {

@@ -34,9 +34,9 @@ pub enum TlsError {
 /// Loads a certificate and its key, and starts a task that follows their files.
 pub fn follow(certificate: &Path, key: &Path) -> Result<watch::Receiver<TlsAcceptor>, TlsError> {
     let files = [certificate.to_owned(), key.to_owned()];
-    let contents = |files: &[PathBuf; 2]| files.each_ref().map(|file| fs::read(file).ok());
     let mut known = contents(&files);
     let (sender, current) = watch::channel(load(&files)?);
+
     tokio::spawn(async move {
         loop {
             sleep(PAUSE).await;
@@ -57,6 +57,10 @@ pub fn follow(certificate: &Path, key: &Path) -> Result<watch::Receiver<TlsAccep
     Ok(current)
 }
 
+fn contents(files: &[PathBuf; 2]) -> [Option<Vec<u8>>; 2] {
+    files.each_ref().map(|file| fs::read(file).ok())
+}
+
 fn load([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, TlsError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text(certificate)?).collect();
     let chain = chain.and_then(|all| {
@@ -68,6 +72,7 @@ fn load([certificate, key]: &[PathBuf; 2]) -> Result<TlsAcceptor, TlsError> {
         chain.map_err(|error| TlsError::Format(certificate.clone(), "certificate", error))?;
     let private = PrivateKeyDer::from_pem_slice(&text(key)?)
         .map_err(|error| TlsError::Format(key.clone(), "unencrypted private key", error))?;
+
     let mut config =
         ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
             .with_safe_default_protocol_versions()?

@@ -55,9 +55,13 @@ pub struct Tunnel {
 impl Tunnel {
     /// Connects. Wakes the VM if it sleeps, and follows it if it is being moved, reset or restored.
     pub async fn open(caller: &Caller, vm: VmId, end: End) -> Result<Self, Status> {
-        let place = |state: &State| state.vms.get(&vm).map(|vm| (vm.node, vm.boot));
         retry(|| async {
-            let before = place(&caller.agent.state());
+            let before = caller
+                .agent
+                .state()
+                .vms
+                .get(&vm)
+                .map(|vm| (vm.node, vm.boot));
             let status = match Self::connect(caller, vm, end).await {
                 Err(status)
                     if matches!(status.code(), Code::Aborted | Code::FailedPrecondition) =>
@@ -66,10 +70,13 @@ impl Tunnel {
                 }
                 outcome => return outcome,
             };
-            match place(&*caller.agent.settled(vm).await?) == before {
-                true => Err(status),
-                false => Err(Status::unavailable(status.message())),
+
+            let state = caller.agent.settled(vm).await?;
+            if state.vms.get(&vm).map(|vm| (vm.node, vm.boot)) == before {
+                return Err(status);
             }
+            // With this code, `retry` connects again.
+            Err(Status::unavailable(status.message()))
         })
         .await
     }
@@ -88,10 +95,9 @@ impl Tunnel {
             part: Some(In::Start(start)),
         })
         .chain(ReceiverStream::new(requests));
-        let (mut client, mut cut) = (
-            GuestServiceClient::new(caller.clone()),
-            cut(caller.clone(), vm, end).boxed(),
-        );
+
+        let mut client = GuestServiceClient::new(caller.clone());
+        let mut cut = cut(caller.clone(), vm, end).boxed();
         let outward = tokio::select! {
             biased;
             called = client.forward(requests) => called?.into_inner(),
@@ -131,19 +137,23 @@ const CUT: &str = "the VM was moved or deleted, or the access to it has ended";
 /// Returns when the caller loses access, or the VM leaves its node. A lost node would not end its streams.
 async fn cut(caller: Caller, id: VmId, end: End) {
     let node = caller.agent.state().vms.get(&id).map(|vm| vm.node);
-    let is_permitted = |state: &State| match end {
-        End::Port(port) if caller.is_visitor() => {
-            state.is_exposed(id, port) || state.sandbox(id).is_some_and(|one| one.is_public)
-        }
-        _ => holder(state, caller.user.certificate, caller.agent.now()).is_some(),
-    };
     let valid_for =
         Duration::from_millis(caller.user.expires_at.saturating_sub(caller.agent.now()));
     let mut published = caller.agent.published();
     let ended = published.wait_for(|now| {
-        now.view.vms.get(&id).map(|vm| vm.node) != node || !is_permitted(&now.view)
+        now.view.vms.get(&id).map(|vm| vm.node) != node
+            || !is_permitted(&now.view, &caller, id, end)
     });
     drop(timeout(valid_for, ended).await);
+}
+
+fn is_permitted(state: &State, caller: &Caller, vm: VmId, end: End) -> bool {
+    match end {
+        End::Port(port) if caller.is_visitor() => {
+            state.is_exposed(vm, port) || state.sandbox(vm).is_some_and(|sandbox| sandbox.is_public)
+        }
+        _ => holder(state, caller.user.certificate, caller.agent.now()).is_some(),
+    }
 }
 
 impl AsyncRead for Tunnel {

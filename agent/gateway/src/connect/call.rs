@@ -24,6 +24,7 @@ pub async fn call(
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name())
         .parse()
         .map_err(invalid)?;
+
     // A broken request must abort the call. If its stream just ended, a part of the input would look complete.
     let (report, mut reports) = mpsc::unbounded_channel();
     let input = method.input();
@@ -45,6 +46,7 @@ pub async fn call(
         }
     }
     .boxed();
+
     let mut requests = tonic::Request::new(requests);
     if let Some(timeout) = timeout {
         requests.set_timeout(Duration::from_millis(timeout));
@@ -54,6 +56,7 @@ pub async fn call(
         called = client.streaming(requests, path, Dynamic(method.output())) => called?.into_inner(),
         status = &mut broken => return Err(status),
     };
+
     let answers = stream::try_unfold(
         (answers, broken),
         move |(mut answers, mut broken)| async move {

@@ -1,5 +1,5 @@
-//! The API `forkypig.v1` by the Connect protocol (<https://connectrpc.com/docs/protocol>). Calls are translated with the
-//! protobuf descriptors, so a new call needs no code here. gRPC requests are passed on as they are.
+//! The API `forkypig.v1` by the Connect protocol (<https://connectrpc.com/docs/protocol>). Calls are translated with
+//! the protobuf descriptors, so a new call needs no code here. gRPC requests are passed on as they are.
 
 mod call;
 mod codec;
@@ -14,7 +14,7 @@ use self::{call::call, codec::Encoding, wire::Framing};
 use crate::{
     admission::Visit,
     answer::{self, Answer},
-    body::{Request, header},
+    body::{Request, header, media_type},
 };
 
 /// The package whose services are offered.
@@ -29,12 +29,8 @@ pub async fn answer(mut visit: Visit<'_>, api: &DescriptorPool, request: Request
             .await
             .unwrap_or_else(|status| wire::failure(&status));
     }
-    let kind = header(request.headers(), "content-type")
-        .split(';')
-        .next()
-        .unwrap_or_default()
-        .trim()
-        .to_ascii_lowercase();
+
+    let kind = media_type(request.headers());
     let admitted = visit.to_api(request.headers()).await;
     let found = admitted.and_then(|caller| Ok((caller, method(api, request.uri().path())?)));
     if matches!(&*kind, "application/grpc" | "application/grpc+proto") {
@@ -43,6 +39,7 @@ pub async fn answer(mut visit: Visit<'_>, api: &DescriptorPool, request: Request
             Err(status) => status.into_http(),
         };
     }
+
     let (caller, method) = match found {
         Ok(found) => found,
         Err(status) => return wire::failure(&status),
@@ -50,30 +47,58 @@ pub async fn answer(mut visit: Visit<'_>, api: &DescriptorPool, request: Request
     if request.method() != Method::POST {
         return answer::problem(StatusCode::METHOD_NOT_ALLOWED, "all calls use POST");
     }
-    let streams = method.is_client_streaming() || method.is_server_streaming();
-    let (encoding, framing, kind) = match (&*kind, streams) {
-        ("application/json", false) => (Encoding::Json, Framing::Whole, answer::JSON),
-        ("application/json" | wire::LINES, true) => (Encoding::Json, Framing::Lines, wire::LINES),
-        (wire::BINARY, false) => (Encoding::Binary, Framing::Whole, wire::BINARY),
-        (wire::JSON_STREAM, true) => (Encoding::Json, Framing::Envelopes, wire::JSON_STREAM),
-        (wire::BINARY_STREAM, true) => (Encoding::Binary, Framing::Envelopes, wire::BINARY_STREAM),
-        _ => {
-            return answer::problem(
-                StatusCode::UNSUPPORTED_MEDIA_TYPE,
-                "send the header `Content-Type: application/json`",
-            );
-        }
+    let Some(format) = Format::of(&kind, &method) else {
+        return answer::problem(
+            StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            "send the header `Content-Type: application/json`",
+        );
     };
+
     let called = async {
         let timeout = wire::timeout(request.headers())?;
-        let messages = match framing {
+        let messages = match format.framing {
             // A single request may be spread over several lines.
             Framing::Lines if !method.is_client_streaming() => Framing::Whole.read(request)?,
             framing => framing.read(request)?,
         };
-        call(caller, &method, encoding, messages, timeout).await
+        call(caller, &method, format.encoding, messages, timeout).await
     };
-    framing.answer(kind, called.await).await
+    format
+        .framing
+        .answer(format.content_type, called.await)
+        .await
+}
+
+/// How the messages of a call are written.
+struct Format {
+    encoding: Encoding,
+    framing: Framing,
+    /// The content type of the answer.
+    content_type: &'static str,
+}
+
+impl Format {
+    /// Returns `None` if `method` cannot be called with this media type.
+    fn of(media_type: &str, method: &MethodDescriptor) -> Option<Self> {
+        let streams = method.is_client_streaming() || method.is_server_streaming();
+        let (framing, content_type) = match (media_type, streams) {
+            (answer::JSON, false) => (Framing::Whole, answer::JSON),
+            (answer::JSON | wire::LINES, true) => (Framing::Lines, wire::LINES),
+            (wire::BINARY, false) => (Framing::Whole, wire::BINARY),
+            (wire::JSON_STREAM, true) => (Framing::Envelopes, wire::JSON_STREAM),
+            (wire::BINARY_STREAM, true) => (Framing::Envelopes, wire::BINARY_STREAM),
+            _ => return None,
+        };
+        let encoding = match content_type {
+            wire::BINARY | wire::BINARY_STREAM => Encoding::Binary,
+            _ => Encoding::Json,
+        };
+        Some(Self {
+            encoding,
+            framing,
+            content_type,
+        })
+    }
 }
 
 fn method(api: &DescriptorPool, path: &str) -> Result<MethodDescriptor, Status> {

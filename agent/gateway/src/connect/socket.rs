@@ -11,7 +11,6 @@ use hyper::{
 use hyper_util::rt::TokioIo;
 use prost_reflect::MethodDescriptor;
 use ring::digest;
-use serde_json::json;
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc},
     time::timeout,
@@ -54,14 +53,29 @@ pub async fn accept(
     let key =
         key.ok_or_else(|| visit.refuse("offer two subprotocols: forkypig.v1, and an API key"))?;
     let caller = visit.count(visit.with_key(key).await?)?;
-    let challenge = format!(
-        "{}{HANDSHAKE_SUFFIX}",
-        body::header(request.headers(), "sec-websocket-key")
-    );
+
+    let answer = handshake(body::header(request.headers(), "sec-websocket-key"))?;
+    let upgraded = upgrade::on(&mut request);
+    let connection = request
+        .extensions_mut()
+        .remove::<Arc<OwnedSemaphorePermit>>();
+    tokio::spawn(async move {
+        let _counted = connection;
+        if let Ok(upgraded) = upgraded.await {
+            carry(caller, method, upgraded).await;
+        }
+    });
+    Ok(answer)
+}
+
+/// The answer that accepts a WebSocket whose client has sent `nonce`.
+fn handshake(nonce: &str) -> Result<Answer, Status> {
+    let challenge = format!("{nonce}{HANDSHAKE_SUFFIX}");
     let proof = BASE64_STANDARD.encode(digest::digest(
         &digest::SHA1_FOR_LEGACY_USE_ONLY,
         challenge.as_bytes(),
     ));
+
     let mut answer = Answer::default();
     *answer.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     answer.headers_mut().insert(
@@ -71,18 +85,6 @@ pub async fn accept(
     answer::set(&mut answer, header::CONNECTION, "upgrade");
     answer::set(&mut answer, header::UPGRADE, "websocket");
     answer::set(&mut answer, header::SEC_WEBSOCKET_PROTOCOL, "forkypig.v1");
-    let (upgraded, connection) = (
-        upgrade::on(&mut request),
-        request
-            .extensions_mut()
-            .remove::<Arc<OwnedSemaphorePermit>>(),
-    );
-    tokio::spawn(async move {
-        let _counted = connection;
-        if let Ok(upgraded) = upgraded.await {
-            carry(caller, method, upgraded).await;
-        }
-    });
     Ok(answer)
 }
 
@@ -95,12 +97,14 @@ async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
         WebSocketStream::from_raw_socket(TokioIo::new(upgraded), Role::Server, Some(config))
             .await
             .split();
+
     let (requests, messages) = mpsc::channel(1);
     let messages = ReceiverStream::new(messages).take(if method.is_client_streaming() {
         usize::MAX
     } else {
         1
     });
+
     let reading = async {
         while let Some(frame) = frames.try_next().await.map_err(invalid)? {
             if frame.is_text() || frame.is_binary() {
@@ -122,12 +126,11 @@ async fn carry(caller: Caller, method: MethodDescriptor, upgraded: Upgraded) {
         outcome = reading => outcome,
         outcome = writing => outcome,
     };
+
     let closing = async {
         if let Err(status) = outcome {
-            sink.send(Message::text(
-                json!({"error": wire::error(&status)}).to_string(),
-            ))
-            .await?;
+            sink.send(Message::text(wire::stream_error(&status)))
+                .await?;
         }
         sink.close().await?;
         frames.try_for_each(|_| std::future::ready(Ok(()))).await

@@ -1,6 +1,6 @@
 //! The framing and the errors of the Connect protocol.
 
-use std::future::ready;
+use std::{collections::HashMap, future::ready};
 
 use async_compression::tokio::bufread::GzipDecoder;
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
@@ -11,7 +11,8 @@ use futures::{
 };
 use hyper::{HeaderMap, StatusCode};
 use prost::Message as _;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 use tokio::io::AsyncRead;
 use tokio_util::codec::{FramedRead, LengthDelimitedCodec, LinesCodec};
 use tonic::Status;
@@ -92,13 +93,14 @@ impl Framing {
             (Self::Envelopes, Err(status)) => stream::iter([Err(status)]).boxed(),
             (_, Err(status)) => return failure(&status),
         };
+
         let parts = stream::unfold(Some(messages), move |messages| async move {
             let mut messages = messages?;
             let end = match messages.next().await {
                 Some(Ok(message)) => return Some((self.wrap(0, message), Some(messages))),
-                Some(Err(status)) => json!({"error": error(&status)}),
+                Some(Err(status)) => stream_error(&status),
                 None if self == Self::Lines => return None,
-                None => json!({}),
+                None => "{}".to_owned(),
             };
             Some((self.wrap(LAST, format!("{end}\n").into()), None))
         });
@@ -142,17 +144,68 @@ pub fn timeout(headers: &HeaderMap) -> Result<Option<u64>, Status> {
 
 /// The answer of a call that failed before its first message.
 pub fn failure(status: &Status) -> Answer {
-    answer::json(meaning(status.code()).1, &error(status))
+    answer::json(meaning(status.code()).1, &CallError::of(status))
 }
 
-pub fn error(status: &Status) -> Value {
-    let details = pb::Status::decode(status.details()).unwrap_or_default().details.into_iter().map(|detail| {
-        let kind = detail.type_url.rsplit('/').next().unwrap_or_default();
-        let mut shown = json!({"type": kind, "value": BASE64_STANDARD_NO_PAD.encode(&detail.value)});
-        if let Some(info) = status.get_details_error_info().filter(|_| kind == "google.rpc.ErrorInfo") {
-            shown["debug"] = json!({"reason": info.reason, "domain": info.domain, "metadata": info.metadata});
+/// The JSON that ends a failed stream.
+pub fn stream_error(status: &Status) -> String {
+    json!({"error": CallError::of(status)}).to_string()
+}
+
+#[derive(Serialize)]
+struct CallError<'a> {
+    code: &'static str,
+    message: &'a str,
+    details: Vec<ErrorDetail>,
+}
+
+impl<'a> CallError<'a> {
+    fn of(status: &'a Status) -> Self {
+        let details = pb::Status::decode(status.details())
+            .unwrap_or_default()
+            .details;
+        Self {
+            code: meaning(status.code()).0,
+            message: status.message(),
+            details: details
+                .iter()
+                .map(|detail| ErrorDetail::of(status, detail))
+                .collect(),
         }
-        shown
-    });
-    json!({"code": meaning(status.code()).0, "message": status.message(), "details": details.collect::<Value>()})
+    }
+}
+
+#[derive(Serialize)]
+struct ErrorDetail {
+    r#type: String,
+    /// Protobuf in Base64.
+    value: String,
+    /// The content of `value`, for clients without protobuf.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    debug: Option<ErrorInfo>,
+}
+
+#[derive(Serialize)]
+struct ErrorInfo {
+    reason: String,
+    domain: String,
+    metadata: HashMap<String, String>,
+}
+
+impl ErrorDetail {
+    fn of(status: &Status, detail: &prost_types::Any) -> Self {
+        let kind = detail.type_url.rsplit('/').next().unwrap_or_default();
+        let info = status
+            .get_details_error_info()
+            .filter(|_| kind == "google.rpc.ErrorInfo");
+        Self {
+            r#type: kind.to_owned(),
+            value: BASE64_STANDARD_NO_PAD.encode(&detail.value),
+            debug: info.map(|info| ErrorInfo {
+                reason: info.reason,
+                domain: info.domain,
+                metadata: info.metadata,
+            }),
+        }
+    }
 }

@@ -12,12 +12,12 @@ use serde_json::Value;
 use tonic::Status;
 
 use crate::{
-    body::{header, invalid},
+    body::{invalid, media_type},
     connect::wire,
 };
 
-/// Maximum number of values in an answer: twice as many as the longest list of files has. A decoded value takes much more
-/// memory than its JSON, which a guest could exploit.
+/// Maximum number of values in an answer: twice as many as the longest list of files has. A decoded value takes much
+/// more memory than its JSON, which a guest could exploit.
 const MAX_VALUES: usize = 500_000;
 
 static DESCRIPTORS: LazyLock<Result<DescriptorPool, DescriptorError>> = LazyLock::new(|| {
@@ -30,21 +30,19 @@ pub struct Binary(MethodDescriptor);
 impl Binary {
     /// Returns `None` if the request's content type is not binary protobuf.
     pub fn of(headers: &HeaderMap, method: &str) -> Result<Option<Self>, Status> {
-        let kind = header(headers, "content-type")
-            .split(';')
-            .next()
-            .unwrap_or_default()
-            .trim()
-            .to_ascii_lowercase();
+        let kind = media_type(headers);
         if ![wire::BINARY, wire::BINARY_STREAM].contains(&kind.as_str()) {
             return Ok(None);
         }
+
         let pool = DESCRIPTORS
             .as_ref()
             .map_err(|error| Status::internal(error.to_string()))?;
-        let found = pool
-            .services()
-            .find_map(|service| service.methods().find(|one| one.name() == method));
+        let found = pool.services().find_map(|service| {
+            service
+                .methods()
+                .find(|descriptor| descriptor.name() == method)
+        });
         let found = found.ok_or_else(|| Status::internal(format!("{method} has no descriptor")))?;
         Ok(Some(Self(found)))
     }

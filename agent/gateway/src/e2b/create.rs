@@ -7,8 +7,8 @@ use proto::v1::{
     self, CreateVmRequest, ForkRequest, ForkedVm, set_serving_request::Change,
     vm_service_client::VmServiceClient,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tonic::Status;
 
 use super::{
@@ -16,12 +16,12 @@ use super::{
     guest::{Call, GUEST_PORT},
     life,
     outgoing::Outgoing,
-    team::{Team, timeout, untagged},
+    team::{SandboxAccess, Team, timeout, untagged},
     templates::lookup::{Template, template},
     unclaimed::Unclaimed,
 };
 use crate::{
-    answer::{self, Answer},
+    answer::{self, Answer, Problem},
     body::{self, Request, invalid, unsupported},
     caller::change,
     limits::QUEUE_MS,
@@ -100,6 +100,7 @@ impl New {
         if !host_mask.is_empty() {
             masked_host(&host_mask, u16::MAX)?;
         }
+
         let public = allow_public_traffic.unwrap_or(true);
         Ok(v1::Sandbox {
             template: untagged(&self.template).to_owned(),
@@ -136,6 +137,7 @@ pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
         }
         Template::Image(image) => boot(team, image, &new, settings, request_id).await?,
     };
+
     if !new.env_vars.is_empty()
         && let Err(status) = Call::once(
             &team.caller,
@@ -201,12 +203,9 @@ async fn boot(
         queue_ms: QUEUE_MS,
         ..CreateVmRequest::default()
     };
-    let sandbox = created(
-        team,
-        &change!(team.caller, VmServiceClient::create_vm, request)
-            .await?
-            .id,
-    )?;
+    let vm = change!(team.caller, VmServiceClient::create_vm, request).await?;
+
+    let sandbox = created(team, &vm.id)?;
     life::set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
     Ok(sandbox)
 }
@@ -219,16 +218,24 @@ pub struct Fork {
     _others: NoOthers,
 }
 
-pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> {
+/// The outcome for one child of a fork.
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum ForkResult {
+    Sandbox(Box<SandboxAccess>),
+    Error(Problem),
+}
+
+pub async fn fork(team: &Team, id: &str, options: Fork) -> Result<Answer, Status> {
     let Sandbox { vm, settings, .. } = team.find(id).await?;
     let request_id = team.request_id();
     let request = ForkRequest {
         source: vm.id.to_string(),
-        count: asked.count.unwrap_or(1),
+        count: options.count.unwrap_or(1),
         name: name(&request_id),
         request_id,
         sandbox: Some(v1::Sandbox {
-            timeout_ms: timeout(asked.timeout),
+            timeout_ms: timeout(options.timeout),
             ..sandbox_message(&settings)
         }),
         queue_ms: QUEUE_MS,
@@ -240,19 +247,20 @@ pub async fn fork(team: &Team, id: &str, asked: Fork) -> Result<Answer, Status> 
         unclaimed.claim();
     }
 
+    let response = change!(team.caller, VmServiceClient::fork, request).await?;
     let mut results = Vec::new();
-    for forked in change!(team.caller, VmServiceClient::fork, request)
-        .await?
-        .children
-    {
+    for forked in response.children {
         results.push(match child(team, forked).await {
-            Ok(sandbox) => json!({"sandbox": team.hand_over(&sandbox)}),
-            Err(status) => json!({"error": {"code": answer::meaning(status.code()).1.as_u16(), "message": status.message()}}),
+            Ok(sandbox) => ForkResult::Sandbox(Box::new(team.hand_over(&sandbox))),
+            Err(status) => ForkResult::Error(Problem::new(
+                answer::meaning(status.code()).1,
+                status.message(),
+            )),
         });
     }
 
     unclaimed.claim();
-    Ok(answer::json(StatusCode::CREATED, &results.into()))
+    Ok(answer::json(StatusCode::CREATED, &results))
 }
 
 /// Returns the sandbox of a fork. A failed one is deleted, because its client never learns its id.

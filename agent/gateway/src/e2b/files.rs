@@ -4,13 +4,14 @@ use std::{io, pin::pin};
 
 use bytes::Bytes;
 use domain::VmId;
-use futures::{FutureExt as _, Stream, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, channel::mpsc, stream};
 use guest::sandbox::{ByteRange, FilePart, Frame, Pairs, PayloadKind, What};
 use hyper::{HeaderMap, StatusCode, header};
 use multer::Multipart;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
+use tokio::io::AsyncRead;
 use tokio_util::io::ReaderStream;
 use tonic::Status;
 
@@ -41,6 +42,7 @@ pub async fn download(
         range: Some(range.unwrap_or(ByteRange::WHOLE)),
     };
     let mut call = Call::open(caller, vm, query.get("username").unwrap_or_default(), what).await?;
+
     // The first frame decides the HTTP status.
     let (part, first) = match call.next().await? {
         Some(Frame(PayloadKind::Message, part)) => (Some(parse::<FilePart>(&part)?), None),
@@ -50,21 +52,30 @@ pub async fn download(
     let rest = stream::try_unfold(call, |mut call| async {
         Ok(call.next().await?.map(|frame| (frame.1, call)))
     });
+
     let kind = mime_guess::from_path(path)
         .first_raw()
         .unwrap_or("application/octet-stream");
-    let mut answer = match has_ended {
-        true => answer::whole(StatusCode::OK, kind, ""),
-        false => answer::streamed(
+    let mut answer = if has_ended {
+        answer::whole(StatusCode::OK, kind, "")
+    } else {
+        answer::streamed(
             kind,
             stream::iter(first.flatten().map(|frame| Ok(frame.1))).chain(rest),
-        ),
+        )
     };
     if let Some(part) = part {
         describe_part(&mut answer, part, range.is_some())?;
     }
+
     // The file comes from a guest. A browser that shows it must not run its scripts.
     answer::set(&mut answer, header::CONTENT_SECURITY_POLICY, "sandbox");
+    set_file_name(&mut answer, path)?;
+    Ok(answer)
+}
+
+/// Makes a browser save the answer under the last part of `path`.
+fn set_file_name(answer: &mut Answer, path: &str) -> Result<(), Status> {
     let name = utf8_percent_encode(
         path.rsplit('/').next().unwrap_or_default(),
         NON_ALPHANUMERIC,
@@ -75,7 +86,7 @@ pub async fn download(
     answer
         .headers_mut()
         .insert(header::CONTENT_DISPOSITION, disposition);
-    Ok(answer)
+    Ok(())
 }
 
 /// Reads `Range`. `None` for all but one range of bytes: the answer is then the whole file (RFC 9110, section 14.2).
@@ -121,36 +132,67 @@ pub async fn upload(
     query: &Query,
     request: Request,
 ) -> Result<Answer, Status> {
-    let metadata: Pairs = request
-        .headers()
-        .iter()
-        .filter_map(|(name, value)| {
-            Some((
-                name.as_str().strip_prefix("x-metadata-")?.to_owned(),
-                value.to_str().ok()?.to_owned(),
-            ))
-        })
-        .collect();
-    let user = query.get("username").unwrap_or_default();
-    let open = |path: &str| {
-        Call::open(
-            caller,
-            vm,
-            user,
-            What::Write {
-                path: path.to_owned(),
-                metadata: metadata.clone(),
-            },
-        )
+    let upload = Upload {
+        caller,
+        vm,
+        user: query.get("username").unwrap_or_default(),
+        path: query.get("path").filter(|path| !path.is_empty()),
+        metadata: metadata_in(request.headers()),
     };
-    // The path in the URL comes before those in the body: only it is signed.
-    let path = query.get("path").filter(|path| !path.is_empty());
     let boundary = multer::parse_boundary(body::header(request.headers(), "content-type"));
     let content = ReaderStream::with_capacity(body::reader(request)?, READ);
-    let mut written: Vec<Value> = Vec::new();
-    if let Ok(boundary) = boundary {
+
+    let written = match boundary {
+        Ok(boundary) => upload.write_form(content, boundary).await?,
+        Err(_) => vec![upload.write_file(content).await?],
+    };
+    Ok(answer::json(StatusCode::OK, &written))
+}
+
+fn metadata_in(headers: &HeaderMap) -> Pairs {
+    headers
+        .iter()
+        .filter_map(|(name, value)| {
+            let key = name.as_str().strip_prefix("x-metadata-")?;
+            Some((key.to_owned(), value.to_str().ok()?.to_owned()))
+        })
+        .collect()
+}
+
+/// The decompressed body of an upload.
+type Content = ReaderStream<Box<dyn AsyncRead + Send + Unpin>>;
+
+/// Where the files of one request are written.
+struct Upload<'a> {
+    caller: &'a Caller,
+    vm: VmId,
+    user: &'a str,
+    /// The path in the URL. It overrides the paths in the body, which are not signed.
+    path: Option<&'a str>,
+    metadata: Pairs,
+}
+
+impl Upload<'_> {
+    async fn open(&self, name_in_form: Option<&str>) -> Result<Call, Status> {
+        let what = What::Write {
+            path: self.path.or(name_in_form).ok_or_else(no_path)?.to_owned(),
+            metadata: self.metadata.clone(),
+        };
+        Call::open(self.caller, self.vm, self.user, what).await
+    }
+
+    async fn write_file(&self, content: Content) -> Result<Value, Status> {
+        let call = self.open(None).await?;
+        entry(&call.upload(content.map_err(invalid)).await?)
+    }
+
+    /// Writes each part named `file` of a multipart form.
+    async fn write_form(&self, content: Content, boundary: String) -> Result<Vec<Value>, Status> {
         let (parser, input) = mpsc::unbounded();
-        let (mut parts, mut feeder) = (Multipart::new(input, boundary), Feeder { content, parser });
+        let mut parts = Multipart::new(input, boundary);
+        let mut feeder = Feeder { content, parser };
+
+        let mut written = Vec::new();
         while let Some(part) = feeder.complete(parts.next_field()).await? {
             if written.len() == MAX_FILES {
                 return Err(invalid(format_args!(
@@ -158,21 +200,16 @@ pub async fn upload(
                 )));
             }
             if part.name() == Some("file") {
-                let call = open(path.or(part.file_name()).ok_or_else(no_path)?).await?;
+                let call = self.open(part.file_name()).await?;
                 let data = stream::try_unfold((part, &mut feeder), |(mut part, feeder)| async {
-                    Ok(feeder
-                        .complete(part.chunk())
-                        .await?
-                        .map(|bytes| (bytes, (part, feeder))))
+                    let chunk = feeder.complete(part.chunk()).await?;
+                    Ok(chunk.map(|bytes| (bytes, (part, feeder))))
                 });
                 written.push(entry(&call.upload(data.boxed()).await?)?);
             }
         }
-    } else {
-        let call = open(path.ok_or_else(no_path)?).await?;
-        written.push(entry(&call.upload(content.map_err(invalid)).await?)?);
+        Ok(written)
     }
-    Ok(answer::json(StatusCode::OK, &written.into()))
 }
 
 /// Reads the guest's description of a written file. Clients expect no `metadata` for a file that has none.
@@ -190,28 +227,29 @@ pub struct Compose {
 }
 
 /// Joins the parts of a file that were uploaded separately.
-pub async fn compose(caller: &Caller, vm: VmId, asked: Compose) -> Result<Answer, Status> {
+pub async fn compose(caller: &Caller, vm: VmId, request: Compose) -> Result<Answer, Status> {
     let what = What::Compose {
-        sources: asked.source_paths,
-        destination: asked.destination,
+        sources: request.source_paths,
+        destination: request.destination,
     };
-    let mut call = Call::open(caller, vm, &asked.username.unwrap_or_default(), what).await?;
+    let mut call = Call::open(caller, vm, &request.username.unwrap_or_default(), what).await?;
     Ok(answer::json(StatusCode::OK, &entry(&call.answer().await?)?))
 }
 
 /// Gives the multipart parser input only when it needs more. By itself, it would buffer all input that is ready, and
 /// look for the end of a header without a limit.
-struct Feeder<S> {
-    content: S,
+struct Feeder {
+    content: Content,
     parser: mpsc::UnboundedSender<io::Result<Bytes>>,
 }
 
-impl<S: Stream<Item = io::Result<Bytes>> + Unpin> Feeder<S> {
+impl Feeder {
     async fn complete<T>(
         &mut self,
         step: impl Future<Output = multer::Result<T>>,
     ) -> Result<T, Status> {
-        let (mut step, mut fed) = (pin!(step), 0);
+        let mut step = pin!(step);
+        let mut fed = 0;
         loop {
             if let Some(done) = step.as_mut().now_or_never() {
                 return done.map_err(invalid);

@@ -111,25 +111,33 @@ fn only(next: Option<io::Result<Frame>>) -> Result<Bytes, Status> {
 
 fn checked(next: Option<io::Result<Frame>>) -> Result<Option<Frame>, Status> {
     let next = next.unwrap_or_else(|| Err(io::ErrorKind::UnexpectedEof.into()));
-    match next.map_err(|error| {
-        // Programs for E2B look for these words.
-        Status::unavailable(format!("the connection broke ({error}): probably the sandbox was killed or reached its end of life"))
-    })? {
+    match next.map_err(broken)? {
         Frame(PayloadKind::Done, _) => Ok(None),
-        Frame(PayloadKind::Failed, failure) => Err(match parse(&failure)? {
-            Failure::NotFound(text) => Status::not_found(text),
-            Failure::Exists(text) => Status::already_exists(text),
-            Failure::Invalid(text) => Status::invalid_argument(text),
-            Failure::User(text) => Status::unauthenticated(text),
-            Failure::Full(text) => Status::out_of_range(text),
-            Failure::TimedOut(text) => Status::deadline_exceeded(text),
-            // This is how an agent fails to decode an operation that is newer than itself.
-            Failure::Other(text) if text.starts_with("unknown variant") => {
-                Status::unimplemented("the guest's agent is too old for this call: build the template again")
-            }
-            Failure::Other(text) => Status::internal(text),
-        }),
+        Frame(PayloadKind::Failed, failure) => Err(status_of(parse(&failure)?)),
         frame => Ok(Some(frame)),
+    }
+}
+
+/// Programs for E2B look for the words of this message.
+fn broken(error: io::Error) -> Status {
+    Status::unavailable(format!(
+        "the connection broke ({error}): probably the sandbox was killed or reached its end of life"
+    ))
+}
+
+fn status_of(failure: Failure) -> Status {
+    match failure {
+        Failure::NotFound(text) => Status::not_found(text),
+        Failure::Exists(text) => Status::already_exists(text),
+        Failure::Invalid(text) => Status::invalid_argument(text),
+        Failure::User(text) => Status::unauthenticated(text),
+        Failure::Full(text) => Status::out_of_range(text),
+        Failure::TimedOut(text) => Status::deadline_exceeded(text),
+        // This is how an agent fails to decode an operation that is newer than itself.
+        Failure::Other(text) if text.starts_with("unknown variant") => Status::unimplemented(
+            "the guest's agent is too old for this call: build the template again",
+        ),
+        Failure::Other(text) => Status::internal(text),
     }
 }
 

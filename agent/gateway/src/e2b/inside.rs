@@ -17,10 +17,12 @@ use crate::{
 pub async fn in_guest(visit: Visit<'_>, id: Option<&str>, request: Request) -> Answer {
     let query = Query::of(&request);
     let is_signed = request.uri().path() == "/files" && query.get("signature").is_some();
-    let answered = match is_signed && request.method() == Method::OPTIONS {
-        true => Ok(answer::nothing()),
-        false => route(visit, id, is_signed, &query, request).await,
+    let answered = if is_signed && request.method() == Method::OPTIONS {
+        Ok(answer::nothing())
+    } else {
+        route(visit, id, is_signed, &query, request).await
     };
+
     let mut answer = answered.unwrap_or_else(|status| match status.code() {
         Code::Unavailable => answer::problem(StatusCode::BAD_GATEWAY, status.message()),
         Code::OutOfRange => answer::problem(StatusCode::INSUFFICIENT_STORAGE, status.message()),
@@ -45,24 +47,20 @@ async fn route(
     query: &Query,
     request: Request,
 ) -> Result<Answer, Status> {
-    let (method, path) = (request.method().clone(), request.uri().path().to_owned());
+    let method = request.method().clone();
+    let path = request.uri().path().to_owned();
     let (caller, vm) = match (is_signed, id.and_then(vm_of)) {
         (true, vm) => signed::admit(visit, vm, &method, query).await?,
-        (false, Some(vm)) => (
-            visit
-                .with_token(
-                    body::header(request.headers(), "x-access-token"),
-                    vm,
-                    Purpose::Guest,
-                )
-                .await?,
-            vm,
-        ),
+        (false, Some(vm)) => {
+            let token = body::header(request.headers(), "x-access-token");
+            (visit.with_token(token, vm, Purpose::Guest).await?, vm)
+        }
         (false, None) => {
             return Err(visit.refuse("the request has neither a sandbox's id nor a signature"));
         }
     };
     let caller = visit.count(caller)?;
+
     if path == "/health" {
         // Clients ask this after a broken stream, to learn whether the sandbox was killed or paused.
         caller.agent.settled(vm).await?;
@@ -76,6 +74,7 @@ async fn route(
     let sandbox = sandbox.ok_or_else(|| {
         Status::unavailable("the sandbox was not found: it has ended or is paused")
     })?;
+
     match (method, path.as_str()) {
         (Method::GET, "/health") => Ok(answer::nothing()),
         (Method::GET, "/files") => files::download(&caller, vm, query, request.headers()).await,
@@ -86,8 +85,8 @@ async fn route(
         (Method::GET, "/metrics") => metrics::current(&caller, &sandbox).await,
         (Method::GET, "/envs") => {
             let about = sandbox.variables();
-            let all = Call::once(&caller, vm, What::Environment { about }).await?;
-            Ok(answer::whole(StatusCode::OK, answer::JSON, all))
+            let variables = Call::once(&caller, vm, What::Environment { about }).await?;
+            Ok(answer::whole(StatusCode::OK, answer::JSON, variables))
         }
         _ => rpc::answer(&caller, &sandbox, request).await,
     }

@@ -56,24 +56,21 @@ pub async fn kill(team: &Team, vm: VmId) -> Result<Answer, Status> {
     Ok(answer::nothing())
 }
 
-pub async fn pause(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
+pub async fn pause(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
     if sandbox.is_paused() {
         return Err(Status::already_exists("the sandbox is paused already"));
     }
-    let keeps_memory = asked.memory != Some(false);
-    if !keeps_memory || asked.require_healthy_guest == Some(true) {
+
+    let keeps_memory = options.memory != Some(false);
+    if !keeps_memory || options.require_healthy_guest == Some(true) {
         Call::once(&team.caller, sandbox.vm.id, What::Sync).await?;
     }
-    let request = SuspendVmRequest {
-        vm: sandbox.vm.id.to_string(),
-        ..Default::default()
-    };
-    let paused = match keeps_memory {
-        true => change!(team.caller, VmServiceClient::suspend_vm, request)
-            .await
-            .map(drop),
-        false => power(team, &sandbox, PowerAction::ForceStop).await,
+
+    let paused = if keeps_memory {
+        suspend(team, &sandbox).await
+    } else {
+        power(team, &sandbox, PowerAction::ForceStop).await
     };
     match paused {
         // To the clients, the HTTP status of this code means that the sandbox was paused already.
@@ -85,24 +82,25 @@ pub async fn pause(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, 
 }
 
 /// Resumes a paused sandbox. The time-out of a running one is only ever extended.
-pub async fn connect(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
+pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
     let sandbox = team.find_settled(id).await?;
-    check_size(&sandbox.vm.spec, asked.cpu_count, asked.memory_size)?;
-    if asked.auto_pause == Some(true) && !sandbox.settings.pauses {
+    check_size(&sandbox.vm.spec, options.cpu_count, options.memory_size)?;
+    if options.auto_pause == Some(true) && !sandbox.settings.pauses {
         return Err(unsupported(
             "autoPause when a sandbox is resumed: set it when the sandbox is created",
         ));
     }
 
-    let timeout = timeout(asked.timeout);
+    let timeout = timeout(options.timeout);
     if sandbox.is_paused() || team.caller.agent.now() + timeout > sandbox.settings.ends_at {
         set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
     }
     if !sandbox.is_paused() {
         return Ok(answer::json(StatusCode::OK, &team.hand_over(&sandbox)));
     }
+
     let has_memory = matches!(sandbox.vm.power, Power::Suspended | Power::Paused);
-    if has_memory && asked.memory != Some(false) {
+    if has_memory && options.memory != Some(false) {
         // Another client may have been first.
         if let Err(status) = power(team, &sandbox, PowerAction::Resume).await
             && team.find_settled(id).await?.is_paused()
@@ -121,11 +119,11 @@ pub async fn connect(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer
     ))
 }
 
-pub async fn set_timeout(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
+pub async fn set_timeout(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
     set(
         team,
         &team.find(id).await?,
-        Change::TimeoutMs(timeout(asked.timeout)),
+        Change::TimeoutMs(timeout(options.timeout)),
     )
     .await
 }
@@ -138,19 +136,18 @@ pub struct Refresh {
 }
 
 /// Keeps a sandbox for at least this long. Never shortens its time-out.
-pub async fn refresh(team: &Team, id: &str, asked: Refresh) -> Result<Answer, Status> {
-    let (sandbox, time) = (
-        team.find(id).await?,
-        timeout(asked.duration.or(Some(REFRESH))),
-    );
-    match team.caller.agent.now() + time > sandbox.settings.ends_at {
-        true => set(team, &sandbox, Change::TimeoutMs(time)).await,
-        false => Ok(answer::nothing()),
+pub async fn refresh(team: &Team, id: &str, options: Refresh) -> Result<Answer, Status> {
+    let sandbox = team.find(id).await?;
+    let time = timeout(options.duration.or(Some(REFRESH)));
+    if team.caller.agent.now() + time > sandbox.settings.ends_at {
+        set(team, &sandbox, Change::TimeoutMs(time)).await
+    } else {
+        Ok(answer::nothing())
     }
 }
 
-pub async fn set_retention(team: &Team, id: &str, asked: LifeOptions) -> Result<Answer, Status> {
-    let time = u64::from(asked.paused_retention_seconds.unwrap_or(0)) * 1000;
+pub async fn set_retention(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
+    let time = u64::from(options.paused_retention_seconds.unwrap_or(0)) * 1000;
     set(team, &team.find(id).await?, Change::RetentionMs(time)).await
 }
 
@@ -162,6 +159,16 @@ pub async fn set(team: &Team, sandbox: &Sandbox, change: Change) -> Result<Answe
     };
     change!(team.caller, GatewayServiceClient::set_serving, request).await?;
     Ok(answer::nothing())
+}
+
+async fn suspend(team: &Team, sandbox: &Sandbox) -> Result<(), Status> {
+    let request = SuspendVmRequest {
+        vm: sandbox.vm.id.to_string(),
+        ..Default::default()
+    };
+    change!(team.caller, VmServiceClient::suspend_vm, request)
+        .await
+        .map(drop)
 }
 
 async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<(), Status> {
@@ -179,20 +186,20 @@ async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<()
 /// Refuses another size than a machine has. `memory` is in MiB.
 pub fn check_size(spec: &VmSpec, cpus: Option<u32>, memory: Option<u32>) -> Result<(), Status> {
     let mib = spec.memory_bytes >> 20;
-    match cpus.is_none_or(|cpus| cpus == spec.cpus)
+    if cpus.is_none_or(|cpus| cpus == spec.cpus)
         && memory.is_none_or(|memory| u64::from(memory) == mib)
     {
-        true => Ok(()),
-        false => Err(unsupported(&format!(
-            "resizing a machine of {} processors and {mib} MiB: use an image as the template",
-            spec.cpus
-        ))),
+        return Ok(());
     }
+    Err(unsupported(&format!(
+        "resizing a machine of {} processors and {mib} MiB: use an image as the template",
+        spec.cpus
+    )))
 }
 
 /// Replaces the whole policy of a sandbox.
-pub async fn set_network(team: &Team, id: &str, asked: Outgoing) -> Result<Answer, Status> {
-    let mut policy = asked.policy()?;
+pub async fn set_network(team: &Team, id: &str, options: Outgoing) -> Result<Answer, Status> {
+    let mut policy = options.policy()?;
     if policy.scope() == EgressScope::Unspecified {
         policy.set_scope(EgressScope::Public);
     }

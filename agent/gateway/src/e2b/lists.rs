@@ -2,11 +2,9 @@
 
 use std::num::NonZeroUsize;
 
-use domain::{Millis, split_tag};
+use domain::{Millis, Snapshot, split_tag};
 use hyper::StatusCode;
-use percent_encoding::percent_decode_str;
 use prost_types::Timestamp;
-use serde_json::Value;
 use tonic::Status;
 
 use super::{
@@ -15,7 +13,7 @@ use super::{
 };
 use crate::{
     answer::{self, Answer},
-    body::{Query, invalid},
+    body::{Query, invalid, percent_decoded},
     sandbox::{Sandbox, vm_of},
     secret::sha256,
 };
@@ -24,60 +22,89 @@ use crate::{
 const PAGE: usize = 100;
 
 pub async fn sandboxes(team: &Team, query: &Query) -> Result<Answer, Status> {
-    // The clients encode each key and value, then the list of them, and then the URL.
-    let decode = |text: &str| percent_decode_str(text).decode_utf8_lossy().into_owned();
-    let pairs = form_urlencoded::parse(query.get("metadata").unwrap_or_default().as_bytes());
-    let metadata: Vec<_> = pairs
-        .map(|(key, value)| (decode(&key), decode(&value)))
-        .collect();
-    let states: Vec<_> = query
-        .all("state")
-        .flat_map(|list| list.split(','))
-        .collect();
-    let since = query.parse::<Timestamp>("startedAfter")?.map_or(0, |at| {
-        i128::from(at.seconds) * 1000 + i128::from(at.nanos / 1_000_000)
-    });
-    let is_wanted = |one: &Sandbox| {
-        team.owns(one)
-            && metadata
-                .iter()
-                .all(|(key, value)| one.settings.metadata.get(key) == Some(value))
-            && (states.is_empty() || states.contains(&state_name(one)))
-            && query
-                .get("template")
-                .is_none_or(|name| untagged(name) == one.settings.template)
-            && i128::from(one.vm.created_at) >= since
-    };
+    let filter = SandboxFilter::of(query)?;
     let state = team.caller.agent.latest().await?;
-    let all = state
+    let sandboxes = state
         .sandboxes()
         .filter_map(|vm| Sandbox::of(&state, vm.id))
-        .filter(is_wanted);
-    page(query, all.map(|one| (one.vm.id.0, one)).collect(), |one| {
-        team.describe(one)
-    })
+        .filter(|sandbox| team.owns(sandbox) && filter.matches(sandbox))
+        .map(|sandbox| (sandbox.vm.id.0, sandbox));
+
+    let page = Page::of(query, sandboxes.collect())?;
+    let views: Vec<_> = page
+        .entries
+        .iter()
+        .map(|sandbox| team.describe(sandbox))
+        .collect();
+    page.link(answer::json(StatusCode::OK, &views))
+}
+
+/// The conditions of a request for a list of sandboxes.
+struct SandboxFilter<'a> {
+    metadata: Vec<(String, String)>,
+    states: Vec<&'a str>,
+    template: Option<&'a str>,
+    /// Milliseconds since 1970.
+    started_after: i128,
+}
+
+impl<'a> SandboxFilter<'a> {
+    fn of(query: &'a Query) -> Result<Self, Status> {
+        // The clients encode each key and value, then the list of them, and then the URL.
+        let pairs = form_urlencoded::parse(query.get("metadata").unwrap_or_default().as_bytes());
+        Ok(Self {
+            metadata: pairs
+                .map(|(key, value)| (percent_decoded(&key), percent_decoded(&value)))
+                .collect(),
+            states: query.list("state"),
+            template: query.get("template").map(untagged),
+            started_after: query.parse::<Timestamp>("startedAfter")?.map_or(0, |at| {
+                i128::from(at.seconds) * 1000 + i128::from(at.nanos / 1_000_000)
+            }),
+        })
+    }
+
+    fn matches(&self, sandbox: &Sandbox) -> bool {
+        let settings = &sandbox.settings;
+        self.metadata
+            .iter()
+            .all(|(key, value)| settings.metadata.get(key) == Some(value))
+            && (self.states.is_empty() || self.states.contains(&state_name(sandbox)))
+            && self.template.is_none_or(|name| name == settings.template)
+            && i128::from(sandbox.vm.created_at) >= self.started_after
+    }
 }
 
 pub async fn snapshots(team: &Team, query: &Query) -> Result<Answer, Status> {
+    let name = query.get("name").map(untagged);
+    let sandbox = query.get("sandboxID");
     let state = team.caller.agent.latest().await?;
-    let all = state.snapshots.values().filter(|one| {
-        let is_wanted = |(name, tag): (&str, &str)| {
-            !name.starts_with(proto::BUILD_PREFIX)
-                && query
-                    .get("name")
-                    .map(untagged)
-                    .is_none_or(|wanted| wanted == name || split_tag(wanted) == (name, tag))
-        };
-        one.ownership.owner == team.caller.user.owner
-            && one.content.is_some()
-            && one.template.build.is_none()
-            && query
-                .get("sandboxID")
-                .is_none_or(|id| vm_of(id) == Some(one.vm.vm))
-            && one.references().any(is_wanted)
-    });
-    page(query, all.map(|one| (one.id.0, one)).collect(), |one| {
-        snapshots::describe(one.references())
+    let snapshots = state
+        .snapshots
+        .values()
+        .filter(|snapshot| {
+            snapshot.ownership.owner == team.caller.user.owner
+                && snapshot.content.is_some()
+                && snapshot.template.build.is_none()
+                && sandbox.is_none_or(|id| vm_of(id) == Some(snapshot.vm.vm))
+                && is_named(snapshot, name)
+        })
+        .map(|snapshot| (snapshot.id.0, snapshot));
+
+    let page = Page::of(query, snapshots.collect())?;
+    let views: Vec<_> = page
+        .entries
+        .iter()
+        .map(|snapshot| snapshots::describe(snapshot.references()))
+        .collect();
+    page.link(answer::json(StatusCode::OK, &views))
+}
+
+/// True if a user has given the snapshot a name that passes `filter`, which is `NAME` or `NAME:TAG`.
+fn is_named(snapshot: &Snapshot, filter: Option<&str>) -> bool {
+    snapshot.references().any(|(name, tag)| {
+        !name.starts_with(proto::BUILD_PREFIX)
+            && filter.is_none_or(|filter| filter == name || split_tag(filter) == (name, tag))
     })
 }
 
@@ -89,39 +116,44 @@ pub fn position(created_at: Millis, name: &str) -> u128 {
     })
 }
 
-/// Answers with one page of entries, which are sorted by id. A page begins at an id, so deletions do not shift it.
-pub fn page<T>(
-    query: &Query,
-    all: Vec<(u128, T)>,
-    describe: impl Fn(&T) -> Value,
-) -> Result<Answer, Status> {
-    page_within(query, all, describe, |entries| entries)
+/// One page of a list. A page begins at an id, so deletions do not shift it.
+pub struct Page<T> {
+    pub entries: Vec<T>,
+    /// The id at which the next page begins.
+    next: Option<u128>,
 }
 
-/// Like [`page`], for an answer that `wrap` makes of the entries.
-pub fn page_within<T>(
-    query: &Query,
-    mut all: Vec<(u128, T)>,
-    describe: impl Fn(&T) -> Value,
-    wrap: impl FnOnce(Value) -> Value,
-) -> Result<Answer, Status> {
-    let limit = query
-        .parse::<NonZeroUsize>("limit")?
-        .map_or(PAGE, |limit| limit.get().min(PAGE));
-    let ascends = query.get("order") == Some("asc");
-    if let Some(first) = query.parse::<u128>("nextToken")? {
-        all.retain(|(id, _)| if ascends { *id >= first } else { *id <= first });
-    }
-    if !ascends {
-        all.reverse();
+impl<T> Page<T> {
+    /// Selects the page that `query` asks for. `all` must be sorted by id.
+    pub fn of(query: &Query, mut all: Vec<(u128, T)>) -> Result<Self, Status> {
+        let limit = query
+            .parse::<NonZeroUsize>("limit")?
+            .map_or(PAGE, |limit| limit.get().min(PAGE));
+        let ascends = query.get("order") == Some("asc");
+        if let Some(first) = query.parse::<u128>("nextToken")? {
+            all.retain(|(id, _)| if ascends { *id >= first } else { *id <= first });
+        }
+        if !ascends {
+            all.reverse();
+        }
+
+        Ok(Self {
+            next: all.get(limit).map(|(id, _)| *id),
+            entries: all
+                .into_iter()
+                .take(limit)
+                .map(|(_, entry)| entry)
+                .collect(),
+        })
     }
 
-    let entries = all.iter().take(limit).map(|(_, one)| describe(one));
-    let mut answer = answer::json(StatusCode::OK, &wrap(entries.collect()));
-    if let Some((next, _)) = all.get(limit) {
-        answer
-            .headers_mut()
-            .insert("x-next-token", next.to_string().parse().map_err(invalid)?);
+    /// Adds the header that leads to the next page.
+    pub fn link(&self, mut answer: Answer) -> Result<Answer, Status> {
+        if let Some(next) = self.next {
+            answer
+                .headers_mut()
+                .insert("x-next-token", next.to_string().parse().map_err(invalid)?);
+        }
+        Ok(answer)
     }
-    Ok(answer)
 }

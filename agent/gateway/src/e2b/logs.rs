@@ -1,9 +1,10 @@
 //! The logs of sandboxes.
 
 use futures::TryStreamExt as _;
+use guest::sandbox::Pairs;
 use hyper::StatusCode;
 use proto::v1::{ReadLogsRequest, vm_service_client::VmServiceClient};
-use serde_json::json;
+use serde::Serialize;
 use tonic::Status;
 
 use super::team::{Team, time};
@@ -28,6 +29,23 @@ pub fn levels(query: &Query) -> Result<&'static [&'static str], Status> {
     Ok(&LEVELS[index..])
 }
 
+/// A log under the names of both versions of E2B's API.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Log<'a> {
+    logs: &'a [Line<'a>],
+    log_entries: &'a [Line<'a>],
+}
+
+#[derive(Serialize)]
+struct Line<'a> {
+    timestamp: String,
+    level: &'static str,
+    message: &'a str,
+    line: &'a str,
+    fields: Pairs,
+}
+
 /// Answers with the last lines of the console. The console stores no times, so all have that of the sandbox's creation.
 pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
     let vm = team.find(id).await?.vm;
@@ -43,23 +61,33 @@ pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status
         .map_ok(|part| part.chunk.to_vec())
         .try_concat()
         .await?;
+    let console = String::from_utf8_lossy(&console);
+
     let is_read = query
         .parse::<u64>("cursor")?
         .or(query.parse("start")?)
         .is_some_and(|from| from > vm.created_at);
-    let is_wanted = !is_read && levels(query)?.contains(&"info");
-    let mut lines: Vec<_> = String::from_utf8_lossy(&console)
+    let has_lines = !is_read && levels(query)?.contains(&"info");
+    let mut lines: Vec<_> = console
         .lines()
         .rev()
-        .filter(|line| is_wanted && line.contains(query.get("search").unwrap_or_default()))
+        .filter(|line| has_lines && line.contains(query.get("search").unwrap_or_default()))
         .take(query.parse("limit")?.unwrap_or(LINES).min(LINES))
-        .map(|line| json!({"timestamp": time(vm.created_at), "level": "info", "message": line, "line": line, "fields": {}}))
+        .map(|line| Line {
+            timestamp: time(vm.created_at),
+            level: "info",
+            message: line,
+            line,
+            fields: Pairs::new(),
+        })
         .collect();
     if query.get("direction") != Some("backward") {
         lines.reverse();
     }
-    Ok(answer::json(
-        StatusCode::OK,
-        &json!({"logs": lines, "logEntries": lines}),
-    ))
+
+    let log = Log {
+        logs: &lines,
+        log_entries: &lines,
+    };
+    Ok(answer::json(StatusCode::OK, &log))
 }

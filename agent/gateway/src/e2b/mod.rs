@@ -21,7 +21,6 @@ pub mod templates;
 mod unclaimed;
 
 use hyper::StatusCode;
-use percent_encoding::percent_decode_str;
 use tonic::Status;
 
 use self::team::Team;
@@ -39,22 +38,7 @@ pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Requ
             return templates::uploads::receive(visit, request).await;
         }
         let caller = visit.to_api(request.headers()).await?;
-        let port = body::authority(&request).and_then(|authority| authority.port_u16());
-        let domain = port.map_or_else(|| domain.to_owned(), |port| format!("{domain}:{port}"));
-        let is_secure = has_tls || body::header(request.headers(), "x-forwarded-proto") == "https";
-        let host =
-            body::authority(&request).map_or_else(|| domain.clone(), |host| host.to_string());
-        let origin = format!("{}://{host}", if is_secure { "https" } else { "http" });
-        route(
-            &Team {
-                caller,
-                domain,
-                origin,
-                idempotency_key: body::header(request.headers(), "idempotency-key").to_owned(),
-            },
-            request,
-        )
-        .await
+        route(&Team::new(caller, domain, has_tls, &request), request).await
     };
     answered
         .await
@@ -62,19 +46,14 @@ pub async fn manage(visit: Visit<'_>, domain: &str, has_tls: bool, request: Requ
 }
 
 async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
-    let (method, query) = (request.method().clone(), Query::of(&request));
-    let path = percent_decode_str(request.uri().path())
-        .decode_utf8_lossy()
-        .into_owned();
+    let method = request.method().clone();
+    let query = Query::of(&request);
+    let path = body::percent_decoded(request.uri().path());
     let parts: Vec<&str> = path
         .split('/')
         .skip_while(|part| ["", "v2", "v3"].contains(part))
         .collect();
-    let unsupported = |why: &str| {
-        Err(Status::unimplemented(format!(
-            "Forky Pig does not support {method} {path}: {why}"
-        )))
-    };
+
     match (method.as_str(), &parts[..]) {
         ("POST", ["sandboxes"]) => capacity::explained(create::create(team, request)).await,
         ("GET", ["sandboxes"]) => lists::sandboxes(team, &query).await,
@@ -117,20 +96,20 @@ async fn route(team: &Team, request: Request) -> Result<Answer, Status> {
         ("GET", ["secrets", id]) => secrets::show(team, id, StatusCode::OK).await,
         ("POST", ["secrets", id]) => secrets::update(team, id, body::json(request).await?).await,
         ("DELETE", ["secrets", id]) => secrets::delete(team, id).await,
-        (_, ["volumes", ..]) => {
-            unsupported("there are no volumes; `fpagent layer` gives folders to many VMs")
+        _ => Err(Status::unimplemented(format!(
+            "Forky Pig does not support {method} {path}: {}",
+            alternative(&parts)
+        ))),
+    }
+}
+
+/// What to use instead of an unsupported call.
+fn alternative(path: &[&str]) -> &'static str {
+    match path.first().copied() {
+        Some("volumes") => "there are no volumes; `fpagent layer` gives folders to many VMs",
+        Some("teams" | "nodes" | "admin" | "api-keys" | "access-tokens") => {
+            "this call administers E2B's cloud; see `fpagent key`, `fpagent node` and `fpagent quota`"
         }
-        (
-            _,
-            [
-                "teams" | "nodes" | "admin" | "api-keys" | "access-tokens",
-                ..,
-            ],
-        ) => unsupported(
-            "this call administers E2B's cloud; see `fpagent key`, `fpagent node` and `fpagent quota`",
-        ),
-        _ => unsupported(
-            "docs/e2b.md lists E2B's calls that work, and /openapi.json Forky Pig's own",
-        ),
+        _ => "docs/e2b.md lists E2B's calls that work, and /openapi.json Forky Pig's own",
     }
 }

@@ -8,8 +8,8 @@ use domain::{
 };
 use ipnet::Ipv4Net;
 use proto::v1::{self, EgressScope};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use tonic::Status;
 
 use super::fields::NoOthers;
@@ -35,19 +35,19 @@ pub struct Outgoing {
     _others: NoOthers,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Transformation {
     transform: Transform,
-    #[serde(flatten)]
+    #[serde(flatten, skip_serializing)]
     _others: NoOthers,
 }
 
-#[derive(Default, Deserialize)]
+#[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 struct Transform {
     headers: BTreeMap<String, String>,
-    #[serde(flatten)]
+    #[serde(flatten, skip_serializing)]
     _others: NoOthers,
 }
 
@@ -59,26 +59,20 @@ impl Outgoing {
                 "a proxy for one sandbox: set one for the node, with `fpagent run --egress-proxy`",
             ));
         }
-        let (mut allow, mut deny) = (rules(self.allow_out)?, Vec::new());
-        for rule in rules(self.deny_out)? {
-            match rule.hosts {
-                Hosts::Range(range) => deny.push(range),
-                _ => {
-                    return Err(invalid(format!(
-                        "denyOut takes only addresses and ranges, not {rule}"
-                    )));
-                }
-            }
-        }
+
+        let mut allow = rules(self.allow_out)?;
+        let mut deny = denied_ranges(self.deny_out)?;
         if allow.iter().any(|rule| rule.hosts.is_named()) {
             allow.extend(rules(self.dns_servers)?);
         }
+
         let is_restricted = self.internet == Some(false) || !allow.is_empty() || !deny.is_empty();
         let is_closed =
             self.internet == Some(false) || deny.iter().any(|range| range.prefix_len() == 0);
         if is_closed {
             deny.clear();
         }
+
         // At E2B, allowing comes before denying. Here it is the other way round.
         for rule in &allow {
             if let Hosts::Range(allowed) = rule.hosts {
@@ -88,26 +82,17 @@ impl Outgoing {
                     .collect();
             }
         }
+
         let scope = match (is_closed, is_restricted) {
             (true, _) => EgressScope::None,
             (_, true) => EgressScope::Public,
             _ => EgressScope::Unspecified,
         };
-        let mut headers = Vec::new();
-        for (hosts, all) in self.rules.unwrap_or_default() {
-            for (name, value) in all.into_iter().flat_map(|one| one.transform.headers) {
-                headers.push(v1::HeaderRule {
-                    hosts: hosts.clone(),
-                    name,
-                    value: from_placeholders(&value)?,
-                });
-            }
-        }
         Ok(v1::EgressPolicy {
             scope: scope.into(),
             allow: allow.iter().map(Rule::to_string).collect(),
             deny: deny.iter().map(Ipv4Net::to_string).collect(),
-            headers,
+            headers: header_rules(self.rules.unwrap_or_default())?,
         })
     }
 }
@@ -126,6 +111,34 @@ fn rules(texts: Option<Vec<String>>) -> Result<Vec<Rule>, Status> {
         .collect()
 }
 
+fn denied_ranges(texts: Option<Vec<String>>) -> Result<Vec<Ipv4Net>, Status> {
+    rules(texts)?
+        .iter()
+        .map(|rule| match rule.hosts {
+            Hosts::Range(range) => Ok(range),
+            _ => Err(invalid(format!(
+                "denyOut takes only addresses and ranges, not {rule}"
+            ))),
+        })
+        .collect()
+}
+
+fn header_rules(
+    by_hosts: BTreeMap<String, Vec<Transformation>>,
+) -> Result<Vec<v1::HeaderRule>, Status> {
+    let mut headers = Vec::new();
+    for (hosts, rules) in by_hosts {
+        for (name, value) in rules.into_iter().flat_map(|rule| rule.transform.headers) {
+            headers.push(v1::HeaderRule {
+                hosts: hosts.clone(),
+                name,
+                value: from_placeholders(&value)?,
+            });
+        }
+    }
+    Ok(headers)
+}
+
 /// The parts of `range` outside `hole`.
 fn without(range: Ipv4Net, hole: Ipv4Net) -> Vec<Ipv4Net> {
     match (hole.contains(&range), range.contains(&hole)) {
@@ -140,29 +153,36 @@ fn without(range: Ipv4Net, hole: Ipv4Net) -> Vec<Ipv4Net> {
     }
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct PolicyView {
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    allow_out: Vec<Rule>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    deny_out: Vec<String>,
+    /// One transformation holds all headers for the same hosts.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    rules: BTreeMap<String, [Transformation; 1]>,
+}
+
 /// Describes a policy with the fields of E2B's `network`.
-pub fn describe(policy: &Policy) -> Map<String, Value> {
-    let mut deny: Vec<String> = policy.deny.iter().map(Rule::to_string).collect();
+pub fn describe(policy: &Policy) -> PolicyView {
+    let mut view = PolicyView {
+        allow_out: policy.allow.clone(),
+        deny_out: policy.deny.iter().map(Rule::to_string).collect(),
+        rules: BTreeMap::new(),
+    };
     if policy.scope == Scope::None {
-        deny.push(ALL_TRAFFIC.to_owned());
+        view.deny_out.push(ALL_TRAFFIC.to_owned());
     }
-    let mut rules = json!({});
     for rule in &policy.headers {
-        let of_hosts = &mut rules[rule.hosts.to_string()];
-        if of_hosts.is_null() {
-            *of_hosts = json!([{}]);
-        }
-        of_hosts[0]["transform"]["headers"][&rule.name] = with_placeholders(rule).into();
+        let [Transformation { transform, .. }] =
+            view.rules.entry(rule.hosts.to_string()).or_default();
+        transform
+            .headers
+            .insert(rule.name.clone(), with_placeholders(rule));
     }
-    let all = [
-        ("allowOut", json!(policy.allow)),
-        ("denyOut", deny.into()),
-        ("rules", rules),
-    ];
-    let used = all
-        .into_iter()
-        .filter(|(_, value)| *value != json!([]) && *value != json!({}));
-    used.map(|(name, value)| (name.to_owned(), value)).collect()
+    view
 }
 
 /// Writes the placeholders in a header's value as a policy does.
@@ -176,18 +196,17 @@ fn from_placeholders(value: &str) -> Result<String, Status> {
             .ok_or_else(|| invalid("a header has an invalid placeholder"))?;
         text.push_str(&format!("{{{{{}}}}}{rest}", name.to_ascii_lowercase()));
     }
-    match text.contains("${e2b.") {
-        true => Err(unsupported("workload identities")),
-        false => Ok(text),
+    if text.contains("${e2b.") {
+        return Err(unsupported("workload identities"));
     }
+    Ok(text)
 }
 
 /// The opposite of [`from_placeholders`].
 fn with_placeholders(rule: &HeaderRule) -> String {
-    let piece = |(text, secret): (&str, Option<&str>)| {
-        format!("{text}{}", secret.map(placeholder).unwrap_or_default())
-    };
-    rule.pieces().map(piece).collect()
+    rule.pieces()
+        .map(|(text, secret)| text.to_owned() + &secret.map(placeholder).unwrap_or_default())
+        .collect()
 }
 
 pub fn placeholder(name: &str) -> String {
@@ -196,6 +215,8 @@ pub fn placeholder(name: &str) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn policy(options: Value) -> v1::EgressPolicy {

@@ -57,6 +57,7 @@ pub async fn answer(
     let (service, method) = path.rsplit_once('/').unwrap_or_default();
     let shape = shape(service, method)
         .ok_or_else(|| Status::unimplemented(format!("Forky Pig does not support {path}")))?;
+
     let binary = Binary::of(request.headers(), method)?;
     let (framing, kind) = match (shape, &binary) {
         (Shape::Unary | Shape::Input, None) => (Framing::Whole, answer::JSON),
@@ -66,19 +67,46 @@ pub async fn answer(
             (Framing::Envelopes, wire::BINARY_STREAM)
         }
     };
+
     let (user, _) = body::basic(request.headers()).unwrap_or_default();
-    let limit = wire::timeout(request.headers())?;
-    let open = async |what: Value| {
-        let mut what = serde_json::from_value(what).map_err(invalid)?;
-        if let What::Start(start) = &mut what {
-            start.about = sandbox.variables();
-            start.timeout = limit;
-        }
-        Call::open(caller, sandbox.vm.id, &user, what).await
+    let rpc = Rpc {
+        caller,
+        sandbox,
+        method,
+        shape,
+        user,
+        timeout: wire::timeout(request.headers())?,
     };
-    let called = async {
-        let mut requests = framing.read(request)?.and_then(|message| {
-            ready(match &binary {
+    let answers = match framing.read(request) {
+        Ok(messages) => rpc.call(messages, binary.as_ref()).await,
+        Err(status) => Err(status),
+    };
+
+    let encoded = answers.map(|answers| match binary {
+        Some(binary) => answers
+            .and_then(move |json| ready(binary.encode(&json)))
+            .boxed(),
+        None => answers,
+    });
+    Ok(framing.answer(kind, encoded).await)
+}
+
+/// A client's call of one method in a sandbox.
+struct Rpc<'a> {
+    caller: &'a Caller,
+    sandbox: &'a Sandbox,
+    method: &'a str,
+    shape: Shape,
+    user: String,
+    /// The time limit of a command in milliseconds.
+    timeout: Option<u64>,
+}
+
+impl Rpc<'_> {
+    /// Passes the client's messages to the guest, and returns the answers as JSON.
+    async fn call(&self, messages: Messages, binary: Option<&Binary>) -> Result<Messages, Status> {
+        let mut requests = messages.and_then(|message| {
+            ready(match binary {
                 Some(binary) => binary.decode(message),
                 None => body::parse::<Value>(&message),
             })
@@ -87,36 +115,35 @@ pub async fn answer(
             .try_next()
             .await?
             .ok_or_else(|| invalid("there is no message"))?;
-        let only = match shape {
+
+        let answer = match self.shape {
             Shape::Events(keepalive) => {
-                let call = open(json!({method: first})).await?;
+                let call = self.open(self.method, &first).await?;
                 return Ok(kept_alive(events(call), keepalive));
             }
-            Shape::Unary => open(json!({method: first})).await?.answer().await,
+            Shape::Unary => self.open(self.method, &first).await?.answer().await,
             Shape::Input => {
-                open(json!({"Input": first}))
-                    .await?
-                    .upload(stream::iter([input(&first)]))
-                    .await
+                let call = self.open("Input", &first).await?;
+                call.upload(stream::iter([input(&first)])).await
             }
             Shape::InputStream => {
+                let call = self.open("Input", &first["start"]).await?;
                 let data = requests.and_then(|message| ready(input(&message["data"])));
-                open(json!({"Input": first["start"]}))
-                    .await?
-                    .upload(data)
-                    .await
+                call.upload(data).await
             }
         };
-        Ok(stream::iter([only]).boxed())
-    };
-    let answers: Result<Messages, Status> = called.await;
-    let encoded = answers.map(|answers| match binary {
-        Some(binary) => answers
-            .and_then(move |json| ready(binary.encode(&json)))
-            .boxed(),
-        None => answers,
-    });
-    Ok(framing.answer(kind, encoded).await)
+        Ok(stream::iter([answer]).boxed())
+    }
+
+    /// Opens a call in the guest. `variant` names a variant of [`What`].
+    async fn open(&self, variant: &str, arguments: &Value) -> Result<Call, Status> {
+        let mut what = serde_json::from_value(json!({variant: arguments})).map_err(invalid)?;
+        if let What::Start(start) = &mut what {
+            start.about = self.sandbox.variables();
+            start.timeout = self.timeout;
+        }
+        Call::open(self.caller, self.sandbox.vm.id, &self.user, what).await
+    }
 }
 
 /// The data in a message of input. Empty for a message that only keeps the stream open.

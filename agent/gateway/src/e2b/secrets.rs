@@ -5,13 +5,12 @@ use hyper::StatusCode;
 use proto::v1::{
     CreateSecretRequest, DeleteSecretRequest, egress_service_client::EgressServiceClient,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{
     fields::NoOthers,
-    lists::{page, position},
+    lists::{Page, position},
     outgoing::placeholder,
     team::{Team, time},
 };
@@ -41,20 +40,34 @@ fn name_of(id: &str) -> String {
         .to_ascii_lowercase()
 }
 
-fn describe(name: &str, secret: &Secret) -> Value {
-    json!({
-        "secretID": format!("{ID_PREFIX}{name}"),
-        "name": name,
-        "currentVersion": secret.version,
-        "metadata": secret.labels,
-        "createdAt": time(secret.created_at),
-        "updatedAt": time(secret.updated_at),
-        "placeholder": placeholder(name),
-    })
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct SecretView<'a> {
+    #[serde(rename = "secretID")]
+    id: String,
+    name: &'a str,
+    current_version: u64,
+    metadata: &'a Labels,
+    created_at: String,
+    updated_at: String,
+    placeholder: String,
+}
+
+fn describe<'a>(name: &'a str, secret: &'a Secret) -> SecretView<'a> {
+    SecretView {
+        id: format!("{ID_PREFIX}{name}"),
+        name,
+        current_version: secret.version,
+        metadata: &secret.labels,
+        created_at: time(secret.created_at),
+        updated_at: time(secret.updated_at),
+        placeholder: placeholder(name),
+    }
 }
 
 pub async fn show(team: &Team, id: &str, status: StatusCode) -> Result<Answer, Status> {
-    let (state, name) = (team.caller.agent.latest().await?, name_of(id));
+    let state = team.caller.agent.latest().await?;
+    let name = name_of(id);
     let secret = state.secret(&team.caller.user.owner, &name);
     let secret = secret.ok_or_else(|| Status::not_found(format!("secret {id:?} was not found")))?;
     Ok(answer::json(status, &describe(&name, secret)))
@@ -62,16 +75,18 @@ pub async fn show(team: &Team, id: &str, status: StatusCode) -> Result<Answer, S
 
 pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
-    let all = state
+    let secrets = state
         .secrets
         .get(&team.caller.user.owner)
         .into_iter()
-        .flat_map(|all| all.iter());
-    let mut all: Vec<_> = all
-        .map(|(name, secret)| (position(secret.created_at, name), (name, secret)))
+        .flat_map(|secrets| secrets.iter());
+    let mut secrets: Vec<_> = secrets
+        .map(|(name, secret)| (position(secret.created_at, name), describe(name, secret)))
         .collect();
-    all.sort_by_key(|(position, _)| *position);
-    page(query, all, |(name, secret)| describe(name, secret))
+    secrets.sort_by_key(|(position, _)| *position);
+
+    let page = Page::of(query, secrets)?;
+    page.link(answer::json(StatusCode::OK, &page.entries))
 }
 
 pub async fn create(team: &Team, new: New) -> Result<Answer, Status> {

@@ -21,6 +21,27 @@ const LONGEST: usize = 4096;
 /// Strangers can cause searches, so all of them together get one thread.
 static SEARCHES: Semaphore = Semaphore::const_new(1);
 
+/// A signature, and the parts of a request that it covers.
+struct SignedUrl {
+    path: String,
+    operation: &'static str,
+    user: String,
+    expires: Option<i64>,
+    signature: String,
+}
+
+impl SignedUrl {
+    fn is_signed_with(&self, token: &str) -> bool {
+        let end = self.expires.map(|at| format!(":{at}")).unwrap_or_default();
+        let text = format!(
+            "{}:{}:{}:{token}{end}",
+            self.path, self.operation, self.user
+        );
+        let hash = BASE64_STANDARD_NO_PAD.encode(sha256(text.as_bytes()));
+        same(&self.signature, &format!("v1_{hash}"))
+    }
+}
+
 /// Finds the key and the sandbox for which a URL was signed.
 pub async fn admit(
     visit: Visit<'_>,
@@ -33,6 +54,7 @@ pub async fn admit(
     if expires.is_some_and(|at| i128::from(at) * 1000 < visit.admission.agent.now().into()) {
         return Err(visit.refuse("signature is already expired"));
     }
+
     let [path, user, signature] = ["path", "username", "signature"]
         .map(|name| query.get(name).unwrap_or_default().to_owned());
     // With a colon in the user, parts of a signed path could be read as another operation.
@@ -44,34 +66,31 @@ pub async fn admit(
     } else {
         "write"
     };
-    let end = expires.map(|at| format!(":{at}")).unwrap_or_default();
-    let fits = move |token: String| {
-        let hash = sha256(format!("{path}:{operation}:{user}:{token}{end}").as_bytes());
-        same(
-            &signature,
-            &format!("v1_{}", BASE64_STANDARD_NO_PAD.encode(hash)),
-        )
+    let url = SignedUrl {
+        path,
+        operation,
+        user,
+        expires,
+        signature,
     };
+
     let state = visit.admission.agent.latest().await?;
     let turn = SEARCHES.acquire().await;
     let found = spawn_blocking(move || {
         let _turn = turn;
-        search(&state, vm, fits)
+        search(&state, vm, &url)
     });
     let found = found
         .await
         .map_err(|error| Status::internal(error.to_string()))?;
+
     let (key, vm) =
         found.ok_or_else(|| visit.refuse("the signature is wrong, or its sandbox has ended"))?;
     Ok((visit.admit(|_| Some(key)).await?, vm))
 }
 
 /// With `E2B_SANDBOX_URL`, a signed URL does not name its sandbox. So each sandbox is tried with each key of its owner.
-fn search(
-    state: &State,
-    only: Option<VmId>,
-    fits: impl Fn(String) -> bool,
-) -> Option<(CertificateId, VmId)> {
+fn search(state: &State, only: Option<VmId>, url: &SignedUrl) -> Option<(CertificateId, VmId)> {
     let mut keys = BTreeMap::<_, Vec<_>>::new();
     for (id, record) in state
         .certificates
@@ -80,14 +99,16 @@ fn search(
     {
         keys.entry(&record.owner).or_default().push(*id);
     }
+
     let mut sandboxes = state
         .sandboxes()
         .map(|vm| &vm.id)
         .filter(|vm| only.is_none_or(|only| only == **vm));
     sandboxes.find_map(|vm| {
         let mut of_owner = keys.get(&state.vms.get(vm)?.ownership.owner)?.iter();
-        let key =
-            of_owner.find(|key| token(state, **key, *vm, Purpose::Guest).is_some_and(&fits))?;
+        let key = of_owner.find(|key| {
+            token(state, **key, *vm, Purpose::Guest).is_some_and(|token| url.is_signed_with(&token))
+        })?;
         Some((*key, *vm))
     })
 }

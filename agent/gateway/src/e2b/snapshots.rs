@@ -6,8 +6,7 @@ use proto::v1::{
     CreateSnapshotRequest, Keep, TagTemplateRequest, keep::HowLong,
     snapshot_service_client::SnapshotServiceClient, template_service_client::TemplateServiceClient,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use tonic::Status;
 
 use super::{
@@ -31,22 +30,35 @@ pub struct New {
     _others: NoOthers,
 }
 
-pub fn describe<'a>(references: impl Iterator<Item = (&'a str, &'a str)>) -> Value {
-    let shown = |(name, tag): (&str, &str)| match tag {
-        DEFAULT_TAG => name.to_owned(),
-        _ => format!("{name}:{tag}"),
-    };
-    let names: Vec<_> = references.map(shown).collect();
-    json!({"snapshotID": names.first(), "names": names})
+#[derive(Serialize)]
+pub struct SnapshotView {
+    #[serde(rename = "snapshotID")]
+    id: Option<String>,
+    names: Vec<String>,
 }
 
-/// Captures a sandbox. As with E2B, the snapshot replaces one of the same name, but only after the capture has succeeded.
+pub fn describe<'a>(references: impl Iterator<Item = (&'a str, &'a str)>) -> SnapshotView {
+    let names: Vec<_> = references
+        .map(|(name, tag)| match tag {
+            DEFAULT_TAG => name.to_owned(),
+            _ => format!("{name}:{tag}"),
+        })
+        .collect();
+    SnapshotView {
+        id: names.first().cloned(),
+        names,
+    }
+}
+
+/// Captures a sandbox.
+/// As with E2B, the snapshot replaces one of the same name, but only after the capture has succeeded.
 pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
     if new.memory == Some(false) {
         return Err(unsupported(
             "snapshots without memory: `fpagent image commit` makes an image of a disk",
         ));
     }
+
     let mut request = CreateSnapshotRequest {
         vm: team.find(id).await?.vm.id.to_string(),
         request_id: team.request_id(),
@@ -58,6 +70,7 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
         .to_ascii_lowercase();
     let name = untagged(&name);
     let (template, tag) = split_tag(name);
+
     let is_new = team
         .caller
         .agent
@@ -68,14 +81,14 @@ pub async fn create(team: &Team, id: &str, new: New) -> Result<Answer, Status> {
     // This needs no tags, and so also works while a cluster has older agents.
     // A repeated request would find the name taken, and so differ from the first.
     let is_plain = is_new && !team.may_repeat() && names::is_valid(name);
-    match is_plain {
-        true => name.clone_into(&mut request.name),
-        false => {
-            request.keep = Some(Keep {
-                how_long: Some(HowLong::TtlMs(UNTAGGED_TTL)),
-            })
-        }
+    if is_plain {
+        name.clone_into(&mut request.name);
+    } else {
+        request.keep = Some(Keep {
+            how_long: Some(HowLong::TtlMs(UNTAGGED_TTL)),
+        });
     }
+
     let snapshot = change!(team.caller, SnapshotServiceClient::create_snapshot, request)
         .await?
         .id;

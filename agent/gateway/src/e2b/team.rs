@@ -1,16 +1,20 @@
 //! The sandboxes of a key's owner, and how they are shown. Even an administrator's key sees no others here: programs
 //! for E2B often delete all sandboxes that they can list.
 
-use std::time::{Duration, UNIX_EPOCH};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, UNIX_EPOCH},
+};
 
-use domain::{Build, Millis, State, egress::Scope};
+use domain::{Build, Labels, Millis, State, VmSpec, egress::Scope};
 use prost_types::Timestamp;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tonic::Status;
 use ulid::Ulid;
 
-use super::outgoing;
+use super::outgoing::{self, PolicyView};
 use crate::{
+    body::{Request, authority, header},
     caller::Caller,
     sandbox::Sandbox,
     secret::{Purpose, hex, sha256, token},
@@ -33,6 +37,20 @@ pub struct Team {
 }
 
 impl Team {
+    pub fn new(caller: Caller, domain: &str, has_tls: bool, request: &Request) -> Self {
+        let port = authority(request).and_then(|authority| authority.port_u16());
+        let domain = port.map_or_else(|| domain.to_owned(), |port| format!("{domain}:{port}"));
+
+        let is_secure = has_tls || header(request.headers(), "x-forwarded-proto") == "https";
+        let host = authority(request).map_or_else(|| domain.clone(), |host| host.to_string());
+        Self {
+            caller,
+            domain,
+            origin: format!("{}://{host}", if is_secure { "https" } else { "http" }),
+            idempotency_key: header(request.headers(), "idempotency-key").to_owned(),
+        }
+    }
+
     /// True if the client can repeat this request, and must then get the same result.
     pub fn may_repeat(&self) -> bool {
         !self.idempotency_key.is_empty()
@@ -80,47 +98,124 @@ impl Team {
         found.ok_or_else(|| Status::not_found(format!("sandbox {id:?} was not found")))
     }
 
-    pub fn describe(&self, sandbox: &Sandbox) -> Value {
+    pub fn describe(&self, sandbox: &Sandbox) -> SandboxView {
         let Sandbox { id, vm, settings } = sandbox;
         let policy = vm.spec.egress_policy();
-        let mut network = outgoing::describe(&policy);
-        network.insert("allowPublicTraffic".to_owned(), settings.is_public.into());
-        if !settings.https_ports.is_empty() {
-            network.insert("httpsPorts".to_owned(), json!(settings.https_ports));
+
+        SandboxView {
+            id: id.clone(),
+            template_id: settings.template.clone(),
+            alias: settings.template.clone(),
+            client_id: vm.node.to_string(),
+            domain: self.domain.clone(),
+            envd_version: GUEST_VERSION,
+            state: state_name(sandbox),
+            started_at: time(vm.created_at),
+            end_at: time(settings.paused_at.unwrap_or(settings.ends_at)),
+            size: Size::of(&vm.spec),
+            metadata: settings.metadata.clone(),
+            allow_internet_access: policy.scope != Scope::None,
+            network: NetworkView {
+                outgoing: outgoing::describe(&policy),
+                allow_public_traffic: settings.is_public,
+                https_ports: settings.https_ports.clone(),
+                mask_request_host: settings.host_mask.clone(),
+            },
+            lifecycle: Lifecycle {
+                auto_resume: settings.resumes,
+                on_timeout: if settings.pauses { "pause" } else { "kill" },
+            },
+            paused_retention_seconds: settings.retention.map(|retention| retention / 1000),
+            expires_at: settings
+                .paused_at
+                .zip(settings.retention)
+                .map(|(since, retention)| time(since + retention)),
         }
-        if let Some(mask) = &settings.host_mask {
-            network.insert("maskRequestHost".to_owned(), mask.as_str().into());
-        }
-        json!({
-            "sandboxID": id,
-            "templateID": settings.template,
-            "alias": settings.template,
-            "clientID": vm.node.to_string(),
-            "domain": self.domain,
-            "envdVersion": GUEST_VERSION,
-            "state": state_name(sandbox),
-            "startedAt": time(vm.created_at),
-            "endAt": time(settings.paused_at.unwrap_or(settings.ends_at)),
-            "cpuCount": vm.spec.cpus,
-            "memoryMB": vm.spec.memory_bytes >> 20,
-            "diskSizeMB": vm.spec.disk_bytes >> 20,
-            "metadata": settings.metadata,
-            "allowInternetAccess": policy.scope != Scope::None,
-            "network": network,
-            "lifecycle": {"autoResume": settings.resumes, "onTimeout": if settings.pauses { "pause" } else { "kill" }},
-            "pausedRetentionSeconds": settings.retention.map(|kept| kept / 1000),
-            "expiresAt": settings.paused_at.zip(settings.retention).map(|(since, kept)| time(since + kept)),
-        })
     }
 
     /// Describes a sandbox with the tokens that give access to it.
-    pub fn hand_over(&self, sandbox: &Sandbox) -> Value {
+    pub fn hand_over(&self, sandbox: &Sandbox) -> SandboxAccess {
         let state = self.caller.agent.state();
-        let token = |purpose| token(&state, self.caller.user.certificate, sandbox.vm.id, purpose);
-        let mut shown = self.describe(sandbox);
-        shown["envdAccessToken"] = token(Purpose::Guest).into();
-        shown["trafficAccessToken"] = token(Purpose::Ports).into();
-        shown
+        let key = self.caller.user.certificate;
+        SandboxAccess {
+            sandbox: self.describe(sandbox),
+            envd_access_token: token(&state, key, sandbox.vm.id, Purpose::Guest),
+            traffic_access_token: token(&state, key, sandbox.vm.id, Purpose::Ports),
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SandboxView {
+    #[serde(rename = "sandboxID")]
+    id: String,
+    #[serde(rename = "templateID")]
+    template_id: String,
+    alias: String,
+    #[serde(rename = "clientID")]
+    client_id: String,
+    domain: String,
+    envd_version: &'static str,
+    state: &'static str,
+    started_at: String,
+    end_at: String,
+    #[serde(flatten)]
+    size: Size,
+    metadata: Labels,
+    allow_internet_access: bool,
+    network: NetworkView,
+    lifecycle: Lifecycle,
+    paused_retention_seconds: Option<u64>,
+    expires_at: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct NetworkView {
+    #[serde(flatten)]
+    outgoing: PolicyView,
+    allow_public_traffic: bool,
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    https_ports: BTreeSet<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mask_request_host: Option<String>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Lifecycle {
+    auto_resume: bool,
+    on_timeout: &'static str,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SandboxAccess {
+    #[serde(flatten)]
+    sandbox: SandboxView,
+    envd_access_token: Option<String>,
+    traffic_access_token: Option<String>,
+}
+
+/// The size of a sandbox or of a template.
+#[derive(Clone, Serialize)]
+pub struct Size {
+    #[serde(rename = "cpuCount")]
+    pub cpus: u32,
+    #[serde(rename = "memoryMB")]
+    pub memory_mib: u64,
+    #[serde(rename = "diskSizeMB")]
+    pub disk_mib: u64,
+}
+
+impl Size {
+    pub fn of(spec: &VmSpec) -> Self {
+        Self {
+            cpus: spec.cpus,
+            memory_mib: spec.memory_bytes >> 20,
+            disk_mib: spec.disk_bytes >> 20,
+        }
     }
 }
 

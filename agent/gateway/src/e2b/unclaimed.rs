@@ -47,7 +47,11 @@ impl Drop for Unclaimed {
         let name = std::mem::take(&mut self.name);
         tokio::spawn(async move {
             if let Err(status) = delete(&caller, &name).await {
-                tracing::warn!(name, %status, "cannot delete a sandbox that no client knows; it stays until its time-out");
+                tracing::warn!(
+                    name,
+                    %status,
+                    "cannot delete a sandbox that no client knows; it stays until its time-out"
+                );
             }
         });
     }

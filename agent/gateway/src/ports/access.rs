@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use domain::{Actor, State, Vm, names};
+use domain::{Actor, State, Vm, VmId, names};
 use tonic::{Code, Status};
 
 use super::Address;
@@ -16,6 +16,8 @@ use crate::{
 
 /// The message for a sandbox that has ended. Programs for E2B compare it.
 const NO_SANDBOX: &str = "The sandbox was not found";
+const NEEDS_TOKEN: &str =
+    "the ports of this sandbox are private: send its token in the header e2b-traffic-access-token";
 
 /// Returns the VM of an address, and on whose behalf it is reached.
 pub async fn admit(
@@ -23,52 +25,84 @@ pub async fn admit(
     address: &Address,
     request: &Request,
 ) -> Result<(Caller, Arc<Vm>), Status> {
-    let agent = &visit.admission.agent;
-    let visitor = |vm: Arc<Vm>| {
-        (
-            Caller::visitor(Arc::clone(agent), &vm.ownership.owner, visit.from),
-            vm,
-        )
-    };
     let token = header(request.headers(), "e2b-traffic-access-token");
     if let Some(id) = vm_of(&address.vm).filter(|_| !token.is_empty()) {
-        let caller = visit
-            .with_token(token, id, Purpose::Ports)
-            .await
-            .map_err(forbid)?;
-        let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;
-        return Ok((caller, vm.ok_or_else(|| Status::aborted(NO_SANDBOX))?));
+        return admit_with_token(visit, id, token).await;
     }
-    let Some(key) = key_of(request) else {
-        let found = visit.find(|state| public(state, address)).await?;
-        let is_private_sandbox =
-            found.is_none() && Sandbox::find(&agent.state(), &address.vm).is_some();
-        if found.is_none() && !is_private_sandbox && is_id(&address.vm) {
-            return Err(Status::aborted(visit.refuse(NO_SANDBOX).message()));
-        }
-        // A browser's user can still be asked for a key.
-        let is_opened = header(request.headers(), "sec-fetch-mode") == "navigate";
-        if is_private_sandbox && !is_opened {
-            return Err(forbid(visit.refuse("the ports of this sandbox are private: send its token in the header e2b-traffic-access-token")));
-        }
-        return found.map(visitor).ok_or_else(|| visit.refuse("this port does not exist or needs an API key: `fpagent vm expose` makes a port public"));
-    };
-    let caller = visit.with_key(&key).await?;
+    match key_of(request) {
+        Some(key) => admit_with_key(visit, address, &key).await,
+        None => admit_stranger(visit, address, request).await,
+    }
+}
+
+async fn admit_with_token(
+    visit: Visit<'_>,
+    id: VmId,
+    token: &str,
+) -> Result<(Caller, Arc<Vm>), Status> {
+    let agent = &visit.admission.agent;
+    let caller = visit
+        .with_token(token, id, Purpose::Ports)
+        .await
+        .map_err(forbid)?;
+    let vm = agent.find(|state| state.vms.get(&id).cloned()).await?;
+    Ok((caller, vm.ok_or_else(|| Status::aborted(NO_SANDBOX))?))
+}
+
+async fn admit_with_key(
+    visit: Visit<'_>,
+    address: &Address,
+    key: &str,
+) -> Result<(Caller, Arc<Vm>), Status> {
+    let agent = &visit.admission.agent;
+    let caller = visit.with_key(key).await?;
     let by = caller.actor();
-    match agent.find(|state| visible(state, &by, &address.vm)).await? {
-        Some(vm) => Ok((caller, vm)),
-        None => public(&agent.state(), address).map(visitor).ok_or_else(|| {
-            agent.refused(
-                visit.from,
-                &format!(
-                    "HTTP: {} may see no VM {}",
-                    caller.user.name,
-                    names::shown(&address.vm)
-                ),
-            );
-            Status::not_found("this key gives access to no VM of this name")
-        }),
+    if let Some(vm) = agent.find(|state| visible(state, &by, &address.vm)).await? {
+        return Ok((caller, vm));
     }
+    if let Some(vm) = public(&agent.state(), address) {
+        return Ok((visitor(visit, &vm), vm));
+    }
+
+    let reason = format!(
+        "HTTP: {} may see no VM {}",
+        caller.user.name,
+        names::shown(&address.vm)
+    );
+    agent.refused(visit.from, &reason);
+    Err(Status::not_found(
+        "this key gives access to no VM of this name",
+    ))
+}
+
+/// Admits a request without credentials if the port is public.
+async fn admit_stranger(
+    visit: Visit<'_>,
+    address: &Address,
+    request: &Request,
+) -> Result<(Caller, Arc<Vm>), Status> {
+    if let Some(vm) = visit.find(|state| public(state, address)).await? {
+        return Ok((visitor(visit, &vm), vm));
+    }
+
+    let is_private_sandbox = Sandbox::find(&visit.admission.agent.state(), &address.vm).is_some();
+    if !is_private_sandbox && is_id(&address.vm) {
+        return Err(Status::aborted(visit.refuse(NO_SANDBOX).message()));
+    }
+
+    // A browser's user can still be asked for a key.
+    let is_opened = header(request.headers(), "sec-fetch-mode") == "navigate";
+    if is_private_sandbox && !is_opened {
+        return Err(forbid(visit.refuse(NEEDS_TOKEN)));
+    }
+    Err(visit.refuse(
+        "this port does not exist or needs an API key: `fpagent vm expose` makes a port public",
+    ))
+}
+
+fn visitor(visit: Visit<'_>, vm: &Vm) -> Caller {
+    let agent = Arc::clone(&visit.admission.agent);
+    Caller::visitor(agent, &vm.ownership.owner, visit.from)
 }
 
 /// Programs for E2B expect the status 403 for a missing or wrong token.

@@ -56,6 +56,7 @@ pub fn for_guest<B>(request: &mut Request<B>, from: IpAddr, scheme: &str) -> Res
             "CONNECT is not supported: use `fpagent forward`",
         ));
     }
+
     let host = authority(request).ok_or_else(|| invalid("the header Host is missing"))?;
     *request.uri_mut() = request
         .uri()
@@ -63,6 +64,7 @@ pub fn for_guest<B>(request: &mut Request<B>, from: IpAddr, scheme: &str) -> Res
         .cloned()
         .map_or_else(Uri::default, Uri::from);
     *request.version_mut() = Version::HTTP_11;
+
     let headers = request.headers_mut();
     let upgrade = headers
         .get(header::UPGRADE)
@@ -74,16 +76,8 @@ pub fn for_guest<B>(request: &mut Request<B>, from: IpAddr, scheme: &str) -> Res
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
         headers.insert(header::UPGRADE, upgrade);
     }
-    // HTTP/2 sends each cookie in a header of its own.
-    let cookies: Vec<_> = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .map(HeaderValue::as_bytes)
-        .collect();
-    if cookies.len() > 1 {
-        let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(invalid)?;
-        headers.insert(header::COOKIE, joined);
-    }
+    join_cookies(headers)?;
+
     headers.remove(header::FORWARDED);
     for (name, value) in [
         ("host", host.as_str()),
@@ -96,8 +90,21 @@ pub fn for_guest<B>(request: &mut Request<B>, from: IpAddr, scheme: &str) -> Res
     Ok(())
 }
 
+/// HTTP/2 sends each cookie in a header of its own.
+fn join_cookies(headers: &mut HeaderMap) -> Result<(), Status> {
+    let cookies: Vec<_> = headers
+        .get_all(header::COOKIE)
+        .iter()
+        .map(HeaderValue::as_bytes)
+        .collect();
+    if cookies.len() > 1 {
+        let joined = HeaderValue::from_bytes(&cookies.join(&b"; "[..])).map_err(invalid)?;
+        headers.insert(header::COOKIE, joined);
+    }
+    Ok(())
+}
+
 fn remove_credentials(headers: &mut HeaderMap) {
-    let has_key = |text: &str| text.split_whitespace().any(is_credential);
     if basic(headers).is_some_and(|(user, password)| has_key(&user) || has_key(&password)) {
         headers.remove(header::AUTHORIZATION);
     }
@@ -111,4 +118,8 @@ fn remove_credentials(headers: &mut HeaderMap) {
             headers.remove(name);
         }
     }
+}
+
+fn has_key(text: &str) -> bool {
+    text.split_whitespace().any(is_credential)
 }

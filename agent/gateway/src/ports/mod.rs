@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use hyper::{StatusCode, header, upgrade};
 use hyper_util::rt::TokioIo;
-use serde_json::json;
+use serde::Serialize;
 use tokio::{io::copy_bidirectional, sync::OwnedSemaphorePermit};
 use tonic::{Code, Status, body::Body};
 
@@ -18,7 +18,7 @@ pub use self::address::Address;
 use self::pool::Pool;
 use crate::{
     admission::Visit,
-    answer::{self, Answer},
+    answer::{self, Answer, Problem},
     body::Request,
     sandbox::{is_id, masked_host},
 };
@@ -72,17 +72,19 @@ impl Ports {
         let connection = request
             .extensions_mut()
             .remove::<Arc<OwnedSemaphorePermit>>();
+
         headers::for_guest(&mut request, visit.from.ip(), self.scheme)?;
         if let Some(mask) = vm
             .serving
             .sandbox
             .as_ref()
-            .and_then(|one| one.host_mask.as_ref())
+            .and_then(|sandbox| sandbox.host_mask.as_ref())
         {
             request
                 .headers_mut()
                 .insert(header::HOST, masked_host(mask, address.port)?);
         }
+
         let (mut answer, place) = self.pool.send(&caller, &vm, address.port, request).await?;
         if answer.status() == StatusCode::SWITCHING_PROTOCOLS {
             let inside = upgrade::on(&mut answer);
@@ -98,20 +100,33 @@ impl Ports {
         } else {
             headers::remove_hop(answer.headers_mut());
         }
+
         // In HTTP/1.0, the client could not tell a broken answer from a complete one.
         *answer.version_mut() = hyper::Version::HTTP_11;
         Ok(answer.map(Body::new))
     }
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct UnreachablePort<'a> {
+    #[serde(flatten)]
+    problem: Problem,
+    sandbox_id: &'a str,
+    port: u16,
+}
+
 /// The answer for a port that cannot be reached. Programs for E2B read the sandbox's id from it.
 fn bad_gateway(address: &Address, message: &str) -> Answer {
     let status = StatusCode::BAD_GATEWAY;
-    match is_id(&address.vm) {
-        true => answer::json(
-            status,
-            &json!({"code": status.as_u16(), "message": message, "sandboxId": address.vm, "port": address.port}),
-        ),
-        false => answer::problem(status, message),
+    if !is_id(&address.vm) {
+        return answer::problem(status, message);
     }
+
+    let unreachable = UnreachablePort {
+        problem: Problem::new(status, message),
+        sandbox_id: &address.vm,
+        port: address.port,
+    };
+    answer::json(status, &unreachable)
 }

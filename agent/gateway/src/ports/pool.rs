@@ -70,6 +70,7 @@ impl Pool {
             port,
             key: caller.user.certificate,
         };
+
         let (head, body) = request.into_parts();
         // The guest may close a connection just when it is reused. A request that only reads is then sent again.
         let again = (head.method.is_safe() && body.is_end_stream())
@@ -86,6 +87,7 @@ impl Pool {
                 }
             }
         }
+
         let mut sender = connect(caller, vm, port).await?;
         let answer = sender.send_request(request).await.map_err(broken)?;
         Ok((answer, self.keep(route, sender, place)))
@@ -111,7 +113,8 @@ impl Pool {
 
     /// Holds the request's place until its answer is complete, and then keeps the connection.
     fn keep(&self, route: Route, mut sender: Sender, place: Place) -> Place {
-        let (pool, held) = (self.clone(), Arc::clone(&place));
+        let pool = self.clone();
+        let held = Arc::clone(&place);
         tokio::spawn(async move {
             if sender.ready().await.is_ok() {
                 pool.shared()

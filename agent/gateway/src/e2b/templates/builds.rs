@@ -3,11 +3,11 @@
 use domain::{BuildId, split_tag};
 use hyper::StatusCode;
 use proto::v1::{
-    BuildLogLine, BuildState, CancelBuildRequest, CreateBuildRequest, ReadBuildRequest,
+    Build, BuildLogLine, BuildState, CancelBuildRequest, CreateBuildRequest, ReadBuildRequest,
     ReadBuildResponse, template_service_client::TemplateServiceClient,
 };
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
 use tonic::{Code, Status};
 
 use super::{lookup, recipe::Recipe};
@@ -36,6 +36,18 @@ pub struct NewBuild {
     _others: NoOthers,
 }
 
+#[derive(Serialize)]
+struct CreatedBuild<'a> {
+    #[serde(rename = "templateID")]
+    template_id: &'a str,
+    #[serde(rename = "buildID")]
+    build_id: String,
+    public: bool,
+    names: [&'a str; 1],
+    aliases: [&'a str; 1],
+    tags: &'a [String],
+}
+
 pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
     let name = new.name.unwrap_or(new.alias).to_ascii_lowercase();
     let own_tag = name.split_once(':').map(|(_, tag)| tag.to_owned());
@@ -52,14 +64,16 @@ pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
         request_id: team.request_id(),
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
-    let (id, name) = (
-        build.id.parse::<BuildId>().map_err(invalid)?,
-        build.template,
-    );
-    let shown = json!({
-        "templateID": name, "buildID": id.to_uuid(), "public": false, "names": [name], "aliases": [name], "tags": build.tags,
-    });
-    Ok(answer::json(StatusCode::ACCEPTED, &shown))
+
+    let view = CreatedBuild {
+        template_id: &build.template,
+        build_id: build.id.parse::<BuildId>().map_err(invalid)?.to_uuid(),
+        public: false,
+        names: [&build.template],
+        aliases: [&build.template],
+        tags: &build.tags,
+    };
+    Ok(answer::json(StatusCode::ACCEPTED, &view))
 }
 
 fn own_id(uuid: &str) -> Result<String, Status> {
@@ -68,32 +82,34 @@ fn own_id(uuid: &str) -> Result<String, Status> {
     Ok(id.to_string())
 }
 
-pub async fn start(team: &Team, id: &str, mut recipe: Recipe) -> Result<Answer, Status> {
-    let (build, client) = (own_id(id)?, || {
-        TemplateServiceClient::new(team.caller.clone())
-    });
-    let started = async {
-        if let Some(name) = &mut recipe.from_template {
-            *name = lookup::snapshot(
-                &*team.caller.agent.latest().await?,
-                &team.caller.actor(),
-                name,
-            )?
-            .id
-            .to_string();
-        }
-        let request = recipe.into_request(build.clone())?;
-        retry(|| async { client().start_build(request.clone()).await }).await
-    }
-    .await;
-    if started
-        .as_ref()
-        .is_err_and(|status| status.code() != Code::PermissionDenied)
+pub async fn start(team: &Team, id: &str, recipe: Recipe) -> Result<Answer, Status> {
+    let build = own_id(id)?;
+    let started = send_recipe(team, &build, recipe).await;
+    if let Err(status) = &started
+        && status.code() != Code::PermissionDenied
     {
         // The clients never try again with the same build.
-        let _expires_otherwise = client().cancel_build(CancelBuildRequest { build }).await;
+        let _expires_otherwise = client(team)
+            .cancel_build(CancelBuildRequest { build })
+            .await;
     }
-    started.map(|_| answer::json(StatusCode::ACCEPTED, &json!({})))
+    started.map(|()| answer::json(StatusCode::ACCEPTED, &json!({})))
+}
+
+async fn send_recipe(team: &Team, build: &str, mut recipe: Recipe) -> Result<(), Status> {
+    if let Some(name) = &mut recipe.from_template {
+        let state = team.caller.agent.latest().await?;
+        let base = lookup::snapshot(&state, &team.caller.actor(), name)?;
+        *name = base.id.to_string();
+    }
+
+    let request = recipe.into_request(build.to_owned())?;
+    retry(|| async { client(team).start_build(request.clone()).await }).await?;
+    Ok(())
+}
+
+fn client(team: &Team) -> TemplateServiceClient {
+    TemplateServiceClient::new(team.caller.clone())
 }
 
 async fn read(team: &Team, id: &str, offset: u32, limit: u32) -> Result<ReadBuildResponse, Status> {
@@ -102,12 +118,8 @@ async fn read(team: &Team, id: &str, offset: u32, limit: u32) -> Result<ReadBuil
         offset,
         limit,
     };
-    let attempt = || async {
-        TemplateServiceClient::new(team.caller.clone())
-            .read_build(request.clone())
-            .await
-    };
-    Ok(retry(attempt).await?.into_inner())
+    let response = retry(|| async { client(team).read_build(request.clone()).await }).await?;
+    Ok(response.into_inner())
 }
 
 fn level(line: &BuildLogLine) -> &'static str {
@@ -118,8 +130,19 @@ fn level(line: &BuildLogLine) -> &'static str {
     }
 }
 
-fn describe(line: &BuildLogLine) -> Value {
-    json!({"timestamp": line.time.unwrap_or_default().to_string(), "level": level(line), "message": line.text})
+#[derive(Serialize)]
+struct LogEntry<'a> {
+    timestamp: String,
+    level: &'static str,
+    message: &'a str,
+}
+
+fn describe(line: &BuildLogLine) -> LogEntry<'_> {
+    LogEntry {
+        timestamp: line.time.unwrap_or_default().to_string(),
+        level: level(line),
+        message: &line.text,
+    }
 }
 
 /// Returns all lines of the log that have one of these levels.
@@ -137,6 +160,37 @@ async fn read_all(team: &Team, id: &str, levels: &[&str]) -> Result<Vec<BuildLog
 
     lines.retain(|line| levels.contains(&level(line)));
     Ok(lines)
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BuildStatus<'a> {
+    #[serde(rename = "templateID")]
+    template_id: &'a str,
+    #[serde(rename = "buildID")]
+    build_id: &'a str,
+    status: &'static str,
+    logs: Vec<&'a str>,
+    log_entries: Vec<LogEntry<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<FailureReason<'a>>,
+}
+
+#[derive(Serialize)]
+struct FailureReason<'a> {
+    message: String,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    step: &'a str,
+}
+
+fn failure_reason(build: &Build) -> FailureReason<'_> {
+    let step = &build.failed_step;
+    let message = if step.is_empty() {
+        build.error.clone()
+    } else {
+        format!("{}; see `fpagent template logs {}`", build.error, build.id)
+    };
+    FailureReason { message, step }
 }
 
 pub async fn status(team: &Team, id: &str, query: &Query) -> Result<Answer, Status> {
@@ -159,22 +213,15 @@ pub async fn status(team: &Team, id: &str, query: &Query) -> Result<Answer, Stat
         BuildState::Ready => "ready",
         BuildState::Failed | BuildState::Cancelled | BuildState::Unspecified => "error",
     };
-    let mut shown = json!({
-        "templateID": build.template,
-        "buildID": id,
-        "status": status,
-        "logs": read.lines.iter().map(|line| &*line.text).collect::<Value>(),
-        "logEntries": read.lines.iter().map(describe).collect::<Value>(),
-    });
-    if status == "error" {
-        shown["reason"] = match &*build.failed_step {
-            "" => json!({"message": build.error}),
-            step => {
-                json!({"message": format!("{}; see `fpagent template logs {}`", build.error, build.id), "step": step})
-            }
-        };
-    }
-    Ok(answer::json(StatusCode::OK, &shown))
+    let view = BuildStatus {
+        template_id: &build.template,
+        build_id: id,
+        status,
+        logs: read.lines.iter().map(|line| &*line.text).collect(),
+        log_entries: read.lines.iter().map(describe).collect(),
+        reason: (status == "error").then(|| failure_reason(&build)),
+    };
+    Ok(answer::json(StatusCode::OK, &view))
 }
 
 /// Answers with the lines from the time `cursor` on, or up to it.
@@ -196,7 +243,8 @@ pub async fn logs(team: &Team, id: &str, query: &Query) -> Result<Answer, Status
             }
         });
     }
-    let page: Value = lines
+
+    let page: Vec<_> = lines
         .iter()
         .take(query.parse("limit")?.unwrap_or(PAGE))
         .map(describe)

@@ -2,9 +2,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use domain::{Build, BuildState, DEFAULT_TAG, Snapshot, State, split_tag};
+use domain::{Build, BuildId, BuildState, DEFAULT_TAG, Millis, Snapshot, State, split_tag};
 use hyper::StatusCode;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tonic::Status;
 
 use super::lookup::{self, Template, build_of};
@@ -12,8 +12,8 @@ use crate::{
     answer::{self, Answer},
     body::Query,
     e2b::{
-        lists::{page, page_within, position},
-        team::{GUEST_VERSION, Team, time},
+        lists::{Page, position},
+        team::{GUEST_VERSION, Size, Team, time},
     },
 };
 
@@ -27,39 +27,44 @@ struct Entry {
 
 /// A template exists while it has a tag or an open build.
 fn entries(state: &State, owner: &str) -> BTreeMap<String, Entry> {
-    let mut all = BTreeMap::<String, Entry>::new();
+    let mut templates = BTreeMap::<String, Entry>::new();
     for snapshot in state
         .snapshots
         .values()
-        .filter(|one| one.ownership.owner == owner && one.content.is_some())
+        .filter(|snapshot| snapshot.ownership.owner == owner && snapshot.content.is_some())
     {
         for (name, _) in snapshot
             .references()
             .filter(|(name, _)| !name.starts_with(proto::BUILD_PREFIX))
         {
-            all.entry(name.to_owned())
+            templates
+                .entry(name.to_owned())
                 .or_default()
                 .versions
                 .push(Arc::clone(snapshot));
         }
     }
+
     for build in state.builds.values().filter(|build| build.owner == owner) {
-        all.entry(build.spec.template.clone())
+        templates
+            .entry(build.spec.template.clone())
             .or_default()
             .builds
             .push(Arc::clone(build));
     }
-    all.retain(|name, entry| {
+
+    templates.retain(|name, entry| {
         entry.name.clone_from(name);
-        entry.versions.dedup_by_key(|one| one.id);
+        entry.versions.dedup_by_key(|snapshot| snapshot.id);
         !entry.versions.is_empty() || entry.builds.iter().any(|build| !build.has_ended())
     });
-    all
+    templates
 }
 
 async fn find(team: &Team, name: &str) -> Result<Entry, Status> {
-    let mut all = entries(&*team.caller.agent.latest().await?, &team.caller.user.owner);
-    all.remove(&name.to_ascii_lowercase())
+    let mut templates = entries(&*team.caller.agent.latest().await?, &team.caller.user.owner);
+    templates
+        .remove(&name.to_ascii_lowercase())
         .ok_or_else(|| lookup::missing(&team.caller.actor(), name))
 }
 
@@ -72,155 +77,249 @@ impl Entry {
     }
 
     /// Describes the builds by their ids, including versions whose build is unknown.
-    fn builds(&self) -> BTreeMap<u128, Value> {
-        let recorded = self.builds.iter().map(|build| {
-            let status = match build.state {
-                BuildState::Waiting => "waiting",
-                BuildState::Running => "building",
-                BuildState::Ready(_) => "ready",
-                BuildState::Failed { .. } | BuildState::Cancelled | BuildState::Expired { .. } => {
-                    "error"
-                }
-            };
-            let tags = if build.has_ended() {
-                json!([])
-            } else {
-                json!(build.spec.tags)
-            };
-            (
-                build.id,
-                status,
-                tags,
-                build.ended_at,
-                (build.spec.cpus, build.spec.memory_bytes, 0),
-            )
-        });
-        let tagged = self.versions.iter().map(|one| {
-            let size = (one.spec.cpus, one.spec.memory_bytes, one.spec.disk_bytes);
-            (
-                build_of(one),
-                "ready",
-                self.tags(one).collect(),
-                Some(one.created_at),
-                size,
-            )
-        });
-        let described =
-            recorded
-                .chain(tagged)
-                .map(|(id, status, tags, ended_at, (cpus, memory, disk))| {
-                    let created_at = ulid::Ulid(id.0).timestamp_ms();
-                    let mut shown = json!({
-                        "buildID": id.to_uuid(),
-                        "status": status,
-                        "tags": tags,
-                        "createdAt": time(created_at),
-                        "updatedAt": time(ended_at.unwrap_or(created_at)),
-                        "cpuCount": cpus,
-                        "memoryMB": memory >> 20,
-                        "diskSizeMB": disk >> 20,
-                        "envdVersion": GUEST_VERSION,
-                    });
-                    if let Some(at) = ended_at {
-                        shown["finishedAt"] = time(at).into();
-                    }
-                    (id.0, shown)
-                });
-        described.collect()
+    fn builds(&self) -> BTreeMap<u128, BuildView> {
+        let mut builds = BTreeMap::new();
+        for build in &self.builds {
+            builds.insert(build.id.0, BuildView::of_build(build));
+        }
+        // A version replaces the record of its build, which has neither the current tags nor the disk's size.
+        for version in &self.versions {
+            let tags = self.tags(version).map(str::to_owned).collect();
+            builds.insert(build_of(version).0, BuildView::of_version(version, tags));
+        }
+        builds
     }
 
-    /// Has the fields of all versions of E2B's API. Sandboxes are counted only while they exist.
-    fn describe(&self, state: &State) -> Value {
+    /// Sandboxes are counted only while they exist.
+    fn describe(&self, state: &State) -> TemplateView<'_> {
         let builds = self.builds();
         let default = self
             .versions
             .iter()
-            .find(|one| self.tags(one).any(|tag| tag == DEFAULT_TAG));
-        let default = default.and_then(|one| builds.get(&build_of(one).0));
-        let newest = builds.values().last().unwrap_or(&Value::Null);
-        let forks = || {
-            self.versions
+            .find(|version| self.tags(version).any(|tag| tag == DEFAULT_TAG))
+            .and_then(|version| builds.get(&build_of(version).0));
+        let oldest = builds.values().next();
+        let newest = builds.values().last();
+        let spawn_times: Vec<_> = self
+            .versions
+            .iter()
+            .flat_map(|version| state.vms.made_from(version.id))
+            .map(|vm| vm.created_at)
+            .collect();
+
+        TemplateView {
+            id: &self.name,
+            names: [&self.name],
+            aliases: [&self.name],
+            public: self
+                .versions
                 .iter()
-                .flat_map(|one| state.vms.made_from(one.id))
+                .any(|version| version.ownership.everyone),
+            is_default: false,
+            created_at: oldest.map(|build| build.times.created_at.clone()),
+            updated_at: newest.map(|build| build.times.updated_at.clone()),
+            created_by: (),
+            last_spawned_at: spawn_times.iter().copied().max().map(time),
+            spawn_count: spawn_times.len(),
+            build_count: builds.len(),
+            build_status: newest.map(|build| build.status),
+            summary: default.or(newest).map(|build| build.summary.clone()),
+            default_build: default.cloned(),
+            builds: None,
+        }
+    }
+}
+
+/// Has the fields of all versions of E2B's API.
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TemplateView<'a> {
+    #[serde(rename = "templateID")]
+    id: &'a str,
+    names: [&'a str; 1],
+    aliases: [&'a str; 1],
+    public: bool,
+    is_default: bool,
+    created_at: Option<String>,
+    updated_at: Option<String>,
+    /// Always `null`.
+    created_by: (),
+    last_spawned_at: Option<String>,
+    spawn_count: usize,
+    build_count: usize,
+    build_status: Option<&'static str>,
+    #[serde(flatten)]
+    summary: Option<BuildSummary>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    default_build: Option<BuildView>,
+    /// Left out in lists of templates.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    builds: Option<&'a [BuildView]>,
+}
+
+#[derive(Clone, Serialize)]
+struct BuildView {
+    #[serde(flatten)]
+    summary: BuildSummary,
+    status: &'static str,
+    tags: Vec<String>,
+    #[serde(flatten)]
+    times: BuildTimes,
+}
+
+impl BuildView {
+    fn of_build(build: &Build) -> Self {
+        let status = match build.state {
+            BuildState::Waiting => "waiting",
+            BuildState::Running => "building",
+            BuildState::Ready(_) => "ready",
+            BuildState::Failed { .. } | BuildState::Cancelled | BuildState::Expired { .. } => {
+                "error"
+            }
         };
-        let mut shown = json!({
-            "templateID": self.name,
-            "names": [self.name],
-            "aliases": [self.name],
-            "public": self.versions.iter().any(|one| one.ownership.everyone),
-            "isDefault": false,
-            "createdAt": builds.values().next().map(|first| &first["createdAt"]),
-            "updatedAt": newest["updatedAt"],
-            "createdBy": null,
-            "lastSpawnedAt": forks().map(|vm| vm.created_at).max().map(time),
-            "spawnCount": forks().count(),
-            "buildCount": builds.len(),
-            "buildStatus": newest["status"],
-        });
-        for field in [
-            "buildID",
-            "cpuCount",
-            "memoryMB",
-            "diskSizeMB",
-            "envdVersion",
-        ] {
-            shown[field] = default.unwrap_or(newest)[field].clone();
+        let tags = if build.has_ended() {
+            Vec::new()
+        } else {
+            build.spec.tags.clone()
+        };
+        let size = Size {
+            cpus: build.spec.cpus,
+            memory_mib: build.spec.memory_bytes >> 20,
+            disk_mib: 0,
+        };
+
+        Self {
+            summary: BuildSummary::new(build.id, size),
+            status,
+            tags,
+            times: BuildTimes::new(build.id, build.ended_at),
         }
-        if let Some(default) = default {
-            shown["defaultBuild"] = default.clone();
+    }
+
+    fn of_version(version: &Snapshot, tags: Vec<String>) -> Self {
+        let id = build_of(version);
+        Self {
+            summary: BuildSummary::new(id, Size::of(&version.spec)),
+            status: "ready",
+            tags,
+            times: BuildTimes::new(id, Some(version.created_at)),
         }
-        shown
+    }
+}
+
+/// The fields of a build that its template repeats.
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BuildSummary {
+    #[serde(rename = "buildID")]
+    id: String,
+    #[serde(flatten)]
+    size: Size,
+    envd_version: &'static str,
+}
+
+impl BuildSummary {
+    fn new(id: BuildId, size: Size) -> Self {
+        Self {
+            id: id.to_uuid(),
+            size,
+            envd_version: GUEST_VERSION,
+        }
+    }
+}
+
+#[derive(Clone, Serialize)]
+#[serde(rename_all = "camelCase")]
+struct BuildTimes {
+    created_at: String,
+    updated_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    finished_at: Option<String>,
+}
+
+impl BuildTimes {
+    fn new(id: BuildId, ended_at: Option<Millis>) -> Self {
+        let created_at = ulid::Ulid(id.0).timestamp_ms();
+        Self {
+            created_at: time(created_at),
+            updated_at: time(ended_at.unwrap_or(created_at)),
+            finished_at: ended_at.map(time),
+        }
     }
 }
 
 pub async fn list(team: &Team, query: &Query) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
-    let all = entries(&state, &team.caller.user.owner).into_values();
-    let all: BTreeMap<_, _> = all.map(|entry| (position(0, &entry.name), entry)).collect();
-    page(query, all.into_iter().collect(), |entry| {
-        entry.describe(&state)
-    })
+    let templates = entries(&state, &team.caller.user.owner).into_values();
+    let templates: BTreeMap<_, _> = templates
+        .map(|entry| (position(0, &entry.name), entry))
+        .collect();
+
+    let page = Page::of(query, templates.into_iter().collect())?;
+    let views: Vec<_> = page
+        .entries
+        .iter()
+        .map(|entry| entry.describe(&state))
+        .collect();
+    page.link(answer::json(StatusCode::OK, &views))
 }
 
 pub async fn show(team: &Team, name: &str, query: &Query) -> Result<Answer, Status> {
     let entry = find(team, name).await?;
-    let mut shown = entry.describe(&team.caller.agent.state());
-    let builds = entry.builds().into_iter().collect();
-    page_within(query, builds, Value::clone, |builds| {
-        shown["builds"] = builds;
-        shown
-    })
+    let page = Page::of(query, entry.builds().into_iter().collect())?;
+    let view = TemplateView {
+        builds: Some(&page.entries),
+        ..entry.describe(&team.caller.agent.state())
+    };
+    page.link(answer::json(StatusCode::OK, &view))
 }
 
 pub async fn builds(team: &Team, name: &str, query: &Query) -> Result<Answer, Status> {
-    let passes = |filter, values: &[Value]| {
-        let mut wanted = query
-            .all(filter)
-            .flat_map(|list| list.split(','))
-            .peekable();
-        wanted.peek().is_none() || wanted.any(|one| values.contains(&one.into()))
-    };
-    let mut all = find(team, name).await?.builds();
-    all.retain(|_, build| {
-        passes("statuses", std::slice::from_ref(&build["status"]))
-            && build["tags"]
-                .as_array()
-                .is_some_and(|tags| passes("tags", tags))
+    let statuses = query.list("statuses");
+    let tags = query.list("tags");
+    let mut builds = find(team, name).await?.builds();
+    builds.retain(|_, build| {
+        (statuses.is_empty() || statuses.contains(&build.status))
+            && (tags.is_empty() || build.tags.iter().any(|tag| tags.contains(&tag.as_str())))
     });
-    page(query, all.into_iter().collect(), Value::clone)
+
+    let page = Page::of(query, builds.into_iter().collect())?;
+    page.link(answer::json(StatusCode::OK, &page.entries))
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct TagView<'a> {
+    tag: &'a str,
+    #[serde(rename = "buildID")]
+    build_id: String,
+    created_at: String,
 }
 
 pub async fn tags(team: &Team, name: &str) -> Result<Answer, Status> {
     let entry = find(team, name).await?;
-    let all = entry.versions.iter().flat_map(|one| {
-        entry.tags(one).map(|tag| json!({"tag": tag, "buildID": build_of(one).to_uuid(), "createdAt": time(one.created_at)}))
-    });
-    Ok(answer::json(StatusCode::OK, &all.collect()))
+    let mut views = Vec::new();
+    for version in &entry.versions {
+        views.extend(entry.tags(version).map(|tag| TagView {
+            tag,
+            build_id: build_of(version).to_uuid(),
+            created_at: time(version.created_at),
+        }));
+    }
+    Ok(answer::json(StatusCode::OK, &views))
+}
+
+#[derive(Serialize)]
+struct AliasView<'a> {
+    #[serde(rename = "templateID")]
+    template_id: &'a str,
+    public: bool,
 }
 
 /// A template counts only once it has a result: frameworks create a sandbox as soon as it exists.
 pub async fn alias(team: &Team, name: &str) -> Result<Answer, Status> {
-    let (state, by) = (team.caller.agent.latest().await?, team.caller.actor());
+    let state = team.caller.agent.latest().await?;
+    let by = team.caller.actor();
     let is_public = match lookup::template(&state, &by, name) {
         Ok(Template::Snapshot(snapshot)) => snapshot.ownership.everyone,
         Ok(Template::Image(_)) => false,
@@ -233,8 +332,10 @@ pub async fn alias(team: &Team, name: &str) -> Result<Answer, Status> {
                 .everyone
         }
     };
-    Ok(answer::json(
-        StatusCode::OK,
-        &json!({"templateID": split_tag(name).0, "public": is_public}),
-    ))
+
+    let view = AliasView {
+        template_id: split_tag(name).0,
+        public: is_public,
+    };
+    Ok(answer::json(StatusCode::OK, &view))
 }

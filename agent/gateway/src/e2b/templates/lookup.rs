@@ -20,20 +20,21 @@ pub fn build_of(snapshot: &Snapshot) -> BuildId {
 /// Finds `NAME`, `NAME:TAG` or `NAME:BUILD`. Unless the tag `latest` exists, it stands for `default`.
 pub fn snapshot<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Snapshot>, Status> {
     let text = text.to_ascii_lowercase();
-    let of_build = || {
-        let build = BuildId::from_uuid(split_tag(&text).1)?;
-        state
-            .snapshots
-            .values()
-            .find(|one| build_of(one) == build && one.ownership.is_seen_by(by))
-    };
     let named = [&text, untagged(&text)]
         .into_iter()
         .filter_map(|name| names::snapshot(state, by, name).ok());
     named
-        .min_by_key(|one| one.ownership.owner != by.owner)
-        .or_else(of_build)
+        .min_by_key(|snapshot| snapshot.ownership.owner != by.owner)
+        .or_else(|| result_of_build(state, by, split_tag(&text).1))
         .ok_or_else(|| missing(by, &text))
+}
+
+fn result_of_build<'a>(state: &'a State, by: &Actor, uuid: &str) -> Option<&'a Arc<Snapshot>> {
+    let build = BuildId::from_uuid(uuid)?;
+    state
+        .snapshots
+        .values()
+        .find(|snapshot| build_of(snapshot) == build && snapshot.ownership.is_seen_by(by))
 }
 
 /// Finds a snapshot or else an image. The owner's own image comes before a snapshot that another owner shares.

@@ -22,10 +22,9 @@ pub async fn route(
     query: &Query,
     request: Request,
 ) -> Result<Answer, Status> {
-    let (method, is_versioned) = (
-        request.method().clone(),
-        request.uri().path().starts_with("/v"),
-    );
+    let method = request.method().clone();
+    let is_versioned = request.uri().path().starts_with("/v");
+
     match (method.as_str(), path) {
         ("GET", []) => catalog::list(team, query).await,
         ("POST", []) if is_versioned => builds::create(team, body::json(request).await?).await,

@@ -65,10 +65,12 @@ impl Recipe {
             }) => Some(("_json_key".to_owned(), service_account_json)),
             Some(Registry::Aws {}) => {
                 return Err(unsupported(
-                    "AWS's access keys: use from_image with the user AWS and the password from `aws ecr get-login-password`",
+                    "AWS's access keys: use from_image with the user AWS and the \
+                     password from `aws ecr get-login-password`",
                 ));
             }
         };
+
         Ok(StartBuildRequest {
             build,
             base: self

@@ -8,7 +8,7 @@ use proto::v1::{
     share_request::{Object, With},
     template_service_client::TemplateServiceClient,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use tonic::{Code, Status};
 
@@ -48,10 +48,22 @@ impl Tags {
     }
 }
 
-pub async fn assign(team: &Team, asked: Tags) -> Result<Answer, Status> {
-    let (state, (template, tags)) = (team.caller.agent.latest().await?, asked.normalized()?);
-    let snapshot = lookup::snapshot(&state, &team.caller.actor(), &asked.name)?;
-    let shown = json!({"tags": tags, "buildID": build_of(snapshot).to_uuid()});
+#[derive(Serialize)]
+struct AssignedTags {
+    tags: Vec<String>,
+    #[serde(rename = "buildID")]
+    build_id: String,
+}
+
+pub async fn assign(team: &Team, selection: Tags) -> Result<Answer, Status> {
+    let state = team.caller.agent.latest().await?;
+    let (template, tags) = selection.normalized()?;
+    let snapshot = lookup::snapshot(&state, &team.caller.actor(), &selection.name)?;
+    let view = AssignedTags {
+        tags: tags.clone(),
+        build_id: build_of(snapshot).to_uuid(),
+    };
+
     let request = TagTemplateRequest {
         snapshot: snapshot.id.to_string(),
         template,
@@ -59,21 +71,26 @@ pub async fn assign(team: &Team, asked: Tags) -> Result<Answer, Status> {
         request_id: team.request_id(),
     };
     change!(team.caller, TemplateServiceClient::tag_template, request).await?;
-    Ok(answer::json(StatusCode::CREATED, &shown))
+    Ok(answer::json(StatusCode::CREATED, &view))
 }
 
-pub async fn remove(team: &Team, asked: Tags) -> Result<Answer, Status> {
-    let (template, tags) = asked.normalized()?;
+pub async fn remove(team: &Team, selection: Tags) -> Result<Answer, Status> {
+    let (template, tags) = selection.normalized()?;
     untag(team, &template, tags).await
 }
 
 /// Deletes one tag, or a whole template. Its open builds are cancelled, which E2B's API has no other call for.
 pub async fn delete(team: &Team, name: &str) -> Result<Answer, Status> {
-    let (state, name) = (team.caller.agent.latest().await?, name.to_ascii_lowercase());
+    let state = team.caller.agent.latest().await?;
+    let name = name.to_ascii_lowercase();
     if let Some((template, tag)) = name.split_once(':') {
         let exists = state
             .versions(&team.caller.user.owner, template)
-            .any(|one| one.references().any(|its| its == (template, tag)));
+            .any(|version| {
+                version
+                    .references()
+                    .any(|reference| reference == (template, tag))
+            });
         let tag = if exists {
             tag
         } else {
@@ -81,6 +98,7 @@ pub async fn delete(team: &Team, name: &str) -> Result<Answer, Status> {
         };
         return untag(team, template, vec![tag.to_owned()]).await;
     }
+
     let open: Vec<_> = team
         .builds(&state, &name)
         .filter(|build| !build.has_ended())
@@ -98,6 +116,7 @@ pub async fn delete(team: &Team, name: &str) -> Result<Answer, Status> {
             _cancelled_or_ended => {}
         }
     }
+
     match untag(team, &name, Vec::new()).await {
         Err(status) if status.code() == Code::NotFound && !open.is_empty() => Ok(answer::nothing()),
         deleted => deleted,
@@ -122,20 +141,22 @@ pub struct Visibility {
 }
 
 /// Shares all versions with all owners, or stops that.
-pub async fn publish(team: &Team, name: &str, asked: Visibility) -> Result<Answer, Status> {
-    let (state, by) = (team.caller.agent.latest().await?, team.caller.actor());
+pub async fn publish(team: &Team, name: &str, visibility: Visibility) -> Result<Answer, Status> {
+    let state = team.caller.agent.latest().await?;
+    let by = team.caller.actor();
     let versions: Vec<_> = state
         .versions(&by.owner, name)
-        .map(|one| one.id.to_string())
+        .map(|version| version.id.to_string())
         .collect();
     if versions.is_empty() {
         return Err(lookup::missing(&by, name));
     }
+
     for id in versions {
         let request = ShareRequest {
             object: Some(Object::Snapshot(id)),
             with: Some(With::Everyone(true)),
-            stop: !asked.public,
+            stop: !visibility.public,
             ..Default::default()
         };
         change!(team.caller, OwnerServiceClient::share, request).await?;

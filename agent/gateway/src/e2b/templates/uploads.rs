@@ -4,6 +4,7 @@ use domain::{BuildId, UPLOAD_TIME, VmId};
 use futures::{StreamExt as _, stream};
 use hyper::{Method, StatusCode};
 use proto::v1::{UploadArchiveRequest, template_service_client::TemplateServiceClient};
+use serde::Serialize;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -40,6 +41,13 @@ fn first_part(build: BuildId, archive: &str) -> UploadArchiveRequest {
     }
 }
 
+#[derive(Serialize)]
+struct UploadLink {
+    /// True if the build's node has the archive already.
+    present: bool,
+    url: String,
+}
+
 /// The clients name only the template. Any of its builds will do, because they have the same node.
 pub async fn link(team: &Team, template: &str, archive: &str) -> Result<Answer, Status> {
     let state = team.caller.agent.latest().await?;
@@ -47,12 +55,14 @@ pub async fn link(team: &Team, template: &str, archive: &str) -> Result<Answer, 
     let build = build
         .ok_or_else(|| Status::not_found(format!("template {template:?} has no build")))?
         .id;
-    let ask = || async {
+
+    let probe = retry(|| async {
         TemplateServiceClient::new(team.caller.clone())
             .upload_archive(stream::iter([first_part(build, archive)]))
             .await
-    };
-    let present = retry(ask).await?.into_inner().present;
+    });
+    let present = probe.await?.into_inner().present;
+
     let token = token(
         &state,
         team.caller.user.certificate,
@@ -66,7 +76,7 @@ pub async fn link(team: &Team, template: &str, archive: &str) -> Result<Answer, 
     );
     Ok(answer::json(
         StatusCode::CREATED,
-        &json!({"present": present, "url": url}),
+        &UploadLink { present, url },
     ))
 }
 
@@ -85,6 +95,7 @@ pub async fn receive(visit: Visit<'_>, request: Request) -> Result<Answer, Statu
     {
         return Err(visit.refuse("this URL allows only PUT, and only for two hours"));
     }
+
     let (sender, parts) = mpsc::channel(1);
     let mut content = ReaderStream::with_capacity(body::reader(request)?, PART);
     let send = async move {
@@ -102,6 +113,7 @@ pub async fn receive(visit: Visit<'_>, request: Request) -> Result<Answer, Statu
             }
         }
     };
+
     let mut client = TemplateServiceClient::new(caller);
     let parts = stream::iter([first_part(build, archive)]).chain(ReceiverStream::new(parts));
     tokio::try_join!(send, client.upload_archive(parts))?;
