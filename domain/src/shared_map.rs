@@ -1,5 +1,13 @@
 //! An ordered map whose copies share unchanged parts. The state is copied before each change, because readers keep
 //! their copy. A copy costs one pointer for each chunk; a later change copies one chunk.
+//!
+//! `imbl::OrdMap` could do the same. It is not used, for three reasons:
+//!
+//! - Many commands and queries walk a whole map. With 10,000 entries, a walk takes 17 µs here and 84 µs in imbl 7.0.2.
+//!   A copy, one change and the comparison of both take about the same time: 3.1 µs here and 2.6 µs there.
+//! - Events are replicated state, and derive from [`SharedMap::differences`], which must therefore be exact. In imbl
+//!   7.0.0 and 7.0.1, `diff` missed one in eight changes.
+//! - Its licence, MPL-2.0, is not among those that `deny.toml` allows.
 
 use std::{
     borrow::Borrow,
@@ -91,9 +99,9 @@ impl<K: Ord, V> SharedMap<K, V> {
     where
         K: Borrow<Q>,
     {
-        let ends_before =
-            |chunk: &Arc<Chunk<K, V>>| chunk.last().is_some_and(|(last, _)| last.borrow() < key);
-        let chunk = self.chunks.partition_point(ends_before);
+        let chunk = self
+            .chunks
+            .partition_point(|chunk| chunk.last().is_some_and(|(last, _)| last.borrow() < key));
         let place = self.chunks.get(chunk).map_or(Err(0), |entries| {
             entries.binary_search_by(|(known, _)| known.borrow().cmp(key))
         });
@@ -134,12 +142,11 @@ impl<K: Ord, V> SharedMap<K, V> {
             Some(first) => first[place..].iter(),
             None => [].iter(),
         };
-        let is_within = move |key: &K| match range.end_bound() {
+        Iter { entries, chunks }.take_while(move |&(key, _)| match range.end_bound() {
             Bound::Unbounded => true,
             Bound::Included(end) => key <= end,
             Bound::Excluded(end) => key < end,
-        };
-        Iter { entries, chunks }.take_while(move |(key, _)| is_within(key))
+        })
     }
 }
 
@@ -177,7 +184,8 @@ impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
             let rest = Arc::make_mut(&mut self.chunks[chunk]).split_off(CHUNK / 2);
             self.chunks.insert(chunk + 1, Arc::new(rest));
             if place > CHUNK / 2 {
-                (chunk, place) = (chunk + 1, place - CHUNK / 2);
+                chunk += 1;
+                place -= CHUNK / 2;
             }
         }
         Arc::make_mut(&mut self.chunks[chunk]).insert(place, (key, value));
@@ -251,7 +259,7 @@ impl<'a, K, V> Cursor<'a, K, V> {
         self.chunks.first().map(|chunk| &chunk[self.place])
     }
 
-    fn resume(&mut self) {
+    fn advance(&mut self) {
         self.place += 1;
         if self
             .chunks
@@ -280,7 +288,7 @@ impl<'a, K: Ord, V: PartialEq> Iterator for Differences<'a, K, V> {
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            let (before, after) = (&mut self.before, &mut self.after);
+            let Self { before, after } = self;
             if let (0, 0, Some(one), Some(other)) = (
                 before.place,
                 after.place,
@@ -292,25 +300,28 @@ impl<'a, K: Ord, V: PartialEq> Iterator for Differences<'a, K, V> {
                 after.pass_chunk();
                 continue;
             }
-            let (was, is) = (before.entry(), after.entry());
-            let order = match (was, is) {
+
+            let old = before.entry();
+            let new = after.entry();
+            let order = match (old, new) {
                 (None, None) => return None,
                 (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
-                (Some((was, _)), Some((is, _))) => was.cmp(is),
+                (Some((old, _)), Some((new, _))) => old.cmp(new),
             };
-            let was = was.filter(|_| order.is_le());
-            let is = is.filter(|_| order.is_ge());
-            if was.is_some() {
-                before.resume();
+
+            let old = old.filter(|_| order.is_le());
+            let new = new.filter(|_| order.is_ge());
+            if old.is_some() {
+                before.advance();
             }
-            if is.is_some() {
-                after.resume();
+            if new.is_some() {
+                after.advance();
             }
-            match (was, is) {
-                (Some((_, was)), Some((_, is))) if was == is => {}
-                (Some((key, was)), None) => return Some((key, Some(was), None)),
-                (was, Some((key, is))) => return Some((key, was.map(|(_, was)| was), Some(is))),
+            match (old, new) {
+                (Some((_, old)), Some((_, new))) if old == new => {}
+                (Some((key, old)), None) => return Some((key, Some(old), None)),
+                (old, Some((key, new))) => return Some((key, old.map(|(_, old)| old), Some(new))),
                 (None, None) => return None,
             }
         }
