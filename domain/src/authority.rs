@@ -64,8 +64,8 @@ impl Replacement {
 
     /// True if `self` is a later state than `than`. Replacements only move forward through their steps.
     pub fn is_newer(&self, than: &Self) -> bool {
-        let step = |one: &Self| (one.number, one.phase, one.is_compromised);
-        step(self) > step(than)
+        (self.number, self.phase, self.is_compromised)
+            > (than.number, than.phase, than.is_compromised)
     }
 }
 

@@ -22,16 +22,19 @@ xsave=on,xsaveopt=on,avx=on,avx2=on,bmi1=on,bmi2=on,f16c=on,fma=on,abm=on,movbe=
 
 /// Like [`is_same_processor`], but a guest with the portable model needs only the same vendor.
 pub fn runs_on(cpu_model: &str, one: &str, other: &str) -> bool {
-    let have_vendor = |vendor| {
+    is_same_processor(one, other) || (cpu_model == PORTABLE_CPU && is_same_vendor(one, other))
+}
+
+fn is_same_vendor(one: &str, other: &str) -> bool {
+    ["intel", "amd"].into_iter().any(|vendor| {
         [one, other]
             .iter()
             .all(|text| text.to_ascii_lowercase().contains(vendor))
-    };
-    is_same_processor(one, other)
-        || (cpu_model == PORTABLE_CPU && ["intel", "amd"].into_iter().any(have_vendor))
+    })
 }
 
-/// True if a node can load a snapshot, and would choose the snapshot's accelerator for a new VM that asks for `requested`.
+/// True if a node can load a snapshot, and would choose the snapshot's accelerator for a new VM that asks for
+/// `requested`.
 pub fn suits(node: &Capacity, content: &Content, requested: Accelerator) -> bool {
     let has_accelerator = match requested {
         Accelerator::Auto => node.accelerators.first() == Some(&content.accelerator),
@@ -55,13 +58,17 @@ fn series(version: &str) -> Option<(u32, u32)> {
 /// [`crate::Capacity::processor`]. Texts from version 0.1 have no CPUID part; against them, the names of the
 /// features are compared, as version 0.1 did.
 pub fn is_same_processor(one: &str, other: &str) -> bool {
-    let parts = |text: &'_ str| match text.split_once(", cpuid ") {
-        Some((released, cpuid)) => (released.to_owned(), Some(cpuid.to_owned())),
-        None => (text.to_owned(), None),
-    };
-    match (parts(one), parts(other)) {
+    match (split_cpuid(one), split_cpuid(other)) {
         ((_, Some(one)), (_, Some(other))) => one == other,
         ((one, _), (other, _)) => one == other,
+    }
+}
+
+/// Splits the description of a processor into its name and, if it has one, its CPUID part.
+fn split_cpuid(processor: &str) -> (&str, Option<&str>) {
+    match processor.split_once(", cpuid ") {
+        Some((name, cpuid)) => (name, Some(cpuid)),
+        None => (processor, None),
     }
 }
 

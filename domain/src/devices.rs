@@ -33,8 +33,9 @@ impl State {
 
     /// True if a VM needs devices now, and has none. A VM gets all of its devices at once.
     pub fn lacks_devices(&self, vm: &Vm) -> bool {
-        let is_own = |one: &Released| one.vm == Some(vm.id);
-        vm.spec.has_devices() && vm.may_run() && !self.released_on(vm.node).any(is_own)
+        vm.spec.has_devices()
+            && vm.may_run()
+            && !self.released_on(vm.node).any(|one| one.vm == Some(vm.id))
     }
 
     /// Open operations during which a VM's devices must stay unplugged.
@@ -64,17 +65,22 @@ impl State {
 /// The word with the fewest choices is served first: `gpu` must not take the device that another word names by address.
 pub(super) fn take<'a>(
     pool: &mut Vec<&'a Released>,
-    wanted: &[String],
+    selectors: &[String],
 ) -> Option<Vec<&'a Released>> {
-    let mut wanted: Vec<&String> = wanted.iter().collect();
-    wanted.sort_by_key(|word| pool.iter().filter(|one| one.fits(word)).count());
-    let one = |word: &String| Some(pool.remove(pool.iter().position(|one| one.fits(word))?));
-    wanted.into_iter().map(one).collect()
+    let mut selectors: Vec<&String> = selectors.iter().collect();
+    selectors.sort_by_key(|selector| pool.iter().filter(|device| device.fits(selector)).count());
+    selectors
+        .into_iter()
+        .map(|selector| {
+            let index = pool.iter().position(|device| device.fits(selector))?;
+            Some(pool.remove(index))
+        })
+        .collect()
 }
 
-/// Counts the VMs that can get the `wanted` devices from `pool`.
-pub(super) fn enough_for(mut pool: Vec<&Released>, wanted: &[String]) -> u32 {
+/// Counts the VMs that can get the `selectors` devices from `pool`.
+pub(super) fn enough_for(mut pool: Vec<&Released>, selectors: &[String]) -> u32 {
     (0..pool.len())
-        .map_while(|_| take(&mut pool, wanted))
+        .map_while(|_| take(&mut pool, selectors))
         .count() as u32
 }

@@ -52,8 +52,8 @@ pub fn of_snapshot<'a>(state: &'a State, by: &Actor, snapshot: &'a Snapshot) -> 
     line
 }
 
-/// The snapshots of a VM since it started from `origin`, oldest first. A VM may be reset to one origin many times, so those
-/// of other boots may belong to abandoned lines.
+/// The snapshots of a VM since it started from `origin`, oldest first. A VM may be reset to one origin many times, so
+/// those of other boots may belong to abandoned lines.
 fn captures(
     state: &State,
     vm: VmId,
@@ -76,13 +76,13 @@ impl HistoryStep {
         if note.author.is_empty() {
             note.author.clone_from(&snapshot.ownership.owner);
         }
-        let added = snapshot
-            .content
-            .as_ref()
-            .map(|content| match content.is_flat() {
-                true => content.stream_bytes + content.layer_bytes,
-                false => content.files.added_bytes,
-            });
+        let added = snapshot.content.as_ref().map(|content| {
+            if content.is_flat() {
+                content.stream_bytes + content.layer_bytes
+            } else {
+                content.files.added_bytes
+            }
+        });
         Self {
             name: snapshot
                 .name

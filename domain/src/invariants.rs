@@ -50,30 +50,35 @@ pub fn check(state: &State) -> Result<(), Violation> {
 
 /// Checks the leases that keep VMs and snapshots.
 fn leases(state: &State) -> Result<(), Violation> {
-    let has_lease = |life: Life, owner: &str| match life {
-        Life::Leased(lease) => {
-            let lease = state.leases.get(&lease);
-            lease.is_some_and(|lease| lease.owner == owner)
-        }
-        Life::Unbounded | Life::Until(_) => true,
-    };
     for build in state.builds.values() {
-        let is_leased = has_lease(Life::Leased(build.lease()), &build.owner);
+        let is_leased = has_lease(state, Life::Leased(build.lease()), &build.owner);
         require(
             is_leased != build.has_ended(),
             build.id,
             "a build has its lease until it ends",
         )?;
     }
+
     let rule = "an object's lease exists and has the same owner";
     for vm in state.vms.values() {
-        require(has_lease(vm.life, &vm.ownership.owner), vm.id, rule)?;
+        require(has_lease(state, vm.life, &vm.ownership.owner), vm.id, rule)?;
     }
     for snapshot in state.snapshots.values() {
         let owner = &snapshot.ownership.owner;
-        require(has_lease(snapshot.life, owner), snapshot.id, rule)?;
+        require(has_lease(state, snapshot.life, owner), snapshot.id, rule)?;
     }
     Ok(())
+}
+
+/// False if `lifetime` names a lease that does not exist or has another owner.
+fn has_lease(state: &State, lifetime: Life, owner: &str) -> bool {
+    match lifetime {
+        Life::Leased(lease) => {
+            let lease = state.leases.get(&lease);
+            lease.is_some_and(|lease| lease.owner == owner)
+        }
+        Life::Unbounded | Life::Until(_) => true,
+    }
 }
 
 fn tombstones(state: &State) -> Result<(), Violation> {
@@ -83,12 +88,15 @@ fn tombstones(state: &State) -> Result<(), Violation> {
             object,
             "a tombstone waits for at least one node",
         )?;
-        let is_member = |node| state.nodes.contains_key(node);
         require(
-            tombstone.nodes.iter().all(is_member),
+            tombstone
+                .nodes
+                .iter()
+                .all(|node| state.nodes.contains_key(node)),
             object,
             "the nodes that a tombstone waits for exist",
         )?;
+
         let exists = match object {
             ObjectId::Image(id) => state.images.contains_key(id),
             ObjectId::Vm(id) => state.vms.contains_key(id),

@@ -147,16 +147,18 @@ impl Loads {
 
     fn less(&mut self, part: Part) {
         let (node, _, memory_bytes) = part.line;
-        let one = part.members();
-        let was = self.lines.get(&part.line).copied().unwrap_or_default();
-        let is = Members {
-            whole: was.whole.saturating_sub(one.whole),
-            forks: was.forks.saturating_sub(one.forks),
+        let removed = part.members();
+        let before = self.lines.get(&part.line).copied().unwrap_or_default();
+        let after = Members {
+            whole: before.whole.saturating_sub(removed.whole),
+            forks: before.forks.saturating_sub(removed.forks),
         };
-        match is.is_none() {
-            true => drop(self.lines.remove(&part.line)),
-            false => drop(self.lines.insert(part.line, is)),
+        if after.is_none() {
+            self.lines.remove(&part.line);
+        } else {
+            self.lines.insert(part.line, after);
         }
+
         let Some(load) = self.nodes.get_mut(&node) else {
             return;
         };
@@ -165,8 +167,8 @@ impl Loads {
         load.cpus = load.cpus.saturating_sub(part.cpus);
         load.shared_bytes = load
             .shared_bytes
-            .saturating_sub(was.shared(memory_bytes))
-            .saturating_add(is.shared(memory_bytes));
+            .saturating_sub(before.shared(memory_bytes))
+            .saturating_add(after.shared(memory_bytes));
         if *load == Load::default() {
             self.nodes.remove(&node);
         }

@@ -18,7 +18,7 @@ use crate::{
     },
     kind::ObjectKind,
     model::{
-        Build, Certificate, Image, Lease, LostVm, Map, Node, Operation, Snapshot, State, Token, Vm,
+        Build, Certificate, Image, Lease, Map, Node, Operation, Snapshot, State, Token, Vm,
         split_tag,
     },
     owners::Actor,
@@ -42,13 +42,15 @@ pub fn node<'a>(state: &'a State, text: &str) -> Result<&'a Arc<Node>, Rejection
 
 /// Finds an image that `by` may see.
 pub fn image<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Image>, Rejection> {
-    let named = |name: &str| {
-        let name = name.to_owned();
-        state.images.values().filter(move |one| one.name == name)
-    };
-    find_owned(by, text, named, |range: RangeInclusive<ImageId>| {
-        state.images.range(range)
-    })
+    find_owned(
+        by,
+        text,
+        |name| {
+            let name = name.to_owned();
+            state.images.values().filter(move |one| one.name == name)
+        },
+        |range: RangeInclusive<ImageId>| state.images.range(range),
+    )
 }
 
 /// Finds an application layer that `by` may see.
@@ -66,10 +68,12 @@ pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, R
     if let Some(own) = state.vms.named(&by.owner, text) {
         return Ok(own);
     }
-    let named = |name: &str| state.vms.all_named(name);
-    let found = find_owned(by, text, named, |range: RangeInclusive<VmId>| {
-        state.vms.range(range)
-    });
+    let found = find_owned(
+        by,
+        text,
+        |name| state.vms.all_named(name),
+        |range: RangeInclusive<VmId>| state.vms.range(range),
+    );
     match found {
         Err(Rejection::NotFound { .. }) => Err(lost_or_unknown(state, by, text)),
         found => found,
@@ -80,12 +84,13 @@ pub fn vm<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Vm>, R
 fn lost_or_unknown(state: &State, by: &Actor, text: &str) -> Rejection {
     let id = text.parse().ok();
     let (owner, name) = split_owner(text);
-    let matches = |(vm, lost): (&VmId, &LostVm)| {
-        let named = lost.name == name && owner.is_none_or(|owner| lost.owner == owner);
-        by.sees(&lost.owner) && (named || Some(*vm) == id)
-    };
-    let node = state.removed.values().rev();
-    match node.into_iter().find(|node| node.vms.iter().any(matches)) {
+    let node = state.removed.values().rev().find(|node| {
+        node.vms.iter().any(|(vm, lost)| {
+            let named = lost.name == name && owner.is_none_or(|owner| lost.owner == owner);
+            by.sees(&lost.owner) && (named || Some(*vm) == id)
+        })
+    });
+    match node {
         Some(node) => Rejection::GivenUp {
             kind: ObjectKind::Vm,
             name: text.to_owned(),
@@ -121,28 +126,15 @@ pub fn snapshot_of<'a>(
     let owned = owner
         .filter(|_| !text.contains('/'))
         .map(|owner| format!("{owner}/{text}"));
-    let has_tags = state.has_feature(TEMPLATES);
-    let named = |name: &str| {
-        let name = name.to_owned();
-        let all = state.snapshots.managed();
-        all.filter(move |one| match has_tags {
-            true => one.references().any(|its| its == split_tag(&name)),
-            false => one.name.as_ref() == Some(&name),
-        })
-    };
-    let find = |text: &str| {
-        find_owned(by, text, named, |range: RangeInclusive<SnapshotId>| {
-            state.snapshots.range(range)
-        })
-    };
-    let found = match owned.map(|owned| find(&owned)) {
+    let found = match owned.map(|owned| find_snapshot(state, by, &owned)) {
         Some(Ok(found)) => found,
         // The snapshot may belong to another owner, or `text` may be an id.
-        _ => find(text)?,
+        _ => find_snapshot(state, by, text)?,
     };
+
     let Some(of) = of else { return Ok(found) };
     let captured = &found.vm;
-    let is_captured_from_it = match vm(state, by, of) {
+    let is_of_vm = match vm(state, by, of) {
         Ok(vm) => vm.id == captured.vm,
         Err(Rejection::NotFound { .. } | Rejection::GivenUp { .. }) => {
             let (owner, name) = split_owner(of);
@@ -154,11 +146,38 @@ pub fn snapshot_of<'a>(
         }
         Err(other) => return Err(other),
     };
-    if is_captured_from_it {
+    if is_of_vm {
         Ok(found)
     } else {
         Err(not_found(ObjectKind::Snapshot, &format!("{of}@{text}")))
     }
+}
+
+/// Finds a snapshot by its name, a tag or its id.
+fn find_snapshot<'a>(
+    state: &'a State,
+    by: &Actor,
+    text: &str,
+) -> Result<&'a Arc<Snapshot>, Rejection> {
+    let has_tags = state.has_feature(TEMPLATES);
+    find_owned(
+        by,
+        text,
+        |name| {
+            let name = name.to_owned();
+            let all = state.snapshots.managed();
+            all.filter(move |snapshot| {
+                if has_tags {
+                    snapshot
+                        .references()
+                        .any(|reference| reference == split_tag(&name))
+                } else {
+                    snapshot.name.as_ref() == Some(&name)
+                }
+            })
+        },
+        |range: RangeInclusive<SnapshotId>| state.snapshots.range(range),
+    )
 }
 
 /// Finds the members of a group, ordered by their numbers. Users find their own groups; administrators find those of
@@ -166,20 +185,19 @@ pub fn snapshot_of<'a>(
 pub fn group<'a>(state: &'a State, by: &Actor, text: &str) -> Result<Vec<&'a Arc<Vm>>, Rejection> {
     let (owner, name) = split_owner(text);
     let id = text.parse::<VmId>().ok();
-    let is_seen = |vm: &&Arc<Vm>| by.sees(&vm.ownership.owner);
-    let is_member = |vm: &Vm| {
-        let vm_owner = vm.ownership.owner.as_str();
-        (vm.group.as_ref()).is_some_and(|group| match owner {
-            Some(owner) => group.name == name && vm_owner == owner,
-            None => group.name == name || Some(group.id) == id,
-        })
-    };
     let found = state
         .vms
         .values()
-        .filter(is_seen)
-        .filter(|vm| is_member(vm));
+        .filter(|vm| by.sees(&vm.ownership.owner))
+        .filter(|vm| {
+            let vm_owner = vm.ownership.owner.as_str();
+            (vm.group.as_ref()).is_some_and(|group| match owner {
+                Some(owner) => group.name == name && vm_owner == owner,
+                None => group.name == name || Some(group.id) == id,
+            })
+        });
     let mut found: Vec<&Arc<Vm>> = found.collect();
+
     let owners: BTreeSet<&str> = (found.iter())
         .map(|vm| vm.ownership.owner.as_str())
         .collect();
@@ -197,6 +215,7 @@ pub fn group<'a>(state: &'a State, by: &Actor, text: &str) -> Result<Vec<&'a Arc
             .first()
             .ok_or_else(|| not_found(ObjectKind::Group, text))?,
     };
+
     found.retain(|vm| vm.ownership.owner == group_owner);
     found.sort_by_key(|vm| vm.group.as_ref().map(|group| group.number));
     Ok(found)
@@ -244,14 +263,16 @@ pub fn build<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Bui
 
 /// Finds a map that `by` may see.
 pub fn map<'a>(state: &'a State, by: &Actor, text: &str) -> Result<&'a Arc<Map>, Rejection> {
-    let named = |name: &str| {
-        let name = name.to_owned();
-        let all = state.maps.values();
-        all.filter(move |one| one.name.as_ref() == Some(&name))
-    };
-    find_owned(by, text, named, |range: RangeInclusive<MapId>| {
-        state.maps.range(range)
-    })
+    find_owned(
+        by,
+        text,
+        |name| {
+            let name = name.to_owned();
+            let all = state.maps.values();
+            all.filter(move |one| one.name.as_ref() == Some(&name))
+        },
+        |range: RangeInclusive<MapId>| state.maps.range(range),
+    )
 }
 
 /// Finds a join token by its id or an id prefix.
@@ -267,9 +288,8 @@ pub fn certificate<'a>(
     state: &'a State,
     text: &str,
 ) -> Result<(CertificateId, &'a Certificate), Rejection> {
-    let is_named = |one: &Certificate| one.revoked_at.is_none() && one.name == text;
     let mut all = state.certificates.iter();
-    if let Some((id, named)) = all.find(|(_, one)| is_named(one)) {
+    if let Some((id, named)) = all.find(|(_, one)| one.revoked_at.is_none() && one.name == text) {
         return Ok((*id, named));
     }
     find_by_id(

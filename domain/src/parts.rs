@@ -53,16 +53,16 @@ impl State {
 
     /// Open captures and forks that wait for `node`.
     pub fn parts_of(&self, node: NodeId) -> Vec<OperationId> {
-        let waits = |operation: &Operation| {
-            operation.state == OperationState::Open
-                && matches!(
+        self.operations
+            .values()
+            .filter(|operation| operation.state == OperationState::Open)
+            .filter(|operation| {
+                matches!(
                     operation.kind,
                     OperationKind::Snapshot | OperationKind::Fork
                 )
-                && self.has_part(operation, node)
-        };
-        let all = self.operations.values();
-        all.filter(|operation| waits(operation))
+            })
+            .filter(|operation| self.has_part(operation, node))
             .map(|operation| operation.id)
             .collect()
     }

@@ -375,11 +375,16 @@ fn drain_advice(away: &[(String, bool)]) -> String {
         Some((name, true)) => format!("bring {name} back"),
         Some((name, false)) => format!("`fpagent node uncordon {name}`"),
     };
-    let state = |(name, is_offline): &(String, bool)| match is_offline {
-        true => format!("{name} is offline"),
-        false => format!("{name} is drained"),
-    };
-    let states: Vec<String> = away.iter().map(state).collect();
+    let states: Vec<String> = away
+        .iter()
+        .map(|(name, is_offline)| {
+            if *is_offline {
+                format!("{name} is offline")
+            } else {
+                format!("{name} is drained")
+            }
+        })
+        .collect();
     format!(": {}; {advice} first, or use --force", states.join(", "))
 }
 

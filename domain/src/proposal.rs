@@ -71,6 +71,7 @@ impl Command {
             | Self::EndMap(_)
             | Self::Expire(_)
             | Self::Purged(_) => true,
+
             Self::CreateToken(_)
             | Self::RevokeToken(_)
             | Self::IssueCertificate(_)

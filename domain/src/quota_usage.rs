@@ -34,12 +34,13 @@ impl State {
             exceeded
                 .extend((used >= allowed).then_some(Problem::NoSnapshotSpace { used, allowed }));
         }
-        match exceeded.is_empty() {
-            true => Ok(()),
-            false => Err(Rejection::OverQuota {
+        if exceeded.is_empty() {
+            Ok(())
+        } else {
+            Err(Rejection::OverQuota {
                 owner: owner.to_owned(),
                 exceeded,
-            }),
+            })
         }
     }
 }

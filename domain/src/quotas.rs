@@ -26,9 +26,10 @@ pub struct Usage {
 impl Usage {
     /// Resources used by a VM in its current state.
     pub fn of_vm(vm: &Vm) -> Self {
-        let running = match vm.counts_as_running() {
-            true => Self::of_running(vm),
-            false => Self::default(),
+        let running = if vm.counts_as_running() {
+            Self::of_running(vm)
+        } else {
+            Self::default()
         };
         Self {
             vms: 1,
@@ -110,23 +111,23 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Replaces the limits that `said` contains.
-    pub fn with(self, said: Self) -> Self {
+    /// Replaces the limits that `limits` contains.
+    pub fn with(self, limits: Self) -> Self {
         Self {
-            vms: said.vms.or(self.vms),
-            cpus: said.cpus.or(self.cpus),
-            memory_bytes: said.memory_bytes.or(self.memory_bytes),
-            disk_bytes: said.disk_bytes.or(self.disk_bytes),
-            snapshots: said.snapshots.or(self.snapshots),
-            images: said.images.or(self.images),
-            snapshot_bytes: said.snapshot_bytes.or(self.snapshot_bytes),
+            vms: limits.vms.or(self.vms),
+            cpus: limits.cpus.or(self.cpus),
+            memory_bytes: limits.memory_bytes.or(self.memory_bytes),
+            disk_bytes: limits.disk_bytes.or(self.disk_bytes),
+            snapshots: limits.snapshots.or(self.snapshots),
+            images: limits.images.or(self.images),
+            snapshot_bytes: limits.snapshot_bytes.or(self.snapshot_bytes),
         }
     }
 
     /// Describes each limit that `more` would exceed, one line each. Resources that the request does not need are not
     /// checked: an owner above a limit can still do everything that needs no more of that resource.
     pub(super) fn exceeded(&self, used: Usage, more: Usage) -> Vec<Problem> {
-        let of = [
+        let resources = [
             (Resource::Vms, self.vms, used.vms, more.vms),
             (Resource::Cpus, self.cpus, used.cpus, more.cpus),
             (
@@ -149,7 +150,8 @@ impl Quota {
             ),
             (Resource::Images, self.images, used.images, more.images),
         ];
-        let too_much = of
+
+        let too_much = resources
             .into_iter()
             .filter_map(|(resource, allowed, used, more)| {
                 let allowed = allowed?;

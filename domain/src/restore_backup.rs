@@ -8,7 +8,7 @@ use crate::{
     authority::Replacement,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
-    model::{Forgotten, Millis, Operation, OperationKind, OperationState, State},
+    model::{Forgotten, Millis, OperationKind, OperationState, State},
     names,
     response::Rejection,
 };
@@ -54,7 +54,6 @@ fn made_at(id: u128) -> Millis {
 impl State {
     /// The newest time recorded in the state.
     pub fn newest(&self) -> Millis {
-        let ended = |operation: &Operation| operation.ended_at.unwrap_or_default();
         let operations = self.operations.values();
         let certificates = self.certificates.values();
         (self.nodes.values().map(|one| one.created_at))
@@ -63,7 +62,7 @@ impl State {
             .chain(self.images.values().map(|one| one.created_at))
             .chain(self.vms.values().map(|one| one.created_at))
             .chain(self.snapshots.values().map(|one| one.created_at))
-            .chain(operations.map(|one| one.created_at.max(ended(one))))
+            .chain(operations.map(|one| one.created_at.max(one.ended_at.unwrap_or_default())))
             .chain(
                 self.maps
                     .values()
@@ -82,6 +81,7 @@ impl State {
             from: before.map_or(from, |before| before.from.min(from)),
             to: before.map_or(now, |before| before.to.max(now)),
         });
+
         self.next_node += NUMBERS_LEFT_OUT;
         self.tokens.clear();
         if users == Users::Revoke {
@@ -89,13 +89,11 @@ impl State {
                 certificate.revoked_at.get_or_insert(now);
             }
         }
-        let open = |one: &&Arc<Operation>| {
-            one.kind == OperationKind::Fork && one.state == OperationState::Open
-        };
+
         let forks: Vec<OperationId> = self
             .operations
             .values()
-            .filter(open)
+            .filter(|one| one.kind == OperationKind::Fork && one.state == OperationState::Open)
             .map(|one| one.id)
             .collect();
         for id in forks {

@@ -44,9 +44,10 @@ impl Content {
         if !self.is_flat() {
             return self.files.added_bytes;
         }
-        let base = match self.report.new_base {
-            true => self.base_bytes,
-            false => 0,
+        let base = if self.report.new_base {
+            self.base_bytes
+        } else {
+            0
         };
         total([base, self.stream_bytes, self.layer_bytes])
     }
@@ -104,31 +105,38 @@ impl SnapshotSpace {
         for (file, _) in contents.flat_map(Content::parts) {
             demands.entry(file).or_default();
         }
-        let mut add = |(file, bytes): Part| {
-            if let Some(demand) = demands.get_mut(&file) {
-                demand.add(bytes);
-            }
-        };
+        let mut space = Self { demands };
+
         // A flat capture is not recorded in its VM, but the VM builds on its files as well.
         let mut newest_flat = BTreeMap::new();
         for snapshot in state.snapshots.values() {
             let Some(content) = snapshot.stored() else {
                 continue;
             };
-            content.parts().for_each(&mut add);
+            content.parts().for_each(|part| space.add_demand(part));
             if content.is_flat() {
                 newest_flat.insert(snapshot.vm.vm, content);
             }
         }
         for vm in state.vms.values() {
             match (vm.builds_on(), newest_flat.get(&vm.id)) {
-                (Some(last), _) => last.files.parts().for_each(&mut add),
-                (None, Some(flat)) if vm.last_capture.is_none() => flat.parts().for_each(&mut add),
+                (Some(last), _) => last.files.parts().for_each(|part| space.add_demand(part)),
+                (None, Some(flat)) if vm.last_capture.is_none() => {
+                    flat.parts().for_each(|part| space.add_demand(part))
+                }
                 (None, _) => {}
             }
-            unsized_layers(vm.disk.as_deref().unwrap_or_default()).for_each(&mut add);
+            unsized_layers(vm.disk.as_deref().unwrap_or_default())
+                .for_each(|part| space.add_demand(part));
         }
-        Self { demands }
+        space
+    }
+
+    /// Counts one more use of a file, if it is among the measured files.
+    fn add_demand(&mut self, (file, bytes): Part) {
+        if let Some(demand) = self.demands.get_mut(&file) {
+            demand.add(bytes);
+        }
     }
 
     /// Bytes that deleting only this snapshot would free. The snapshot must be one of those given to [`Self::of`].

@@ -11,8 +11,8 @@ pub const FIRST: u32 = 1;
 /// - Snapshots are also placed on nodes with another release of the same QEMU, with a newer QEMU, or with the same
 ///   processor under another kernel (see [`crate::compatible`]).
 /// - The state contains the node ports that lead to published ports of VMs.
-/// - Images without a kernel can be started: the state contains the firmware for their disks, and what a VM gets when it
-///   boots for the first time.
+/// - Images without a kernel can be started: the state contains the firmware for their disks, and what a VM gets when
+///   it boots for the first time.
 /// - A snapshot can be deleted if only its own VM depends on it.
 /// - A VM's disk can grow, and a VM can continue from a snapshot with a smaller disk.
 /// - VMs can have application layers and devices of their hosts.

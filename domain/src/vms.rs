@@ -174,18 +174,21 @@ impl Vms {
         value: &str,
         owner: Option<&str>,
     ) -> impl Iterator<Item = NodeId> {
-        let (key, value): (Arc<str>, Arc<str>) = (key.into(), value.into());
+        let key: Arc<str> = key.into();
+        let value: Arc<str> = value.into();
         let from = (
             Arc::clone(&key),
             Arc::clone(&value),
             owner.unwrap_or_default().into(),
             0,
         );
-        let is_wanted = move |of: &str| owner.is_none_or(|owner| owner == of);
+
         self.labels
             .range(from..)
             .map(|(found, _)| found)
-            .take_while(move |(found, has, of, _)| *found == key && *has == value && is_wanted(of))
+            .take_while(move |(found, has, of, _)| {
+                *found == key && *has == value && owner.is_none_or(|owner| owner == &**of)
+            })
             .map(|(_, _, _, node)| *node)
     }
 
@@ -223,34 +226,39 @@ impl Vms {
     /// owner, node, labels or devices; to do that, insert the VM again.
     pub fn change<R>(&mut self, id: &VmId, change: impl FnOnce(&mut Vm) -> R) -> Option<R> {
         let vm = Arc::make_mut(self.all.get_mut(id)?);
-        let (before, source, life) = (Usage::of_vm(vm), vm.source, vm.life);
-        let part = Part::of(vm);
+        let old_usage = Usage::of_vm(vm);
+        let old_source = vm.source;
+        let old_life = vm.life;
+        let old_part = Part::of(vm);
+
         let changed = change(vm);
-        let (after, owner) = (Usage::of_vm(vm), &vm.ownership.owner);
-        self.loads.change(part, Part::of(vm));
+
+        let usage = Usage::of_vm(vm);
+        let owner = &vm.ownership.owner;
+        self.loads.change(old_part, Part::of(vm));
         if vm.is_dormant() {
             self.active.remove(&(vm.node, *id));
         } else {
             self.active.insert((vm.node, *id), ());
         }
-        if source != vm.source {
-            if let VmSource::Snapshot(snapshot) = source {
+        if old_source != vm.source {
+            if let VmSource::Snapshot(snapshot) = old_source {
                 self.sources.remove(&(snapshot, *id));
             }
             if let VmSource::Snapshot(snapshot) = vm.source {
                 self.sources.insert((snapshot, *id), ());
             }
         }
-        if life != vm.life {
-            self.bounded.remove(&(life, *id));
+        if old_life != vm.life {
+            self.bounded.remove(&(old_life, *id));
             if vm.life != Life::Unbounded {
                 self.bounded.insert((vm.life, *id), ());
             }
         }
-        if before != after
+        if old_usage != usage
             && let Some(used) = self.used.get_mut(owner)
         {
-            *used = used.minus(before).plus(after);
+            *used = used.minus(old_usage).plus(usage);
         }
         Some(changed)
     }
@@ -258,17 +266,8 @@ impl Vms {
     /// Inserts a VM, replacing one with the same id.
     pub fn insert(&mut self, id: VmId, vm: Arc<Vm>) {
         self.remove(&id);
-        let key = key(&vm);
-        if let Some((series, number)) = numbered(&key) {
-            match self.numbers.get_mut(&series) {
-                Some(known) => drop(Arc::make_mut(known).insert(number, ())),
-                None => {
-                    let first = Numbers::from_iter([(number, ())]);
-                    self.numbers.insert(series, Arc::new(first));
-                }
-            }
-        }
-        self.names.insert(key, id);
+
+        self.index_name(id, &vm);
         if let VmSource::Snapshot(snapshot) = vm.source {
             self.sources.insert((snapshot, id), ());
         }
@@ -291,13 +290,64 @@ impl Vms {
         if vm.spec.has_devices() {
             self.with_devices.insert(id, ());
         }
+
         self.all.insert(id, vm);
+    }
+
+    fn index_name(&mut self, id: VmId, vm: &Vm) {
+        let key = key(vm);
+        if let Some((series, number)) = numbered(&key) {
+            match self.numbers.get_mut(&series) {
+                Some(known) => drop(Arc::make_mut(known).insert(number, ())),
+                None => {
+                    let first = Numbers::from_iter([(number, ())]);
+                    self.numbers.insert(series, Arc::new(first));
+                }
+            }
+        }
+        self.names.insert(key, id);
     }
 
     /// Removes a VM and returns it.
     pub fn remove(&mut self, id: &VmId) -> Option<Arc<Vm>> {
         let vm = self.all.remove(id)?;
-        let key = key(&vm);
+
+        self.unindex_name(id, &vm);
+        if let VmSource::Snapshot(snapshot) = vm.source {
+            self.sources.remove(&(snapshot, *id));
+        }
+        self.bounded.remove(&(vm.life, *id));
+        self.with_devices.remove(id);
+        self.active.remove(&(vm.node, *id));
+
+        let owner = &vm.ownership.owner;
+        if let Some(used) = self.used.get_mut(owner) {
+            *used = used.minus(Usage::of_vm(&vm));
+            if used.vms == 0 {
+                self.used.remove(owner);
+            }
+        }
+        if let Some(on_node) = self.nodes.get_mut(&vm.node) {
+            on_node.remove(id);
+            if on_node.is_empty() {
+                self.nodes.remove(&vm.node);
+            }
+        }
+        self.loads.change(Part::of(&vm), None);
+
+        for label in labels(&vm) {
+            if let Some(count) = self.labels.get_mut(&label) {
+                *count = count.saturating_sub(1);
+                if *count == 0 {
+                    self.labels.remove(&label);
+                }
+            }
+        }
+        Some(vm)
+    }
+
+    fn unindex_name(&mut self, id: &VmId, vm: &Vm) {
+        let key = key(vm);
         if self.names.get(&key) == Some(id) {
             self.names.remove(&key);
             if let Some((series, number)) = numbered(&key)
@@ -309,35 +359,6 @@ impl Vms {
                 }
             }
         }
-        if let VmSource::Snapshot(snapshot) = vm.source {
-            self.sources.remove(&(snapshot, *id));
-        }
-        self.bounded.remove(&(vm.life, *id));
-        self.with_devices.remove(id);
-        self.active.remove(&(vm.node, *id));
-        let owner = &vm.ownership.owner;
-        if let Some(used) = self.used.get_mut(owner) {
-            *used = used.minus(Usage::of_vm(&vm));
-            if used.vms == 0 {
-                self.used.remove(owner);
-            }
-        }
-        if let Some(there) = self.nodes.get_mut(&vm.node) {
-            there.remove(id);
-            if there.is_empty() {
-                self.nodes.remove(&vm.node);
-            }
-        }
-        self.loads.change(Part::of(&vm), None);
-        for label in labels(&vm) {
-            if let Some(count) = self.labels.get_mut(&label) {
-                *count = count.saturating_sub(1);
-                if *count == 0 {
-                    self.labels.remove(&label);
-                }
-            }
-        }
-        Some(vm)
     }
 
     /// True if all indexes match the VMs. For checks.
@@ -355,7 +376,8 @@ fn labels(vm: &Vm) -> impl Iterator<Item = Labelled> {
     let owner: Arc<str> = vm.ownership.owner.as_str().into();
     let node = vm.node;
     vm.labels.iter().map(move |(key, value)| {
-        let (key, value) = (key.as_str().into(), value.as_str().into());
+        let key = key.as_str().into();
+        let value = value.as_str().into();
         (key, value, Arc::clone(&owner), node)
     })
 }

@@ -40,6 +40,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
         is_compromised,
         ..
     } = command;
+
     if state.cluster.is_none() {
         return Err(wrong_state(
             &old.fingerprint,
@@ -52,6 +53,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
     {
         return Err(invalid("authority", Problem::CertificateTooLong));
     }
+
     let before = state.replacement.clone();
     if let Some(before) = &before
         && before.phase == ReplacementPhase::Renewing
@@ -69,6 +71,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
         state.replacement = Some(Arc::new(known));
         return Ok(Response::Done);
     }
+
     if before.is_some_and(|before| before.signing().fingerprint != old.fingerprint) {
         return Err(wrong_state(&old.fingerprint, Problem::AuthorityOutdated));
     }
@@ -78,6 +81,7 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
     if is_compromised {
         refuse_unknown_keys(state)?;
     }
+
     state.vault = secrets::vault_for(state, command)?;
     let before = state.replacement.as_ref();
     let was_compromised = before.is_some_and(|before| before.is_open() && before.is_compromised);
@@ -101,8 +105,11 @@ pub(super) fn replace(state: &mut State, now: Millis, command: &ReplaceAuthority
 /// Refuses while the key of a started node is unknown. Once the old authority's key is stolen, nodes are recognized
 /// only by their own keys.
 fn refuse_unknown_keys(state: &State) -> Result<(), Rejection> {
-    let unknown = |node: &&Arc<Node>| node.has_started() && node.trust.is_none();
-    match state.nodes.values().find(unknown) {
+    let without_key = state
+        .nodes
+        .values()
+        .find(|node| node.has_started() && node.trust.is_none());
+    match without_key {
         Some(node) => Err(Rejection::WrongState {
             kind: ObjectKind::Node,
             name: node.name.clone(),
@@ -173,33 +180,36 @@ pub(super) fn finish(state: &mut State, now: Millis, force: bool) -> Outcome {
             problem: Problem::NoReplacement,
         });
     };
-    let (old, new) = (replacement.old.fingerprint, replacement.new.fingerprint);
+    let old = replacement.old.fingerprint;
+    let new = replacement.new.fingerprint;
     if replacement.phase == ReplacementPhase::Spreading {
         return Err(wrong_state(&new, Problem::DoesNotSignYet));
     }
+
     let started = state.nodes.values().filter(|node| node.has_started());
     let started = started.count();
     let behind: Vec<&Arc<Node>> = without(state, |trust| trust.authority == new).collect();
-    let left = behind.iter().filter(|node| node.has_started()).count();
-    let named_all = || {
-        behind.iter().map(|node| Problem::Dependent {
+    let started_behind = behind.iter().filter(|node| node.has_started()).count();
+
+    if !force && !behind.is_empty() {
+        let dependents = behind.iter().map(|node| Problem::Dependent {
             kind: ObjectKind::Node,
             name: node.name.clone(),
-        })
-    };
-    if !force && !behind.is_empty() {
+        });
         return Err(Rejection::InUse {
             kind: ObjectKind::Authority,
             name: named(&old),
-            dependents: named_all().collect(),
+            dependents: dependents.collect(),
         });
     }
-    if (started - left) * 2 <= started {
+    if (started - started_behind) * 2 <= started {
         return Err(wrong_state(&old, Problem::FinishLosesQuorum));
     }
+
     forget_behind(state, new);
     revoke(state, now, &old);
     state.tokens.retain(|_, token| token.authority != old);
+
     let mut next = Replacement::clone(&replacement);
     next.phase = ReplacementPhase::Finished;
     next.finished_at = Some(now);
@@ -220,14 +230,12 @@ fn forget_behind(state: &mut State, new: Fingerprint) {
 /// Never refused: a removed node may still report.
 pub(super) fn report_trust(state: &mut State, node: NodeId, trust: &NodeTrust) -> Outcome {
     // A node's key never changes. Once it is known, reports with another key are ignored.
-    let is_its_own = |node: &Node| {
-        node.trust
-            .as_ref()
-            .is_none_or(|known| known.key == trust.key)
-    };
     if let Some(node) = state.nodes.get_mut(&node)
         && node.trust.as_ref() != Some(trust)
-        && is_its_own(node)
+        && node
+            .trust
+            .as_ref()
+            .is_none_or(|known| known.key == trust.key)
     {
         Arc::make_mut(node).trust = Some(trust.clone());
     }
@@ -240,8 +248,8 @@ pub(super) fn check(state: &State, authority: &Fingerprint) -> Result<(), Reject
         return Ok(());
     };
     let is_old = *authority == replacement.old.fingerprint;
-    match is_old && (replacement.is_compromised || !replacement.is_open()) {
-        true => Err(wrong_state(authority, Problem::AuthorityDistrusted)),
-        false => Ok(()),
+    if is_old && (replacement.is_compromised || !replacement.is_open()) {
+        return Err(wrong_state(authority, Problem::AuthorityDistrusted));
     }
+    Ok(())
 }

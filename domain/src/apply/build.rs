@@ -26,20 +26,16 @@ const KEPT: usize = 500;
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateBuild) -> Outcome {
     let CreateBuild { id, spec, node } = command.clone();
     template::check(&spec.template, &spec.tags)?;
-    let own = || {
-        state
-            .builds
-            .values()
-            .filter(|build| build.owner == by.owner)
-    };
-    if own().filter(|build| !build.has_ended()).count() >= MAX_OPEN {
+    let open_builds = builds_of(state, by).filter(|build| !build.has_ended());
+    if open_builds.count() >= MAX_OPEN {
         let exceeded = vec![Problem::TooManyBuilds { max: MAX_OPEN }];
         return Err(Rejection::OverQuota {
             owner: by.owner.clone(),
             exceeded,
         });
     }
-    let mut ended: Vec<(Millis, BuildId)> = own()
+
+    let mut ended: Vec<(Millis, BuildId)> = builds_of(state, by)
         .filter_map(|build| Some((build.ended_at?, build.id)))
         .collect();
     life::create(state, by, now, LeaseId(id.0), UPLOAD_TIME)?;
@@ -47,6 +43,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     for (_, old) in ended.iter().rev().skip(KEPT) {
         state.builds.remove(old);
     }
+
     let build = Build {
         id,
         owner: by.owner.clone(),
@@ -60,6 +57,13 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     Ok(Response::Build(id))
 }
 
+fn builds_of<'a>(state: &'a State, by: &Actor) -> impl Iterator<Item = &'a Arc<Build>> {
+    state
+        .builds
+        .values()
+        .filter(|build| build.owner == by.owner)
+}
+
 pub(super) fn advance(
     state: &mut State,
     by: &Actor,
@@ -67,7 +71,8 @@ pub(super) fn advance(
     command: &AdvanceBuild,
 ) -> Outcome {
     let mut build = Build::clone(names::build(state, by, &command.build)?);
-    let (id, lease) = (build.id, build.lease());
+    let id = build.id;
+    let lease = build.lease();
     if build.state == command.to || command.to == BuildState::Waiting {
         return Ok(Response::Build(id));
     }
@@ -78,16 +83,20 @@ pub(super) fn advance(
             problem: Problem::BuildEnded,
         });
     }
+
     if let BuildState::Ready(snapshot) = command.to {
         publish(state, now, &build, snapshot)?;
     }
+
     let ends = command.to != BuildState::Running;
-    (build.state, build.ended_at) = (command.to.clone(), ends.then_some(now));
+    build.state = command.to.clone();
+    build.ended_at = ends.then_some(now);
     state.builds.insert(id, Arc::new(build));
     if ends {
         life::end_lease(state, now, lease);
     } else if let Some(lease) = state.leases.get_mut(&lease) {
-        (lease.ttl, lease.expires_at) = (BUILD_LEASE, now.saturating_add(BUILD_LEASE));
+        lease.ttl = BUILD_LEASE;
+        lease.expires_at = now.saturating_add(BUILD_LEASE);
     }
     Ok(Response::Build(id))
 }
@@ -101,7 +110,8 @@ fn publish(state: &mut State, now: Millis, build: &Build, id: SnapshotId) -> Res
         found.ok_or_else(|| names::not_found(ObjectKind::Snapshot, &id.to_string()))?,
     );
     snapshot.clear_names();
-    (snapshot.template.build, snapshot.template.is_everywhere) = (Some(build.id), true);
+    snapshot.template.build = Some(build.id);
+    snapshot.template.is_everywhere = true;
     template::move_tags(state, now, snapshot, &build.spec.template, &build.spec.tags);
     Ok(())
 }

@@ -38,10 +38,12 @@ pub(super) fn create_snapshot(
         expires_at,
         note,
     } = command;
+
     check_note(note)?;
     new_operation::check_id(state, *operation, 0)?;
     names::check_owner("owner", &by.owner)?;
     expiry::check(state, by, &by.owner, now, *lifetime)?;
+
     let vm = Arc::clone(names::vm(state, by, vm)?);
     check_capturable(state, &vm)?;
     if let Some(name) = name {
@@ -50,8 +52,9 @@ pub(super) fn create_snapshot(
     state.check_quota(&by.owner, Usage::of_snapshot())?;
     let copies = match replicas {
         0 => BTreeSet::new(),
-        wanted => replicas::of_capture(state, vm.node, *wanted, candidates)?,
+        count => replicas::of_capture(state, vm.node, *count, candidates)?,
     };
+
     let new = NewOperation {
         kind: OperationKind::Snapshot,
         owner: by.owner.clone(),
@@ -65,8 +68,10 @@ pub(super) fn create_snapshot(
     let outcome = begin(state, now, *operation, &vm, name.clone(), new);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
-        (snapshot.life, snapshot.note) = (*lifetime, note.clone());
-        (snapshot.replicas, snapshot.copies) = (*replicas, copies);
+        snapshot.life = *lifetime;
+        snapshot.note = note.clone();
+        snapshot.replicas = *replicas;
+        snapshot.copies = copies;
     }
     outcome
 }
@@ -138,12 +143,12 @@ pub(super) fn check_name(
     own: Option<SnapshotId>,
 ) -> Result<(), Rejection> {
     names::check_name("name", name)?;
-    let is_other = |snapshot: &Arc<Snapshot>| {
+    let is_taken = state.snapshots.managed().any(|snapshot| {
         Some(snapshot.id) != own
             && snapshot.name.as_deref() == Some(name)
             && snapshot.ownership.owner == owner
-    };
-    if state.snapshots.managed().any(is_other) {
+    });
+    if is_taken {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Snapshot,
             name: name.to_owned(),

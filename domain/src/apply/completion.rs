@@ -26,6 +26,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
     if failed && !result.lost_process {
         return;
     }
+
     let stream_bytes = snapshot.stream_bytes();
     let keeps_egress = state.has_feature(EGRESS);
     let before = state.vms.change(&vm, |vm| {
@@ -46,6 +47,7 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
             family => *family,
         };
         vm.continues_from(stream_bytes);
+
         vm.boot += 1;
         vm.reported_boot = vm.boot;
         vm.generation += 1;
@@ -60,10 +62,13 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         };
         vm.reason.clone_from(&result.error);
         vm.failed_steps.clone_from(&result.failed_steps);
-        (vm.ending, vm.restarts, vm.next_start) = (None, 0, None);
+        vm.ending = None;
+        vm.restarts = 0;
+        vm.next_start = None;
         vm.rests_from = None;
         before
     });
+
     if let Some(before) = before {
         collect_source(state, now, before);
     }
@@ -76,10 +81,12 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
     let Some(operation) = state.operations.get(&id).map(Arc::clone) else {
         return;
     };
-    let done = |result: &ChildResult| result.error.is_empty();
-    if operation.results.get(&0).is_some_and(done)
-        && let Some(vm) = operation.vm
-    {
+
+    let has_succeeded = operation
+        .results
+        .get(&0)
+        .is_some_and(|result| result.error.is_empty());
+    if has_succeeded && let Some(vm) = operation.vm {
         let moment = state.snapshots.get(&operation.snapshot);
         let stream_bytes = moment.map_or(0, |moment| moment.stream_bytes());
         state.vms.change(&vm, |vm| {
@@ -97,6 +104,7 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
             replace_earlier_suspension(state, now, operation.snapshot);
         }
     }
+
     // Deletes the snapshot if the suspension failed or the VM was deleted in the meantime.
     removal::collect(state, now, Some(operation.snapshot));
 }
@@ -173,21 +181,22 @@ fn note_moved(vm: &mut Vm, operation: &Operation, result: &ChildResult) {
 
 /// Removes a VM from the node's list of VMs that could not be moved.
 pub(super) fn forget_stay(state: &mut State, node: NodeId, vm: VmId) {
-    let stays = |node: &&mut Arc<crate::model::Node>| {
-        let drain = node.drain.as_ref();
-        drain.is_some_and(|drain| drain.stays.contains_key(&vm))
-    };
-    if let Some(node) = state.nodes.get_mut(&node).filter(stays)
+    if let Some(node) = state.nodes.get_mut(&node)
+        && node
+            .drain
+            .as_ref()
+            .is_some_and(|drain| drain.stays.contains_key(&vm))
         && let Some(drain) = &mut Arc::make_mut(node).drain
     {
         drain.stays.remove(&vm);
     }
 }
 
-/// The specification of a VM after a reset. The VM keeps its devices. A snapshot of its own brings back the layers of that
-/// time; with another VM's snapshot it keeps its layers. `None` if these are too many.
+/// The specification of a VM after a reset. The VM keeps its devices. A snapshot of its own brings back the layers of
+/// that time; with another VM's snapshot it keeps its layers. `None` if these are too many.
 pub(super) fn spec_after(vm: &Vm, snapshot: &Snapshot) -> Option<VmSpec> {
-    let (own, mut spec) = (&vm.spec.attachments, snapshot.spec.clone());
+    let own = &vm.spec.attachments;
+    let mut spec = snapshot.spec.clone();
     spec.attachments.devices = own.devices.clone();
     if snapshot.vm.vm != vm.id {
         spec.attachments.layers = spec.attachments.layers.with(own.layers.mounts.clone())?;

@@ -22,14 +22,16 @@ const MAX_WORD: usize = 64;
 
 /// Refuses invalid words, and too many devices.
 pub(super) fn check(attach: &Attach) -> Result<(), Rejection> {
-    let wanted = attach.devices.as_deref().unwrap_or_default();
-    if wanted.len() > MAX_DEVICES {
+    let selectors = attach.devices.as_deref().unwrap_or_default();
+    if selectors.len() > MAX_DEVICES {
         return Err(invalid(
             "device",
             Problem::TooManyDevices { max: MAX_DEVICES },
         ));
     }
-    wanted.iter().try_for_each(|word| check_word(word))
+    selectors
+        .iter()
+        .try_for_each(|selector| check_word(selector))
 }
 
 fn check_word(word: &str) -> Result<(), Rejection> {
@@ -44,16 +46,16 @@ fn check_word(word: &str) -> Result<(), Rejection> {
 
 /// Sets the devices of a new VM. A fork that names none needs the same as its source.
 pub(super) fn request(spec: &mut VmSpec, attach: &Attach) -> Result<(), Rejection> {
-    let wanted = attach
+    let selectors = attach
         .devices
         .as_ref()
         .unwrap_or(&spec.attachments.devices.wanted);
-    if !wanted.is_empty() && spec.machine != MachineModel::Q35 {
+    if !selectors.is_empty() && spec.machine != MachineModel::Q35 {
         return Err(invalid("device", Problem::NoPciBus));
     }
     spec.attachments.devices = DeviceRequest {
-        wanted: wanted.clone(),
-        waits: attach.waits_for_devices && !wanted.is_empty(),
+        wanted: selectors.clone(),
+        waits: attach.waits_for_devices && !selectors.is_empty(),
         nodes: BTreeSet::new(),
     };
     Ok(())
@@ -65,8 +67,10 @@ pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
     if *waits || vm.may_run() || take(&mut state.free_on(vm.node), wanted).is_some() {
         return Ok(());
     }
-    let (wanted, node) = (wanted.clone(), state.node_name(vm.node));
-    let problem = Problem::DevicesNotFree { wanted, node };
+    let problem = Problem::DevicesNotFree {
+        wanted: wanted.clone(),
+        node: state.node_name(vm.node),
+    };
     Err(preconditions::wrong_state(vm, problem))
 }
 
@@ -126,12 +130,16 @@ pub fn find_device<'a>(
     let node = names::node(state, node)?;
     let present = node.devices.iter().flat_map(|all| all.iter());
     let mut all = node.released.values().map(|one| &one.device).chain(present);
-    let short = |address: &str| address.trim_start_matches("0000:").to_ascii_lowercase();
-    let found = all.find(|device| short(&device.address) == short(address));
+    let found = all.find(|device| short_address(&device.address) == short_address(address));
     Ok((
         node.id,
         found.ok_or_else(|| names::not_found(ObjectKind::Device, address))?,
     ))
+}
+
+/// A PCI address in lower case, without the default domain.
+fn short_address(address: &str) -> String {
+    address.trim_start_matches("0000:").to_ascii_lowercase()
 }
 
 pub(super) fn release(state: &mut State, node: &str, address: &str, name: &str) -> Outcome {
@@ -193,8 +201,10 @@ pub(super) fn assign(state: &mut State) {
     if state.all_released().next().is_none() {
         return;
     }
+
     let needs = needs(state);
-    let (mut served, mut returned) = (BTreeSet::new(), Vec::new());
+    let mut served = BTreeSet::new();
+    let mut returned = Vec::new();
     for (node, released) in state.all_released() {
         match released.vm {
             Some(vm) if needs.contains(&(vm, node)) => drop(served.insert((vm, node))),
@@ -211,6 +221,7 @@ pub(super) fn assign(state: &mut State) {
     for (node, released) in returned {
         put(state, node, released);
     }
+
     for (id, node) in needs.difference(&served) {
         let vm = Arc::clone(&state.vms[id]);
         if !give(state, &vm, *node) {

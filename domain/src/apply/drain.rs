@@ -51,7 +51,8 @@ pub(super) fn wake(state: &mut State, id: NodeId) -> Outcome {
         && let Some(node) = state.nodes.get_mut(&id)
     {
         let node = Arc::make_mut(node);
-        (node.drain, node.schedulable) = (None, schedulable);
+        node.drain = None;
+        node.schedulable = schedulable;
     }
     Ok(Response::Node(id))
 }
@@ -83,13 +84,16 @@ impl State {
         if !voters.contains(&node.id) || node.drain.is_some() {
             return Ok(());
         }
+
         let others = voters.iter().filter(|other| **other != node.id);
         let others = others.filter_map(|other| self.nodes.get(other));
         let away: Vec<(String, bool)> = others
             .filter(|other| silent.contains(&other.id) || other.drain.is_some())
             .map(|other| (other.name.clone(), silent.contains(&other.id)))
             .collect();
-        let (all, gone) = (voters.len(), away.len() + 1);
+
+        let all = voters.len();
+        let gone = away.len() + 1;
         let needed = all / 2 + 1;
         if all - gone >= needed {
             return Ok(());

@@ -87,26 +87,45 @@ pub(super) fn changed(
     change: &PolicyChange,
     serving: &Serving,
 ) -> Result<Policy, Rejection> {
-    if let Some(limit) = state.egress_limit(owner) {
-        // E2B's clients cannot ask for "as much as I may", so `public` means that for them.
-        let is_default = |scope: &Scope| serving.sandbox.is_some() && *scope == Scope::Public;
-        let scope = change
-            .scope
-            .filter(|scope| *scope > limit.scope && !is_default(scope));
-        let rule = change.allow.iter().find(|rule| !limit.has_room_for(rule));
-        let beyond = scope.map(|scope| format!("--egress {scope}"));
-        if let Some(asked) = beyond.or(rule.map(|rule| format!("--allow {rule}"))) {
-            let (owner, limit) = (owner.to_owned(), limit.to_string());
-            return Err(invalid(
-                "egress",
-                Problem::BeyondEgressLimit {
-                    asked,
-                    owner,
-                    limit,
-                },
-            ));
-        }
+    check_limit(state, owner, change, serving)?;
+    check_headers(state, owner, change)?;
+
+    let policy = change.apply_to(before, owner);
+    check_size(&policy)?;
+    Ok(policy)
+}
+
+/// Refuses a change that allows more than the owner's egress limit.
+fn check_limit(
+    state: &State,
+    owner: &str,
+    change: &PolicyChange,
+    serving: &Serving,
+) -> Result<(), Rejection> {
+    let Some(limit) = state.egress_limit(owner) else {
+        return Ok(());
+    };
+
+    // E2B's clients cannot ask for "as much as I may", so `public` means that for them.
+    let exempt_scope = serving.sandbox.is_some().then_some(Scope::Public);
+    let scope = change
+        .scope
+        .filter(|scope| *scope > limit.scope && Some(*scope) != exempt_scope);
+    let rule = change.allow.iter().find(|rule| !limit.has_room_for(rule));
+    let beyond = scope.map(|scope| format!("--egress {scope}"));
+    if let Some(asked) = beyond.or(rule.map(|rule| format!("--allow {rule}"))) {
+        let problem = Problem::BeyondEgressLimit {
+            asked,
+            owner: owner.to_owned(),
+            limit: limit.to_string(),
+        };
+        return Err(invalid("egress", problem));
     }
+    Ok(())
+}
+
+/// Refuses header rules that the proxy could not apply.
+fn check_headers(state: &State, owner: &str, change: &PolicyChange) -> Result<(), Rejection> {
     for rule in &change.headers {
         if !rule.hosts.hosts.is_named() {
             return Err(invalid("inject", Problem::HeaderNeedsName));
@@ -131,9 +150,7 @@ pub(super) fn changed(
             ));
         }
     }
-    let policy = change.apply_to(before, owner);
-    check_size(&policy)?;
-    Ok(policy)
+    Ok(())
 }
 
 fn check_size(policy: &Policy) -> Result<(), Rejection> {
@@ -142,16 +159,14 @@ fn check_size(policy: &Policy) -> Result<(), Rejection> {
         .iter()
         .map(|rule| rule.name.len() + rule.value.len());
     let rules = policy.allow.len() + policy.deny.len() + policy.headers.len();
-    match rules <= MAX_RULES && header_bytes.sum::<usize>() <= MAX_HEADER_BYTES {
-        true => Ok(()),
-        false => Err(invalid(
-            "egress",
-            Problem::PolicyTooLarge {
-                rules: MAX_RULES,
-                bytes: MAX_HEADER_BYTES,
-            },
-        )),
+    if rules > MAX_RULES || header_bytes.sum::<usize>() > MAX_HEADER_BYTES {
+        let problem = Problem::PolicyTooLarge {
+            rules: MAX_RULES,
+            bytes: MAX_HEADER_BYTES,
+        };
+        return Err(invalid("egress", problem));
     }
+    Ok(())
 }
 
 pub(super) fn set_limit(state: &mut State, owner: &str, limit: Option<&Policy>) -> Outcome {

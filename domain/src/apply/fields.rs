@@ -61,16 +61,19 @@ pub(super) fn check_labels_in(field: &str, labels: &Labels) -> Result<(), Reject
     if labels.len() > MAX_LABELS {
         return Err(invalid(field, Problem::AtMost { max: MAX_LABELS }));
     }
-    let printable = |text: &str| !text.chars().any(char::is_control);
     for (key, value) in labels {
-        if key.is_empty() || key.len() > MAX_LABEL.0 || !printable(key) {
+        if key.is_empty() || key.len() > MAX_LABEL.0 || !is_printable(key) {
             return Err(invalid(field, Problem::BadLabelKey { max: MAX_LABEL.0 }));
         }
-        if value.len() > MAX_LABEL.1 || !printable(value) {
+        if value.len() > MAX_LABEL.1 || !is_printable(value) {
             return Err(invalid(field, Problem::BadLabelValue { max: MAX_LABEL.1 }));
         }
     }
     Ok(())
+}
+
+fn is_printable(text: &str) -> bool {
+    !text.chars().any(char::is_control)
 }
 
 /// Disk sizes are multiples of this, in bytes.

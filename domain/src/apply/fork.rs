@@ -25,88 +25,36 @@ use crate::{
 };
 
 pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -> Outcome {
-    let Fork {
-        operation,
-        source,
-        count,
-        name,
-        mode,
-        paused,
-        labels,
-        settings,
-        by_guest,
-        has_secrets,
-        attach,
-        serving,
-        egress: policy,
-        placing,
-        constraints,
-        candidates,
-        life: lifetime,
-        expires_at,
+    let &Fork {
+        operation, count, ..
     } = command;
-    if !(1..=MAX_CHILDREN).contains(count) {
-        return Err(invalid(
-            "count",
-            Problem::OutOfRange {
-                min: 1,
-                max: MAX_CHILDREN,
-            },
-        ));
-    }
-    new_operation::check_id(state, *operation, *count)?;
-    check_labels(labels)?;
-    placement::check(constraints)?;
-    settings::check(settings)?;
-    expiry::check(state, by, &by.owner, now, *lifetime)?;
-    names::check_owner("owner", &by.owner)?;
-    layers::check(&attach.mounts)?;
-    devices::check(attach)?;
-    let mut origin = origin::find(state, by, *operation, source, candidates)?;
-    origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
-    devices::request(&mut origin.spec, attach)?;
-    if *by_guest {
-        check_guest_may_fork(state, &origin, *count)?;
-    }
-    // A fork requested by a guest belongs to the owner of the guest's VM.
-    let owner = match (by_guest, &origin.captured) {
-        (true, Some(vm)) => vm.ownership.owner.clone(),
-        _ => by.owner.clone(),
-    };
-    if *by_guest && policy.is_some() {
-        return Err(invalid("egress", Problem::GuestSetsEgress));
-    }
-    origin.spec = origin.spec.for_owner(&owner);
-    egress::choose(state, &owner, &mut origin.spec, policy.as_ref(), serving)?;
-    let moment = origin.moment(state);
-    let wanted = Wanted {
-        by,
-        labels,
-        constraints,
-        candidates,
-        count: *count,
-    };
-    let places = placement::of_forks(state, &moment, placing, &wanted)?;
-    let names = child_names(state, &owner, name.as_deref(), &origin.prefix, *count)?;
+    check_fields(state, by, now, command)?;
+    let (origin, owner) = resolve_origin(state, by, command)?;
 
-    let mut template = Vm {
-        serving: Arc::clone(serving),
-        labels: labels.clone(),
-        power: if *paused {
-            Power::Paused
-        } else {
-            Power::Running
-        },
-        settings: settings.clone(),
-        by_guest: *by_guest,
-        has_secrets: *has_secrets,
-        life: *lifetime,
-        own_bytes: moment.own_bytes(),
-        ..origin.first_child(*operation, &owner, now)
+    let source = origin.moment(state);
+    let demand = Wanted {
+        by,
+        labels: &command.labels,
+        constraints: &command.constraints,
+        candidates: &command.candidates,
+        count,
     };
-    serving::check(serving, &template)?;
-    serving::begin(&mut template, now);
-    state.check_quota(&owner, origin.usage(*count))?;
+    let places = placement::of_forks(state, &source, &command.placing, &demand)?;
+    let names = child_names(
+        state,
+        &owner,
+        command.name.as_deref(),
+        &origin.prefix,
+        count,
+    )?;
+
+    let template = Vm {
+        own_bytes: source.own_bytes(),
+        ..origin.first_child(operation, &owner, now)
+    };
+    let template = with_options(template, now, command)?;
+    state.check_quota(&owner, origin.usage(count))?;
+
     let children = names.into_iter().zip(places);
     let children = children.map(|(name, node)| Vm {
         name,
@@ -116,14 +64,100 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     let new = NewOperation {
         kind: OperationKind::Fork,
         owner,
-        mode: *mode,
-        count: *count,
-        paused: *paused,
+        mode: command.mode,
+        count,
+        paused: command.paused,
         to: None,
-        expires_at: *expires_at,
+        expires_at: command.expires_at,
         group: None,
     };
-    create_children(state, now, *operation, &origin, children.collect(), new)
+    create_children(state, now, operation, &origin, children.collect(), new)
+}
+
+/// Validates the fields of a fork that do not depend on its source.
+fn check_fields(state: &State, by: &Actor, now: Millis, command: &Fork) -> Result<(), Rejection> {
+    check_count(command.count)?;
+    new_operation::check_id(state, command.operation, command.count)?;
+    check_labels(&command.labels)?;
+    placement::check(&command.constraints)?;
+    settings::check(&command.settings)?;
+    expiry::check(state, by, &by.owner, now, command.life)?;
+    names::check_owner("owner", &by.owner)?;
+    layers::check(&command.attach.mounts)?;
+    devices::check(&command.attach)
+}
+
+/// Refuses a number of children that one fork cannot have.
+pub(super) fn check_count(count: u32) -> Result<(), Rejection> {
+    if !(1..=MAX_CHILDREN).contains(&count) {
+        let problem = Problem::OutOfRange {
+            min: 1,
+            max: MAX_CHILDREN,
+        };
+        return Err(invalid("count", problem));
+    }
+    Ok(())
+}
+
+/// Finds the source, and applies the requested layers, devices and egress policy to the children's specification.
+/// Also returns the owner of the children.
+fn resolve_origin(
+    state: &State,
+    by: &Actor,
+    command: &Fork,
+) -> Result<(Origin, String), Rejection> {
+    let Fork {
+        operation,
+        source,
+        count,
+        by_guest,
+        attach,
+        serving,
+        egress: policy,
+        candidates,
+        ..
+    } = command;
+
+    let mut origin = origin::find(state, by, *operation, source, candidates)?;
+    origin.spec.attachments.layers = layers::changed(state, by, &origin.spec, &attach.mounts)?;
+    devices::request(&mut origin.spec, attach)?;
+
+    if *by_guest {
+        check_guest_may_fork(state, &origin, *count)?;
+    }
+    // A fork requested by a guest belongs to the owner of the guest's VM.
+    let owner = match (by_guest, &origin.captured) {
+        (true, Some(vm)) => vm.ownership.owner.clone(),
+        _ => by.owner.clone(),
+    };
+
+    if *by_guest && policy.is_some() {
+        return Err(invalid("egress", Problem::GuestSetsEgress));
+    }
+    origin.spec = origin.spec.for_owner(&owner);
+    egress::choose(state, &owner, &mut origin.spec, policy.as_ref(), serving)?;
+    Ok((origin, owner))
+}
+
+/// Applies and validates the options that all children of a fork have in common.
+fn with_options(child: Vm, now: Millis, command: &Fork) -> Result<Vm, Rejection> {
+    let mut child = Vm {
+        serving: Arc::clone(&command.serving),
+        labels: command.labels.clone(),
+        power: if command.paused {
+            Power::Paused
+        } else {
+            Power::Running
+        },
+        settings: command.settings.clone(),
+        by_guest: command.by_guest,
+        has_secrets: command.has_secrets,
+        life: command.life,
+        ..child
+    };
+    serving::check(&command.serving, &child)?;
+    serving::begin(&mut child, now);
+    Ok(child)
 }
 
 /// Refuses a fork requested by a guest unless it forks its own VM, is allowed to, and stays within the family's limit.
@@ -195,39 +229,52 @@ fn child_names(
     parent: &str,
     count: u32,
 ) -> Result<Vec<String>, Rejection> {
-    let is_taken = |name: &String| state.vms.named(owner, name).is_some();
-    let names: Vec<String> = match requested {
-        Some(name) => {
-            names::check_name("name", name)?;
-            let names: Vec<String> = match count {
-                1 => vec![name.to_owned()],
-                _ => (1..=count)
-                    .map(|number| format!("{name}-{number}"))
-                    .collect(),
-            };
-            if let Some(name) = names.iter().find(|name| is_taken(name)) {
-                return Err(Rejection::NameTaken {
-                    kind: ObjectKind::Vm,
-                    name: name.clone(),
-                });
-            }
-            names
-        }
-        None => {
-            let parent = match state.version {
-                ..SECOND => parent,
-                _ => shorten(parent),
-            };
-            let mut taken = state.vms.numbers_of(owner, parent).peekable();
-            (1u32..)
-                .filter(|number| taken.next_if_eq(number).is_none())
-                .map(|number| format!("{parent}-{number}"))
-                .take(count as usize)
-                .collect()
-        }
+    let names = match requested {
+        Some(name) => requested_names(state, owner, name, count)?,
+        None => next_free_names(state, owner, parent, count),
     };
     check_names(&names)?;
     Ok(names)
+}
+
+/// `name` for one child, or `name-1` to `name-COUNT`. Refuses if one of these is taken.
+fn requested_names(
+    state: &State,
+    owner: &str,
+    name: &str,
+    count: u32,
+) -> Result<Vec<String>, Rejection> {
+    names::check_name("name", name)?;
+    let names: Vec<String> = match count {
+        1 => vec![name.to_owned()],
+        _ => (1..=count)
+            .map(|number| format!("{name}-{number}"))
+            .collect(),
+    };
+    if let Some(name) = names
+        .iter()
+        .find(|name| state.vms.named(owner, name).is_some())
+    {
+        return Err(Rejection::NameTaken {
+            kind: ObjectKind::Vm,
+            name: name.clone(),
+        });
+    }
+    Ok(names)
+}
+
+/// The parent's name with the lowest `count` numbers that are free.
+fn next_free_names(state: &State, owner: &str, parent: &str, count: u32) -> Vec<String> {
+    let parent = match state.version {
+        ..SECOND => parent,
+        _ => shorten(parent),
+    };
+    let mut taken = state.vms.numbers_of(owner, parent).peekable();
+    (1u32..)
+        .filter(|number| taken.next_if_eq(number).is_none())
+        .map(|number| format!("{parent}-{number}"))
+        .take(count as usize)
+        .collect()
 }
 
 /// Truncates a parent's name to leave room for a child's number.
@@ -254,10 +301,10 @@ pub fn places_of_fork(
     state: &State,
     source: &ForkSource,
     placing: &Placing,
-    wanted: &Wanted<'_>,
+    demand: &Wanted<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
-    let origin = origin::find(state, wanted.by, OperationId(0), source, wanted.candidates)?;
-    placement::of_forks(state, &origin.moment(state), placing, wanted)
+    let origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
+    placement::of_forks(state, &origin.moment(state), placing, demand)
 }
 
 /// Nodes among the candidates where a VM can continue, best first. `content` is the snapshot that it continues from, or
@@ -267,8 +314,8 @@ pub(super) fn place_of_moved(
     vm: &Arc<Vm>,
     content: Option<&Content>,
     placing: &Placing,
-    wanted: &Wanted<'_>,
+    demand: &Wanted<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let origin = Origin::of_moved(Arc::clone(vm), content);
-    placement::of_forks(state, &origin.moment(state), placing, wanted)
+    placement::of_forks(state, &origin.moment(state), placing, demand)
 }

@@ -17,7 +17,7 @@ use super::{
     preconditions, schedule, vm,
 };
 use crate::{
-    MAX_CHILDREN, MAX_MEMBERS,
+    MAX_MEMBERS,
     command::{Constraints, ForkGroup, Placing},
     ids::{NodeId, OperationId, VmId},
     kind::ObjectKind,
@@ -69,21 +69,21 @@ fn members<'a>(state: &'a State, owner: &str, name: &str) -> Vec<(&'a InGroup, &
 /// Checks that a new member can be placed on `with`, the node of the other members, and returns that node.
 pub(super) fn beside(
     state: &State,
-    wanted: &Wanted<'_>,
-    asked: Option<&str>,
+    demand: &Wanted<'_>,
+    requested_node: Option<&str>,
     with: NodeId,
     spec: &VmSpec,
     image: &Image,
 ) -> Result<NodeId, Rejection> {
     let node = state.nodes.get(&with);
     let name = node.map_or_else(|| with.to_string(), |node| node.name.clone());
-    if let Some(asked) = asked
-        && names::node(state, asked)?.id != with
+    if let Some(requested_node) = requested_node
+        && names::node(state, requested_node)?.id != with
     {
         let problem = Problem::GroupOnOtherNode { node: name };
         return Err(invalid("node", problem));
     }
-    placement::of_vm(state, wanted, Some(&name), spec, image)
+    placement::of_vm(state, demand, Some(&name), spec, image)
 }
 
 /// Refuses a member of a group, for actions that would separate it from the others.
@@ -100,29 +100,15 @@ pub(super) fn check_alone(vm: &Vm) -> Result<(), Rejection> {
 
 pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGroup) -> Outcome {
     let ForkGroup {
-        operation,
-        group,
-        count,
-        name,
-        mode,
-        life: how_long,
-        candidates,
-        expires_at,
+        group, count, name, ..
     } = command;
-    if !(1..=MAX_CHILDREN).contains(count) {
-        return Err(invalid(
-            "count",
-            Problem::OutOfRange {
-                min: 1,
-                max: MAX_CHILDREN,
-            },
-        ));
-    }
+    fork::check_count(*count)?;
     if let Some(name) = name {
         names::check_name("name", name)?;
     }
     names::check_owner("owner", &by.owner)?;
-    expiry::check(state, by, &by.owner, now, *how_long)?;
+    expiry::check(state, by, &by.owner, now, command.life)?;
+
     let members: Vec<Arc<Vm>> = names::group(state, by, group)?
         .into_iter()
         .map(Arc::clone)
@@ -130,59 +116,83 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &ForkGro
     let found = members.first().and_then(|vm| vm.group.clone());
     let group = found.ok_or_else(|| names::not_found(ObjectKind::Group, group))?;
     let copies = copies(state, &by.owner, &group, &members, name.as_deref(), *count)?;
-    let (labels, constraints) = (Labels::new(), Constraints::default());
+
     // Works on a copy of the state, for two reasons: each member sees the resources taken by the members before it, and
     // a refusal leaves the state unchanged.
     let mut next = state.clone();
     for (part, member) in (0..).zip(&members) {
-        let id = operation.part(part);
-        new_operation::check_id(&next, id, *count)?;
-        preconditions::check_capturable(&next, member)?;
-        let origin = Origin::of_vm(Arc::clone(member), id);
-        let moment = origin.moment(&next);
-        let wanted = Wanted {
-            by,
-            labels: &labels,
-            constraints: &constraints,
-            candidates,
-            count: *count,
-        };
-        let places = placement::of_forks(&next, &moment, &Placing::WithSource, &wanted)?;
-        let template = Vm {
-            life: *how_long,
-            own_bytes: moment.own_bytes(),
-            power: match member.power {
-                Power::Paused => Power::Paused,
-                Power::Running | Power::Stopped { .. } | Power::Suspended => Power::Running,
-            },
-            ..origin.first_child(id, &by.owner, now)
-        };
-        next.check_quota(&by.owner, origin.usage(*count))?;
-        let children = (0..*count).zip(places).zip(&copies);
-        let children = children.map(|((index, node), copy)| Vm {
-            name: copy.member(member),
-            node,
-            group: member.group.as_ref().map(|of| InGroup {
-                id: operation.child(index),
-                name: copy.name.clone(),
-                number: of.number,
-            }),
-            ..template.clone()
-        });
-        let new = NewOperation {
-            kind: OperationKind::Fork,
-            owner: by.owner.clone(),
-            mode: *mode,
-            count: *count,
-            paused: false,
-            to: None,
-            expires_at: *expires_at,
-            group: Some(*operation),
-        };
-        fork::create_children(&mut next, now, id, &origin, children.collect(), new)?;
+        let id = command.operation.part(part);
+        fork_member(&mut next, by, now, command, id, member, &copies)?;
     }
     *state = next;
-    Ok(Response::Operation(*operation))
+    Ok(Response::Operation(command.operation))
+}
+
+/// Starts the operation `id`, which forks one member into each copy of the group.
+fn fork_member(
+    state: &mut State,
+    by: &Actor,
+    now: Millis,
+    command: &ForkGroup,
+    id: OperationId,
+    member: &Arc<Vm>,
+    copies: &[CopyOf],
+) -> Outcome {
+    let ForkGroup {
+        operation,
+        count,
+        mode,
+        candidates,
+        expires_at,
+        ..
+    } = command;
+    new_operation::check_id(state, id, *count)?;
+    preconditions::check_capturable(state, member)?;
+
+    let origin = Origin::of_vm(Arc::clone(member), id);
+    let source = origin.moment(state);
+    let demand = Wanted {
+        by,
+        labels: &Labels::new(),
+        constraints: &Constraints::default(),
+        candidates,
+        count: *count,
+    };
+    let places = placement::of_forks(state, &source, &Placing::WithSource, &demand)?;
+
+    let template = Vm {
+        life: command.life,
+        own_bytes: source.own_bytes(),
+        power: match member.power {
+            Power::Paused => Power::Paused,
+            Power::Running | Power::Stopped { .. } | Power::Suspended => Power::Running,
+        },
+        ..origin.first_child(id, &by.owner, now)
+    };
+    state.check_quota(&by.owner, origin.usage(*count))?;
+
+    let children = (0..*count).zip(places).zip(copies);
+    let children = children.map(|((index, node), copy)| Vm {
+        name: copy.member(member),
+        node,
+        group: member.group.as_ref().map(|of| InGroup {
+            id: operation.child(index),
+            name: copy.name.clone(),
+            number: of.number,
+        }),
+        ..template.clone()
+    });
+    let new = NewOperation {
+        kind: OperationKind::Fork,
+        owner: by.owner.clone(),
+        mode: *mode,
+        count: *count,
+        paused: false,
+        to: None,
+        expires_at: *expires_at,
+        group: Some(*operation),
+    };
+    fork::create_children(state, now, id, &origin, children.collect(), new)
 }
 
 /// A copy of a group that is to be created.
@@ -209,15 +219,15 @@ impl CopyOf {
     }
 }
 
-/// Names for the copies of a group. With `asked`, a single copy gets this name and several get it with numbers;
-/// members' names start with the copy's name. Without it, the group's name and the members' names get numbers that are
-/// free for all of them.
+/// Names for the copies of a group. With `requested_name`, a single copy gets this name and several get it with
+/// numbers; members' names start with the copy's name. Without it, the group's name and the members' names get numbers
+/// that are free for all of them.
 fn copies(
     state: &State,
     owner: &str,
     group: &InGroup,
     members: &[Arc<Vm>],
-    asked: Option<&str>,
+    requested_name: Option<&str>,
     count: u32,
 ) -> Result<Vec<CopyOf>, Rejection> {
     let groups: BTreeSet<&str> = state
@@ -226,15 +236,9 @@ fn copies(
         .filter(|vm| vm.ownership.owner == owner)
         .filter_map(|vm| Some(vm.group.as_ref()?.name.as_str()))
         .collect();
-    let taken = |copy: &CopyOf| {
-        if groups.contains(copy.name.as_str()) {
-            return Some((ObjectKind::Group, copy.name.clone()));
-        }
-        let mut names = members.iter().map(|vm| copy.member(vm));
-        let vm = names.find(|name| state.vms.named(owner, name).is_some())?;
-        Some((ObjectKind::Vm, vm))
-    };
-    let copies: Vec<CopyOf> = match asked {
+    let conflict = |copy: &CopyOf| name_conflict(state, owner, &groups, members, copy);
+
+    let copies: Vec<CopyOf> = match requested_name {
         Some(name) => {
             let named = (1..=count).map(|number| CopyOf {
                 name: match count {
@@ -244,7 +248,7 @@ fn copies(
                 how: Naming::Prefixed,
             });
             let named: Vec<CopyOf> = named.collect();
-            if let Some((kind, name)) = named.iter().find_map(taken) {
+            if let Some((kind, name)) = named.iter().find_map(conflict) {
                 return Err(Rejection::NameTaken { kind, name });
             }
             named
@@ -254,12 +258,37 @@ fn copies(
                 name: format!("{}-{number}", group.name),
                 how: Naming::Numbered(number),
             });
-            let free = numbered.filter(|copy| taken(copy).is_none());
+            let free = numbered.filter(|copy| conflict(copy).is_none());
             free.take(count as usize).collect()
         }
     };
-    let of_copy = |copy: &CopyOf| members.iter().map(|vm| copy.member(vm)).collect::<Vec<_>>();
-    let mut all: Vec<String> = copies.iter().flat_map(of_copy).collect();
+
+    check_new_names(members, &copies)?;
+    Ok(copies)
+}
+
+/// The group or VM that already has a name which `copy` needs.
+fn name_conflict(
+    state: &State,
+    owner: &str,
+    groups: &BTreeSet<&str>,
+    members: &[Arc<Vm>],
+    copy: &CopyOf,
+) -> Option<(ObjectKind, String)> {
+    if groups.contains(copy.name.as_str()) {
+        return Some((ObjectKind::Group, copy.name.clone()));
+    }
+    let mut names = members.iter().map(|vm| copy.member(vm));
+    let vm = names.find(|name| state.vms.named(owner, name).is_some())?;
+    Some((ObjectKind::Vm, vm))
+}
+
+/// Refuses copies whose names, or whose members' names, are too long or not distinct.
+fn check_new_names(members: &[Arc<Vm>], copies: &[CopyOf]) -> Result<(), Rejection> {
+    let mut all: Vec<String> = copies
+        .iter()
+        .flat_map(|copy| members.iter().map(|vm| copy.member(vm)))
+        .collect();
     all.sort();
     // Different copies can lead to the same member name, for example if a member's name already ends with a number.
     if let Some(twice) = all.windows(2).find(|pair| pair[0] == pair[1]) {
@@ -269,8 +298,7 @@ fn copies(
         return Err(invalid("name", problem));
     }
     all.extend(copies.iter().map(|copy| copy.name.clone()));
-    fork::check_names(&all)?;
-    Ok(copies)
+    fork::check_names(&all)
 }
 
 impl State {

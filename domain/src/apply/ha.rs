@@ -31,6 +31,7 @@ pub(super) fn protect(state: &mut State, by: &Actor, now: Millis, command: &Prot
         ha,
         candidates,
     } = command;
+
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     if snapshots.is_none() && ha.is_none() {
@@ -43,14 +44,15 @@ pub(super) fn protect(state: &mut State, by: &Actor, now: Millis, command: &Prot
     if let Some(ScheduleChange::Follow(schedule)) = snapshots {
         schedule::check(state, schedule, vm.node, candidates)?;
     }
+
     match snapshots {
         None => {}
         Some(ScheduleChange::Stop) => schedule::set(state, now, vm.id, None),
         Some(ScheduleChange::Follow(new)) => schedule::set(state, now, vm.id, Some(*new)),
     }
-    if let Some(wanted) = ha {
+    if let Some(is_enabled) = ha {
         state.vms.change(&vm.id, |vm| {
-            vm.ha = match (wanted, vm.ha) {
+            vm.ha = match (is_enabled, vm.ha) {
                 (false, _) => Ha::Off,
                 (true, Ha::Off) => Ha::Arming,
                 (true, same) => same,
@@ -71,8 +73,11 @@ pub(super) fn check_alone(vm: &Vm) -> Result<(), Rejection> {
 /// Never refused: VMs that have moved or are no longer protected are skipped.
 pub(super) fn guarded(state: &mut State, node: NodeId, vms: &[VmId]) -> Outcome {
     for id in vms {
-        let is_meant = |vm: &&Arc<Vm>| vm.node == node && vm.ha == Ha::Arming;
-        if state.vms.get(id).filter(is_meant).is_some() {
+        let is_arming = state
+            .vms
+            .get(id)
+            .is_some_and(|vm| vm.node == node && vm.ha == Ha::Arming);
+        if is_arming {
             state.vms.change(id, |vm| vm.ha = Ha::Restore);
         }
     }
@@ -150,21 +155,25 @@ fn place(
     candidates: &[Candidate],
 ) -> Option<NodeId> {
     let left = state.tombstones.get(&ObjectId::Left(vm.id));
-    let may = |candidate: &&Candidate| {
-        let node = candidate.node;
-        node != vm.node
-            && snapshot.nodes.contains(&node)
-            && left.is_none_or(|left| !left.nodes.contains(&node))
-    };
-    let holders: Vec<Candidate> = candidates.iter().filter(may).copied().collect();
-    let wanted = Wanted {
+    let holders: Vec<Candidate> = candidates
+        .iter()
+        .filter(|candidate| {
+            let node = candidate.node;
+            node != vm.node
+                && snapshot.nodes.contains(&node)
+                && left.is_none_or(|left| !left.nodes.contains(&node))
+        })
+        .copied()
+        .collect();
+
+    let demand = Wanted {
         by: &Actor::cluster(),
         labels: &Labels::new(),
         constraints: &Constraints::default(),
         candidates: &holders,
         count: 1,
     };
-    let placed = fork::place_of_moved(state, vm, Some(content), &Placing::Spread, &wanted);
+    let placed = fork::place_of_moved(state, vm, Some(content), &Placing::Spread, &demand);
     placed.ok()?.first().copied()
 }
 
@@ -172,13 +181,15 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
     let Some(snapshot) = state.snapshots.get(&point.snapshot).map(Arc::clone) else {
         return;
     };
+
     end_work_on(state, now, vm);
     moving::leave(state, now, vm, vm.node);
+
     let mut spec = snapshot.spec.clone();
     if state.has_feature(EGRESS) {
         spec.set_egress_policy(vm.spec.egress_policy());
     }
-    let there = Vm {
+    let restored = Vm {
         node: point.node,
         spec,
         source: VmSource::Snapshot(snapshot.id),
@@ -201,11 +212,12 @@ fn restore_one(state: &mut State, now: Millis, vm: &Arc<Vm>, point: Point, heard
         }),
         ..(**vm).clone()
     };
-    state.vms.insert(vm.id, Arc::new(there));
+    state.vms.insert(vm.id, Arc::new(restored));
     let stream_bytes = snapshot.stream_bytes();
     state
         .vms
         .change(&vm.id, |vm| vm.continues_from(stream_bytes));
+
     if let VmSource::Snapshot(before) = vm.source {
         removal::collect(state, now, Some(before));
     }
@@ -245,10 +257,9 @@ impl State {
 
     /// The newest snapshot that the VM could be restored from if its node were lost now. Another node must hold it.
     pub fn restore_point(&self, vm: &Vm) -> Option<&Arc<Snapshot>> {
-        let is_elsewhere = |snapshot: &Snapshot| snapshot.nodes.iter().any(|node| *node != vm.node);
         let moments = moments_of(self, vm).into_iter();
         moments
             .map(|(snapshot, _)| snapshot)
-            .find(|snapshot| is_elsewhere(snapshot))
+            .find(|snapshot| snapshot.nodes.iter().any(|node| *node != vm.node))
     }
 }

@@ -36,30 +36,14 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         is_layer,
         node,
     } = command;
-    names::check_name("name", name)?;
-    names::check_owner("owner", &by.owner)?;
-    if kernel.is_none() && disk.is_none() {
-        return Err(invalid("image", Problem::NoKernelOrDisk));
-    }
-    if initrd.is_some() && kernel.is_none() {
-        return Err(invalid("initrd", Problem::InitrdWithoutKernel));
-    }
-    if disk.as_ref().is_some_and(|disk| disk.virtual_bytes == 0) {
-        return Err(invalid("disk", Problem::EmptyDisk));
-    }
-    check_line("cmdline", cmdline)?;
-    if let Some(line) = ready_line {
-        check_line("readyLine", line)?;
-        if line.is_empty() {
-            return Err(invalid("readyLine", Problem::Empty));
-        }
-    }
-    if *boot_timeout_ms > MAX_BOOT_TIMEOUT_MS {
-        return Err(invalid("bootTimeout", Problem::BootTimeoutTooLong));
-    }
+
+    check_fields(by, command)?;
     let node = names::node(state, &node.to_string())?.id;
-    let is_taken = |image: &Arc<Image>| image.name == *name && image.ownership.owner == by.owner;
-    if let Some(other) = state.images.values().find(|image| is_taken(image)) {
+    let namesake = state
+        .images
+        .values()
+        .find(|image| image.name == *name && image.ownership.owner == by.owner);
+    if let Some(other) = namesake {
         return Err(Rejection::NameTaken {
             kind: kind_of(other),
             name: name.clone(),
@@ -69,6 +53,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         return Err(removal::id_taken(ObjectKind::Image, id));
     }
     state.check_quota(&by.owner, Usage::of_image())?;
+
     let image = Image {
         id: *id,
         name: name.clone(),
@@ -90,10 +75,49 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
     Ok(Response::Image(*id))
 }
 
+/// Validates the fields that do not depend on the state.
+fn check_fields(by: &Actor, command: &ImportImage) -> Result<(), Rejection> {
+    let ImportImage {
+        name,
+        kernel,
+        initrd,
+        disk,
+        cmdline,
+        ready_line,
+        boot_timeout_ms,
+        ..
+    } = command;
+    names::check_name("name", name)?;
+    names::check_owner("owner", &by.owner)?;
+
+    if kernel.is_none() && disk.is_none() {
+        return Err(invalid("image", Problem::NoKernelOrDisk));
+    }
+    if initrd.is_some() && kernel.is_none() {
+        return Err(invalid("initrd", Problem::InitrdWithoutKernel));
+    }
+    if disk.as_ref().is_some_and(|disk| disk.virtual_bytes == 0) {
+        return Err(invalid("disk", Problem::EmptyDisk));
+    }
+
+    check_line("cmdline", cmdline)?;
+    if let Some(line) = ready_line {
+        check_line("readyLine", line)?;
+        if line.is_empty() {
+            return Err(invalid("readyLine", Problem::Empty));
+        }
+    }
+    if *boot_timeout_ms > MAX_BOOT_TIMEOUT_MS {
+        return Err(invalid("bootTimeout", Problem::BootTimeoutTooLong));
+    }
+    Ok(())
+}
+
 fn kind_of(image: &Image) -> ObjectKind {
-    match image.is_layer {
-        true => ObjectKind::Layer,
-        false => ObjectKind::Image,
+    if image.is_layer {
+        ObjectKind::Layer
+    } else {
+        ObjectKind::Image
     }
 }
 

@@ -13,7 +13,7 @@ use crate::{
     compatible,
     history::MAX_IMPORTED_STEPS,
     kind::ObjectKind,
-    model::{Accelerator, Capacity, Content, Life, MAX_LAYERS, Millis, Snapshot, State},
+    model::{Accelerator, Capacity, Content, Life, MAX_LAYERS, Millis, Snapshot, State, VmSpec},
     names,
     owners::{Actor, Captured, Ownership},
     problem::Problem,
@@ -41,42 +41,22 @@ pub(super) fn import(
         history,
         node,
     } = command.clone();
+
     new_operation::check_id(state, operation, 1)?;
     capture::check_name(state, &name, &by.owner, None)?;
     check_fit(state, &name, &content)?;
     state.check_quota(&by.owner, Usage::of_snapshot())?;
-    if let Some(allowed) = state
-        .quotas
-        .get(&by.owner)
-        .and_then(|quota| quota.snapshot_bytes)
-    {
-        let used = state
-            .snapshot_bytes_of(&by.owner)
-            .saturating_add(content.files.added_bytes);
-        if used > allowed {
-            return Err(Rejection::OverQuota {
-                owner: by.owner.clone(),
-                exceeded: vec![Problem::NoSnapshotSpace { used, allowed }],
-            });
-        }
-    }
+    check_space(state, by, &content)?;
+
     // A copy, so that a refusal leaves none of the images.
     let mut changed = state.clone();
     for image in &images {
         image::import(&mut changed, by, now, image)?;
     }
-    for id in spec.images() {
-        names::image(&changed, by, &id.to_string())?;
-    }
-    let mount = |(path, mount): (&String, &crate::model::Mount)| MountRequest {
-        path: path.clone(),
-        layers: mount.layers.iter().map(ToString::to_string).collect(),
-        is_read_only: mount.is_read_only,
-    };
-    let mounts: Vec<_> = spec.attachments.layers.mounts.iter().map(mount).collect();
-    layers::check(&mounts)?;
-    layers::changed(&changed, by, &spec, &mounts)?;
-    let (id, lineage) = (operation.snapshot(), operation.child(0));
+    check_images(&changed, by, &spec)?;
+
+    let id = operation.snapshot();
+    let lineage = operation.child(0);
     let snapshot = Snapshot {
         id,
         // Forks are named after the captured VM, with a number.
@@ -112,6 +92,48 @@ pub(super) fn import(
     Ok(Response::Snapshot(id))
 }
 
+/// Refuses a snapshot whose files would exceed the owner's quota of bytes.
+fn check_space(state: &State, by: &Actor, content: &Content) -> Result<(), Rejection> {
+    if let Some(allowed) = state
+        .quotas
+        .get(&by.owner)
+        .and_then(|quota| quota.snapshot_bytes)
+    {
+        let used = state
+            .snapshot_bytes_of(&by.owner)
+            .saturating_add(content.files.added_bytes);
+        if used > allowed {
+            return Err(Rejection::OverQuota {
+                owner: by.owner.clone(),
+                exceeded: vec![Problem::NoSnapshotSpace { used, allowed }],
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a specification with images that the caller cannot see, or layers that cannot be mounted.
+fn check_images(state: &State, by: &Actor, spec: &VmSpec) -> Result<(), Rejection> {
+    for id in spec.images() {
+        names::image(state, by, &id.to_string())?;
+    }
+
+    let mounts: Vec<_> = spec
+        .attachments
+        .layers
+        .mounts
+        .iter()
+        .map(|(path, mount)| MountRequest {
+            path: path.clone(),
+            layers: mount.layers.iter().map(ToString::to_string).collect(),
+            is_read_only: mount.is_read_only,
+        })
+        .collect();
+    layers::check(&mounts)?;
+    layers::changed(state, by, spec, &mounts)?;
+    Ok(())
+}
+
 fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
     let ImportSnapshot {
         spec,
@@ -119,6 +141,7 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
         history,
         ..
     } = command;
+
     new_vm::check_size(spec)?;
     new_vm::check_cpu_model(&content.cpu_model)?;
     for (field, count, max) in [
@@ -129,6 +152,7 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
             return Err(invalid(field, Problem::AtMost { max }));
         }
     }
+
     let texts = [
         &spec.cmdline,
         &content.processor,
@@ -142,6 +166,7 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
     history
         .iter()
         .try_for_each(|step| check_line("history", &step.name).and(check_note(&step.note)))?;
+
     if command.member.is_some_and(|number| number > MAX_MEMBERS) {
         return Err(invalid(
             "member",
@@ -150,22 +175,20 @@ fn check_fields(command: &ImportSnapshot) -> Result<(), Rejection> {
             },
         ));
     }
+
     let layers = &spec.attachments.layers;
-    match layers
+    let are_slots_valid = layers
         .slots
         .keys()
-        .all(|slot| (1..=MAX_LAYERS).contains(slot))
-        && layers.mounts.values().all(|mount| !mount.layers.is_empty())
-    {
-        true => Ok(()),
-        false => Err(invalid(
-            "layer",
-            Problem::OutOfRange {
-                min: 1,
-                max: MAX_LAYERS,
-            },
-        )),
+        .all(|slot| (1..=MAX_LAYERS).contains(slot));
+    if !are_slots_valid || layers.mounts.values().any(|mount| mount.layers.is_empty()) {
+        let problem = Problem::OutOfRange {
+            min: 1,
+            max: MAX_LAYERS,
+        };
+        return Err(invalid("layer", problem));
     }
+    Ok(())
 }
 
 /// Refuses a snapshot that no node can run.
@@ -193,13 +216,6 @@ fn check_fit(state: &State, name: &str, content: &Content) -> Result<(), Rejecti
 
 /// Returns what the snapshot needs, and what the node has instead.
 fn misfit(node: &Capacity, content: &Content) -> Option<(String, String)> {
-    let accelerator = |one: &Accelerator| {
-        if *one == Accelerator::Kvm {
-            "KVM"
-        } else {
-            "TCG"
-        }
-    };
     if !compatible::loads(&node.qemu_version, &content.qemu_version, &content.machine) {
         Some((
             format!("QEMU {}", content.qemu_version),
@@ -207,12 +223,20 @@ fn misfit(node: &Capacity, content: &Content) -> Option<(String, String)> {
         ))
     } else if !node.accelerators.contains(&content.accelerator) {
         Some((
-            accelerator(&content.accelerator).into(),
-            node.accelerators.iter().map(accelerator).collect(),
+            accelerator_name(&content.accelerator).into(),
+            node.accelerators.iter().map(accelerator_name).collect(),
         ))
     } else {
         let is_other = content.accelerator == Accelerator::Kvm
             && !compatible::runs_on(&content.cpu_model, &content.processor, &node.processor);
         is_other.then(|| (content.processor.clone(), node.processor.clone()))
+    }
+}
+
+fn accelerator_name(accelerator: &Accelerator) -> &'static str {
+    if *accelerator == Accelerator::Kvm {
+        "KVM"
+    } else {
+        "TCG"
     }
 }

@@ -4,7 +4,7 @@ use super::{fields::invalid, membership};
 use crate::{
     command::{CreateKey, IssueCertificate, RedeemLink},
     ids::CertificateId,
-    model::{Certificate, Millis, Session, State},
+    model::{Millis, Session, State},
     problem::Problem,
     response::{Outcome, Response},
 };
@@ -23,6 +23,7 @@ pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Out
     if state.key(&hash).is_some() {
         return Err(invalid("sha256", Problem::KeyTaken));
     }
+
     let mut authority = record.authority;
     if let Some(Session {
         parent: Some(parent),
@@ -37,14 +38,18 @@ pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Out
         authority = valid
             .ok_or_else(|| invalid("session", Problem::NoSessionParent))?
             .authority;
-        let is_sibling = |one: &&Certificate| one.parent() == Some(parent) && one.expires_at > now;
-        if state.certificates.values().filter(is_sibling).count() >= MAX_SESSIONS {
+        let siblings = state
+            .certificates
+            .values()
+            .filter(|other| other.parent() == Some(parent) && other.expires_at > now);
+        if siblings.count() >= MAX_SESSIONS {
             return Err(invalid(
                 "session",
                 Problem::TooManySessions { max: MAX_SESSIONS },
             ));
         }
     }
+
     let issue = IssueCertificate {
         id,
         name: record.name.clone(),
@@ -56,7 +61,9 @@ pub(super) fn create(state: &mut State, now: Millis, command: &CreateKey) -> Out
     };
     let issued = membership::issue_certificate(state, now, &issue)?;
     if let Some(key) = state.certificates.get_mut(&id) {
-        (key.key_hash, key.session, key.authority) = (Some(hash), record.session, authority);
+        key.key_hash = Some(hash);
+        key.session = record.session;
+        key.authority = authority;
     }
     Ok(issued)
 }

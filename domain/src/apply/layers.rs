@@ -26,8 +26,7 @@ const RESERVED: [&str; 5] = ["/dev", "/proc", "/run", "/sys", "/var/lib/forkypig
 pub(super) fn check(requests: &[MountRequest]) -> Result<(), Rejection> {
     for MountRequest { path, .. } in requests {
         check_line("layer", path)?;
-        let is_plain = |rest: &str| rest.split('/').all(|name| !matches!(name, "" | "." | ".."));
-        if path.len() > MAX_PATH || !path.strip_prefix('/').is_some_and(is_plain) {
+        if path.len() > MAX_PATH || !path.strip_prefix('/').is_some_and(is_normalized) {
             let problem = Problem::BadLayerPath { max: MAX_PATH };
             return Err(invalid("layer", problem));
         }
@@ -42,6 +41,11 @@ pub(super) fn check(requests: &[MountRequest]) -> Result<(), Rejection> {
         }
     }
     Ok(())
+}
+
+/// True if a relative path has no empty component, `.` or `..`.
+fn is_normalized(path: &str) -> bool {
+    path.split('/').all(|name| !matches!(name, "" | "." | ".."))
 }
 
 /// True if one path is the other or lies below it.
@@ -62,6 +66,7 @@ pub(super) fn changed(
     if requests.is_empty() {
         return Ok(before.clone());
     }
+
     let image = state.images.get(&spec.image);
     if image.is_some_and(|image| image.guest_agent != GuestAgent::ForkyPig) {
         return Err(no_agent());
@@ -69,6 +74,7 @@ pub(super) fn changed(
     if spec.disk_bytes == 0 {
         return Err(invalid("layer", Problem::LayerWithoutDisk));
     }
+
     let mut mounts = before.mounts.clone();
     for MountRequest {
         path,
@@ -92,6 +98,7 @@ pub(super) fn changed(
                 },
             ));
         }
+
         if !layers.is_empty() {
             let mount = Mount {
                 layers: find(state, by, layers)?,
@@ -106,6 +113,7 @@ pub(super) fn changed(
             ));
         }
     }
+
     before.with(mounts).ok_or_else(too_many)
 }
 
@@ -145,7 +153,9 @@ pub(super) fn set(state: &mut State, by: &Actor, vm: &str, requests: &[MountRequ
     preconditions::check_free(state, vm)?;
     preconditions::check_not_captured(state, vm, by)?;
     check_running_or_stopped(vm)?;
-    let (id, mut layers) = (vm.id, changed(state, by, &vm.spec, requests)?);
+
+    let id = vm.id;
+    let mut layers = changed(state, by, &vm.spec, requests)?;
     if vm.phase == Phase::Stopped {
         layers.free_slots(&[]);
     }

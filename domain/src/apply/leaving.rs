@@ -10,9 +10,7 @@ use crate::{
     KEPT_REMOVED,
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{
-        Image, LostVm, Millis, Node, ObjectId, OperationState, RemovedNode, Snapshot, State, Vm,
-    },
+    model::{Image, LostVm, Millis, Node, ObjectId, OperationState, RemovedNode, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -27,8 +25,11 @@ pub(super) fn delete_node(
     force: bool,
 ) -> Outcome {
     let node = Arc::clone(names::node(state, node)?);
-    let stays = |other: &Arc<Node>| other.id != node.id && other.has_started();
-    if node.has_started() && !state.nodes.values().any(stays) {
+    let has_other_nodes = state
+        .nodes
+        .values()
+        .any(|other| other.id != node.id && other.has_started());
+    if node.has_started() && !has_other_nodes {
         return Err(Rejection::WrongState {
             kind: ObjectKind::Node,
             name: node.name.clone(),
@@ -63,13 +64,17 @@ fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
 }
 
 fn snapshots_of(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Snapshot>> {
-    let held = move |found: &&Arc<Snapshot>| found.nodes.contains(&node);
-    state.snapshots.values().filter(held)
+    state
+        .snapshots
+        .values()
+        .filter(move |snapshot| snapshot.nodes.contains(&node))
 }
 
 fn images_of(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Image>> {
-    let held = move |found: &&Arc<Image>| found.nodes.contains(&node);
-    state.images.values().filter(held)
+    state
+        .images
+        .values()
+        .filter(move |image| image.nodes.contains(&node))
 }
 
 fn remove(state: &mut State, now: Millis, node: &Node) {
@@ -107,12 +112,15 @@ fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
 }
 
 fn give_up_vms(state: &mut State, now: Millis, node: NodeId) -> BTreeMap<VmId, LostVm> {
-    let theirs = state.vms.of(node);
-    let lost = |vm: &Arc<Vm>| LostVm {
-        name: vm.name.clone(),
-        owner: vm.ownership.owner.clone(),
-    };
-    let given_up: BTreeMap<VmId, LostVm> = theirs.map(|vm| (vm.id, lost(vm))).collect();
+    let mut given_up = BTreeMap::new();
+    for vm in state.vms.of(node) {
+        let lost = LostVm {
+            name: vm.name.clone(),
+            owner: vm.ownership.owner.clone(),
+        };
+        given_up.insert(vm.id, lost);
+    }
+
     for id in given_up.keys() {
         vm::remove(state, now, *id);
     }
@@ -196,11 +204,10 @@ pub(super) fn forget_newcomer(state: &mut State, node: NodeId) {
 
 /// Never refused: there may be no such node.
 pub(super) fn forget_newcomers(state: &mut State, now: Millis) -> Outcome {
-    let late = |node: &&Arc<Node>| node.start_by.is_some_and(|end| end <= now);
     let late: BTreeSet<NodeId> = state
         .nodes
         .values()
-        .filter(late)
+        .filter(|node| node.start_by.is_some_and(|end| end <= now))
         .map(|node| node.id)
         .collect();
     for node in late {

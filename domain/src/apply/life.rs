@@ -93,7 +93,8 @@ fn remove_lease(state: &mut State, now: Millis, id: LeaseId) {
     {
         let build = Arc::make_mut(build);
         let has_started = build.state == BuildState::Running;
-        (build.state, build.ended_at) = (BuildState::Expired { has_started }, Some(now));
+        build.state = BuildState::Expired { has_started };
+        build.ended_at = Some(now);
     }
 }
 
@@ -203,18 +204,19 @@ impl State {
             .map(|(id, _)| *id)
             .collect();
         let ended: BTreeSet<LeaseId> = leases.iter().copied().collect();
-        let is_over = |life| match life {
+
+        let snapshots = of_snapshots(self, |lifetime| match lifetime {
             Life::Unbounded => false,
             Life::Until(end) => end <= now,
             Life::Leased(lease) => ended.contains(&lease),
-        };
+        });
         let leased = leases.iter().flat_map(|lease| self.vms.leased(*lease));
         let maps = self.maps.values();
         let maps = maps.filter(|map| map.kept_until().is_some_and(|end| end <= now));
         let vms: Vec<VmId> = self.vms.ending_by(now).chain(leased).collect();
         Overdue {
             vms,
-            snapshots: of_snapshots(self, is_over),
+            snapshots,
             maps: maps.map(|map| map.id).collect(),
             leases,
         }

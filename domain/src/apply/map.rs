@@ -44,17 +44,20 @@ pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &StartM
         kept_for,
         expires_at,
     } = command;
+
     names::check_owner("owner", &by.owner)?;
     if state.maps.contains_key(id) {
         return Err(removal::id_taken(ObjectKind::Map, id));
     }
     // Checks that the source exists before checking the rest, so that a missing source is reported first.
-    let there = moment(state, by, source)?;
+    let existing_snapshot = moment(state, by, source)?;
     asked::check(state, by, name.as_deref(), job, *kept_for)?;
+
     if let ForkSource::Vm(vm) = source {
         capture(state, by, now, vm, candidates, (*operation, *expires_at))?;
     }
-    let snapshot = there.unwrap_or(operation.snapshot());
+    let snapshot = existing_snapshot.unwrap_or(operation.snapshot());
+
     let map = Map {
         id: *id,
         name: name.clone(),
@@ -62,7 +65,7 @@ pub(super) fn start(state: &mut State, by: &Actor, now: Millis, command: &StartM
         asker: asker.clone(),
         job: Arc::new(job.clone()),
         snapshot,
-        operation: there.is_none().then_some(*operation),
+        operation: existing_snapshot.is_none().then_some(*operation),
         driver: choose(state, candidates, |other| other == *node),
         epoch: 1,
         drives: 0,
@@ -88,14 +91,14 @@ fn moment(state: &State, by: &Actor, source: &ForkSource) -> Result<Option<Snaps
         ForkSource::Vm(vm) => names::vm(state, by, vm).map(|_| None),
         ForkSource::Snapshot { snapshot, vm } => {
             let found = names::snapshot_of(state, by, snapshot, vm.as_deref())?;
-            match found.content.is_some() && !found.nodes.is_empty() {
-                true => Ok(Some(found.id)),
-                false => Err(Rejection::WrongState {
+            if found.content.is_none() || found.nodes.is_empty() {
+                return Err(Rejection::WrongState {
                     kind: ObjectKind::Snapshot,
                     name: found.name_for(by),
                     problem: Problem::NotForkable,
-                }),
+                });
             }
+            Ok(Some(found.id))
         }
     }
 }
@@ -128,7 +131,8 @@ fn capture(
     let copies = replicas::as_many_as_there_are(state, node, COPIES, candidates);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
-        (snapshot.replicas, snapshot.copies) = (COPIES, copies);
+        snapshot.replicas = COPIES;
+        snapshot.copies = copies;
     }
     Ok(())
 }
@@ -140,18 +144,25 @@ fn choose(
     candidates: &[Candidate],
     prefers: impl Fn(NodeId) -> bool,
 ) -> Option<NodeId> {
-    let drives = |node: NodeId| {
-        let maps = state.maps.values();
-        maps.filter(|map| map.driver == Some(node)).count()
-    };
-    let able = candidates
+    let eligible = candidates
         .iter()
         .filter_map(|one| state.nodes.get(&one.node));
-    let able = able.filter(|node| node.has_started() && node.drain.is_none());
-    able.map(|node| node.id).min_by_key(|id| {
-        let takes = state.nodes.get(id).is_some_and(|node| node.schedulable);
-        (!(takes && prefers(*id)), !takes, drives(*id), *id)
+    let eligible = eligible.filter(|node| node.has_started() && node.drain.is_none());
+    eligible.map(|node| node.id).min_by_key(|id| {
+        let is_schedulable = state.nodes.get(id).is_some_and(|node| node.schedulable);
+        (
+            !(is_schedulable && prefers(*id)),
+            !is_schedulable,
+            driven_maps(state, *id),
+            *id,
+        )
     })
+}
+
+/// Number of maps that a node drives.
+fn driven_maps(state: &State, node: NodeId) -> usize {
+    let maps = state.maps.values();
+    maps.filter(|map| map.driver == Some(node)).count()
 }
 
 /// Assigns a map to another driver. Never refused: `epoch` may be outdated, and there may be no suitable node.
@@ -166,10 +177,12 @@ pub(super) fn place(
     let Some(map) = found.filter(|map| map.is_running() && map.epoch == epoch) else {
         return Ok(Response::Done);
     };
-    let (last, lease) = (map.driver, map.lease);
-    let Some(driver) = choose(state, candidates, |node| Some(node) != last) else {
+    let last_driver = map.driver;
+    let lease = map.lease;
+    let Some(driver) = choose(state, candidates, |node| Some(node) != last_driver) else {
         return Ok(Response::Done);
     };
+
     if let Some(lease) = lease {
         life::end_lease(state, now, lease);
     }
@@ -190,8 +203,11 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
         epoch,
         lease,
     } = command;
-    let not_found = || names::not_found(ObjectKind::Map, &id.to_string());
-    let map = state.maps.get(&id).ok_or_else(not_found)?;
+
+    let map = state
+        .maps
+        .get(&id)
+        .ok_or_else(|| names::not_found(ObjectKind::Map, &id.to_string()))?;
     if map.is_running() && map.driver == Some(node) && map.lease == Some(lease) {
         // The node repeated its command.
         return Ok(Response::Map(id));
@@ -203,7 +219,9 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
             problem: Problem::OtherDriver,
         });
     }
-    let (owner, ttl) = (map.ownership.owner.clone(), map.job.lease_ttl);
+
+    let owner = map.ownership.owner.clone();
+    let ttl = map.job.lease_ttl;
     // Deletes the forks of an earlier drive by the same node.
     if let Some(earlier) = map.lease {
         life::end_lease(state, now, earlier);
@@ -216,6 +234,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeMap) -> Outcome
         lock: None,
     };
     state.leases.insert(lease, held);
+
     change(state, id, |map| {
         map.lease = Some(lease);
         map.epoch += 1;
@@ -235,8 +254,9 @@ pub(super) fn report(state: &mut State, command: &ReportMap) -> Outcome {
         ref note,
     } = command;
     let found = state.maps.get(&id);
-    let is_heard = |map: &&Arc<Map>| map.is_running() && map.epoch == epoch && map.lease.is_some();
-    if found.filter(is_heard).is_none() {
+    let is_current =
+        found.is_some_and(|map| map.is_running() && map.epoch == epoch && map.lease.is_some());
+    if !is_current {
         return Ok(Response::Done);
     }
     change(state, id, |map| {
@@ -268,9 +288,8 @@ fn accept(map: &mut Map, result: &MapResult) {
 
 /// Truncates a result's outputs to `each` bytes, and to `room` bytes together.
 fn bounded(result: &MapResult, each: usize, room: usize) -> MapResult {
-    let keep = |bytes: &[u8], most: usize| bytes[..bytes.len().min(most)].to_vec();
-    let stdout = keep(&result.stdout, each.min(room));
-    let stderr = keep(&result.stderr, each.min(room - stdout.len()));
+    let stdout = truncated(&result.stdout, each.min(room));
+    let stderr = truncated(&result.stderr, each.min(room - stdout.len()));
     let is_cut = stdout.len() < result.stdout.len() || stderr.len() < result.stderr.len();
     MapResult {
         truncated: result.truncated || is_cut,
@@ -281,6 +300,10 @@ fn bounded(result: &MapResult, each: usize, room: usize) -> MapResult {
         node: cut_text(&result.node, names::MAX_NAME),
         ..*result
     }
+}
+
+fn truncated(bytes: &[u8], most: usize) -> Vec<u8> {
+    bytes[..bytes.len().min(most)].to_vec()
 }
 
 fn cut_text(text: &str, most: usize) -> String {
@@ -383,9 +406,9 @@ fn end(state: &mut State, now: Millis, id: MapId, how: MapState) {
 
 /// Clears the driver of maps that a removed node was driving. Another node takes over.
 pub(super) fn forget_node(state: &mut State, node: NodeId) {
-    let its = state.maps.values().filter(|map| map.driver == Some(node));
-    let its: Vec<MapId> = its.map(|map| map.id).collect();
-    for id in its {
+    let driven = state.maps.values().filter(|map| map.driver == Some(node));
+    let driven: Vec<MapId> = driven.map(|map| map.id).collect();
+    for id in driven {
         change(state, id, |map| map.driver = None);
     }
 }
@@ -408,23 +431,32 @@ impl State {
         if choose(self, candidates, |_| true).is_none() {
             return Vec::new();
         }
-        let is_over = |map: &Map| match map.lease {
-            Some(lease) => !self.leases.contains_key(&lease),
-            None => now >= map.placed_at.saturating_add(BEGIN_WITHIN),
-        };
-        let is_drained = |node: &NodeId| {
-            let node = self.nodes.get(node);
-            node.is_none_or(|node| node.drain.is_some())
-        };
-        let is_left = |map: &Map| match map.driver {
-            Some(driver) => is_lost(driver) || is_drained(&driver) || is_over(map),
-            None => true,
-        };
+
         let running = self.maps.values().filter(|map| map.is_running());
         running
-            .filter(|map| is_left(map))
+            .filter(|map| match map.driver {
+                Some(driver) => {
+                    is_lost(driver)
+                        || self.is_drained_or_removed(&driver)
+                        || self.has_drive_expired(map, now)
+                }
+                None => true,
+            })
             .map(|map| (map.id, map.epoch))
             .collect()
+    }
+
+    /// True if the driver's lease has ended, or the driver did not take the map in time.
+    fn has_drive_expired(&self, map: &Map, now: Millis) -> bool {
+        match map.lease {
+            Some(lease) => !self.leases.contains_key(&lease),
+            None => now >= map.placed_at.saturating_add(BEGIN_WITHIN),
+        }
+    }
+
+    fn is_drained_or_removed(&self, node: &NodeId) -> bool {
+        let node = self.nodes.get(node);
+        node.is_none_or(|node| node.drain.is_some())
     }
 
     /// True if the map's snapshot can be forked now, false if its capture is still under way.

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::{
     command::{CreateToken, IssueCertificate, Join},
-    ids::{CertificateId, ClusterId, NodeId},
+    ids::{CertificateId, ClusterId, NodeId, TokenId},
     kind::ObjectKind,
     model::{Capacity, Certificate, Labels, Millis, Node, State, Token},
     names,
@@ -44,20 +44,14 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
         id,
         ref key_hash,
         expires_at,
-        authority: of,
+        authority: issuer,
     } = command;
+
     if expires_at <= now {
         return Err(invalid("ttlSeconds", Problem::EndsInThePast));
     }
-    let refuse = |problem: Problem| {
-        Err(Rejection::WrongState {
-            kind: ObjectKind::Token,
-            name: id.to_string(),
-            problem,
-        })
-    };
     if state.cluster.is_none() {
-        return refuse(Problem::TokenBeforeFounding);
+        return refuse_token(id, Problem::TokenBeforeFounding);
     }
     if state.tokens.contains_key(&id)
         || state
@@ -65,9 +59,10 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
             .values()
             .any(|token| token.key_hash == *key_hash)
     {
-        return refuse(Problem::Exists);
+        return refuse_token(id, Problem::Exists);
     }
-    authority::check(state, &of)?;
+    authority::check(state, &issuer)?;
+
     // Expired tokens are useless. Delete them here, so that they do not accumulate.
     state.tokens.retain(|_, token| token.expires_at > now);
     state.tokens.insert(
@@ -77,10 +72,18 @@ pub(super) fn create_token(state: &mut State, now: Millis, command: &CreateToken
             created_at: now,
             expires_at,
             node: None,
-            authority: of,
+            authority: issuer,
         },
     );
     Ok(Response::Done)
+}
+
+fn refuse_token(id: TokenId, problem: Problem) -> Outcome {
+    Err(Rejection::WrongState {
+        kind: ObjectKind::Token,
+        name: id.to_string(),
+        problem,
+    })
 }
 
 pub(super) fn revoke_token(state: &mut State, id: &str) -> Outcome {
@@ -100,10 +103,12 @@ pub(super) fn issue_certificate(
         owner,
         role,
         expires_at,
-        authority: of,
+        authority: issuer,
         replace,
     } = command;
-    let (id, expires_at) = (*id, *expires_at);
+    let id = *id;
+    let expires_at = *expires_at;
+
     names::check_name("name", name)?;
     names::check_owner("owner", owner)?;
     if expires_at <= now {
@@ -116,24 +121,28 @@ pub(super) fn issue_certificate(
             problem: Problem::Exists,
         });
     }
-    let is_in_the_way =
-        |one: &Certificate| one.name == *name && one.revoked_at.is_none() && one.expires_at > now;
-    if !replace && state.certificates.values().any(is_in_the_way) {
+
+    let is_taken = state
+        .certificates
+        .values()
+        .any(|other| holds_name(other, name, now));
+    if !replace && is_taken {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Certificate,
             name: name.to_owned(),
         });
     }
-    authority::check(state, of)?;
+    authority::check(state, issuer)?;
+
     while let Some((&before, _)) = state
         .certificates
         .iter()
-        .find(|(_, one)| is_in_the_way(one))
+        .find(|(_, other)| holds_name(other, name, now))
     {
         revoke(state, now, before);
     }
     // Expired certificates are rejected everywhere. Delete them here, so that they do not accumulate.
-    state.certificates.retain(|_, one| one.expires_at > now);
+    state.certificates.retain(|_, other| other.expires_at > now);
 
     state.certificates.insert(
         id,
@@ -144,12 +153,17 @@ pub(super) fn issue_certificate(
             created_at: now,
             expires_at,
             revoked_at: None,
-            authority: *of,
+            authority: *issuer,
             key_hash: None,
             session: None,
         },
     );
     Ok(Response::Certificate(id))
+}
+
+/// True if a certificate has this name and is still valid.
+fn holds_name(certificate: &Certificate, name: &str, now: Millis) -> bool {
+    certificate.name == name && certificate.revoked_at.is_none() && certificate.expires_at > now
 }
 
 pub(super) fn revoke_certificate(state: &mut State, now: Millis, certificate: &str) -> Outcome {
@@ -172,10 +186,10 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
         ref key_hash,
         ref name,
         ref address,
-        newest_version,
         start_by,
-        ref features,
+        ..
     } = command;
+
     // Check the token first: a caller without a valid token must not learn anything from other errors.
     let (id, token) = state
         .tokens
@@ -183,20 +197,50 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
         .find(|(_, token)| token.key_hash == *key_hash && now < token.expires_at)
         .map(|(id, token)| (*id, token.clone()))
         .ok_or(Rejection::BadToken)?;
-    let before = token.node.and_then(|node| state.nodes.get(&node));
-    if before.is_some_and(|before| before.name != *name) {
+    let earlier_attempt = token.node.and_then(|node| state.nodes.get(&node));
+    if earlier_attempt.is_some_and(|node| node.name != *name) {
         return Err(Rejection::BadToken);
     }
-    let before = before.map(|before| before.id);
+    let earlier_attempt = earlier_attempt.map(|node| node.id);
+
     names::check_name("name", name)?;
     check_address(address)?;
-    let is_other = |node: &Arc<Node>| node.name == *name && Some(node.id) != before;
-    if state.nodes.values().any(is_other) {
+    let is_taken = state
+        .nodes
+        .values()
+        .any(|node| node.name == *name && Some(node.id) != earlier_attempt);
+    if is_taken {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Node,
             name: name.to_owned(),
         });
     }
+    check_compatible(state, command)?;
+
+    if let Some(earlier_attempt) = earlier_attempt {
+        // The answer to the first attempt may have been lost. If it was not, two nodes must not share a number: the new
+        // attempt gets a new one.
+        leaving::forget_newcomer(state, earlier_attempt);
+    }
+    let start_by = Some(start_by.max(token.expires_at));
+    let node = add_node(state, now, name, address, start_by);
+    let token = Token {
+        node: Some(node),
+        ..token
+    };
+    state.tokens.insert(id, token);
+    Ok(Response::Node(node))
+}
+
+/// Refuses a node that could not read the cluster's log.
+fn check_compatible(state: &State, command: &Join) -> Result<(), Rejection> {
+    let &Join {
+        ref name,
+        newest_version,
+        ref features,
+        ..
+    } = command;
+
     if newest_version < state.version {
         let problem = Problem::JoinsWithOldVersion {
             used: state.version,
@@ -211,19 +255,7 @@ pub(super) fn join(state: &mut State, now: Millis, command: &Join) -> Outcome {
             Problem::JoinsWithoutFeatures { features },
         ));
     }
-    if let Some(before) = before {
-        // The answer to the first attempt may have been lost. If it was not, two nodes must not share a number: the new
-        // attempt gets a new one.
-        leaving::forget_newcomer(state, before);
-    }
-    let start_by = Some(start_by.max(token.expires_at));
-    let node = add_node(state, now, name, address, start_by);
-    let token = Token {
-        node: Some(node),
-        ..token
-    };
-    state.tokens.insert(id, token);
-    Ok(Response::Node(node))
+    Ok(())
 }
 
 /// Never refused: the token or the node may be gone.
@@ -342,7 +374,8 @@ pub(super) fn label_node(
 ) -> Outcome {
     check_labels(set)?;
     let node = names::node(state, node)?;
-    let (id, mut labels) = (node.id, node.labels.clone());
+    let id = node.id;
+    let mut labels = node.labels.clone();
     labels.retain(|key, _| !remove.contains(key));
     labels.extend(set.clone());
     check_labels(&labels)?;

@@ -91,11 +91,11 @@ fn place(
     state: &State,
     vm: &Arc<Vm>,
     rests: bool,
-    asked: Option<&str>,
+    requested_node: Option<&str>,
     candidates: &[Candidate],
 ) -> Result<NodeId, Rejection> {
-    if let Some(asked) = asked {
-        let node = names::node(state, asked)?;
+    if let Some(requested_node) = requested_node {
+        let node = names::node(state, requested_node)?;
         if node.id == vm.node {
             let problem = Problem::AlreadyOnNode {
                 node: node.name.clone(),
@@ -103,25 +103,32 @@ fn place(
             return Err(preconditions::wrong_state(vm, problem));
         }
     }
-    let is_other = |candidate: &&Candidate| candidate.node != vm.node;
-    let others: Vec<Candidate> = candidates.iter().filter(is_other).copied().collect();
-    let wanted = Wanted {
+
+    let others: Vec<Candidate> = candidates
+        .iter()
+        .filter(|candidate| candidate.node != vm.node)
+        .copied()
+        .collect();
+    let demand = Wanted {
         by: &Actor::cluster(),
         labels: &Labels::new(),
         constraints: &Constraints::default(),
         candidates: &others,
         count: 1,
     };
+
     // A VM without a process needs a node that has its devices, but they need not be free.
     let vm = &mut Arc::clone(vm);
     Arc::make_mut(vm).spec.attachments.devices.waits |= rests;
+
     let image = state.images.get(&vm.spec.image);
     let chosen = match image.filter(|_| rests && vm.power != Power::Suspended) {
-        Some(image) => placement::of_vm(state, &wanted, asked, &vm.spec, image),
+        Some(image) => placement::of_vm(state, &demand, requested_node, &vm.spec, image),
         None => {
-            let placing = asked.map_or(Placing::Spread, |node| Placing::On(node.to_owned()));
+            let placing =
+                requested_node.map_or(Placing::Spread, |node| Placing::On(node.to_owned()));
             let moment = moment(state, vm);
-            fork::place_of_moved(state, vm, moment, &placing, &wanted)
+            fork::place_of_moved(state, vm, moment, &placing, &demand)
                 .and_then(|places| places.first().copied().ok_or_else(nowhere))
         }
     };
@@ -171,6 +178,7 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
         content,
         disk,
     } = command;
+
     let operation = state.operations.get(id).map(Arc::clone);
     let operation =
         operation.ok_or_else(|| names::not_found(ObjectKind::Operation, &id.to_string()))?;
@@ -182,6 +190,7 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
         return Ok(Response::Done);
     }
     let vm = checked(state, &operation, *node, content.as_ref())?;
+
     let from = operation.node;
     if let (Some(content), Some(snapshot)) = (content, state.snapshots.get_mut(&operation.snapshot))
     {
@@ -189,17 +198,19 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
         snapshot.content = Some(content.clone());
         snapshot.nodes = BTreeSet::from([from]);
     }
+
     leave(state, now, &vm, from);
-    let mut there = Vm {
+    let mut moved = Vm {
         node: *node,
         generation: vm.generation + 1,
         disk: disk.clone().filter(|_| content.is_none()),
         ..(*vm).clone()
     };
     if let Some(content) = content {
-        there.was_captured(operation.snapshot, content);
+        moved.was_captured(operation.snapshot, content);
     }
-    state.vms.insert(vm.id, Arc::new(there));
+    state.vms.insert(vm.id, Arc::new(moved));
+
     if let Some(operation) = state.operations.get_mut(id) {
         let operation = Arc::make_mut(operation);
         operation.node = *node;
@@ -225,26 +236,27 @@ fn checked(
     if operation.cancel_requested {
         return Err(refused(operation, Problem::Cancelling));
     }
+
     let vm = operation.vm.and_then(|vm| state.vms.get(&vm));
     let vm = vm.ok_or_else(|| refused(operation, Problem::VmGone))?;
     if rests(vm)? != content.is_none() {
         return Err(refused(operation, Problem::OtherKindOfMove));
     }
+
     let left = state.tombstones.get(&ObjectId::Left(vm.id));
     if left.is_some_and(|left| left.nodes.contains(&node)) {
         let problem = Problem::FilesLeftAtDestination;
         return Err(refused(operation, problem));
     }
-    let is_there = |id| {
-        let snapshot = state.snapshots.get(&id);
-        snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&node))
-    };
-    match (vm.power, vm.source) {
-        (Power::Suspended, VmSource::Snapshot(id)) if !is_there(id) => {
-            Err(refused(operation, Problem::SnapshotNotArrived))
-        }
-        _ => Ok(Arc::clone(vm)),
+    if let (Power::Suspended, VmSource::Snapshot(id)) = (vm.power, vm.source)
+        && !state
+            .snapshots
+            .get(&id)
+            .is_some_and(|snapshot| snapshot.nodes.contains(&node))
+    {
+        return Err(refused(operation, Problem::SnapshotNotArrived));
     }
+    Ok(Arc::clone(vm))
 }
 
 fn refused(operation: &Operation, problem: Problem) -> Rejection {

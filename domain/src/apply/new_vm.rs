@@ -9,10 +9,11 @@ use super::{
 };
 use crate::{
     command::{Attach, CreateVm},
+    ids::NodeId,
     kind::ObjectKind,
     model::{
-        Attachments, FirstBoot, GuestAgent, Ha, Image, Limits, MachineModel, Millis, ObjectId,
-        State, Vm, VmSource, VmSpec,
+        Attachments, FirstBoot, GuestAgent, Ha, Image, InGroup, Limits, MachineModel, Millis,
+        ObjectId, State, Vm, VmSource, VmSpec,
     },
     names,
     owners::Actor,
@@ -39,25 +40,69 @@ const MAX_SELF_FORK: u32 = 1_000;
 const MAX_FIRST_BOOT: usize = 64 << 10;
 
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateVm) -> Outcome {
+    let CreateVm { id, name, .. } = command;
+    let publish = check_fields(state, by, now, command)?;
+    let image = names::image(state, by, &command.image)?;
+    check_image(image, command)?;
+    let mut spec = resolve_spec(state, by, command, image, publish)?;
+    check_unique(state, by, command)?;
+
+    let (node, group) = place(state, by, command, image, &mut spec)?;
+    let ports = published::chosen(state, node, &spec.publish, &command.node_ports)?;
+    if let Some(schedule) = &command.schedule {
+        schedules::check(state, schedule, node, &command.candidates)?;
+    }
+
+    let mut vm = Vm {
+        labels: command.labels.clone(),
+        family: (spec.self_fork > 0).then_some(*id),
+        life: command.life,
+        schedule: command.schedule,
+        // No confirmation by the node is needed: it sees the setting before it starts the VM for the first time.
+        ha: if command.ha { Ha::Restore } else { Ha::Off },
+        group,
+        ports,
+        first_boot: command.first_boot.clone().map(Arc::new),
+        serving: Arc::clone(&command.serving),
+        ..Vm::new(
+            *id,
+            name.clone(),
+            &by.owner,
+            node,
+            spec,
+            VmSource::Image,
+            now,
+        )
+    };
+    if command.ha {
+        on_loss::check_alone(&vm)?;
+    }
+    state.check_quota(&by.owner, Usage::of_vm(&vm))?;
+    serving::check(&command.serving, &vm)?;
+
+    serving::begin(&mut vm, now);
+    state.vms.insert(*id, Arc::new(vm));
+    Ok(Response::Vm(*id))
+}
+
+/// Validates the fields that do not depend on the image. Returns the ports to publish, in order.
+fn check_fields(
+    state: &State,
+    by: &Actor,
+    now: Millis,
+    command: &CreateVm,
+) -> Result<Vec<u16>, Rejection> {
     let CreateVm {
-        id,
         name,
-        image,
-        node,
         constraints,
-        candidates,
         spec,
         labels,
-        life: how_long,
-        schedule,
-        ha,
         group,
-        node_ports,
         first_boot,
         attach,
-        serving,
-        egress: policy,
+        ..
     } = command;
+
     names::check_name("name", name)?;
     names::check_owner("owner", &by.owner)?;
     check_size(spec)?;
@@ -70,7 +115,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     }
     check_limits(&spec.limits)?;
     check_labels(labels)?;
-    expiry::check(state, by, &by.owner, now, *how_long)?;
+    expiry::check(state, by, &by.owner, now, command.life)?;
     placement::check(constraints)?;
     let publish = published::check(&spec.publish, spec.network)?;
     if spec.self_fork > MAX_SELF_FORK {
@@ -82,7 +127,11 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
         ));
     }
     check_attach(attach, group.is_some(), first_boot.as_ref())?;
-    let image = names::image(state, by, image)?;
+    Ok(publish)
+}
+
+/// Refuses an image that this VM cannot boot from.
+fn check_image(image: &Image, command: &CreateVm) -> Result<(), Rejection> {
     if image.is_layer {
         return Err(invalid(
             "image",
@@ -91,7 +140,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
             },
         ));
     }
-    check_start(image, spec.machine, first_boot.as_ref())?;
+    check_start(image, command.spec.machine, command.first_boot.as_ref())?;
     if image.nodes.is_empty() {
         return Err(Rejection::WrongState {
             kind: ObjectKind::Image,
@@ -99,6 +148,25 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
             problem: Problem::ImageLost,
         });
     }
+    Ok(())
+}
+
+/// Completes the requested specification with its image, disk size, layers, devices and egress policy.
+fn resolve_spec(
+    state: &State,
+    by: &Actor,
+    command: &CreateVm,
+    image: &Image,
+    publish: Vec<u16>,
+) -> Result<VmSpec, Rejection> {
+    let CreateVm {
+        spec,
+        attach,
+        serving,
+        egress: policy,
+        ..
+    } = command;
+
     let mut spec = VmSpec {
         image: image.id,
         disk_bytes: disk_size(image, spec.disk_bytes)?,
@@ -109,6 +177,12 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     spec.attachments.layers = layers::changed(state, by, &spec, &attach.mounts)?;
     devices::request(&mut spec, attach)?;
     egress::choose(state, &by.owner, &mut spec, policy.as_ref(), serving)?;
+    Ok(spec)
+}
+
+/// Refuses a name or an id that is taken.
+fn check_unique(state: &State, by: &Actor, command: &CreateVm) -> Result<(), Rejection> {
+    let CreateVm { id, name, .. } = command;
     if state.vms.named(&by.owner, name).is_some() {
         return Err(Rejection::NameTaken {
             kind: ObjectKind::Vm,
@@ -118,59 +192,52 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     if state.vms.contains_key(id) || state.tombstones.contains_key(&ObjectId::Vm(*id)) {
         return Err(removal::id_taken(ObjectKind::Vm, id));
     }
-    let wanted = placement::Wanted {
+    Ok(())
+}
+
+/// Chooses the VM's node, and its place in its group. For a VM that waits for devices, also records in `spec` on which
+/// nodes it may start.
+fn place(
+    state: &State,
+    by: &Actor,
+    command: &CreateVm,
+    image: &Image,
+    spec: &mut VmSpec,
+) -> Result<(NodeId, Option<InGroup>), Rejection> {
+    let CreateVm {
+        id,
+        node,
+        constraints,
+        candidates,
+        labels,
+        group,
+        node_ports,
+        ..
+    } = command;
+    let demand = placement::Wanted {
         by,
         labels,
         constraints,
         candidates,
         count: 1,
     };
+
     // Ports that the user chose are checked for one node only.
     if spec.attachments.devices.waits && node_ports.is_empty() {
-        spec.attachments.devices.nodes =
-            placement::allowed(state, &wanted, node.as_deref(), &spec)?;
+        spec.attachments.devices.nodes = placement::allowed(state, &demand, node.as_deref(), spec)?;
     }
+
     let joined = match group {
         Some(group) => Some(group::join(state, by, group, *id)?),
         None => None,
     };
     let node = match joined.as_ref().and_then(|joined| joined.node) {
-        Some(with) => group::beside(state, &wanted, node.as_deref(), with, &spec, image)?,
-        None => placement::of_vm(state, &wanted, node.as_deref(), &spec, image)?,
+        Some(group_node) => {
+            group::beside(state, &demand, node.as_deref(), group_node, spec, image)?
+        }
+        None => placement::of_vm(state, &demand, node.as_deref(), spec, image)?,
     };
-    let node_ports = published::chosen(state, node, &spec.publish, node_ports)?;
-    if let Some(schedule) = schedule {
-        schedules::check(state, schedule, node, candidates)?;
-    }
-    let mut vm = Vm {
-        labels: labels.clone(),
-        family: (spec.self_fork > 0).then_some(*id),
-        life: *how_long,
-        schedule: *schedule,
-        // No confirmation by the node is needed: it sees the setting before it starts the VM for the first time.
-        ha: if *ha { Ha::Restore } else { Ha::Off },
-        group: joined.map(|joined| joined.group),
-        ports: node_ports,
-        first_boot: first_boot.clone().map(Arc::new),
-        serving: Arc::clone(serving),
-        ..Vm::new(
-            *id,
-            name.clone(),
-            &by.owner,
-            node,
-            spec,
-            VmSource::Image,
-            now,
-        )
-    };
-    if *ha {
-        on_loss::check_alone(&vm)?;
-    }
-    state.check_quota(&by.owner, Usage::of_vm(&vm))?;
-    serving::check(serving, &vm)?;
-    serving::begin(&mut vm, now);
-    state.vms.insert(*id, Arc::new(vm));
-    Ok(Response::Vm(*id))
+    Ok((node, joined.map(|joined| joined.group)))
 }
 
 /// Refuses layers and devices that are invalid, or do not go with other options.
@@ -192,7 +259,6 @@ fn check_attach(
 /// Refuses VMs that could not be started.
 fn check_start(
     image: &Image,
-
     machine: MachineModel,
     first_boot: Option<&FirstBoot>,
 ) -> Result<(), Rejection> {
@@ -206,6 +272,7 @@ fn check_start(
         }
         _ => {}
     }
+
     let Some(first_boot) = first_boot else {
         return Ok(());
     };
@@ -217,6 +284,7 @@ fn check_start(
             Problem::NoCloudInit { name: name.clone() },
         ));
     }
+
     let keys: usize = first_boot.ssh_keys.iter().map(String::len).sum();
     if keys + first_boot.user_data.len() + first_boot.password.len() > MAX_FIRST_BOOT {
         return Err(invalid(
@@ -282,27 +350,29 @@ pub(super) fn check_size(spec: &VmSpec) -> Result<(), Rejection> {
 
 pub(super) fn check_cpu_model(model: &str) -> Result<(), Rejection> {
     check_line("cpuModel", model)?;
-    let allowed = |b: u8| b.is_ascii_alphanumeric() || b"_.,=+-".contains(&b);
-    if model.is_empty() || !model.bytes().all(allowed) {
+    let is_plain = model
+        .bytes()
+        .all(|b| b.is_ascii_alphanumeric() || b"_.,=+-".contains(&b));
+    if model.is_empty() || !is_plain {
         return Err(invalid("cpuModel", Problem::BadCpuModel));
     }
     Ok(())
 }
 
 /// The disk's size in bytes; 0 for no disk.
-fn disk_size(image: &Image, asked: u64) -> Result<u64, Rejection> {
-    let least = image.disk.as_ref().map_or(0, |disk| disk.virtual_bytes);
-    if asked == 0 {
-        return Ok(least);
+fn disk_size(image: &Image, requested_bytes: u64) -> Result<u64, Rejection> {
+    let image_bytes = image.disk.as_ref().map_or(0, |disk| disk.virtual_bytes);
+    if requested_bytes == 0 {
+        return Ok(image_bytes);
     }
-    if asked < least {
+    if requested_bytes < image_bytes {
         return Err(invalid(
             "disk",
-            Problem::DiskSmallerThanImage { bytes: least },
+            Problem::DiskSmallerThanImage { bytes: image_bytes },
         ));
     }
-    if !asked.is_multiple_of(SECTOR) {
+    if !requested_bytes.is_multiple_of(SECTOR) {
         return Err(invalid("disk", Problem::UnalignedDisk { sector: SECTOR }));
     }
-    Ok(asked)
+    Ok(requested_bytes)
 }

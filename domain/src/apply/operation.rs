@@ -12,8 +12,8 @@ use crate::{
     ids::{NodeId, OperationId},
     kind::ObjectKind,
     model::{
-        ChildResult, Content, Millis, Operation, OperationKind, OperationState, Phase, Power,
-        State, Vm, VmSource,
+        ChildResult, Content, Millis, OperationKind, OperationState, Phase, Power, State, Vm,
+        VmSource,
     },
     names,
     owners::Actor,
@@ -42,30 +42,31 @@ pub(super) fn ready(
         .operations
         .get(&id)
         .ok_or_else(|| names::not_found(ObjectKind::Operation, &id.to_string()))?;
-    let (node, open) = (operation.node, operation.state == OperationState::Open);
-    let (children, group, captured) = (operation.count, operation.group, operation.vm);
-    let refuse = |problem: Problem| Rejection::WrongState {
-        kind: ObjectKind::Operation,
-        name: id.to_string(),
-        problem,
-    };
+    let node = operation.node;
+    let is_open = operation.state == OperationState::Open;
+    let children = operation.count;
+    let group = operation.group;
+    let captured = operation.vm;
+
     if group.is_some() && !with_others {
-        return Err(refuse(Problem::PartOfGroupFork));
+        return Err(wrong_state(id, Problem::PartOfGroupFork));
     }
     if operation.vm.is_none() || operation.kind == OperationKind::Move {
-        return Err(refuse(Problem::MakesNoSnapshot));
+        return Err(wrong_state(id, Problem::MakesNoSnapshot));
     }
+
     let snapshot = state
         .snapshots
         .get_mut(&id.snapshot())
-        .ok_or_else(|| refuse(Problem::SnapshotGone))?;
+        .ok_or_else(|| wrong_state(id, Problem::SnapshotGone))?;
     match &snapshot.content {
         // A repeated report: the first one took effect. The node must not take the answer for a refusal.
         Some(known) if known == content => return Ok(Response::Snapshot(id.snapshot())),
-        Some(_) => return Err(refuse(Problem::SnapshotAlreadyMade)),
-        None if !open => return Err(refuse(Problem::Ended)),
+        Some(_) => return Err(wrong_state(id, Problem::SnapshotAlreadyMade)),
+        None if !is_open => return Err(wrong_state(id, Problem::Ended)),
         None => {}
     }
+
     let snapshot = Arc::make_mut(snapshot);
     snapshot.content = Some(content.clone());
     snapshot.nodes = BTreeSet::from([node]);
@@ -75,16 +76,28 @@ pub(super) fn ready(
             .change(&vm, |vm| vm.was_captured(id.snapshot(), content));
     }
     weigh_children(state, id, children, content.stream_bytes);
+
     complete_when_done(state, now, id);
     schedule::prune_beside(state, now, id.snapshot());
     Ok(Response::Snapshot(id.snapshot()))
 }
 
+fn wrong_state(id: OperationId, problem: Problem) -> Rejection {
+    Rejection::WrongState {
+        kind: ObjectKind::Operation,
+        name: id.to_string(),
+        problem,
+    }
+}
+
 /// Updates the children's memory estimates once the size of the stream is known.
 fn weigh_children(state: &mut State, id: OperationId, children: u32, stream_bytes: u64) {
     for child in (0..children).map(|index| id.child(index)) {
-        let is_of = |vm: &&Arc<Vm>| is_first(vm) && vm.source == VmSource::Snapshot(id.snapshot());
-        let Some(vm) = state.vms.get(&child).filter(is_of) else {
+        let Some(vm) = state
+            .vms
+            .get(&child)
+            .filter(|vm| is_first(vm) && vm.source == VmSource::Snapshot(id.snapshot()))
+        else {
             continue;
         };
         if vm.own_bytes != vm.spec.memory_of_fork(stream_bytes) {
@@ -179,7 +192,8 @@ fn complete(state: &mut State, now: Millis, id: OperationId) {
     let Some(operation) = state.operations.get(&id) else {
         return;
     };
-    let (kind, snapshot) = (operation.kind, operation.snapshot);
+    let kind = operation.kind;
+    let snapshot = operation.snapshot;
     end(state, now, id, OperationState::Complete);
     // All children may have been deleted in the meantime. Then the fork's own snapshot has no use either.
     match kind {
@@ -201,22 +215,21 @@ fn end(state: &mut State, now: Millis, id: OperationId, how: OperationState) {
             state.vms.change(&vm, |vm| vm.is_going_back = false);
         }
     }
-    let ended = |operation: &&Arc<Operation>| operation.state != OperationState::Open;
-    let surplus = state
+
+    forget_oldest(state);
+}
+
+/// Removes the oldest ended operations beyond [`KEPT_OPERATIONS`].
+fn forget_oldest(state: &mut State) {
+    let ended: Vec<OperationId> = state
         .operations
         .values()
-        .filter(ended)
-        .count()
-        .saturating_sub(KEPT_OPERATIONS);
-    let gone: Vec<OperationId> = state
-        .operations
-        .values()
-        .filter(ended)
-        .take(surplus)
+        .filter(|operation| operation.state != OperationState::Open)
         .map(|operation| operation.id)
         .collect();
-    for id in gone {
-        state.operations.remove(&id);
+    let surplus = ended.len().saturating_sub(KEPT_OPERATIONS);
+    for id in &ended[..surplus] {
+        state.operations.remove(id);
     }
 }
 
@@ -262,14 +275,13 @@ fn fail_one(
     if operation.state != OperationState::Open {
         return Ok(Response::Operation(id));
     }
-    let runs = |index: &u32| {
-        operation
-            .results
-            .get(index)
-            .is_some_and(|result| result.error.is_empty())
-    };
-    for index in (0..operation.count).filter(|index| !runs(index)) {
-        vm::remove(state, now, id.child(index));
+
+    for index in 0..operation.count {
+        let result = operation.results.get(&index);
+        let is_running = result.is_some_and(|result| result.error.is_empty());
+        if !is_running {
+            vm::remove(state, now, id.child(index));
+        }
     }
     end(
         state,
@@ -280,6 +292,7 @@ fn fail_one(
             cancelled,
         },
     );
+
     // Partial files of a failed capture are on the node that did it. With this entry, the tombstone makes the node
     // delete them.
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot)

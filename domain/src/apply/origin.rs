@@ -6,10 +6,9 @@ use super::{placement, preconditions};
 use crate::{
     command::{Candidate, ForkSource},
     ids::{NodeId, OperationId, SnapshotId, VmId},
-    kind::ObjectKind,
-    model::{Accelerator, Content, MachineModel, Millis, State, Vm, VmSource, VmSpec},
+    model::{Accelerator, Content, MachineModel, Millis, Snapshot, State, Vm, VmSource, VmSpec},
     names,
-    owners::{Actor, Captured, Owned as _},
+    owners::{Actor, Captured},
     problem::Problem,
     quotas::Usage,
     response::Rejection,
@@ -83,7 +82,8 @@ impl Origin {
     /// The template for the children: the first child, with the properties that all share.
     pub(super) fn first_child(&self, operation: OperationId, owner: &str, now: Millis) -> Vm {
         let id = operation.child(0);
-        let (name, source) = (self.prefix.clone(), VmSource::Snapshot(self.snapshot));
+        let name = self.prefix.clone();
+        let source = VmSource::Snapshot(self.snapshot);
         // A fork by another owner starts a new family. The original family's `self_fork` limit belongs to its owner.
         let family = match self.family {
             Some(_) if self.parent.owner != owner => Some(id),
@@ -114,7 +114,7 @@ impl Origin {
             .and_then(|node| node.capacity.as_ref());
         let accelerator = match (self.spec.accelerator, capacity) {
             (Accelerator::Auto, Some(capacity)) => capacity.accelerators.first().copied(),
-            (asked, _) => Some(asked),
+            (requested, _) => Some(requested),
         };
         let (accelerator, processor, qemu_version) = match (&self.content, capacity) {
             (Some(content), _) => (
@@ -129,6 +129,7 @@ impl Origin {
             ),
             (None, None) => (Accelerator::Auto, String::new(), String::new()),
         };
+
         placement::SourceSnapshot {
             node: self.node,
             holders: &self.holders,
@@ -168,43 +169,56 @@ pub(super) fn find(
                 Some(vm) => names::snapshot_of(state, by, snapshot, Some(vm))?,
                 None => names::snapshot(state, by, snapshot)?,
             };
-            let refuse = |problem: Problem| Rejection::WrongState {
-                kind: ObjectKind::Snapshot,
-                name: snapshot.shown_name(),
-                problem,
-            };
-            let Some(content) = &snapshot.content else {
-                return Err(refuse(Problem::CaptureIncomplete));
-            };
-            // Prefer a node that is online.
-            let mut holders = snapshot.nodes.iter();
-            let holder = holders.find(|node| {
-                let mut online = candidates.iter();
-                online.any(|candidate| candidate.node == **node)
-            });
-            let node = holder.or(snapshot.nodes.first()).ok_or_else(|| {
-                refuse(Problem::SnapshotLost {
-                    reason: snapshot.lost.clone(),
-                })
-            })?;
-            // Use the VM's name only if the user may see the VM.
-            let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {
-                (true, _) => &snapshot.vm.name,
-                (false, Some(name)) => name,
-                (false, None) => NAMELESS,
-            };
-            Ok(Origin {
-                prefix: prefix.to_owned(),
-                captured: None,
-                snapshot: snapshot.id,
-                parent: snapshot.vm.clone(),
-                spec: snapshot.spec.clone(),
-                family: snapshot.family,
-                lineage: snapshot.lineage,
-                node: *node,
-                holders: snapshot.nodes.clone(),
-                content: Some(content.clone()),
-            })
+            of_snapshot(state, by, snapshot, candidates)
         }
     }
+}
+
+/// The origin of forks of an existing snapshot. Refuses a snapshot that is incomplete or lost.
+fn of_snapshot(
+    state: &State,
+    by: &Actor,
+    snapshot: &Snapshot,
+    candidates: &[Candidate],
+) -> Result<Origin, Rejection> {
+    let Some(content) = &snapshot.content else {
+        return Err(preconditions::wrong_snapshot_state(
+            snapshot,
+            Problem::CaptureIncomplete,
+        ));
+    };
+
+    // Prefer a node that is online.
+    let mut holders = snapshot.nodes.iter();
+    let holder = holders.find(|node| {
+        let mut online = candidates.iter();
+        online.any(|candidate| candidate.node == **node)
+    });
+    let node = holder.or(snapshot.nodes.first()).ok_or_else(|| {
+        preconditions::wrong_snapshot_state(
+            snapshot,
+            Problem::SnapshotLost {
+                reason: snapshot.lost.clone(),
+            },
+        )
+    })?;
+
+    // Use the VM's name only if the user may see the VM.
+    let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {
+        (true, _) => &snapshot.vm.name,
+        (false, Some(name)) => name,
+        (false, None) => NAMELESS,
+    };
+    Ok(Origin {
+        prefix: prefix.to_owned(),
+        captured: None,
+        snapshot: snapshot.id,
+        parent: snapshot.vm.clone(),
+        spec: snapshot.spec.clone(),
+        family: snapshot.family,
+        lineage: snapshot.lineage,
+        node: *node,
+        holders: snapshot.nodes.clone(),
+        content: Some(content.clone()),
+    })
 }

@@ -91,14 +91,14 @@ pub(super) fn check(constraints: &Constraints) -> Result<(), Rejection> {
 /// Chooses the node for a VM that boots from an image.
 pub(super) fn of_vm(
     state: &State,
-    wanted: &Wanted<'_>,
-    asked: Option<&str>,
+    demand: &Wanted<'_>,
+    requested_node: Option<&str>,
     spec: &VmSpec,
     image: &Image,
 ) -> Result<NodeId, Rejection> {
-    let nodes = Nodes::of(state, wanted, asked)?;
+    let nodes = Nodes::of(state, demand, requested_node)?;
     let request = Request {
-        count: wanted.count,
+        count: demand.count,
         order: Order::Lightest,
         memory_bytes: memory_of_boot(spec.memory_bytes),
         cpus: spec.cpus,
@@ -109,15 +109,16 @@ pub(super) fn of_vm(
     let hosts = nodes.hosts(|node, host| {
         host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
         if !image.nodes.contains(&node.id) {
-            (host.moves_bytes, host.disk_bytes) = (image_bytes, image_bytes);
+            host.moves_bytes = image_bytes;
+            host.disk_bytes = image_bytes;
         }
     });
     let chosen =
-        with_devices(state, spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))?;
+        with_devices(state, spec, &request, hosts).map_err(|refusal| refused(demand, refusal))?;
     // `places` returns one node for each VM, so there is a first one.
     chosen.first().copied().ok_or(Rejection::NoCapacity {
-        short: wanted.count,
-        wanted: wanted.count,
+        short: demand.count,
+        wanted: demand.count,
         reasons: Vec::new(),
     })
 }
@@ -125,11 +126,11 @@ pub(super) fn of_vm(
 /// The nodes that a request for one VM allows, regardless of room.
 pub(super) fn allowed(
     state: &State,
-    wanted: &Wanted<'_>,
-    asked: Option<&str>,
+    demand: &Wanted<'_>,
+    requested_node: Option<&str>,
     spec: &VmSpec,
 ) -> Result<BTreeSet<NodeId>, Rejection> {
-    let nodes = Nodes::of(state, wanted, asked)?;
+    let nodes = Nodes::of(state, demand, requested_node)?;
     let all = nodes.looked_at.iter();
     let fit = all.filter(|node| {
         nodes
@@ -140,8 +141,8 @@ pub(super) fn allowed(
     Ok(fit.map(|node| node.id).collect())
 }
 
-/// Runs the planner with the free devices of each node as a further limit. If the VMs may wait, allows longer and longer
-/// queues for each device until they fit.
+/// Runs the planner with the free devices of each node as a further limit. If the VMs may wait, allows longer and
+/// longer queues for each device until they fit.
 fn with_devices(
     state: &State,
     spec: &VmSpec,
@@ -281,26 +282,27 @@ pub(super) fn of_forks(
     state: &State,
     moment: &SourceSnapshot<'_>,
     placing: &Placing,
-    wanted: &Wanted<'_>,
+    demand: &Wanted<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let placing = match placing {
         Placing::WithSource if moment.spec.has_devices() => &Placing::Near,
         placing => placing,
     };
     let (nodes, order) = match placing {
-        Placing::WithSource => (Nodes::with_source(state, wanted, moment.node)?, Order::Near),
-        Placing::On(node) => (Nodes::of(state, wanted, Some(node))?, Order::Near),
-        Placing::Near => (Nodes::of(state, wanted, None)?, Order::Near),
-        Placing::Spread => (Nodes::of(state, wanted, None)?, Order::Spread),
+        Placing::WithSource => (Nodes::with_source(state, demand, moment.node)?, Order::Near),
+        Placing::On(node) => (Nodes::of(state, demand, Some(node))?, Order::Near),
+        Placing::Near => (Nodes::of(state, demand, None)?, Order::Near),
+        Placing::Spread => (Nodes::of(state, demand, None)?, Order::Spread),
     };
     let request = Request {
-        count: wanted.count,
+        count: demand.count,
         order,
         memory_bytes: moment.own_bytes(),
         cpus: moment.spec.cpus,
         disk_bytes: EACH_DISK,
         one_each: nodes.one_each,
     };
+
     let stays = *placing == Placing::WithSource;
     let memory_bytes = moment.spec.memory_bytes;
     let hosts = nodes.hosts(|node, host| {
@@ -312,7 +314,7 @@ pub(super) fn of_forks(
             host.shared_bytes = memory_bytes;
         }
     });
-    with_devices(state, moment.spec, &request, hosts).map_err(|refusal| refused(wanted, refusal))
+    with_devices(state, moment.spec, &request, hosts).map_err(|refusal| refused(demand, refusal))
 }
 
 /// The nodes considered for a request, and its constraints.
@@ -331,22 +333,26 @@ struct Nodes<'a> {
 
 impl<'a> Nodes<'a> {
     /// Considers all nodes, or only the requested one.
-    fn of(state: &'a State, wanted: &Wanted<'a>, asked: Option<&str>) -> Result<Self, Rejection> {
-        let looked_at: Vec<&Node> = match asked {
+    fn of(
+        state: &'a State,
+        demand: &Wanted<'a>,
+        requested_node: Option<&str>,
+    ) -> Result<Self, Rejection> {
+        let looked_at: Vec<&Node> = match requested_node {
             None => state.nodes.values().map(|node| &**node).collect(),
-            Some(asked) => {
-                let node = names::node(state, asked)?;
+            Some(requested_node) => {
+                let node = names::node(state, requested_node)?;
                 check_schedulable(node)?;
                 vec![node]
             }
         };
-        Self::new(state, wanted, looked_at, false)
+        Self::new(state, demand, looked_at, false)
     }
 
     /// Considers only the node that has the source. If it is offline, it carries out the fork when it returns.
     fn with_source(
         state: &'a State,
-        wanted: &Wanted<'a>,
+        demand: &Wanted<'a>,
         source: NodeId,
     ) -> Result<Self, Rejection> {
         let node = state.nodes.get(&source);
@@ -354,35 +360,38 @@ impl<'a> Nodes<'a> {
             check_schedulable(node)?;
         }
         let looked_at = node.map(|node| &**node).into_iter().collect();
-        Self::new(state, wanted, looked_at, true)
+        Self::new(state, demand, looked_at, true)
     }
 
     fn new(
         state: &'a State,
-        wanted: &Wanted<'a>,
+        demand: &Wanted<'a>,
         looked_at: Vec<&'a Node>,
         waits: bool,
     ) -> Result<Self, Rejection> {
         let Constraints {
             node_labels,
             apart_from,
-        } = wanted.constraints;
-        let by = wanted.by;
-        let whose = (!by.is_admin).then_some(by.owner.as_str());
-        let (mut apart, mut one_each) = (BTreeMap::new(), false);
-        for what in apart_from {
-            match what.split_once('=') {
+        } = demand.constraints;
+
+        let by = demand.by;
+        let owner = (!by.is_admin).then_some(by.owner.as_str());
+        let mut apart = BTreeMap::new();
+        let mut one_each = false;
+        for constraint in apart_from {
+            match constraint.split_once('=') {
                 Some((key, value)) => {
-                    let there = state.vms.nodes_labelled(key, value, whose);
-                    apart.extend(there.map(|node| (node, what.as_str())));
-                    one_each |= wanted.labels.get(key).is_some_and(|has| has == value);
+                    let nodes = state.vms.nodes_labelled(key, value, owner);
+                    apart.extend(nodes.map(|node| (node, constraint.as_str())));
+                    one_each |= demand.labels.get(key).is_some_and(|has| has == value);
                 }
                 None => {
-                    apart.insert(names::vm(state, by, what)?.node, what.as_str());
+                    apart.insert(names::vm(state, by, constraint)?.node, constraint.as_str());
                 }
             }
         }
-        let rooms = wanted.candidates.iter();
+
+        let rooms = demand.candidates.iter();
         Ok(Self {
             state,
             looked_at,
@@ -394,10 +403,10 @@ impl<'a> Nodes<'a> {
         })
     }
 
-    /// Describes each node to the planner. `more` adds what depends on the kind of request.
-    fn hosts<'n>(&'n self, more: impl Fn(&'n Node, &mut Host<'n>)) -> Vec<Host<'n>> {
-        let host = |node: &&'n Node| {
-            let node: &'n Node = node;
+    /// Describes each node to the planner. `adjust` adds what depends on the kind of request.
+    fn hosts<'n>(&'n self, adjust: impl Fn(&'n Node, &mut Host<'n>)) -> Vec<Host<'n>> {
+        let mut hosts = Vec::with_capacity(self.looked_at.len());
+        for &node in &self.looked_at {
             let capacity = node.capacity.as_ref();
             let mut host = Host {
                 node: node.id,
@@ -416,10 +425,10 @@ impl<'a> Nodes<'a> {
                 disk_bytes: 0,
                 devices_for: None,
             };
-            more(node, &mut host);
-            host
-        };
-        self.looked_at.iter().map(host).collect()
+            adjust(node, &mut host);
+            hosts.push(host);
+        }
+        hosts
     }
 
     /// Why a node cannot take any VM of the request, regardless of room.
@@ -452,10 +461,10 @@ pub(super) fn check_schedulable(node: &Node) -> Result<(), Rejection> {
     })
 }
 
-fn refused(wanted: &Wanted<'_>, refusal: Refusal) -> Rejection {
+fn refused(demand: &Wanted<'_>, refusal: Refusal) -> Rejection {
     Rejection::NoCapacity {
         short: refusal.short,
-        wanted: wanted.count,
+        wanted: demand.count,
         reasons: refusal.reasons,
     }
 }

@@ -5,21 +5,15 @@ use std::sync::Arc;
 use crate::{
     ids::VmId,
     kind::ObjectKind,
-    model::{Operation, OperationKind, OperationState, Phase, Power, State, Vm},
-    owners::Actor,
+    model::{Operation, OperationKind, OperationState, Phase, Power, Snapshot, State, Vm},
+    owners::{Actor, Owned as _},
     problem::Problem,
     response::Rejection,
 };
 
 /// Refuses a VM that is being reset, suspended, resumed or moved.
 pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
-    let exclusive = |kind| {
-        matches!(
-            kind,
-            OperationKind::Reset | OperationKind::Suspend | OperationKind::Move
-        )
-    };
-    match open_of(state, vm.id, exclusive) {
+    match open_of(state, vm.id, is_exclusive) {
         None => Ok(()),
         // The message may contain the operation's id: the id reveals nothing to users who only share the VM.
         Some(open) => {
@@ -33,16 +27,25 @@ pub(super) fn check_free(state: &State, vm: &Vm) -> Result<(), Rejection> {
     }
 }
 
+/// True for operations that replace or end the VM's process.
+fn is_exclusive(kind: OperationKind) -> bool {
+    matches!(
+        kind,
+        OperationKind::Reset | OperationKind::Suspend | OperationKind::Move
+    )
+}
+
 /// Refuses a VM that is being captured.
 pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(), Rejection> {
     let Some(under_way) = open_of(state, vm.id, |_| true) else {
         return Ok(());
     };
-    let problem = match under_way.is_seen_by(by) {
-        true => Problem::BeingCaptured {
+    let problem = if under_way.is_seen_by(by) {
+        Problem::BeingCaptured {
             operation: under_way.id,
-        },
-        false => Problem::BeingCapturedByOther,
+        }
+    } else {
+        Problem::BeingCapturedByOther
     };
     Err(wrong_state(vm, problem))
 }
@@ -50,12 +53,12 @@ pub(super) fn check_not_captured(state: &State, vm: &Vm, by: &Actor) -> Result<(
 pub(super) fn open_of(
     state: &State,
     vm: VmId,
-    wanted: impl Fn(OperationKind) -> bool,
+    has_kind: impl Fn(OperationKind) -> bool,
 ) -> Option<&Arc<Operation>> {
     state.operations.values().find(|operation| {
         operation.state == OperationState::Open
             && operation.vm == Some(vm)
-            && wanted(operation.kind)
+            && has_kind(operation.kind)
     })
 }
 
@@ -63,6 +66,15 @@ pub(super) fn wrong_state(vm: &Vm, problem: Problem) -> Rejection {
     Rejection::WrongState {
         kind: ObjectKind::Vm,
         name: vm.name.clone(),
+        problem,
+    }
+}
+
+/// The refusal of a command because of a snapshot's state.
+pub(super) fn wrong_snapshot_state(snapshot: &Snapshot, problem: Problem) -> Rejection {
+    Rejection::WrongState {
+        kind: ObjectKind::Snapshot,
+        name: snapshot.shown_name(),
         problem,
     }
 }

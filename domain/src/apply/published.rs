@@ -15,20 +15,20 @@ const MAX_PUBLISHED: usize = 64;
 
 /// Validates the ports and returns them sorted.
 pub(super) fn check(ports: &[u16], network: Network) -> Result<Vec<u16>, Rejection> {
-    let refuse = |problem: Problem| Err(invalid("publish", problem));
     if ports.len() > MAX_PUBLISHED {
-        return refuse(Problem::TooManyPorts { max: MAX_PUBLISHED });
+        return Err(bad_ports(Problem::TooManyPorts { max: MAX_PUBLISHED }));
     }
     if ports.contains(&0) {
-        return refuse(Problem::PortZero);
+        return Err(bad_ports(Problem::PortZero));
     }
     if !ports.is_empty() && network == Network::None {
-        return refuse(Problem::PortsWithoutNetwork);
+        return Err(bad_ports(Problem::PortsWithoutNetwork));
     }
+
     let mut ports = ports.to_vec();
     ports.sort_unstable();
     if let Some(twice) = ports.windows(2).find(|pair| pair[0] == pair[1]) {
-        return refuse(Problem::PortTwice { port: twice[0] });
+        return Err(bad_ports(Problem::PortTwice { port: twice[0] }));
     }
     Ok(ports)
 }
@@ -38,29 +38,32 @@ pub(super) fn chosen(
     state: &State,
     node: NodeId,
     publish: &[u16],
-    wanted: &BTreeMap<u16, u16>,
+    node_ports: &BTreeMap<u16, u16>,
 ) -> Result<BTreeMap<u16, NodePort>, Rejection> {
-    let refuse = |problem: Problem| Err(invalid("publish", problem));
-    for (guest, port) in wanted {
+    let mut ports = BTreeMap::new();
+    for (guest, port) in node_ports {
         if !publish.contains(guest) || *port == 0 {
-            return refuse(Problem::NodePortUnused { port: *port });
+            return Err(bad_ports(Problem::NodePortUnused { port: *port }));
         }
-        if wanted.values().filter(|other| *other == port).count() > 1 {
-            return refuse(Problem::NodePortTwice { port: *port });
+        if node_ports.values().filter(|other| *other == port).count() > 1 {
+            return Err(bad_ports(Problem::NodePortTwice { port: *port }));
         }
         let mut taken = state.vms.of(node).flat_map(|vm| vm.ports.values());
         if taken.any(|taken| taken.port == *port) {
-            return refuse(Problem::NodePortTaken { port: *port });
+            return Err(bad_ports(Problem::NodePortTaken { port: *port }));
         }
-    }
-    let one = |(guest, port): (&u16, &u16)| {
-        let port = NodePort {
+
+        let node_port = NodePort {
             port: *port,
             chosen: true,
         };
-        (*guest, port)
-    };
-    Ok(wanted.iter().map(one).collect())
+        ports.insert(*guest, node_port);
+    }
+    Ok(ports)
+}
+
+fn bad_ports(problem: Problem) -> Rejection {
+    invalid("publish", problem)
 }
 
 /// Records the host ports that a node assigned. Never refused: the VM may be gone.

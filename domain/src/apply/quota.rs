@@ -8,10 +8,10 @@ use crate::{
     response::{Outcome, Response},
 };
 
-pub(super) fn set(state: &mut State, owner: &str, said: Quota) -> Outcome {
+pub(super) fn set(state: &mut State, owner: &str, limits: Quota) -> Outcome {
     names::check_owner("owner", owner)?;
     let quota = state.quotas.entry(owner.to_owned()).or_default();
-    *quota = quota.with(said);
+    *quota = quota.with(limits);
     Ok(Response::Done)
 }
 

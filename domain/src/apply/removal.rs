@@ -67,28 +67,28 @@ pub(super) fn dependent<T: Owned>(one: &Arc<T>, by: &Actor) -> Problem {
 }
 
 /// Keeps the visible labels and adds the number of hidden ones.
-fn known(all: impl Iterator<Item = Option<Problem>>) -> Vec<Problem> {
-    let (mut known, mut others) = (Vec::new(), 0);
-    for one in all {
-        match one {
-            Some(one) => known.push(one),
-            None => others += 1,
+fn known(dependents: impl Iterator<Item = Option<Problem>>) -> Vec<Problem> {
+    let mut known = Vec::new();
+    let mut hidden = 0;
+    for dependent in dependents {
+        match dependent {
+            Some(dependent) => known.push(dependent),
+            None => hidden += 1,
         }
     }
-    if others > 0 {
-        known.push(Problem::HiddenDependents { count: others });
+    if hidden > 0 {
+        known.push(Problem::HiddenDependents { count: hidden });
     }
     known
 }
 
 /// Open operations that reset a VM to the snapshot.
 fn resets_to(state: &State, id: SnapshotId) -> impl Iterator<Item = &Arc<Operation>> + '_ {
-    let to_it = move |operation: &&Arc<Operation>| {
+    state.operations.values().filter(move |operation| {
         operation.kind == OperationKind::Reset
             && operation.snapshot == id
             && operation.state == OperationState::Open
-    };
-    state.operations.values().filter(to_it)
+    })
 }
 
 /// Running maps that fork the snapshot.
@@ -197,8 +197,8 @@ pub(super) fn collect(state: &mut State, now: Millis, from: Option<SnapshotId>) 
         };
         let is_kept =
             snapshot.is_named() || snapshot.is_scheduled || snapshot.life != Life::Unbounded;
-        let wanted = is_kept && snapshot.content.is_some();
-        if wanted || is_being_made(state, snapshot) || has_dependents(state, id) {
+        let is_retained = is_kept && snapshot.content.is_some();
+        if is_retained || is_being_made(state, snapshot) || has_dependents(state, id) {
             return;
         }
         next = remove_snapshot(state, now, id).and_then(|snapshot| snapshot.parent);
@@ -232,8 +232,10 @@ pub(super) fn delete_snapshot(
     if let Some(kept) = state.snapshots.get_mut(&snapshot.id) {
         let kept = Arc::make_mut(kept);
         kept.clear_names();
-        (kept.is_scheduled, kept.life) = (false, Life::Unbounded);
-        (kept.warm, kept.replicas) = (0, 0);
+        kept.is_scheduled = false;
+        kept.life = Life::Unbounded;
+        kept.warm = 0;
+        kept.replicas = 0;
     }
     collect(state, now, Some(snapshot.id));
     Ok(Response::DeletedSnapshot(snapshot.id))

@@ -7,12 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use super::fields::invalid;
+use super::{fields::invalid, preconditions::wrong_snapshot_state};
 use crate::{
     command::{Candidate, ReplicateSnapshot, Room},
     compatible,
     ids::{NodeId, SnapshotId},
-    kind::ObjectKind,
     model::{Content, Node, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
@@ -43,24 +42,26 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
     } = command;
     let found = Arc::clone(names::snapshot_of(state, by, snapshot, vm.as_deref())?);
     found.check_ruled_by(by)?;
-    let refuse = |problem: Problem| Rejection::WrongState {
-        kind: ObjectKind::Snapshot,
-        name: found.shown_name(),
-        problem,
-    };
+
     let content = found.content.as_ref();
-    let content = content.ok_or_else(|| refuse(Problem::SnapshotNotReady))?;
+    let content = content.ok_or_else(|| wrong_snapshot_state(&found, Problem::SnapshotNotReady))?;
     let rooms = rooms(candidates);
-    let is_online = |node: &&NodeId| rooms.contains_key(node);
-    let online: BTreeSet<NodeId> = found.nodes.iter().filter(is_online).copied().collect();
+    let online: BTreeSet<NodeId> = found
+        .nodes
+        .iter()
+        .filter(|node| rooms.contains_key(node))
+        .copied()
+        .collect();
     if online.is_empty() {
-        return Err(refuse(match found.nodes.is_empty() {
-            true => Problem::SnapshotLost {
-                reason: found.lost.clone(),
-            },
-            false => Problem::HoldersOffline,
-        }));
+        let problem = if found.nodes.is_empty() {
+            let reason = found.lost.clone();
+            Problem::SnapshotLost { reason }
+        } else {
+            Problem::HoldersOffline
+        };
+        return Err(wrong_snapshot_state(&found, problem));
     }
+
     // Keep earlier choices that are online and hold the snapshot.
     let first = found.copies.intersection(&online).copied().collect();
     let copied = Copied {
@@ -69,9 +70,11 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
         content: Some(content),
     };
     let copies = chosen(state, &copied, *replicas, &rooms)?;
+
     if let Some(snapshot) = state.snapshots.get_mut(&found.id) {
         let snapshot = Arc::make_mut(snapshot);
-        (snapshot.replicas, snapshot.copies) = (*replicas, copies);
+        snapshot.replicas = *replicas;
+        snapshot.copies = copies;
         snapshot.template.is_everywhere = false;
     }
     Ok(Response::Snapshot(found.id))
@@ -154,17 +157,22 @@ impl State {
         let is_lost = |node: &NodeId| lost.contains(node);
         let mut replaced = Vec::new();
         for snapshot in self.snapshots.managed() {
-            let wanted = self.wanted_copies(snapshot);
-            let lacks = (snapshot.copies.len() as u64) < u64::from(wanted);
-            if wanted < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {
+            let count = self.wanted_copies(snapshot);
+            let lacks = (snapshot.copies.len() as u64) < u64::from(count);
+            if count < 2 || !(lacks || snapshot.copies.iter().any(is_lost)) {
                 continue;
             }
-            let is_there = |node: &&NodeId| rooms.contains_key(node) && !is_lost(node);
-            let holders: BTreeSet<NodeId> =
-                snapshot.nodes.iter().filter(is_there).copied().collect();
+
+            let holders: BTreeSet<NodeId> = snapshot
+                .nodes
+                .iter()
+                .filter(|node| rooms.contains_key(node) && !is_lost(node))
+                .copied()
+                .collect();
             if holders.is_empty() || snapshot.content.is_none() {
                 continue;
             }
+
             let copies = self.replaced(snapshot, &holders, &rooms, lost);
             if copies != snapshot.copies {
                 replaced.push((snapshot.id, copies));
@@ -174,9 +182,10 @@ impl State {
     }
 
     fn wanted_copies(&self, snapshot: &Snapshot) -> u32 {
-        match snapshot.template.is_everywhere {
-            true => self.nodes.len() as u32,
-            false => snapshot.replicas,
+        if snapshot.template.is_everywhere {
+            self.nodes.len() as u32
+        } else {
+            snapshot.replicas
         }
     }
 
@@ -187,16 +196,20 @@ impl State {
         rooms: &BTreeMap<NodeId, Option<Room>>,
         lost: &[NodeId],
     ) -> BTreeSet<NodeId> {
-        let stays = |node: &&NodeId| !lost.contains(node);
-        let first: BTreeSet<NodeId> = snapshot.copies.iter().filter(stays).copied().collect();
+        let first: BTreeSet<NodeId> = snapshot
+            .copies
+            .iter()
+            .filter(|node| !lost.contains(node))
+            .copied()
+            .collect();
         let copied = Copied {
             first: &first,
             holders,
             content: snapshot.content.as_ref(),
         };
-        let wanted = self.wanted_copies(snapshot);
-        let mut copies = pick(self, &copied, wanted, rooms).chosen;
-        let missing = (wanted as usize).saturating_sub(copies.len());
+        let count = self.wanted_copies(snapshot);
+        let mut copies = pick(self, &copied, count, rooms).chosen;
+        let missing = (count as usize).saturating_sub(copies.len());
         let given_up = snapshot.copies.iter().filter(|node| lost.contains(node));
         copies.extend(given_up.take(missing));
         copies
@@ -207,25 +220,28 @@ fn rooms(candidates: &[Candidate]) -> BTreeMap<NodeId, Option<Room>> {
     candidates.iter().map(|one| (one.node, one.room)).collect()
 }
 
-/// Chooses `wanted` nodes, or explains why there are too few.
+/// Chooses `count` nodes, or explains why there are too few.
 fn chosen(
     state: &State,
     copied: &Copied<'_>,
-    wanted: u32,
+    count: u32,
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Result<BTreeSet<NodeId>, Rejection> {
-    if wanted == 0 {
+    if count == 0 {
         return Err(invalid("replicas", Problem::LessThanOne));
     }
-    let picked = pick(state, copied, wanted, rooms);
-    if picked.chosen.len() as u64 >= u64::from(wanted) {
+    let picked = pick(state, copied, count, rooms);
+    if picked.chosen.len() as u64 >= u64::from(count) {
         return Ok(picked.chosen);
     }
     let possible = picked.chosen.len();
     let nodes = state.nodes.len();
     let mut reasons = vec![Problem::FewHolders { possible, nodes }];
     reasons.extend(picked.incompatible);
-    Err(Rejection::TooFewNodes { wanted, reasons })
+    Err(Rejection::TooFewNodes {
+        wanted: count,
+        reasons,
+    })
 }
 
 struct Picked {
@@ -234,33 +250,31 @@ struct Picked {
     incompatible: Vec<Problem>,
 }
 
-/// Chooses up to `wanted` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
+/// Chooses up to `count` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
 /// few chosen nodes, nodes that could run the snapshot, low load, free disk space.
 fn pick(
     state: &State,
     copied: &Copied<'_>,
-    wanted: u32,
+    count: u32,
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Picked {
     let mut chosen: BTreeSet<NodeId> = BTreeSet::new();
-    let (mut fit, mut incompatible) = (Vec::new(), Vec::new());
+    let mut eligible = Vec::new();
+    let mut incompatible = Vec::new();
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
         match incompatible_with(node, copied.content, rooms).filter(|_| !is_there) {
             Some(reason) => incompatible.push(reason),
-            None => fit.push(node),
+            None => eligible.push(node),
         }
     }
-    while (chosen.len() as u64) < u64::from(wanted) {
-        let in_zone = |zone: &str| {
-            let nodes = chosen.iter().filter_map(|node| state.nodes.get(node));
-            nodes.filter(|node| node.zone() == zone).count()
-        };
-        let best = fit.iter().min_by_key(|node| {
+
+    while (chosen.len() as u64) < u64::from(count) {
+        let best = eligible.iter().min_by_key(|node| {
             (
                 !copied.first.contains(&node.id),
                 !copied.holders.contains(&node.id),
-                in_zone(node.zone()),
+                count_in_zone(state, &chosen, node.zone()),
                 !could_run(state.version, node, copied.content),
                 load(state, node),
                 Reverse(
@@ -277,12 +291,19 @@ fn pick(
             break;
         };
         chosen.insert(best);
-        fit.retain(|node| node.id != best);
+        eligible.retain(|node| node.id != best);
     }
+
     Picked {
         chosen,
         incompatible,
     }
+}
+
+/// Number of the chosen nodes that are in a zone.
+fn count_in_zone(state: &State, chosen: &BTreeSet<NodeId>, zone: &str) -> usize {
+    let nodes = chosen.iter().filter_map(|node| state.nodes.get(node));
+    nodes.filter(|node| node.zone() == zone).count()
 }
 
 /// Why a node cannot receive a copy.
@@ -291,20 +312,21 @@ fn incompatible_with(
     content: Option<&Content>,
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Option<Problem> {
-    let name = || node.name.clone();
+    let name = node.name.clone();
     let Some(room) = rooms.get(&node.id) else {
-        return Some(Problem::NodeOffline { node: name() });
+        return Some(Problem::NodeOffline { node: name });
     };
     if node.drain.is_some() {
-        return Some(Problem::NodeDraining { node: name() });
+        return Some(Problem::NodeDraining { node: name });
     }
     if !node.schedulable {
-        return Some(Problem::NodeCordoned { node: name() });
+        return Some(Problem::NodeCordoned { node: name });
     }
+
     let needed = content.map_or(0, Content::bytes) >> 20;
     let free_mib = u64::from(room.as_ref()?.disk_mib);
-    (free_mib <= needed).then(|| Problem::NodeLacksDiskForCopy {
-        node: name(),
+    (free_mib <= needed).then_some(Problem::NodeLacksDiskForCopy {
+        node: name,
         free_mib,
         needed_mib: needed + 1,
     })
@@ -314,7 +336,8 @@ fn incompatible_with(
 fn could_run(version: u32, node: &Node, content: Option<&Content>) -> bool {
     node.capacity.as_ref().is_some_and(|capacity| {
         content.is_none_or(|content| {
-            let (here, made_by) = (&capacity.qemu_version, &content.qemu_version);
+            let here = &capacity.qemu_version;
+            let made_by = &content.qemu_version;
             let loads = match version {
                 ..SECOND => here == made_by,
                 _ => compatible::loads(here, made_by, &content.machine),

@@ -33,29 +33,18 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     let ResetVm {
         operation,
         vm,
-        to,
         paused,
         expires_at,
+        ..
     } = command;
+
     // The operation has one derived child id. It names the process that replaces the VM's current one.
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     check_free(state, &vm)?;
-    let snapshot = match (to, vm.source, vm.power) {
-        (Some((snapshot, of)), _, _) => {
-            let found = Arc::clone(names::snapshot_of(state, by, snapshot, of.as_deref())?);
-            check_fits(state.version, &vm, &found)?;
-            found
-        }
-        (None, VmSource::Snapshot(id), Power::Suspended) => {
-            let found = state.snapshots.get(&id);
-            Arc::clone(
-                found.ok_or_else(|| names::not_found(ObjectKind::Snapshot, &id.to_string()))?,
-            )
-        }
-        (None, _, _) => return Err(wrong_state(&vm, Problem::NotSuspended)),
-    };
+
+    let snapshot = target_snapshot(state, by, &vm, command)?;
     check_held(state, &vm, &snapshot)?;
     if vm.phase == Phase::Pending {
         return Err(wrong_state(&vm, Problem::Pending));
@@ -63,6 +52,10 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     check_not_captured(state, &vm, by)?;
     devices::check_free(state, &vm)?;
     spec_after(&vm, &snapshot).ok_or_else(layers::too_many)?;
+    if !vm.counts_as_running() {
+        state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
+    }
+
     let new = NewOperation {
         kind: OperationKind::Reset,
         mode: CaptureMode::Auto,
@@ -78,12 +71,30 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         snapshot: snapshot.id,
         node: vm.node,
     };
-    if !vm.counts_as_running() {
-        state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
-    }
     let outcome = new_operation::begin(state, now, *operation, target, new);
     state.vms.change(&vm.id, |vm| vm.is_going_back = true);
     outcome
+}
+
+/// The snapshot that the command names, or else the one that holds the suspended VM.
+fn target_snapshot(
+    state: &State,
+    by: &Actor,
+    vm: &Vm,
+    command: &ResetVm,
+) -> Result<Arc<Snapshot>, Rejection> {
+    match (&command.to, vm.source, vm.power) {
+        (Some((snapshot, of)), _, _) => {
+            let found = names::snapshot_of(state, by, snapshot, of.as_deref())?;
+            check_fits(state.version, vm, found)?;
+            Ok(Arc::clone(found))
+        }
+        (None, VmSource::Snapshot(id), Power::Suspended) => {
+            let found = state.snapshots.get(&id).map(Arc::clone);
+            found.ok_or_else(|| names::not_found(ObjectKind::Snapshot, &id.to_string()))
+        }
+        (None, _, _) => Err(wrong_state(vm, Problem::NotSuspended)),
+    }
 }
 
 impl State {
@@ -102,12 +113,16 @@ impl State {
 
     /// The layers of a VM in a boot. During a reset, the guest of the next boot runs before the VM has its new layers.
     pub fn layers_in(&self, vm: &Vm, boot: u64) -> Layers {
-        let after_reset = || {
-            let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset)?;
-            spec_after(vm, self.snapshots.get(&reset.snapshot)?)
-        };
-        let next = (boot > vm.boot).then(after_reset).flatten();
+        let next = (boot > vm.boot)
+            .then(|| self.spec_after_reset(vm))
+            .flatten();
         next.as_ref().unwrap_or(&vm.spec).attachments.layers.clone()
+    }
+
+    /// The specification that a VM will have after its open reset, if it has one.
+    fn spec_after_reset(&self, vm: &Vm) -> Option<VmSpec> {
+        let reset = open_of(self, vm.id, |kind| kind == OperationKind::Reset)?;
+        spec_after(vm, self.snapshots.get(&reset.snapshot)?)
     }
 }
 
@@ -147,20 +162,9 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
 
 /// Refuses a snapshot of a different machine: other image, size, machine type or group member.
 ///
-/// Since version 2, the snapshot's disk may be smaller. A larger disk is refused, because only a resize checks the quota.
+/// Since version 2, the snapshot's disk may be smaller. A larger disk is refused, because only a resize checks the
+/// quota.
 pub(super) fn check_fits(version: u32, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
-    let machine = |spec: &VmSpec| {
-        (
-            spec.image,
-            spec.cpus,
-            spec.memory_bytes,
-            match version >= SECOND {
-                true => u64::from(spec.disk_bytes > 0),
-                false => spec.disk_bytes,
-            },
-            spec.machine,
-        )
-    };
     if let Some(group) = &vm.group
         && snapshot.member != Some(group.number)
     {
@@ -171,22 +175,35 @@ pub(super) fn check_fits(version: u32, vm: &Vm, snapshot: &Snapshot) -> Result<(
         };
         return Err(invalid("snapshot", problem));
     }
-    if machine(&vm.spec) == machine(&snapshot.spec) {
-        if snapshot.spec.disk_bytes > vm.spec.disk_bytes {
-            let problem = Problem::LargerDisk {
-                vm: vm.name.clone(),
-                bytes: snapshot.spec.disk_bytes,
-            };
-            return Err(invalid("snapshot", problem));
-        }
-        return Ok(());
-    }
-    Err(invalid(
-        "snapshot",
-        Problem::OtherMachine {
+
+    if !is_same_machine(version, &vm.spec, &snapshot.spec) {
+        let problem = Problem::OtherMachine {
             vm: vm.name.clone(),
-        },
-    ))
+        };
+        return Err(invalid("snapshot", problem));
+    }
+    if snapshot.spec.disk_bytes > vm.spec.disk_bytes {
+        let problem = Problem::LargerDisk {
+            vm: vm.name.clone(),
+            bytes: snapshot.spec.disk_bytes,
+        };
+        return Err(invalid("snapshot", problem));
+    }
+    Ok(())
+}
+
+/// True if two specifications describe the same virtual hardware. From version 2 on, disks may differ in size.
+fn is_same_machine(version: u32, one: &VmSpec, other: &VmSpec) -> bool {
+    let disks_match = if version >= SECOND {
+        (one.disk_bytes > 0) == (other.disk_bytes > 0)
+    } else {
+        one.disk_bytes == other.disk_bytes
+    };
+    disks_match
+        && one.image == other.image
+        && one.cpus == other.cpus
+        && one.memory_bytes == other.memory_bytes
+        && one.machine == other.machine
 }
 
 /// Refuses a snapshot that the VM's node does not hold.

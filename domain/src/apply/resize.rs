@@ -26,7 +26,8 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
         return Err(preconditions::wrong_state(vm, Problem::NoDisk));
     }
     check_running_or_stopped(vm)?;
-    let Some(more) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
+
+    let Some(added_bytes) = disk_bytes.checked_sub(vm.spec.disk_bytes) else {
         let problem = Problem::DiskShrinks {
             bytes: vm.spec.disk_bytes,
         };
@@ -40,12 +41,13 @@ pub(super) fn resize(state: &mut State, by: &Actor, vm: &str, disk_bytes: u64) -
         return Err(invalid("disk", problem));
     }
     let usage = Usage {
-        disk_bytes: more,
+        disk_bytes: added_bytes,
         ..Usage::default()
     };
     state.check_quota(&vm.ownership.owner, usage)?;
+
     let id = vm.id;
-    if more > 0 {
+    if added_bytes > 0 {
         state.vms.change(&id, |vm| {
             vm.spec.disk_bytes = disk_bytes;
             vm.generation += 1;

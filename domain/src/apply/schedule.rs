@@ -69,6 +69,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         candidates,
         expires_at,
     } = command;
+
     new_operation::check_id(state, *operation, 0)?;
     let cluster = Actor::cluster();
     let vm = Arc::clone(names::vm(state, &cluster, &vm.to_string())?);
@@ -81,6 +82,7 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
     preconditions::check_not_captured(state, &vm, &cluster)?;
     check_capturable(state, &vm)?;
     state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+
     let new = NewOperation {
         kind: OperationKind::Snapshot,
         owner: vm.ownership.owner.clone(),
@@ -92,13 +94,16 @@ pub(super) fn take(state: &mut State, now: Millis, command: &TakeScheduled) -> O
         group: None,
     };
     let outcome = capture::begin(state, now, *operation, &vm, None, new);
+
     // A snapshot with too few copies is better than none. The leader finds nodes for the others later.
     let copies = replicas::as_many_as_there_are(state, vm.node, schedule.replicas, candidates);
     if let Some(snapshot) = state.snapshots.get_mut(&operation.snapshot()) {
         let snapshot = Arc::make_mut(snapshot);
         snapshot.is_scheduled = true;
-        (snapshot.replicas, snapshot.copies) = (schedule.replicas, copies);
+        snapshot.replicas = schedule.replicas;
+        snapshot.copies = copies;
     }
+
     state.vms.change(&vm.id, |vm| {
         // Missed snapshots are not made up for.
         vm.next_snapshot = now.saturating_add(schedule.every);
@@ -155,30 +160,40 @@ fn let_go(state: &mut State, now: Millis, id: SnapshotId) {
 }
 
 impl State {
-    /// VMs of a node that are due for a snapshot and can be captured now, except those in `but`. At most `at_once`
+    /// VMs of a node that are due for a snapshot and can be captured now, except those in `excluded`. At most `at_once`
     /// scheduled captures run at the same time, including those under way.
     pub fn snapshots_due(
         &self,
         node: NodeId,
         now: Millis,
         at_once: usize,
-        but: &BTreeSet<VmId>,
+        excluded: &BTreeSet<VmId>,
     ) -> Vec<VmId> {
         let open = self.operations.values();
         let open = open.filter(|one| one.state == OperationState::Open && one.node == node);
         let busy: Vec<_> = open
             .filter_map(|one| Some((one.vm?, one.snapshot)))
             .collect();
-        let is_scheduled = |id| self.snapshots.get(id).is_some_and(|one| one.is_scheduled);
-        let under_way = busy.iter().filter(|(_, id)| is_scheduled(id)).count();
-        let is_due = |vm: &&Arc<Vm>| {
-            vm.schedule.is_some()
-                && vm.next_snapshot <= now
-                && vm.phase == Phase::Running
-                && !but.contains(&vm.id)
-                && !busy.iter().any(|(id, _)| *id == vm.id)
-        };
-        let mut due: Vec<&Arc<Vm>> = self.vms.active_of(node).filter(is_due).collect();
+        let under_way = busy
+            .iter()
+            .filter(|(_, id)| {
+                self.snapshots
+                    .get(id)
+                    .is_some_and(|snapshot| snapshot.is_scheduled)
+            })
+            .count();
+
+        let mut due: Vec<&Arc<Vm>> = self
+            .vms
+            .active_of(node)
+            .filter(|vm| {
+                vm.schedule.is_some()
+                    && vm.next_snapshot <= now
+                    && vm.phase == Phase::Running
+                    && !excluded.contains(&vm.id)
+                    && !busy.iter().any(|(id, _)| *id == vm.id)
+            })
+            .collect();
         // Longest waiting first.
         due.sort_by_key(|vm| (vm.next_snapshot, vm.id));
         let room = at_once.saturating_sub(under_way);

@@ -66,6 +66,7 @@ pub(super) fn put(state: &mut State, by: &Actor, now: Millis, command: &PutSecre
         labels,
         replace,
     } = command;
+
     names::check_owner("owner", &by.owner)?;
     if !names::is_key(name) {
         return Err(invalid(
@@ -76,6 +77,7 @@ pub(super) fn put(state: &mut State, by: &Actor, now: Millis, command: &PutSecre
         ));
     }
     labels.iter().try_for_each(check_labels)?;
+
     let before = state.secret(&by.owner, name);
     if before.is_some() && !replace {
         return Err(Rejection::NameTaken {
@@ -91,6 +93,7 @@ pub(super) fn put(state: &mut State, by: &Actor, now: Millis, command: &PutSecre
     {
         return Err(invalid("secrets", Problem::AtMost { max: MAX_SECRETS }));
     }
+
     let secret = Secret {
         sealed: sealed.clone(),
         labels: labels

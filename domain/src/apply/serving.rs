@@ -37,6 +37,7 @@ pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
             Problem::TooManyPublicPorts { max: MAX_EXPOSED },
         ));
     }
+
     let Some(sandbox) = &serving.sandbox else {
         return Ok(());
     };
@@ -48,16 +49,17 @@ pub(super) fn check(serving: &Serving, vm: &Vm) -> Result<(), Rejection> {
         .metadata
         .iter()
         .map(|(key, value)| key.len() + value.len());
-    match sizes.sum::<usize>() > MAX_METADATA {
-        true => Err(invalid("metadata", Problem::MetadataTooLarge)),
-        false => Ok(()),
+    if sizes.sum::<usize>() > MAX_METADATA {
+        return Err(invalid("metadata", Problem::MetadataTooLarge));
     }
+    Ok(())
 }
 
 fn check_time(field: &str, time: Option<Millis>) -> Result<(), Rejection> {
-    match time.is_none_or(|time| TIMES.contains(&time)) {
-        true => Ok(()),
-        false => Err(invalid(field, Problem::BadServingTime)),
+    if time.is_none_or(|time| TIMES.contains(&time)) {
+        Ok(())
+    } else {
+        Err(invalid(field, Problem::BadServingTime))
     }
 }
 
@@ -78,6 +80,7 @@ pub(super) fn change(
 ) -> Outcome {
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
+
     let mut serving = Serving::clone(&vm.serving);
     let sandbox = serving
         .sandbox
@@ -103,11 +106,13 @@ pub(super) fn change(
         ServingChange::SleepAfter(time) => serving.sleep_after = time,
         ServingChange::Timeout(time) => {
             let sandbox = sandbox?;
-            (sandbox.timeout, sandbox.ends_at) = (time, now.saturating_add(time));
+            sandbox.timeout = time;
+            sandbox.ends_at = now.saturating_add(time);
         }
         ServingChange::Retention(time) => sandbox?.retention = time,
     }
     check(&serving, &vm)?;
+
     state.vms.change(&vm.id, |vm| {
         vm.serving = Arc::new(serving);
         set_life(vm, now);

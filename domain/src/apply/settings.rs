@@ -13,6 +13,7 @@ pub(super) fn check(settings: &Labels) -> Result<(), Rejection> {
     if settings.len() > MAX_LABELS {
         return Err(invalid("settings", Problem::AtMost { max: MAX_LABELS }));
     }
+
     for (key, value) in settings {
         if !names::is_key(key) {
             return Err(invalid(
@@ -32,6 +33,7 @@ pub(super) fn check(settings: &Labels) -> Result<(), Rejection> {
             ));
         }
     }
+
     let bytes: usize = settings
         .iter()
         .map(|(key, value)| key.len() + value.len())

@@ -7,7 +7,7 @@ use crate::{
     MAX_CHILDREN,
     ids::{NodeId, SnapshotId},
     kind::ObjectKind,
-    model::{Checksums, Content, Millis, Safety, Snapshot, State},
+    model::{Checksums, Content, Millis, Safety, State},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -77,20 +77,24 @@ pub(super) fn secure(
     node: NodeId,
     checksums: &Checksums,
 ) -> Outcome {
-    let held = |snapshot: &Snapshot| {
-        let fits = |content: &Content| {
-            content.layers.len() == checksums.layers.len()
-                && content.files.memory.len() == checksums.memory.len()
-        };
-        snapshot.nodes.contains(&node) && snapshot.content.as_ref().is_some_and(fits)
-    };
-    if let Some(snapshot) = state.snapshots.get_mut(&id).filter(|found| held(found))
+    if let Some(snapshot) = state.snapshots.get_mut(&id)
+        && snapshot.nodes.contains(&node)
+        && snapshot
+            .content
+            .as_ref()
+            .is_some_and(|content| covers(checksums, content))
         && let Some(content) = &mut Arc::make_mut(snapshot).content
     {
         content.safety = Safety::Disk(checksums.clone());
     }
     schedule::prune_beside(state, now, id);
     Ok(Response::Done)
+}
+
+/// True if there is one checksum for each disk layer and memory layer.
+fn covers(checksums: &Checksums, content: &Content) -> bool {
+    content.layers.len() == checksums.layers.len()
+        && content.files.memory.len() == checksums.memory.len()
 }
 
 pub(super) fn not_ready(name: &str) -> Rejection {

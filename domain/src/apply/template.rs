@@ -37,21 +37,21 @@ impl State {
 }
 
 pub(super) fn check(template: &str, tags: &[String]) -> Result<(), Rejection> {
-    let check_word = |field, word: &str| {
-        let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_.-".contains(&b);
-        match (1..=MAX_LENGTH).contains(&word.len()) && word.bytes().all(is_plain) {
-            true => Ok(()),
-            false => Err(invalid(
-                field,
-                Problem::BadTemplateName {
-                    shown: names::shown(word),
-                },
-            )),
-        }
-    };
     check_word("template", template)?;
     check_count(tags.len())?;
     tags.iter().try_for_each(|tag| check_word("tags", tag))
+}
+
+/// Validates the name of a template or of a tag.
+fn check_word(field: &str, word: &str) -> Result<(), Rejection> {
+    let is_plain = word
+        .bytes()
+        .all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b"_.-".contains(&b));
+    if !is_plain || !(1..=MAX_LENGTH).contains(&word.len()) {
+        let shown = names::shown(word);
+        return Err(invalid(field, Problem::BadTemplateName { shown }));
+    }
+    Ok(())
 }
 
 fn check_count(tags: usize) -> Result<(), Rejection> {
@@ -100,6 +100,7 @@ pub(super) fn move_tags(
                 .extend(old.ownership.shared_with.iter().cloned());
         }
     }
+
     for tag in tags {
         if tag == DEFAULT_TAG && names::is_valid(template) {
             new.name = Some(template.to_owned());
@@ -107,12 +108,15 @@ pub(super) fn move_tags(
             new.template.tags.insert(format!("{template}:{tag}"));
         }
     }
-    (new.life, new.is_scheduled) = (Life::Unbounded, false);
+    new.life = Life::Unbounded;
+    new.is_scheduled = false;
     state.snapshots.insert(new.id, Arc::new(new));
+
     for id in remove_tags(state, &previous, template, tags) {
         match state.snapshots.get_mut(&id).map(Arc::make_mut) {
             Some(old) if old.template.build.is_some() => {
-                (old.life, old.warm) = (Life::Until(now.saturating_add(REPLACED_TTL)), 0)
+                old.life = Life::Until(now.saturating_add(REPLACED_TTL));
+                old.warm = 0;
             }
             _ => let_go(state, now, id),
         }
@@ -146,9 +150,12 @@ fn is_selected((name, tag): (&str, &str), template: &str, tags: &[String]) -> bo
 
 fn holders(state: &State, owner: &str, template: &str, tags: &[String]) -> Vec<SnapshotId> {
     let all = state.versions(owner, template);
-    all.filter(|one| one.references().any(|its| is_selected(its, template, tags)))
-        .map(|one| one.id)
-        .collect()
+    all.filter(|one| {
+        one.references()
+            .any(|reference| is_selected(reference, template, tags))
+    })
+    .map(|one| one.id)
+    .collect()
 }
 
 /// Returns the snapshots that have lost their last tag.

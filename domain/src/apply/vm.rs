@@ -30,13 +30,15 @@ pub(super) fn set_power(
     preconditions::check_free(state, found)?;
     let vm = Arc::clone(found);
     let id = vm.id;
-    let Wanted { power, boots } = wanted_power(&vm, action)?;
+
+    let PowerChange { power, boots } = power_change(&vm, action)?;
     if !vm.counts_as_running() && matches!(power, Power::Running | Power::Paused) {
         state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
     }
     if boots {
         devices::check_free(state, &vm)?;
     }
+
     if power != vm.power || boots {
         state.vms.change(&id, |vm| {
             vm.power = power;
@@ -55,6 +57,7 @@ pub(super) fn set_power(
             }
         });
     }
+
     if vm.power == Power::Suspended {
         completion::forget_suspension(state, now, id);
     }
@@ -67,27 +70,24 @@ fn is_stopped(power: Power) -> bool {
 }
 
 /// The effect of a power action.
-struct Wanted {
+struct PowerChange {
     power: Power,
     /// Whether the VM boots again.
     boots: bool,
 }
 
-fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
+fn power_change(vm: &Vm, action: PowerAction) -> Result<PowerChange, Rejection> {
     let ended = matches!(vm.phase, Phase::Failed | Phase::Stopped);
-    let refuse = |problem: Problem| {
-        Err(Rejection::WrongState {
-            kind: ObjectKind::Vm,
-            name: vm.name.clone(),
-            problem,
-        })
-    };
+
     let (power, boots) = match (action, vm.power) {
         (PowerAction::Stop | PowerAction::ForceStop, Power::Suspended) => {
             (Power::Stopped { force: true }, false)
         }
         (_, Power::Suspended) => {
-            return refuse(Problem::SuspendedNotStartable);
+            return Err(preconditions::wrong_state(
+                vm,
+                Problem::SuspendedNotStartable,
+            ));
         }
         (PowerAction::Start, Power::Stopped { .. }) => (Power::Running, true),
         (PowerAction::Start, Power::Running | Power::Paused)
@@ -96,7 +96,9 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
             (Power::Running, true)
         }
         (PowerAction::Start, Power::Running) => (Power::Running, false),
-        (PowerAction::Start, Power::Paused) => return refuse(Problem::Paused),
+        (PowerAction::Start, Power::Paused) => {
+            return Err(preconditions::wrong_state(vm, Problem::Paused));
+        }
 
         (PowerAction::Stop, Power::Stopped { force }) => (Power::Stopped { force }, false),
         (PowerAction::Stop, Power::Running | Power::Paused) => {
@@ -105,20 +107,20 @@ fn wanted_power(vm: &Vm, action: PowerAction) -> Result<Wanted, Rejection> {
         (PowerAction::ForceStop, _) => (Power::Stopped { force: true }, false),
 
         (PowerAction::Pause | PowerAction::Resume, Power::Stopped { .. }) => {
-            return refuse(Problem::Stopped);
+            return Err(preconditions::wrong_state(vm, Problem::Stopped));
         }
         (PowerAction::Pause | PowerAction::Resume, Power::Running | Power::Paused) if ended => {
-            return refuse(Problem::NotRunning);
+            return Err(preconditions::wrong_state(vm, Problem::NotRunning));
         }
         (PowerAction::Pause, Power::Running | Power::Paused) => (Power::Paused, false),
         (PowerAction::Resume, Power::Running | Power::Paused) => (Power::Running, false),
 
         (PowerAction::Restart, Power::Stopped { .. }) => {
-            return refuse(Problem::Stopped);
+            return Err(preconditions::wrong_state(vm, Problem::Stopped));
         }
         (PowerAction::Restart, Power::Running | Power::Paused) => (Power::Running, true),
     };
-    Ok(Wanted { power, boots })
+    Ok(PowerChange { power, boots })
 }
 
 pub(super) fn delete(state: &mut State, by: &Actor, now: Millis, vm: &str, force: bool) -> Outcome {
@@ -206,8 +208,11 @@ fn note(vm: &mut Vm, report: &VmReport) {
 
 /// Never refused: the VM may be gone or restarted.
 pub(super) fn report_steps(state: &mut State, vm: VmId, boot: u64, failed: &[String]) -> Outcome {
-    let is_news = |vm: &&Arc<Vm>| vm.boot == boot && vm.failed_steps != failed;
-    if state.vms.get(&vm).filter(is_news).is_some() {
+    let is_news = state
+        .vms
+        .get(&vm)
+        .is_some_and(|vm| vm.boot == boot && vm.failed_steps != failed);
+    if is_news {
         state.vms.change(&vm, |vm| {
             vm.failed_steps = failed.to_vec();
             hold_if_unready(vm);

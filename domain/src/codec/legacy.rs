@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     Attachments, Command, CreateVm, HostDevice, ImageId, NodeId, Proposal, Released, Serving,
-    State, VmId, VmSpec,
+    State, VmId,
     layout::{LayoutError, Reader, Stored, Variants as _, Writer},
     version::SECOND,
 };
@@ -42,7 +42,10 @@ pub(super) fn write_proposal(proposal: &Proposal, writer: &mut Writer) {
 }
 
 pub(super) fn read_proposal(reader: &mut Reader<'_>) -> Result<Proposal, LayoutError> {
-    let (request, by, now) = (reader.read()?, reader.read()?, reader.read()?);
+    let request = reader.read()?;
+    let by = reader.read()?;
+    let now = reader.read()?;
+
     let mut command = match reader.read()? {
         CREATE_VM => read_create_vm(reader)?.into(),
         GATEWAY => match reader.read()? {
@@ -56,6 +59,7 @@ pub(super) fn read_proposal(reader: &mut Reader<'_>) -> Result<Proposal, LayoutE
     if reader.version == SECOND {
         read_appendix(&mut command, reader)?;
     }
+
     Ok(Proposal {
         request,
         by,
@@ -130,8 +134,10 @@ fn write_table<'a, I: Stored + Copy + 'a, O: 'a, V: Stored>(
     objects: impl IntoIterator<Item = (&'a I, &'a O)>,
     value: impl Fn(&O) -> Option<V>,
 ) {
-    let entry = |(id, object): (&I, &O)| Some((*id, value(object)?));
-    let table: Vec<_> = objects.into_iter().filter_map(entry).collect();
+    let table: Vec<_> = objects
+        .into_iter()
+        .filter_map(|(id, object)| Some((*id, value(object)?)))
+        .collect();
     table.write(writer);
 }
 
@@ -144,20 +150,25 @@ pub(super) fn write_side_tables(state: &State, writer: &mut Writer) {
     if writer.version != SECOND {
         return;
     }
-    let attachments = |spec: &VmSpec| unless_default(&spec.attachments);
+
     let layers = state.images.values().filter(|image| image.is_layer);
     let released = state.nodes.values().flat_map(|node| {
         let all = node.released.iter();
         all.map(|(address, device)| ((node.id, address.clone()), Arc::clone(device)))
     });
+
     write_table(writer, state.vms.iter(), |vm| unless_default(&vm.ports));
     write_table(writer, &state.images, |image| image.firmware);
     write_table(writer, state.vms.iter(), |vm| vm.first_boot.clone());
     Vec::from_iter(layers.map(|image| image.id)).write(writer);
     write_table(writer, &state.nodes, |node| node.devices.clone());
     Vec::from_iter(released).write(writer);
-    write_table(writer, state.vms.iter(), |vm| attachments(&vm.spec));
-    write_table(writer, &state.snapshots, |one| attachments(&one.spec));
+    write_table(writer, state.vms.iter(), |vm| {
+        unless_default(&vm.spec.attachments)
+    });
+    write_table(writer, &state.snapshots, |one| {
+        unless_default(&one.spec.attachments)
+    });
     write_table(writer, &state.certificates, |one| one.key_hash);
     write_table(writer, state.vms.iter(), |vm| unless_default(&vm.serving));
 }
@@ -171,6 +182,7 @@ pub(super) fn read_side_tables(
     if reader.version != SECOND {
         return Ok(());
     }
+
     for (id, ports) in reader.read::<Vec<(VmId, BTreeMap<_, _>)>>()? {
         state.vms.change(&id, |vm| vm.ports = ports);
     }
@@ -182,6 +194,7 @@ pub(super) fn read_side_tables(
     for (id, first_boot) in reader.read::<Vec<_>>()? {
         state.vms.change(&id, |vm| vm.first_boot = Some(first_boot));
     }
+
     for id in reader.read::<Vec<ImageId>>()? {
         change(state.images.get_mut(&id), |image| image.is_layer = true);
     }
@@ -195,6 +208,7 @@ pub(super) fn read_side_tables(
             node.released.insert(address, device);
         });
     }
+
     for (id, attachments) in reader.read::<Vec<(VmId, Attachments)>>()? {
         // Devices are indexed, so the VM is inserted again.
         if let Some(mut vm) = state.vms.remove(&id) {
@@ -207,6 +221,7 @@ pub(super) fn read_side_tables(
             snapshot.spec.attachments = attachments;
         });
     }
+
     for (id, hash) in reader.read::<Vec<_>>()? {
         if let Some(certificate) = state.certificates.get_mut(&id) {
             certificate.key_hash = Some(hash);

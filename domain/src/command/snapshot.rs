@@ -31,8 +31,8 @@ pub struct CreateSnapshot {
     pub note: Note,
 }
 
-/// Records a snapshot whose files a node has taken from an archive. Nothing that comes from the archive is trusted. Answered
-/// with `Response::Snapshot`.
+/// Records a snapshot whose files a node has taken from an archive. Nothing that comes from the archive is trusted.
+/// Answered with `Response::Snapshot`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImportSnapshot {
     /// The ids of the snapshot and of its lineage derive from this id. No operation is recorded.

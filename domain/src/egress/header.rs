@@ -35,8 +35,6 @@ pub fn is_header_value(value: &[u8]) -> bool {
 impl HeaderRule {
     /// True if the name and the value are valid in HTTP, and the header is not reserved.
     pub(crate) fn is_settable(&self) -> bool {
-        let is_token =
-            |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
         !self.name.is_empty()
             && self.name.bytes().all(is_token)
             && !RESERVED
@@ -62,6 +60,11 @@ impl HeaderRule {
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
         self.pieces().filter_map(|(_, secret)| secret)
     }
+}
+
+/// True for the bytes that HTTP allows in the name of a header.
+fn is_token(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
 layouts! {

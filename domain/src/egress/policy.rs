@@ -172,16 +172,16 @@ impl Policy {
 
     /// Decides whether a name may be resolved: whether some port of it could be allowed.
     fn judge_name(&self, name: &str) -> Verdict {
-        let has_it = |rule: &&Rule| rule.hosts == Hosts::Any || rule.hosts.has_name(name);
+        let covers_name = |rule: &&Rule| rule.hosts == Hosts::Any || rule.hosts.has_name(name);
         if let Some(rule) = self
             .deny
             .iter()
-            .filter(has_it)
+            .filter(covers_name)
             .find(|rule| rule.has_all_ports())
         {
             return Verdict::refuse(format!("deny {rule}"));
         }
-        match (self.scope, self.allow.iter().find(has_it)) {
+        match (self.scope, self.allow.iter().find(covers_name)) {
             (Scope::None, Some(rule)) => Verdict::allow(format!("allow {rule}")),
             (scope, _) => Verdict {
                 is_allowed: scope != Scope::None,

@@ -57,11 +57,16 @@ pub enum RuleError {
 /// Returns a host name in the form that rules compare: in lower case, without a final dot. `None` if it is no name.
 pub fn host_name(text: &str) -> Option<String> {
     let name = text.strip_suffix('.').unwrap_or(text);
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    let is_label =
-        |label: &str| (1..=MAX_LABEL).contains(&label.len()) && label.bytes().all(is_allowed);
     let is_name = name.len() <= MAX_NAME && name.split('.').all(is_label) && !is_numeric(name);
     is_name.then(|| name.to_ascii_lowercase())
+}
+
+/// True for a valid part of a host name between dots.
+fn is_label(label: &str) -> bool {
+    (1..=MAX_LABEL).contains(&label.len())
+        && label
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
 fn is_numeric(text: &str) -> bool {
@@ -119,9 +124,10 @@ impl FromStr for Hosts {
             .parse::<Ipv4Net>()
             .or_else(|_| text.parse::<Ipv4Addr>().map(Ipv4Net::from));
         let range = range.map_err(|_| RuleError::Address)?.trunc();
-        match AddressClass::of_range(range) == AddressClass::Loopback && range != HOST.into() {
-            true => Err(RuleError::Loopback),
-            false => Ok(Self::Range(range)),
+        if AddressClass::of_range(range) == AddressClass::Loopback && range != HOST.into() {
+            Err(RuleError::Loopback)
+        } else {
+            Ok(Self::Range(range))
         }
     }
 }

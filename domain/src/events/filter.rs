@@ -18,16 +18,19 @@ impl State {
             Audience::Administrators => return by.is_admin,
             Audience::Of(ownership) => ownership,
         };
-        let sees_now = || {
-            let now = match event.subject {
-                Subject::Image(id) => self.images.get(&id).map(|one| &one.ownership),
-                Subject::Vm(id) => self.vms.get(&id).map(|one| &one.ownership),
-                Subject::Snapshot(id) => self.snapshots.get(&id).map(|one| &one.ownership),
-                _ => None,
-            };
-            now.is_some_and(|now| now.is_seen_by(by))
+        by.sees(&ownership.owner)
+            || (ownership.is_seen_by(by) && self.shows_subject(&event.subject, by))
+    }
+
+    /// True if the subject still exists, and the caller may see it now.
+    fn shows_subject(&self, subject: &Subject, by: &Actor) -> bool {
+        let ownership = match *subject {
+            Subject::Image(id) => self.images.get(&id).map(|one| &one.ownership),
+            Subject::Vm(id) => self.vms.get(&id).map(|one| &one.ownership),
+            Subject::Snapshot(id) => self.snapshots.get(&id).map(|one| &one.ownership),
+            _ => None,
         };
-        by.sees(&ownership.owner) || (ownership.is_seen_by(by) && sees_now())
+        ownership.is_some_and(|ownership| ownership.is_seen_by(by))
     }
 
     /// Finds the VM for an event query by name or id. If no such VM exists, returns the last one with this name or id
@@ -40,23 +43,28 @@ impl State {
             Err(refused @ (Rejection::NotFound { .. } | Rejection::GivenUp { .. })) => refused,
             Err(refused) => return Err(refused),
         };
-        let is_it = |event: &Event, vm: VmId| {
-            let Audience::Of(Ownership { owner, .. }) = &event.audience else {
-                return false;
-            };
-            let named = match text.split_once('/') {
-                Some((of, name)) => of == owner && name == event.name,
-                None => text == event.name,
-            };
-            (named || text.parse() == Ok(vm)) && self.shows_event(event, by)
-        };
+
         let events = self
             .events
             .iter()
             .filter_map(|(_, event)| match event.subject {
-                Subject::Vm(vm) if is_it(event, vm) => Some(vm),
+                Subject::Vm(vm) if names_vm(text, event, vm) && self.shows_event(event, by) => {
+                    Some(vm)
+                }
                 _ => None,
             });
         events.last().ok_or(refused)
     }
+}
+
+/// True if `text` is the id of `vm`, or the name that the VM has in `event`.
+fn names_vm(text: &str, event: &Event, vm: VmId) -> bool {
+    let Audience::Of(Ownership { owner, .. }) = &event.audience else {
+        return false;
+    };
+    let named = match text.split_once('/') {
+        Some((of, name)) => of == owner && name == event.name,
+        None => text == event.name,
+    };
+    named || text.parse() == Ok(vm)
 }

@@ -137,7 +137,8 @@ impl Events {
         &self,
         position: u64,
     ) -> Result<impl Iterator<Item = (u64, &Arc<Event>)>, BadPosition> {
-        let (before_oldest, newest) = (self.before_oldest(), self.newest());
+        let before_oldest = self.before_oldest();
+        let newest = self.newest();
         if position < before_oldest {
             let oldest = before_oldest + 1;
             return Err(BadPosition::TooOld { position, oldest });
@@ -185,9 +186,10 @@ impl Event {
             Audience::Of(ownership) => ownership.is_ruled_by(by),
             Audience::Everybody | Audience::Administrators => true,
         };
-        match is_of_owner || !self.kind.is_about_sharing() {
-            true => &self.detail,
-            false => "",
+        if is_of_owner || !self.kind.is_about_sharing() {
+            &self.detail
+        } else {
+            ""
         }
     }
 }

@@ -164,7 +164,7 @@ impl EventWriter<'_> {
     }
 
     fn cluster(&mut self) {
-        let (before, after) = (self.before, self.after);
+        let Self { before, after, .. } = *self;
         let mut events = Vec::new();
         if before.cluster != after.cluster {
             events.push((EventKind::ClusterFounded, String::new()));
@@ -176,6 +176,7 @@ impl EventWriter<'_> {
         for feature in after.features.difference(&before.features) {
             events.push((EventKind::ClusterUpgraded, format!("feature {feature}")));
         }
+
         if let Some(now) = &after.replacement {
             let then = before.replacement.as_ref();
             if then.is_none_or(|then| (then.number, then.phase) != (now.number, now.phase)) {
@@ -190,6 +191,7 @@ impl EventWriter<'_> {
                 events.push((EventKind::AuthorityCompromised, String::new()));
             }
         }
+
         for (kind, detail) in events {
             let event = self.event(kind, Subject::Cluster, Audience::Everybody);
             self.tell(Event { detail, ..event });
@@ -198,8 +200,12 @@ impl EventWriter<'_> {
 
     /// Tokens and certificates. Events must not contain anything that grants access.
     fn trust(&mut self) {
-        let (before, after) = (self.before, self.after);
-        let by = Audience::Administrators;
+        self.tokens();
+        self.certificates();
+    }
+
+    fn tokens(&mut self) {
+        let Self { before, after, .. } = *self;
         for (id, token) in &after.tokens {
             let (kind, node) = match (before.tokens.get(id), token.node) {
                 (None, None) => (EventKind::TokenCreated, None),
@@ -208,16 +214,25 @@ impl EventWriter<'_> {
                 }
                 _ => continue,
             };
-            let event = self.event(kind, Subject::Token(*id), by.clone());
+            let event = self.event(kind, Subject::Token(*id), Audience::Administrators);
             let node = node.map(|node| self.node_name(node)).unwrap_or_default();
             self.tell(Event { node, ..event });
         }
+
         for id in before.tokens.keys() {
             if !after.tokens.contains_key(id) {
-                let event = self.event(EventKind::TokenEnded, Subject::Token(*id), by.clone());
+                let event = self.event(
+                    EventKind::TokenEnded,
+                    Subject::Token(*id),
+                    Audience::Administrators,
+                );
                 self.tell(event);
             }
         }
+    }
+
+    fn certificates(&mut self) {
+        let Self { before, after, .. } = *self;
         for (id, certificate) in &after.certificates {
             let is_revoked = certificate.revoked_at.is_some();
             let kind = match before.certificates.get(id) {
@@ -225,7 +240,7 @@ impl EventWriter<'_> {
                 Some(false) if is_revoked => EventKind::CertificateRevoked,
                 Some(_) => continue,
             };
-            let event = self.event(kind, Subject::Certificate(*id), by.clone());
+            let event = self.event(kind, Subject::Certificate(*id), Audience::Administrators);
             self.tell(Event {
                 name: certificate.name.clone(),
                 detail: format!("owner {}, {:?}", certificate.owner, certificate.role)
@@ -233,17 +248,22 @@ impl EventWriter<'_> {
                 ..event
             });
         }
+
         for id in before.certificates.keys() {
             if !after.certificates.contains_key(id) {
                 let subject = Subject::Certificate(*id);
-                let event = self.event(EventKind::CertificateEnded, subject, by.clone());
+                let event = self.event(
+                    EventKind::CertificateEnded,
+                    subject,
+                    Audience::Administrators,
+                );
                 self.tell(event);
             }
         }
     }
 
     fn quotas(&mut self) {
-        let (before, after) = (self.before, self.after);
+        let Self { before, after, .. } = *self;
         let set = after.quotas.iter();
         let set = set.filter(|(owner, quota)| before.quotas.get(*owner) != Some(quota));
         let gone = before.quotas.keys();
@@ -289,7 +309,7 @@ impl EventWriter<'_> {
     }
 
     fn nodes(&mut self) {
-        let (before, after) = (self.before, self.after);
+        let Self { before, after, .. } = *self;
         for (id, now) in &after.nodes {
             match before.nodes.get(id) {
                 Some(then) if then == now => {}
@@ -315,15 +335,12 @@ impl EventWriter<'_> {
     }
 
     fn node(&mut self, then: &Node, now: &Node) {
-        // Version 1 misses a change of the kind of drain within one millisecond. All members must tell the same events.
-        let sees_kind = self.after.version >= SECOND;
-        let mut events = |kind, detail: &str| self.node_event(kind, now, detail.to_owned());
         let has_started = then.capacity.is_none() && now.capacity.is_some();
         if then.address != now.address {
-            events(EventKind::NodeMoved, &now.address);
+            self.node_event(EventKind::NodeMoved, now, now.address.clone());
         }
         if has_started {
-            events(EventKind::NodeStarted, "");
+            self.node_event(EventKind::NodeStarted, now, String::new());
         }
         if then.labels != now.labels {
             let keys: BTreeSet<&String> = then.labels.keys().chain(now.labels.keys()).collect();
@@ -331,41 +348,58 @@ impl EventWriter<'_> {
                 .into_iter()
                 .filter(|key| then.labels.get(*key) != now.labels.get(*key));
             let changed: Vec<&str> = changed.map(String::as_str).collect();
-            events(EventKind::NodeLabelled, &changed.join(","));
+            self.node_event(EventKind::NodeLabelled, now, changed.join(","));
         }
-        let request = |node: &Node| {
-            let drain = node.drain.as_ref()?;
-            Some((drain.since, sees_kind.then_some(drain.how)))
-        };
-        if request(now).is_some() && request(now) != request(then) {
+        self.node_scheduling(then, now);
+        if !has_started && then.capacity != now.capacity {
+            self.node_event(EventKind::NodeChanged, now, "what it has".to_owned());
+        }
+        if then.trust != now.trust {
+            self.node_event(EventKind::NodeChanged, now, "its certificate".to_owned());
+        }
+
+        for (vm, reason) in now.drain.iter().flat_map(|drain| &drain.stays) {
+            let earlier_reason = then.drain.as_ref().and_then(|drain| drain.stays.get(vm));
+            if earlier_reason != Some(reason)
+                && let Some(vm) = self.after.vms.get(vm)
+            {
+                self.vm_event(EventKind::VmStays, vm, reason.clone());
+            }
+        }
+    }
+
+    /// Reports that a node is drained, cordoned or uncordoned.
+    fn node_scheduling(&mut self, then: &Node, now: &Node) {
+        if self.is_new_drain(then, now) {
             let rests = now
                 .drain
                 .as_ref()
                 .is_some_and(|drain| drain.how != DrainHow::Move);
             let how = if rests { "its VMs are suspended" } else { "" };
-            events(EventKind::NodeDraining, how);
+            self.node_event(EventKind::NodeDraining, now, how.to_owned());
         } else if now.schedulable && (!then.schedulable || then.drain.is_some()) {
-            events(EventKind::NodeUncordoned, "");
+            self.node_event(EventKind::NodeUncordoned, now, String::new());
         } else if then.schedulable && !now.schedulable {
-            events(EventKind::NodeCordoned, "");
+            self.node_event(EventKind::NodeCordoned, now, String::new());
         } else if then.drain.is_some() && now.drain.is_none() {
             // The node accepts no new VMs but keeps its current ones.
-            events(EventKind::NodeCordoned, "not drained any more");
+            self.node_event(
+                EventKind::NodeCordoned,
+                now,
+                "not drained any more".to_owned(),
+            );
         }
-        if !has_started && then.capacity != now.capacity {
-            events(EventKind::NodeChanged, "what it has");
-        }
-        if then.trust != now.trust {
-            events(EventKind::NodeChanged, "its certificate");
-        }
-        let stays = now.drain.iter().flat_map(|drain| &drain.stays);
-        let knew = |vm: &VmId| then.drain.as_ref().and_then(|drain| drain.stays.get(vm));
-        let new: Vec<_> = stays.filter(|(vm, why)| knew(vm) != Some(why)).collect();
-        for (vm, why) in new {
-            if let Some(vm) = self.after.vms.get(vm) {
-                self.vm_event(EventKind::VmStays, vm, why.clone());
-            }
-        }
+    }
+
+    fn is_new_drain(&self, then: &Node, now: &Node) -> bool {
+        let Some(drain) = &now.drain else {
+            return false;
+        };
+        // Version 1 misses a change of the kind of drain within one millisecond. All members must tell the same events.
+        let sees_kind = self.after.version >= SECOND;
+        then.drain.as_ref().is_none_or(|earlier| {
+            earlier.since != drain.since || (sees_kind && earlier.how != drain.how)
+        })
     }
 
     fn drained(&mut self) {

@@ -27,9 +27,13 @@ pub(super) fn devices(state: &State) -> Result<(), Violation> {
         let key = (node, &released.device.address);
         let Some(id) = released.vm else { continue };
         let vm = state.vms.get(&id).filter(|vm| vm.may_run());
-        let wanted = vm.map(|vm| vm.spec.attachments.devices.wanted.len());
+        let requested_count = vm.map(|vm| vm.spec.attachments.devices.wanted.len());
         let rule = "a device's VM may run, and has as many devices as it requests";
-        require(wanted == Some(state.devices_of(id, node).len()), key, rule)?;
+        require(
+            requested_count == Some(state.devices_of(id, node).len()),
+            key,
+            rule,
+        )?;
     }
     Ok(())
 }

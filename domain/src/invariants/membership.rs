@@ -1,7 +1,7 @@
 //! Invariants of nodes, join tokens and the replacement of the certificate authority.
 
 use super::rule::{Violation, check_names, require};
-use crate::{KEPT_REMOVED, ids::VmId, model::State};
+use crate::{KEPT_REMOVED, model::State};
 
 pub(super) fn nodes(state: &State) -> Result<(), Violation> {
     check_names(state.nodes.values().map(|node| ("", &node.name)))?;
@@ -10,6 +10,7 @@ pub(super) fn nodes(state: &State) -> Result<(), Violation> {
         "cluster",
         "nodes exist only in a founded cluster",
     )?;
+
     for (id, node) in &state.nodes {
         require(*id == node.id, id, "a node's key is its number")?;
         require(
@@ -22,13 +23,14 @@ pub(super) fn nodes(state: &State) -> Result<(), Violation> {
             id,
             "drained nodes accept no new VMs",
         )?;
-        let stays = |vm: &VmId| state.vms.get(vm).is_some_and(|vm| vm.node == *id);
+        let mut staying = node.drain.iter().flat_map(|drain| drain.stays.keys());
         require(
-            node.drain.iter().all(|drain| drain.stays.keys().all(stays)),
+            staying.all(|vm| state.vms.get(vm).is_some_and(|vm| vm.node == *id)),
             id,
             "VMs that could not be moved from a node live there",
         )?;
     }
+
     for id in state.removed.keys() {
         require(
             !state.nodes.contains_key(id) && *id < state.next_node,
@@ -46,12 +48,11 @@ pub(super) fn nodes(state: &State) -> Result<(), Violation> {
 
 pub(super) fn tokens(state: &State) -> Result<(), Violation> {
     for (id, token) in &state.tokens {
-        let waits = |node| {
-            let found = state.nodes.get(&node);
-            found.is_some_and(|node| !node.has_started())
-        };
         require(
-            token.node.is_none_or(waits),
+            token.node.is_none_or(|node| {
+                let found = state.nodes.get(&node);
+                found.is_some_and(|node| !node.has_started())
+            }),
             id,
             "a token's node exists and has not started",
         )?;

@@ -6,7 +6,7 @@ use super::rule::{Violation, require};
 use crate::{
     KEPT_OPERATIONS, MAX_MEMBERS,
     ids::DERIVED_IDS,
-    model::{OperationKind, OperationState, State},
+    model::{Operation, OperationKind, OperationState, State},
 };
 
 pub(super) fn operations(state: &State) -> Result<(), Violation> {
@@ -18,6 +18,7 @@ pub(super) fn operations(state: &State) -> Result<(), Violation> {
             id,
             "operation ids leave room for derived ids",
         )?;
+
         let open = operation.state == OperationState::Open;
         require(
             state.nodes.contains_key(&operation.node)
@@ -25,46 +26,9 @@ pub(super) fn operations(state: &State) -> Result<(), Violation> {
             id,
             "an operation's node exists, or the operation has ended and the node was removed",
         )?;
-        require(
-            operation
-                .results
-                .keys()
-                .all(|index| *index < operation.count),
-            id,
-            "results belong to the operation's children",
-        )?;
-        match operation.kind {
-            OperationKind::Snapshot => {
-                require(
-                    operation.count == 0 && operation.vm.is_some(),
-                    id,
-                    "a capture has a VM and no children",
-                )?;
-            }
-            OperationKind::Fork => require(operation.count > 0, id, "a fork has children")?,
-            OperationKind::Reset | OperationKind::Suspend | OperationKind::Move => require(
-                operation.count == 1 && operation.vm.is_some(),
-                id,
-                "a reset, suspend or move has a VM and one result",
-            )?,
-        }
-        require(
-            operation.to.is_some() == (operation.kind == OperationKind::Move),
-            id,
-            "exactly the moves have a destination",
-        )?;
-        require(
-            !open || operation.to.is_none_or(|to| state.nodes.contains_key(&to)),
-            id,
-            "the destination of an open move exists",
-        )?;
-        let moved = operation.vm.filter(|_| open && operation.to.is_some());
-        let moved = moved.and_then(|vm| state.vms.get(&vm));
-        require(
-            moved.is_none_or(|vm| vm.node == operation.node),
-            id,
-            "a VM that is being moved lives on the operation's node",
-        )?;
+        check_children(operation)?;
+        check_move(state, operation)?;
+
         require(
             open == operation.ended_at.is_none(),
             id,
@@ -85,11 +49,63 @@ pub(super) fn operations(state: &State) -> Result<(), Violation> {
             )?;
         }
     }
+
     require(
         ended <= KEPT_OPERATIONS,
         ended,
         "number of ended operations is bounded",
     )
+}
+
+fn check_children(operation: &Operation) -> Result<(), Violation> {
+    let id = operation.id;
+    require(
+        operation
+            .results
+            .keys()
+            .all(|index| *index < operation.count),
+        id,
+        "results belong to the operation's children",
+    )?;
+    match operation.kind {
+        OperationKind::Snapshot => {
+            require(
+                operation.count == 0 && operation.vm.is_some(),
+                id,
+                "a capture has a VM and no children",
+            )?;
+        }
+        OperationKind::Fork => require(operation.count > 0, id, "a fork has children")?,
+        OperationKind::Reset | OperationKind::Suspend | OperationKind::Move => require(
+            operation.count == 1 && operation.vm.is_some(),
+            id,
+            "a reset, suspend or move has a VM and one result",
+        )?,
+    }
+    Ok(())
+}
+
+fn check_move(state: &State, operation: &Operation) -> Result<(), Violation> {
+    let id = operation.id;
+    let open = operation.state == OperationState::Open;
+    require(
+        operation.to.is_some() == (operation.kind == OperationKind::Move),
+        id,
+        "exactly the moves have a destination",
+    )?;
+    require(
+        !open || operation.to.is_none_or(|to| state.nodes.contains_key(&to)),
+        id,
+        "the destination of an open move exists",
+    )?;
+    let moved = operation.vm.filter(|_| open && operation.to.is_some());
+    let moved = moved.and_then(|vm| state.vms.get(&vm));
+    require(
+        moved.is_none_or(|vm| vm.node == operation.node),
+        id,
+        "a VM that is being moved lives on the operation's node",
+    )?;
+    Ok(())
 }
 
 pub(super) fn group_forks(state: &State) -> Result<(), Violation> {

@@ -1,6 +1,6 @@
 //! Invariants of snapshots.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use super::{
     rule::{Violation, check_names, check_ownership, require},
@@ -12,32 +12,19 @@ use crate::{
 };
 
 pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
-    let named = |snapshot: &'_ Arc<Snapshot>| {
-        let owner = snapshot.ownership.owner.clone();
-        Some((owner, snapshot.name.clone()?))
-    };
-    let named: Vec<(String, String)> = state.snapshots.values().filter_map(named).collect();
-    check_names(named.iter().map(|(owner, name)| (owner.as_str(), name)))?;
-    let used: BTreeSet<SnapshotId> = state
-        .vms
+    let named: Vec<(&str, &String)> = state
+        .snapshots
         .values()
-        .filter_map(|vm| match vm.source {
-            VmSource::Image => None,
-            VmSource::Snapshot(snapshot) => Some(snapshot),
-        })
-        .chain(
-            state
-                .snapshots
-                .values()
-                .filter_map(|snapshot| snapshot.parent),
-        )
-        .chain((state.maps.values().filter(|map| map.is_running())).map(|map| map.snapshot))
+        .filter_map(|snapshot| Some((snapshot.ownership.owner.as_str(), snapshot.name.as_ref()?)))
         .collect();
+    check_names(named.into_iter())?;
     require(
         state.snapshots.is_sound(),
         "snapshots",
         "counts for each owner are correct",
     )?;
+
+    let used = used_snapshots(state);
     let mut references = BTreeSet::new();
     for (id, snapshot) in &state.snapshots {
         let is_unique = snapshot
@@ -48,26 +35,13 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
         require(*id == snapshot.id, id, "a snapshot's key is its id")?;
         check_image(state, snapshot.spec.image, id)?;
         check_spec(&snapshot.spec, snapshot.family, id)?;
-        require(
-            snapshot
-                .nodes
-                .iter()
-                .all(|node| state.nodes.contains_key(node)),
-            id,
-            "a snapshot's nodes exist",
-        )?;
-        let copies = snapshot.copies.len() as u64;
-        require(
-            copies <= u64::from(snapshot.replicas)
-                && (snapshot.copies.iter()).all(|node| state.nodes.contains_key(node)),
-            id,
-            "the nodes chosen for copies exist and are at most as many as requested",
-        )?;
+        check_holders(state, snapshot)?;
         require(
             !snapshot.is_scheduled || snapshot.name.is_none(),
             id,
             "scheduled snapshots have no name",
         )?;
+
         let parent_exists = snapshot
             .parent
             .is_none_or(|parent| state.snapshots.contains_key(&parent));
@@ -82,5 +56,42 @@ pub(super) fn snapshots(state: &State) -> Result<(), Violation> {
             "a snapshot without content is being captured or has dependents",
         )?;
     }
+    Ok(())
+}
+
+/// The snapshots that VMs, other snapshots or running maps depend on.
+fn used_snapshots(state: &State) -> BTreeSet<SnapshotId> {
+    let sources = state.vms.values().filter_map(|vm| match vm.source {
+        VmSource::Image => None,
+        VmSource::Snapshot(snapshot) => Some(snapshot),
+    });
+    let parents = state
+        .snapshots
+        .values()
+        .filter_map(|snapshot| snapshot.parent);
+    let running_maps = state.maps.values().filter(|map| map.is_running());
+    sources
+        .chain(parents)
+        .chain(running_maps.map(|map| map.snapshot))
+        .collect()
+}
+
+fn check_holders(state: &State, snapshot: &Snapshot) -> Result<(), Violation> {
+    let id = snapshot.id;
+    require(
+        snapshot
+            .nodes
+            .iter()
+            .all(|node| state.nodes.contains_key(node)),
+        id,
+        "a snapshot's nodes exist",
+    )?;
+    let copies = snapshot.copies.len() as u64;
+    require(
+        copies <= u64::from(snapshot.replicas)
+            && (snapshot.copies.iter()).all(|node| state.nodes.contains_key(node)),
+        id,
+        "the nodes chosen for copies exist and are at most as many as requested",
+    )?;
     Ok(())
 }

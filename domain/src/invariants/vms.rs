@@ -61,6 +61,7 @@ pub(super) fn vms(state: &State) -> Result<(), Violation> {
         "VMs",
         "indexes, usage and loads match the VMs",
     )?;
+
     let going_back: BTreeSet<VmId> = (state.operations.values())
         .filter(|one| one.kind == OperationKind::Reset && one.state == OperationState::Open)
         .filter_map(|one| one.vm)
@@ -75,53 +76,66 @@ pub(super) fn vms(state: &State) -> Result<(), Violation> {
         require(*id == vm.id, id, "a VM's key is its id")?;
         require(state.nodes.contains_key(&vm.node), id, "a VM's node exists")?;
         check_image(state, vm.spec.image, id)?;
-        require(
-            vm.generation >= vm.boot && vm.boot >= 1,
-            id,
-            "every boot increments the generation",
-        )?;
-        require(
-            vm.reported_boot <= vm.boot,
-            id,
-            "only requested boots are reported",
-        )?;
-        let may_wait = vm.phase == Phase::Restarting && !matches!(vm.power, Power::Stopped { .. });
-        require(
-            vm.next_start.is_none() || may_wait,
-            id,
-            "only VMs that should run and have ended wait for a restart",
-        )?;
+        check_boots(vm)?;
         check_spec(&vm.spec, vm.family, id)?;
         check_place(vm)?;
-        match vm.source {
-            VmSource::Image => require(
-                vm.parent.is_none(),
-                id,
-                "a VM booted from an image has no parent",
-            )?,
-            VmSource::Snapshot(snapshot) => {
-                require(
-                    state.snapshots.contains_key(&snapshot),
-                    id,
-                    "a fork's snapshot exists",
-                )?;
-                require(
-                    vm.parent.is_some() || vm.generation > 1,
-                    id,
-                    "a fork has a parent unless it was reset or suspended",
-                )?;
-            }
-        }
-        let snapshot = match vm.source {
-            VmSource::Image => None,
-            VmSource::Snapshot(snapshot) => state.snapshots.get(&snapshot),
-        };
-        require(
-            vm.power != Power::Suspended || snapshot.is_some_and(|found| found.content.is_some()),
-            id,
-            "a suspended VM has a ready snapshot",
-        )?;
+        check_source(state, vm)?;
     }
+    Ok(())
+}
+
+fn check_boots(vm: &Vm) -> Result<(), Violation> {
+    let id = vm.id;
+    require(
+        vm.generation >= vm.boot && vm.boot >= 1,
+        id,
+        "every boot increments the generation",
+    )?;
+    require(
+        vm.reported_boot <= vm.boot,
+        id,
+        "only requested boots are reported",
+    )?;
+    let may_wait = vm.phase == Phase::Restarting && !matches!(vm.power, Power::Stopped { .. });
+    require(
+        vm.next_start.is_none() || may_wait,
+        id,
+        "only VMs that should run and have ended wait for a restart",
+    )?;
+    Ok(())
+}
+
+fn check_source(state: &State, vm: &Vm) -> Result<(), Violation> {
+    let id = vm.id;
+    match vm.source {
+        VmSource::Image => require(
+            vm.parent.is_none(),
+            id,
+            "a VM booted from an image has no parent",
+        )?,
+        VmSource::Snapshot(snapshot) => {
+            require(
+                state.snapshots.contains_key(&snapshot),
+                id,
+                "a fork's snapshot exists",
+            )?;
+            require(
+                vm.parent.is_some() || vm.generation > 1,
+                id,
+                "a fork has a parent unless it was reset or suspended",
+            )?;
+        }
+    }
+
+    let snapshot = match vm.source {
+        VmSource::Image => None,
+        VmSource::Snapshot(snapshot) => state.snapshots.get(&snapshot),
+    };
+    require(
+        vm.power != Power::Suspended || snapshot.is_some_and(|found| found.content.is_some()),
+        id,
+        "a suspended VM has a ready snapshot",
+    )?;
     Ok(())
 }
 
@@ -162,7 +176,9 @@ fn check_place(vm: &Vm) -> Result<(), Violation> {
 }
 
 pub(super) fn groups(state: &State) -> Result<(), Violation> {
-    let (mut numbers, mut groups, mut ids) = (BTreeSet::new(), BTreeMap::new(), BTreeMap::new());
+    let mut numbers = BTreeSet::new();
+    let mut groups = BTreeMap::new();
+    let mut ids = BTreeMap::new();
     for (id, vm) in &state.vms {
         let Some(group) = &vm.group else { continue };
         require(
@@ -171,7 +187,8 @@ pub(super) fn groups(state: &State) -> Result<(), Violation> {
             "member numbers are unique and bounded",
         )?;
         require(names::is_valid(&group.name), id, "group names are valid")?;
-        let (owner, name) = (&vm.ownership.owner, &group.name);
+        let owner = &vm.ownership.owner;
+        let name = &group.name;
         let shared = (vm.node, owner, name);
         require(
             *groups.entry(group.id).or_insert(shared) == shared,

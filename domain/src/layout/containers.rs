@@ -48,9 +48,10 @@ impl<T: Stored, E: Stored> Stored for Result<T, E> {
 
     fn read(reader: &mut Reader<'_>) -> Result<Self, LayoutError> {
         let is_err: bool = reader.read()?;
-        match is_err {
-            false => reader.read().map(Ok),
-            true => reader.read().map(Err),
+        if is_err {
+            reader.read().map(Err)
+        } else {
+            reader.read().map(Ok)
         }
     }
 }

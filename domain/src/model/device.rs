@@ -68,8 +68,8 @@ pub struct Released {
 }
 
 impl Released {
-    /// True if a VM that asks for `wanted` can use this device.
-    pub fn fits(&self, wanted: &str) -> bool {
+    /// True if a VM that asks for `selector` can use this device.
+    pub fn fits(&self, selector: &str) -> bool {
         let device = &self.device;
         let words = [
             &self.name,
@@ -78,7 +78,7 @@ impl Released {
             &device.address,
             &device.mediated_type,
         ];
-        device.is_ready && words.iter().any(|word| word.eq_ignore_ascii_case(wanted))
+        device.is_ready && words.iter().any(|word| word.eq_ignore_ascii_case(selector))
     }
 }
 

@@ -40,13 +40,14 @@ impl Layers {
 
     /// Slots of layers that are no longer mounted.
     pub fn replaced(&self) -> impl Iterator<Item = u32> {
-        let is_mounted = |layer| {
-            self.mounts
-                .values()
-                .any(|mount| mount.layers.contains(layer))
-        };
         let slots = self.slots.iter();
-        slots.filter_map(move |(slot, layer)| (!is_mounted(layer)).then_some(*slot))
+        slots.filter_map(move |(slot, layer)| (!self.is_mounted(layer)).then_some(*slot))
+    }
+
+    fn is_mounted(&self, layer: &ImageId) -> bool {
+        self.mounts
+            .values()
+            .any(|mount| mount.layers.contains(layer))
     }
 
     /// Returns these layers with other mounts. Every layer keeps its slot. `None` if too few slots are free.

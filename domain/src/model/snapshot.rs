@@ -103,8 +103,11 @@ impl Snapshot {
 
     /// How many nodes have the snapshot on disk. If `replicas` is set, only the nodes in `copies` count.
     pub fn copies_on_disk(&self) -> u32 {
-        let on_disk = |content: &Content| matches!(content.safety, Safety::Disk(_));
-        if !self.content.as_ref().is_some_and(on_disk) {
+        let is_on_disk = self
+            .content
+            .as_ref()
+            .is_some_and(|content| matches!(content.safety, Safety::Disk(_)));
+        if !is_on_disk {
             return 0;
         }
         let held = match self.replicas {

@@ -103,7 +103,8 @@ impl VmSpec {
         })
     }
 
-    /// Sets the egress policy of a VM with a network. `all` and `none` without rules keep the form that all agents read.
+    /// Sets the egress policy of a VM with a network. `all` and `none` without rules keep the form that all agents
+    /// read.
     pub fn set_egress_policy(&mut self, policy: Arc<Policy>) {
         if let Network::User { egress } = &mut self.network {
             *egress = *policy != Policy::of(Scope::None);
@@ -134,9 +135,10 @@ impl VmSpec {
 
     /// Estimated private memory of a fork whose stream has `stream_bytes`. A device needs a copy of every page.
     pub fn memory_of_fork(&self, stream_bytes: u64) -> u64 {
-        match self.has_devices() {
-            true => memory_of_boot(self.memory_bytes),
-            false => memory_of_fork(self.memory_bytes, stream_bytes),
+        if self.has_devices() {
+            memory_of_boot(self.memory_bytes)
+        } else {
+            memory_of_fork(self.memory_bytes, stream_bytes)
         }
     }
 }

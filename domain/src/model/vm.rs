@@ -293,6 +293,7 @@ impl Vm {
             VmSource::Image => memory_of_boot(spec.memory_bytes),
             VmSource::Snapshot(_) => spec.memory_of_fork(0),
         };
+
         Self {
             id,
             name,

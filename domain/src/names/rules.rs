@@ -7,11 +7,14 @@ pub const MAX_NAME: usize = 63;
 
 /// True if a name matches `[a-z0-9][a-z0-9-]{0,62}`.
 pub fn is_valid(name: &str) -> bool {
-    let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit();
     let bytes = name.as_bytes();
     bytes.len() <= MAX_NAME
-        && bytes.first().is_some_and(|&b| plain(b))
-        && bytes.iter().all(|&b| plain(b) || b == b'-')
+        && bytes.first().is_some_and(|&b| is_lowercase_or_digit(b))
+        && bytes.iter().all(|&b| is_lowercase_or_digit(b) || b == b'-')
+}
+
+fn is_lowercase_or_digit(b: u8) -> bool {
+    b.is_ascii_lowercase() || b.is_ascii_digit()
 }
 
 /// Refuses an invalid name.
@@ -41,13 +44,14 @@ pub fn check_owner(field: &str, owner: &str) -> Result<(), Rejection> {
 
 /// True if the key of a setting or secret follows [`super::KEY_RULE`].
 pub fn is_key(key: &str) -> bool {
-    let first = |b: u8| b.is_ascii_alphabetic() || b == b'_';
     let bytes = key.as_bytes();
     bytes.len() <= MAX_NAME
-        && bytes.first().is_some_and(|&b| first(b))
+        && bytes
+            .first()
+            .is_some_and(|&b| b.is_ascii_alphabetic() || b == b'_')
         && bytes
             .iter()
-            .all(|&b| first(b) || b.is_ascii_digit() || b == b'.' || b == b'-')
+            .all(|&b| b.is_ascii_alphanumeric() || b"_.-".contains(&b))
 }
 
 /// Formats invalid input for messages: escaped and truncated, because it may be long or hostile.

@@ -72,6 +72,7 @@ where
         let found = all.find(|one| one.ownership().owner == owner);
         return found.ok_or_else(|| not_found(T::KIND, text));
     }
+
     let mut others = Vec::new();
     for one in named(text).filter(is_seen) {
         if one.ownership().owner == by.owner {
@@ -79,19 +80,18 @@ where
         }
         others.push(one);
     }
-    let by_id = || {
-        find_by_id(T::KIND, text, |range| {
+
+    // A whole id takes precedence over the names of other owners. A prefix of an id does not.
+    let is_whole_id = text.len() == ULID_LEN && prefix(text).is_some();
+    if others.is_empty() || is_whole_id {
+        let by_id = find_by_id(T::KIND, text, |range| {
             within(range).filter(|(_, one)| is_seen(one))
-        })
-    };
-    match others.as_slice() {
-        [] => by_id(),
-        _ if text.len() == ULID_LEN && prefix(text).is_some() => by_id().or_else(|_| {
-            // The text has the form of an id but is only a name.
-            only_one(by, text, &others)
-        }),
-        _ => only_one(by, text, &others),
+        });
+        if by_id.is_ok() || others.is_empty() {
+            return by_id;
+        }
     }
+    only_one(by, text, &others)
 }
 
 /// Returns the only element of `others`. Refuses if there are several.

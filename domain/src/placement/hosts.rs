@@ -85,9 +85,9 @@ impl Host<'_> {
     /// Free memory in bytes, minus the memory of VMs that the node's report may not include yet. A report above the
     /// node's total memory is capped.
     pub(super) fn free_bytes(&self) -> Option<u64> {
-        let said = u64::from(self.room?.memory_mib) << 20;
-        let said = said.min(self.memory_bytes);
-        Some(said.saturating_sub(self.load.unseen_bytes))
+        let reported = u64::from(self.room?.memory_mib) << 20;
+        let reported = reported.min(self.memory_bytes);
+        Some(reported.saturating_sub(self.load.unseen_bytes))
     }
 
     /// Free disk space in bytes.
@@ -97,20 +97,22 @@ impl Host<'_> {
 
     /// The number of the request's VMs that fit on the node, and what limits it. Ignores `ineligible`.
     pub(super) fn most(&self, request: &Request) -> (u32, Limit) {
-        let of = |room: u64, each: u64| room.checked_div(each).unwrap_or(u64::MAX);
         let beyond = self
             .memory_bytes
             .checked_sub(self.load.promised_bytes().saturating_add(self.shared_bytes));
         let mut most = (
-            of(beyond.unwrap_or(0), request.memory_bytes),
+            times_fitting(beyond.unwrap_or(0), request.memory_bytes),
             Limit::Promised,
         );
         if let Some(free) = self.free_bytes() {
-            most = least(most, (of(free, request.memory_bytes), Limit::Memory));
+            most = least(
+                most,
+                (times_fitting(free, request.memory_bytes), Limit::Memory),
+            );
         }
         if let Some(free) = self.free_disk() {
             let beyond = free.checked_sub(self.disk_bytes);
-            let fit = beyond.map_or(0, |beyond| of(beyond, request.disk_bytes));
+            let fit = beyond.map_or(0, |beyond| times_fitting(beyond, request.disk_bytes));
             most = least(most, (fit, Limit::Disk));
         }
         if let Some(vms) = self.devices_for {
@@ -136,6 +138,11 @@ impl Host<'_> {
         let cpus = cpus * FULL / (u128::from(self.cpus.max(1)) * CPUS_EACH);
         u64::try_from(memory.max(cpus)).unwrap_or(u64::MAX)
     }
+}
+
+/// How many times `each` fits into `room`; unlimited if `each` is 0.
+fn times_fitting(room: u64, each: u64) -> u64 {
+    room.checked_div(each).unwrap_or(u64::MAX)
 }
 
 pub(super) fn least(one: (u64, Limit), other: (u64, Limit)) -> (u64, Limit) {

@@ -21,17 +21,17 @@ pub struct Refusal {
 /// room.
 pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
     let most: Vec<(u32, Limit)> = hosts.iter().map(|host| host.most(request)).collect();
-    let fit = |number: &usize| hosts[*number].ineligible.is_none();
+    let is_eligible = |number: &usize| hosts[*number].ineligible.is_none();
     let room: u64 = (0..hosts.len())
-        .filter(fit)
+        .filter(is_eligible)
         .map(|number| u64::from(most[number].0))
         .sum();
     let short = request.count.saturating_sub(room as u32);
 
     let mut lacking = vec![0_u32; hosts.len()];
-    let lacks = |number: &usize| fit(number) && most[*number].1 != Limit::One;
+    let lacks_room = |number: &usize| is_eligible(number) && most[*number].1 != Limit::One;
     let mut lowest: BinaryHeap<_> = (0..hosts.len())
-        .filter(lacks)
+        .filter(lacks_room)
         .map(|number| Reverse((most[number].0, number)))
         .collect();
     for _ in 0..short {
@@ -40,11 +40,11 @@ pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
             lowest.push(Reverse((has + 1, number)));
         }
     }
+
     let mut order: Vec<usize> = (0..hosts.len()).collect();
     // Nodes that lack room are more informative than nodes that cannot take any VM.
-    order.sort_by_key(|number| (Reverse(lacking[*number]), !fit(number)));
-    let telling = |number: &usize| !fit(number) || lacking[*number] > 0 || !lacks(number);
-    order.retain(telling);
+    order.sort_by_key(|number| (Reverse(lacking[*number]), !is_eligible(number)));
+    order.retain(|number| !is_eligible(number) || lacking[*number] > 0 || !lacks_room(number));
     let more = order.len().saturating_sub(LISTED);
     let mut reasons: Vec<Problem> = order
         .iter()
@@ -58,7 +58,7 @@ pub(super) fn refusal(request: &Request, hosts: &[Host<'_>]) -> Refusal {
 }
 
 fn reason(request: &Request, host: &Host<'_>, limit: Limit, short: u32) -> Problem {
-    let (node, mib) = (host.name.to_owned(), |bytes: u64| bytes >> 20);
+    let node = host.name.to_owned();
     let each_mib = request.memory_bytes.div_ceil(1 << 20);
     match (host.ineligible, limit) {
         (Some(ineligible), _) => ineligible.problem(node),
@@ -87,4 +87,9 @@ fn reason(request: &Request, host: &Host<'_>, limit: Limit, short: u32) -> Probl
         (None, Limit::Devices) => Problem::NodeLacksFreeDevices { node, short },
         (None, Limit::One) => Problem::NodeTakesOne { node },
     }
+}
+
+/// Converts bytes to MiB, rounding down.
+fn mib(bytes: u64) -> u64 {
+    bytes >> 20
 }

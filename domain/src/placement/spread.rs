@@ -21,27 +21,15 @@ struct Zone {
 
 /// Places the VMs one by one, each in the zone with the fewest of them, on the node with the fewest.
 pub(super) fn spread(request: &Request, takers: &[EligibleHost<'_>]) -> Vec<NodeId> {
-    let place = |number: usize, here: u32| -> Option<Reverse<Place>> {
-        let EligibleHost { host, most } = takers[number];
-        let load = host.load_with(request, here + 1);
-        let vms = host.vms + here as usize;
-        let place = (here, host.moves_bytes, load, vms, host.node, number);
-        (here < most).then_some(Reverse(place))
-    };
     let mut zones: BTreeMap<&str, Zone> = BTreeMap::new();
     for (number, taker) in takers.iter().enumerate() {
         let zone = zones.entry(taker.host.zone).or_default();
-        zone.places.extend(place(number, 0));
+        zone.places.extend(next_place(request, takers, number, 0));
     }
     let mut zones: Vec<Zone> = zones.into_values().collect();
-    let best = |zones: &[Zone], number: usize| {
-        let Zone { places, here } = &zones[number];
-        places
-            .peek()
-            .map(|Reverse(place)| Reverse((*here, *place, number)))
-    };
+
     let mut next: BinaryHeap<_> = (0..zones.len())
-        .filter_map(|number| best(&zones, number))
+        .filter_map(|number| zone_rank(&zones, number))
         .collect();
     let mut nodes = Vec::with_capacity(request.count as usize);
     while nodes.len() < request.count as usize {
@@ -51,9 +39,32 @@ pub(super) fn spread(request: &Request, takers: &[EligibleHost<'_>]) -> Vec<Node
         nodes.push(node);
         let zone = &mut zones[number];
         zone.places.pop();
-        zone.places.extend(place(taker, here + 1));
+        zone.places
+            .extend(next_place(request, takers, taker, here + 1));
         zone.here += 1;
-        next.extend(best(&zones, number));
+        next.extend(zone_rank(&zones, number));
     }
     nodes
+}
+
+/// The rank of one more VM on the host `number`, which already gets `here`. `None` if the host is full.
+fn next_place(
+    request: &Request,
+    takers: &[EligibleHost<'_>],
+    number: usize,
+    here: u32,
+) -> Option<Reverse<Place>> {
+    let EligibleHost { host, most } = takers[number];
+    let load = host.load_with(request, here + 1);
+    let vms = host.vms + here as usize;
+    let place = (here, host.moves_bytes, load, vms, host.node, number);
+    (here < most).then_some(Reverse(place))
+}
+
+/// The rank of the zone `number`: the VMs that it already gets, then its best place. `None` if the zone is full.
+fn zone_rank(zones: &[Zone], number: usize) -> Option<Reverse<(u32, Place, usize)>> {
+    let Zone { places, here } = &zones[number];
+    places
+        .peek()
+        .map(|Reverse(place)| Reverse((*here, *place, number)))
 }

@@ -1,7 +1,5 @@
 //! Validates the request for a map.
 
-use std::sync::Arc;
-
 use crate::{
     apply::{
         egress,
@@ -11,7 +9,7 @@ use crate::{
     egress::Policy,
     kind::ObjectKind,
     limits::{MAP_ITEMS, MAP_JOB, MAPS_HELD, MAPS_HELD_OF_OWNER, MAPS_OF_OWNER, most_of},
-    model::{Map, MapJob, Millis, Serving, State},
+    model::{MapJob, Millis, Serving, State},
     names,
     owners::Actor,
     problem::Problem,
@@ -35,15 +33,18 @@ pub(super) fn check(
 ) -> Result<(), Rejection> {
     if let Some(name) = name {
         names::check_name("name", name)?;
-        let is_it =
-            |map: &Arc<Map>| map.name.as_deref() == Some(name) && map.ownership.owner == by.owner;
-        if state.maps.values().any(is_it) {
+        let is_taken = state
+            .maps
+            .values()
+            .any(|map| map.name.as_deref() == Some(name) && map.ownership.owner == by.owner);
+        if is_taken {
             return Err(Rejection::NameTaken {
                 kind: ObjectKind::Map,
                 name: name.to_owned(),
             });
         }
     }
+
     if !KEPT_FOR.contains(&kept_for) {
         return Err(invalid("keptForMs", Problem::BadRetention));
     }
@@ -57,15 +58,26 @@ pub(super) fn check(
             &Serving::default(),
         )?;
     }
+
+    check_room(state, by, job)
+}
+
+/// Converts bytes to MiB, rounding up.
+fn mib(bytes: u64) -> u64 {
+    bytes.div_ceil(1 << 20)
+}
+
+/// Refuses a job that would exceed the number or the total size of maps, for its owner or for the cluster.
+fn check_room(state: &State, by: &Actor, job: &MapJob) -> Result<(), Rejection> {
     let own = state.maps.values();
     let own = own.filter(|map| map.ownership.owner == by.owner);
-    let (mut maps, mut held) = (1, most_of(job));
+    let mut maps = 1;
+    let mut held = most_of(job);
     for map in own {
         maps += 1;
         held += map.held_bytes();
     }
     let all: u64 = state.maps.values().map(|map| map.held_bytes()).sum();
-    let mib = |bytes: u64| bytes.div_ceil(1 << 20);
 
     let mut exceeded = Vec::new();
     if maps > MAPS_OF_OWNER {
@@ -81,13 +93,13 @@ pub(super) fn check(
             max_mib: mib(MAPS_HELD),
         });
     }
-    match exceeded.is_empty() {
-        true => Ok(()),
-        false => Err(Rejection::OverQuota {
+    if !exceeded.is_empty() {
+        return Err(Rejection::OverQuota {
             owner: by.owner.clone(),
             exceeded,
-        }),
+        });
     }
+    Ok(())
 }
 
 fn check_job(job: &MapJob) -> Result<(), Rejection> {
@@ -98,17 +110,21 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
     if !job.inputs.is_empty() && job.inputs.len() != job.count as usize {
         return Err(invalid("inputs", Problem::InputsMismatch));
     }
+
     if job.argv.first().is_none_or(Vec::is_empty) {
         return Err(invalid("argv", Problem::NoProgram));
     }
-    let holds_nul = |bytes: &[u8]| bytes.contains(&0);
-    if job.argv.iter().any(|word| holds_nul(word)) {
+    if job.argv.iter().any(|word| word.contains(&0)) {
         return Err(invalid("argv", Problem::ContainsNul));
     }
-    let is_setting = |text: &String| text.contains('=') && !holds_nul(text.as_bytes());
-    if !job.env.iter().all(is_setting) {
+    let is_env_valid = job
+        .env
+        .iter()
+        .all(|text| text.contains('=') && !text.contains('\0'));
+    if !is_env_valid {
         return Err(invalid("env", Problem::BadEnvironment));
     }
+
     if job.parallel > MAX_PARALLEL {
         let problem = Problem::AtMost {
             max: MAX_PARALLEL as usize,
@@ -128,15 +144,13 @@ fn check_job(job: &MapJob) -> Result<(), Rejection> {
         let problem = Problem::SpreadAndNode;
         return Err(invalid("spread", problem));
     }
+
     check_line("user", &job.user)?;
     check_line("node", &job.node)?;
-    if job
-        .reduce
-        .as_ref()
-        .is_some_and(|line| holds_nul(line.as_bytes()))
-    {
+    if job.reduce.as_ref().is_some_and(|line| line.contains('\0')) {
         return Err(invalid("reduce", Problem::ContainsNul));
     }
+
     if job.bytes() > MAP_JOB {
         return Err(invalid(
             "inputs",

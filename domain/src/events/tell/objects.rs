@@ -122,7 +122,7 @@ impl EventWriter<'_> {
     }
 
     fn snapshot(&mut self, then: &Snapshot, now: &Snapshot) {
-        let events = self.events.len();
+        let events_before = self.events.len();
         let is_new = then.content.is_none() && now.content.is_some();
         if is_new && let Some(content) = &now.content {
             let pause = match content.report.pause_us {
@@ -133,6 +133,7 @@ impl EventWriter<'_> {
             let node = nodes.collect::<Vec<_>>().join(",");
             self.snapshot_event_on(EventKind::SnapshotReady, now, pause, node);
         }
+
         match (&then.name, &now.name) {
             (then, now) if then == now => {}
             (_, Some(_)) => self.snapshot_event(EventKind::SnapshotNamed, now, String::new()),
@@ -141,6 +142,7 @@ impl EventWriter<'_> {
             }
             (None, None) => {}
         }
+
         for node in now.nodes.difference(&then.nodes).filter(|_| !is_new) {
             let node = self.node_name(*node);
             self.snapshot_event_on(EventKind::SnapshotHeld, now, String::new(), node);
@@ -149,13 +151,10 @@ impl EventWriter<'_> {
             let node = self.node_name(*node);
             self.snapshot_event_on(EventKind::SnapshotLost, now, now.lost.clone(), node);
         }
-        let is_on_disk = |snapshot: &Snapshot| {
-            let content = snapshot.content.as_ref();
-            content.is_some_and(|content| content.safety != Safety::Memory)
-        };
         if is_on_disk(now) && !is_on_disk(then) {
             self.snapshot_event(EventKind::SnapshotSecured, now, String::new());
         }
+
         if then.warm != now.warm {
             self.snapshot_event(EventKind::SnapshotWarmed, now, now.warm.to_string());
         }
@@ -166,7 +165,8 @@ impl EventWriter<'_> {
         if then.life != now.life {
             self.snapshot_event(EventKind::SnapshotKept, now, life_text(now.life));
         }
-        if self.events.len() == events {
+
+        if self.events.len() == events_before {
             self.snapshot_event(EventKind::SnapshotChanged, now, String::new());
         }
     }
@@ -240,4 +240,9 @@ impl EventWriter<'_> {
             ..event
         });
     }
+}
+
+fn is_on_disk(snapshot: &Snapshot) -> bool {
+    let content = snapshot.content.as_ref();
+    content.is_some_and(|content| content.safety != Safety::Memory)
 }

@@ -48,11 +48,24 @@ impl EventWriter<'_> {
     }
 
     fn vm(&mut self, then: &Vm, now: &Vm) {
-        let events = self.events.len();
+        let events_before = self.events.len();
+        self.vm_location(then, now);
+        self.vm_power(then, now);
+        self.vm_settings(then, now);
+
+        let is_reported = self.events.len() > events_before;
+        if !is_reported && self.comparable(then) != self.comparable(now) {
+            self.vm_event(EventKind::VmChanged, now, now.reason.clone());
+        }
+    }
+
+    /// Reports that a VM was restored or moved.
+    fn vm_location(&mut self, then: &Vm, now: &Vm) {
         if let Some(restored) = &now.restored
             && then.restored != now.restored
         {
-            let (from, lost) = (self.node_name(restored.from), restored.lost());
+            let from = self.node_name(restored.from);
+            let lost = restored.lost();
             let seconds = lost / 1000;
             let detail = format!("from {from}: the last {seconds} s before that was lost are lost");
             self.vm_event(EventKind::VmRestored, now, detail);
@@ -60,8 +73,13 @@ impl EventWriter<'_> {
             let from = format!("from {}", self.node_name(then.node));
             self.vm_event(EventKind::VmMoved, now, from);
         }
-        let run = |vm: &Vm| (vm.phase, vm.reported_boot, vm.restarts);
-        let has_changed = run(then) != run(now);
+    }
+
+    /// Reports changes of the requested power state, of the phase and of readiness.
+    fn vm_power(&mut self, then: &Vm, now: &Vm) {
+        let has_changed = then.phase != now.phase
+            || then.reported_boot != now.reported_boot
+            || then.restarts != now.restarts;
         if then.power != now.power && (!has_changed || now.phase == Phase::Pending) {
             let power = match now.power {
                 Power::Running => "running",
@@ -72,8 +90,9 @@ impl EventWriter<'_> {
             };
             self.vm_event(EventKind::VmWanted, now, power.to_owned());
         }
-        let goes = matches!(now.phase, Phase::Running | Phase::Paused);
-        if then.is_going_back && now.boot > then.boot && goes {
+
+        let has_process = matches!(now.phase, Phase::Running | Phase::Paused);
+        if then.is_going_back && now.boot > then.boot && has_process {
             self.vm_event(EventKind::VmReset, now, String::new());
         } else if has_changed || (then.boot != now.boot && now.phase == Phase::Pending) {
             self.phase(now);
@@ -81,6 +100,10 @@ impl EventWriter<'_> {
         if !now.failed_steps.is_empty() && then.failed_steps != now.failed_steps {
             self.vm_event(EventKind::VmUnready, now, now.failed_steps.join("; "));
         }
+    }
+
+    /// Reports changes of sharing, lifetime, disk size and egress policy.
+    fn vm_settings(&mut self, then: &Vm, now: &Vm) {
         let sharing = (EventKind::VmShared, EventKind::VmUnshared);
         for (kind, with) in super::objects::sharing(&then.ownership, &now.ownership, sharing) {
             self.vm_event(kind, now, with);
@@ -95,24 +118,20 @@ impl EventWriter<'_> {
         if then.spec.egress_policy() != now.spec.egress_policy() && self.after.has_feature(EGRESS) {
             self.vm_event(EventKind::VmChanged, now, "egress policy".to_owned());
         }
-        let is_reported = self.events.len() > events;
-        // Ignores what has other events: the flag that an open operation sets, and the end of the first boot.
-        let sees_serving = self.after.has_feature(SERVING_EVENTS);
-        let unmarked = |vm: &Vm| {
-            let mut vm = Vm {
-                is_going_back: false,
-                first_boot: None,
-                last_capture: None,
-                ..vm.clone()
-            };
-            if !sees_serving {
-                (vm.ports, vm.serving) = Default::default();
-            }
-            vm
+    }
+
+    /// A VM without the fields that have other events: the flag that an open operation sets, and the first boot.
+    fn comparable(&self, vm: &Vm) -> Vm {
+        let mut vm = Vm {
+            is_going_back: false,
+            first_boot: None,
+            last_capture: None,
+            ..vm.clone()
         };
-        if !is_reported && unmarked(then) != unmarked(now) {
-            self.vm_event(EventKind::VmChanged, now, now.reason.clone());
+        if !self.after.has_feature(SERVING_EVENTS) {
+            (vm.ports, vm.serving) = Default::default();
         }
+        vm
     }
 
     fn phase(&mut self, vm: &Vm) {

@@ -1,5 +1,5 @@
-//! Rules for the change that one command makes to the state. The functions that check a rule return a description of the
-//! violation, or `None`.
+//! Rules for the change that one command makes to the state. The functions that check a rule return a description of
+//! the violation, or `None`.
 
 use std::collections::BTreeMap;
 
