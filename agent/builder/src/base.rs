@@ -38,7 +38,8 @@ pub async fn import(
         tiny.cmdline,
         free_bytes
     ]);
-    let import = async |name: &str| {
+
+    cached(cluster, &inputs, async |name| {
         let header = ImportImageHeader {
             name: name.to_owned(),
             cmdline: MARK.to_owned(),
@@ -53,8 +54,8 @@ pub async fn import(
         container
             .import(cluster.reach, tiny, header, &idle, free_bytes)
             .await
-    };
-    cached(cluster, &inputs, import).await
+    })
+    .await
 }
 
 /// Returns the id of the image for `inputs`. If there is none, `create` makes it under the given name.

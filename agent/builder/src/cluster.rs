@@ -31,8 +31,10 @@ pub struct Cluster<'a> {
 
 impl<'a> Cluster<'a> {
     pub async fn boot(self, mut request: v1::CreateVmRequest) -> Result<RunningVm<'a>, Failure> {
-        (request.name, request.request_id) = (new_name(), Ulid::new().to_string());
-        (request.keep, request.wait) = (Some(self.lease.keeps()), true);
+        request.name = new_name();
+        request.request_id = Ulid::new().to_string();
+        request.keep = Some(self.lease.keeps());
+        request.wait = true;
         let created = self.reach.change(&request.request_id, async |attempt| {
             attempt
                 .vms()
@@ -43,7 +45,8 @@ impl<'a> Cluster<'a> {
     }
 
     pub async fn fork(self, snapshot: &str, name: String) -> Result<RunningVm<'a>, Failure> {
-        let (source, keep) = (format!("@{snapshot}"), Some(self.lease.keeps()));
+        let source = format!("@{snapshot}");
+        let keep = Some(self.lease.keeps());
         let forked = change!(
             self.reach,
             vms.fork,
@@ -190,7 +193,8 @@ impl<'a> Cluster<'a> {
 
     /// Takes a snapshot, which ends with the build unless it gets a name.
     pub async fn capture(self, machine: &RunningVm<'_>) -> Result<String, Failure> {
-        let (vm, keep) = (machine.id.clone(), Some(self.lease.keeps()));
+        let vm = machine.id.clone();
+        let keep = Some(self.lease.keeps());
         Ok(change!(
             self.reach,
             snapshots.create_snapshot,

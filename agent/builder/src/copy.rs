@@ -28,16 +28,17 @@ const FIND_FOLDERS: &str =
     r#"xargs -0 sh -c 'for path; do [ -d "$0/$path" ] && printf y || printf n; done' "$0""#;
 
 pub async fn folders(steps: &mut Steps<'_>, paths: &[String], user: &str) -> Result<(), Failure> {
-    let create = async |machine: &RunningVm<'_>| {
-        let (uid, gid) = machine.owner(user).await?;
-        for path in paths {
-            machine
-                .run(tool(&[SCRIPT, "folder", &format!("{uid}:{gid}"), path]))
-                .await?;
-        }
-        Ok(())
-    };
-    steps.step(json!(["folders", paths, user]), create).await
+    steps
+        .step(json!(["folders", paths, user]), async |machine| {
+            let (uid, gid) = machine.owner(user).await?;
+            for path in paths {
+                machine
+                    .run(tool(&[SCRIPT, "folder", &format!("{uid}:{gid}"), path]))
+                    .await?;
+            }
+            Ok(())
+        })
+        .await
 }
 
 /// The files of a `COPY`, an `ADD` or a bind mount.
@@ -56,7 +57,8 @@ enum Origin {
 impl CopiedFiles {
     /// Collects files of the build's folder, downloads and here-documents.
     pub async fn here(transfer: Transfer, context: &Arc<Context>) -> Result<Self, Failure> {
-        let (work, mut bundle) = (Work::new()?, Bundle::default());
+        let work = Work::new()?;
+        let mut bundle = Bundle::default();
         for source in &transfer.sources {
             bundle.append(match source {
                 TransferSource::Path(url) if transfer.is_add && is_remote(url) => {
@@ -67,20 +69,24 @@ impl CopiedFiles {
                     return Err(Failure::refused("--checksum needs a URL", ""));
                 }
                 TransferSource::Text { name, content, .. } => {
-                    let ((file, path), mut one) = (work.scratch().create()?, Bundle::default());
+                    let (file, path) = work.scratch().create()?;
+                    let mut one = Bundle::default();
                     work.scratch().append(&file, content.as_bytes())?;
                     one.add_file(name.as_ref(), path, Some(0o644))?;
                     one
                 }
                 TransferSource::Path(pattern) => {
-                    let (context, pattern, transfer) =
-                        (Arc::clone(context), pattern.clone(), transfer.clone());
-                    let list =
-                        move |scratch: &Scratch| list(&context, &pattern, &transfer, scratch);
-                    work.run("listing files", list).await?
+                    let context = Arc::clone(context);
+                    let pattern = pattern.clone();
+                    let transfer = transfer.clone();
+                    work.run("listing files", move |scratch| {
+                        list(&context, &pattern, &transfer, scratch)
+                    })
+                    .await?
                 }
             });
         }
+
         let read = work.run("reading files", move |scratch| {
             bundle.digest(scratch).map(|digest| (bundle, digest))
         });
@@ -110,7 +116,8 @@ impl CopiedFiles {
         let (bundle, work) = match self.origin {
             Origin::Here(bundle, _, work) => (bundle, work),
             Origin::Snapshot(snapshot) => {
-                let (work, other) = (Work::new()?, cluster.fork(&snapshot, new_name()).await?);
+                let work = Work::new()?;
+                let other = cluster.fork(&snapshot, new_name()).await?;
                 let bundle = pack(&other, &self.transfer, &work).await?;
                 cluster.remove(other).await?;
                 (bundle, work)
@@ -147,10 +154,8 @@ fn selected(
     pattern: &str,
     transfer: &Transfer,
 ) -> io::Result<Bundle> {
-    let (excludes, was_empty) = (
-        Ignore::new(transfer.excludes.iter().map(String::as_str))?,
-        files.is_empty(),
-    );
+    let excludes = Ignore::new(transfer.excludes.iter().map(String::as_str))?;
+    let was_empty = files.is_empty();
     files.exclude(&excludes);
     if transfer.keeps_parents && (was_empty || !files.is_empty()) {
         files.keep_parents(path, pattern);
@@ -163,29 +168,16 @@ fn selected(
 /// Downloads a file or a repository.
 async fn fetch(url: &str, transfer: &Transfer, work: &Work) -> Result<Bundle, Failure> {
     if git::is_repository(url) {
-        let (url, transfer) = (url.to_owned(), transfer.clone());
-        let checked_out = work.run("fetching", move |scratch| {
-            let commit = transfer.checksum.as_deref().unwrap_or_default();
-            let (root, folder) = git::check_out(&url, commit, scratch)?;
-            let ignore = if transfer.keeps_git_folder {
-                ""
-            } else {
-                "**/.git"
-            };
-            let mut files = Bundle::default();
-            files.add_local(&Context::new(&root, ignore)?, &folder, false, scratch)?;
-            selected(files, &folder, "", &transfer)
-        });
-        return checked_out.await;
+        return fetch_repository(url, transfer, work).await;
     }
+
     let file = http::download(url, transfer.checksum.as_deref(), work.scratch());
     let file = work.shown("downloading", 0, file).await.map_err(refused)?;
+
     let path = url.split(['?', '#']).next().unwrap_or(url);
     let name = path.rsplit('/').find(|name| !name.is_empty());
-    let (name, unpacks) = (
-        name.unwrap_or(path).to_owned(),
-        transfer.unpacks == Some(true),
-    );
+    let name = name.unwrap_or(path).to_owned();
+    let unpacks = transfer.unpacks == Some(true);
     let read = work.run("reading files", move |scratch| {
         let mut files = Bundle::default();
         files
@@ -193,6 +185,24 @@ async fn fetch(url: &str, transfer: &Transfer, work: &Work) -> Result<Bundle, Fa
             .map(|()| files)
     });
     read.await
+}
+
+async fn fetch_repository(url: &str, transfer: &Transfer, work: &Work) -> Result<Bundle, Failure> {
+    let url = url.to_owned();
+    let transfer = transfer.clone();
+    let checked_out = work.run("fetching", move |scratch| {
+        let commit = transfer.checksum.as_deref().unwrap_or_default();
+        let (root, folder) = git::check_out(&url, commit, scratch)?;
+        let ignore = if transfer.keeps_git_folder {
+            ""
+        } else {
+            "**/.git"
+        };
+        let mut files = Bundle::default();
+        files.add_local(&Context::new(&root, ignore)?, &folder, false, scratch)?;
+        selected(files, &folder, "", &transfer)
+    });
+    checked_out.await
 }
 
 /// Fetches the files of `--from` out of a fork of their stage.
@@ -218,11 +228,13 @@ async fn pack(
                 "",
             ));
         }
+
         for path in found.split_terminator('\0') {
             let (file, archive) = work.scratch().create()?;
             let mut store = |bytes: &[u8]| work.scratch().append(&file, bytes);
             let packed = machine.exec(tool(&[SCRIPT, "pack", path]), None, &mut store);
             check(work.shown("fetching files", 0, packed).await?)?;
+
             let is_folder = path.ends_with('/');
             let read = work.run("reading files", move |scratch| {
                 let mut one = Bundle::default();

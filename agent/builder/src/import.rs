@@ -39,20 +39,22 @@ pub fn kernel(folder: &Path) -> Result<Tiny, Failure> {
 
 /// Returns how to pull images. Without `mirrors`, uses those of Docker's daemon.
 pub fn pull(mirrors: &[String], refreshes: bool) -> Pull {
-    let of_docker = || {
-        let text = std::fs::read("/etc/docker/daemon.json").ok()?;
-        let mut settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
-        serde_json::from_value(settings.get_mut("registry-mirrors")?.take()).ok()
-    };
     Pull {
         refreshes,
         login: Login::Stored,
         mirrors: match mirrors {
-            [] => of_docker().unwrap_or_default(),
-            given => given.to_vec(),
+            [] => docker_mirrors().unwrap_or_default(),
+            _ => mirrors.to_vec(),
         },
         warn,
     }
+}
+
+/// The registry mirrors that Docker uses on this host.
+fn docker_mirrors() -> Option<Vec<String>> {
+    let text = std::fs::read("/etc/docker/daemon.json").ok()?;
+    let mut settings: serde_json::Value = serde_json::from_slice(&text).ok()?;
+    serde_json::from_value(settings.get_mut("registry-mirrors")?.take()).ok()
 }
 
 pub(crate) fn warn(what: &str, error: &dyn std::error::Error) {
@@ -75,7 +77,8 @@ impl Container {
     }
 
     pub async fn find(location: &Location, pull: Pull) -> Result<Self, Failure> {
-        let (work, location) = (Work::new()?, location.clone());
+        let work = Work::new()?;
+        let location = location.clone();
         let what = "reading the image";
         let found = match location {
             Location::Registry(_) => {
@@ -106,12 +109,14 @@ impl Container {
         let Self { image, work } = self;
         let kernel = LocalFile::check(ImageFileKind::Kernel, &tiny.kernel).await?;
         let initrd = LocalFile::check(ImageFileKind::Initrd, &tiny.initrd).await?;
+
         let layers = work.shown(
             "downloading",
             image.download_bytes(),
             image.layers(work.scratch()),
         );
         let layers = layers.await.map_err(advised)?;
+
         let mut root = work
             .run("unpacking", move |scratch| Root::unpack(&layers, scratch))
             .await?;
@@ -121,6 +126,7 @@ impl Container {
         }
         root.make_bootable(config, work.scratch())
             .map_err(refused)?;
+
         let disk = work
             .run("writing the disk", move |scratch| {
                 root.write_disk(free, scratch)

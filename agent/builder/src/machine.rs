@@ -97,11 +97,10 @@ impl<'a> RunningVm<'a> {
         input: Option<&Path>,
     ) -> Result<String, Failure> {
         let mut text = Vec::new();
-        let mut keep = |bytes: &[u8]| match text.len() < MAX_TEXT {
-            true => text.write_all(bytes),
-            false => Err(io::Error::other("the guest's answer is too long")),
-        };
-        check(self.exec(start, input, &mut keep).await?)?;
+        let ending = self
+            .exec(start, input, &mut |bytes| append_text(&mut text, bytes))
+            .await?;
+        check(ending)?;
         Ok(String::from_utf8_lossy(&text).into_owned())
     }
 
@@ -124,7 +123,8 @@ impl<'a> RunningVm<'a> {
         input: Option<&Path>,
         output: Output<'_>,
     ) -> Result<How, Failure> {
-        (start.vm, start.input) = (self.id.clone(), input.is_some());
+        start.vm = self.id.clone();
+        start.input = input.is_some();
         let (requests, mut answers) = exec::open(self.reach, start).await?;
         let hear = async {
             while let Some(answer) = answers.message().await? {
@@ -162,13 +162,21 @@ impl<'a> RunningVm<'a> {
                 .read_logs(attempt.request(request.clone()))
                 .await
         });
-        let (mut pieces, mut text) = (opened.await?, Vec::new());
+        let mut pieces = opened.await?;
+        let mut text = Vec::new();
         while let Some(piece) = pieces.message().await? {
             text.extend(piece.chunk);
             text.drain(..text.len().saturating_sub(CONSOLE_BYTES));
         }
         Ok(show(&text)?)
     }
+}
+
+fn append_text(text: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
+    if text.len() >= MAX_TEXT {
+        return Err(io::Error::other("the guest's answer is too long"));
+    }
+    text.write_all(bytes)
 }
 
 /// Sends a file to a program. If the call ends meanwhile, its answers have the reason.

@@ -81,6 +81,7 @@ impl<'a> Steps<'a> {
         inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
         inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
         let name = cache_name(&inputs.into());
+
         if !steps.reuse_or_lock(&name).await? {
             let _progress = Progress::spinner("booting");
             let request = CreateVmRequest {

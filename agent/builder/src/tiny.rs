@@ -32,29 +32,34 @@ impl Tiny {
                  tiny DIR` builds one",
             )
         })?;
-        let value = |name: &str| {
-            let line = text
-                .lines()
-                .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-            line.map(|value| value.trim().trim_matches('"').to_owned())
-        };
-        let incomplete = || {
-            Failure::refused(
+        let (Some(cmdline), Some(ready_line)) =
+            (setting(&text, "CMDLINE"), setting(&text, "READY_LINE"))
+        else {
+            return Err(Failure::refused(
                 format!("{} has no CMDLINE or no READY_LINE", file.display()),
                 "build the guest again with `deploy/build-image.sh tiny DIR`",
-            )
+            ));
         };
+
         Ok(Self {
             kernel: folder.join("vmlinuz"),
             initrd: folder.join("initrd"),
             disk: folder.join("disk.qcow2"),
-            cmdline: value("CMDLINE").ok_or_else(incomplete)?,
-            ready_line: value("READY_LINE").ok_or_else(incomplete)?,
-            container_word: value("CONTAINERS").map(|version| match &*version {
+            cmdline,
+            ready_line,
+            container_word: setting(&text, "CONTAINERS").map(|version| match &*version {
                 "yes" => WORD,
                 _ => WORD_WITH_SETTINGS,
             }),
             modules: Some(folder.join("modules.tar.zst")).filter(|file| file.exists()),
         })
     }
+}
+
+/// The value of a line `NAME=VALUE`, without quotes.
+fn setting(text: &str, name: &str) -> Option<String> {
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    line.map(|value| value.trim().trim_matches('"').to_owned())
 }

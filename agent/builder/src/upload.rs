@@ -28,6 +28,7 @@ pub async fn send(
 ) -> Result<Image, Failure> {
     let total = files.iter().map(|file| file.size).sum();
     let progress = Progress::bytes(format!("importing {}", header.name), total);
+
     // If a file cannot be read, end the call with an error: the agent must never take a part of a
     // file for the whole.
     let unreadable = std::cell::RefCell::new(None);
@@ -37,7 +38,8 @@ pub async fn send(
         let request = attempt.request(upload.stream());
         let mut images = attempt.images();
         let mut call = std::pin::pin!(images.import_image(request));
-        let mut shown = tokio::time::interval(Duration::from_millis(100));
+
+        let mut redraw = tokio::time::interval(Duration::from_millis(100));
         loop {
             tokio::select! {
                 answer = &mut call => return answer,
@@ -45,7 +47,7 @@ pub async fn send(
                     *unreadable.borrow_mut() = Some(failure);
                     return Err(Status::aborted("a file could not be read"));
                 }
-                _ = shown.tick() => {
+                _ = redraw.tick() => {
                     let sent = sent.load(Ordering::Relaxed);
                     progress.at(sent);
                     if sent >= total {
@@ -55,6 +57,7 @@ pub async fn send(
             }
         }
     });
+
     let imported = imported.await;
     match unreadable.into_inner() {
         Some(failure) => Err(failure),

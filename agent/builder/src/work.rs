@@ -43,7 +43,8 @@ impl Work {
             0 => Progress::spinner(what),
             _ => Progress::bytes(what, total),
         };
-        let (before, mut work) = (self.0.done(), std::pin::pin!(work));
+        let before = self.0.done();
+        let mut work = std::pin::pin!(work);
         loop {
             if let Ok(done) = tokio::time::timeout(Duration::from_millis(100), &mut work).await {
                 return done;

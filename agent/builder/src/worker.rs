@@ -41,9 +41,6 @@ pub async fn run() -> Result<(), Failure> {
 
 async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Failure> {
     let reach = Reach::for_user(&[Address::Unix(job.socket.into())], None, CALL_TIMEOUT)?;
-    let given = |login: Option<RegistryLogin>| {
-        Login::Given(login.map(|login| (login.user, login.password)))
-    };
     match job
         .work
         .ok_or_else(|| Failure::refused("the job is empty", ""))?
@@ -57,7 +54,7 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
                     &reach,
                     &push.snapshot,
                     &push.reference,
-                    &given(push.login),
+                    &job_login(push.login),
                     registry::MAX_LAYERS,
                 )
                 .await?,
@@ -70,11 +67,16 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
                     &pull.reference,
                     pull.name,
                     pull.disk_only,
-                    &given(pull.login),
+                    &job_login(pull.login),
                 )
                 .await?,
             )
         }
     }
     Ok(())
+}
+
+/// The login of a job. A worker never uses logins that are stored on its host.
+fn job_login(login: Option<RegistryLogin>) -> Login {
+    Login::Given(login.map(|login| (login.user, login.password)))
 }

@@ -58,9 +58,12 @@ pub fn build(scratch: &Scratch, folder: &Path, owner: (u32, u32)) -> Result<Path
     if scratch.folder().canonicalize()?.starts_with(&folder) {
         return Err(BuildError::ContainsItself);
     }
-    let (index, before) = (scratch.create()?, scratch.done());
-    write_index(scratch, &folder, owner, index.0)?;
+
+    let (index, index_path) = scratch.create()?;
+    let before = scratch.done();
+    write_index(scratch, &folder, owner, index)?;
     scratch.check_room(scratch.done() - before)?;
+
     let (_, path) = scratch.create()?;
     // Without compression, guests start programs fastest. Transfers between hosts are compressed anyway.
     let output = Command::new("mkfs.erofs")
@@ -79,14 +82,16 @@ pub fn build(scratch: &Scratch, folder: &Path, owner: (u32, u32)) -> Result<Path
             String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         ));
     }
+
     let mut layer = File::options().append(true).open(&path)?;
-    let length = io::copy(&mut File::open(index.1)?, &mut layer)?;
+    let length = io::copy(&mut File::open(index_path)?, &mut layer)?;
     layer.write_all(&guest::layers::trailer(length))?;
     Ok(path)
 }
 
 fn write_index(scratch: &Scratch, root: &Path, owner: (u32, u32), to: File) -> io::Result<()> {
-    let (mut to, mut folders) = (BufWriter::new(to), vec![root.to_owned()]);
+    let mut to = BufWriter::new(to);
+    let mut folders = vec![root.to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(&folder).map_err(|error| about(&folder, &error))? {
             let path = entry?.path();
@@ -127,11 +132,13 @@ fn describe(path: &Path) -> io::Result<(fs::Metadata, String)> {
     Ok((metadata, content))
 }
 
-/// Unpacks a tar archive from a guest, and returns the new folder. Writes nothing outside of it, and no set-user-id bits.
+/// Unpacks a tar archive from a guest, and returns the new folder. Writes nothing outside of it, and no set-user-id
+/// bits.
 pub fn unpack(scratch: &Scratch, mut archive: File) -> io::Result<PathBuf> {
     let folder = scratch.folder().join("files");
     fs::create_dir(&folder)?;
     fs::set_permissions(&folder, Permissions::from_mode(0o755))?;
+
     archive.rewind()?;
     archive::for_each(&mut BufReader::new(archive), |path, entry| {
         let kind = entry.header().entry_type();
@@ -145,8 +152,8 @@ pub fn unpack(scratch: &Scratch, mut archive: File) -> io::Result<PathBuf> {
         }
         scratch.check_room(entry.size())?;
         scratch.advance(entry.size())?;
-        let is_link = || folder.join(path).is_symlink();
-        if kind.is_dir() && is_link() {
+
+        if kind.is_dir() && folder.join(path).is_symlink() {
             return Err(archive::invalid("is both a link and a folder"));
         }
         if entry.unpack_in(&folder)? && kind.is_dir() {
@@ -172,13 +179,8 @@ pub enum Difference {
 
 /// Compares two indexes. Returns the paths that differ, in order.
 pub fn compare(old: &[u8], new: &[u8]) -> serde_json::Result<Vec<(String, Difference)>> {
-    let read = |index| -> serde_json::Result<BTreeMap<String, Entry>> {
-        let entries = serde_json::Deserializer::from_slice(index).into_iter::<Entry>();
-        entries
-            .map(|entry| entry.map(|entry| (entry.path.clone(), entry)))
-            .collect()
-    };
-    let (old, new) = (read(old)?, read(new)?);
+    let old = parse_index(old)?;
+    let new = parse_index(new)?;
     let paths: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     let differences = paths.into_iter().filter_map(|path| {
         let difference = match (old.get(path), new.get(path)) {
@@ -189,6 +191,14 @@ pub fn compare(old: &[u8], new: &[u8]) -> serde_json::Result<Vec<(String, Differ
         Some((path.clone(), difference))
     });
     Ok(differences.collect())
+}
+
+/// The entries of an index, by path.
+fn parse_index(index: &[u8]) -> serde_json::Result<BTreeMap<String, Entry>> {
+    let entries = serde_json::Deserializer::from_slice(index).into_iter::<Entry>();
+    entries
+        .map(|entry| entry.map(|entry| (entry.path.clone(), entry)))
+        .collect()
 }
 
 #[cfg(test)]

@@ -41,16 +41,18 @@ struct Item {
 }
 
 impl Bundle {
-    /// Takes the file `source` from an archive, or the content of that folder. `source` ends before its first part with a
-    /// wildcard: the sender has already chosen the files. As at E2B, all folders are optional.
+    /// Takes the file `source` from an archive, or the content of that folder. `source` ends before its first part with
+    /// a wildcard: the sender has already chosen the files. As at E2B, all folders are optional.
     pub fn from_archive(archive: &Path, source: &str, scratch: &Scratch) -> io::Result<Self> {
         let mut bundle = Self::default();
         bundle.add_archive(archive, false, scratch)?;
+
         let mut root = clamped(source.as_ref());
         if bundle.items.iter().all(|item| item.path != root) {
-            let is_plain =
-                |part: &&std::ffi::OsStr| !part.to_string_lossy().contains(['*', '?', '[', '{']);
-            root = root.iter().take_while(is_plain).collect();
+            root = root
+                .iter()
+                .take_while(|part| !part.to_string_lossy().contains(['*', '?', '[', '{']))
+                .collect();
         }
         bundle.items.retain(|item| item.path.starts_with(&root));
         bundle.has_folder = bundle
@@ -60,19 +62,16 @@ impl Bundle {
         if bundle.is_empty() && root.file_name().is_some() {
             return Err(about(&root, &invalid("there is no such file")));
         }
+
         if !bundle.has_folder {
             root.pop();
         }
         bundle.items.retain(|item| item.path != root);
-        let below = |path: &Path| {
-            path.strip_prefix(&root)
-                .map(Path::to_owned)
-                .map_err(|_| about(path, &invalid("a hard link leads out of the source")))
-        };
         for item in &mut bundle.items {
-            (item.path, item.owner) = (below(&item.path)?, (0, 0));
+            item.path = relative_to(&root, &item.path)?;
+            item.owner = (0, 0);
             if item.kind == EntryType::Link {
-                item.source = below(&item.source)?;
+                item.source = relative_to(&root, &item.source)?;
             }
         }
 
@@ -174,9 +173,10 @@ impl Bundle {
         unpacks: bool,
         scratch: &Scratch,
     ) -> io::Result<()> {
-        match unpacks && is_archive(&file) {
-            true => self.add_archive(&file, true, scratch),
-            false => self.add_file(name.as_ref(), file, Some(0o600)),
+        if unpacks && is_archive(&file) {
+            self.add_archive(&file, true, scratch)
+        } else {
+            self.add_file(name.as_ref(), file, Some(0o600))
         }
     }
 
@@ -290,16 +290,7 @@ impl Bundle {
         let (file, path) = scratch.create()?;
         let mut archive = tar::Builder::new(BufWriter::new(file));
         for item in &self.items {
-            let (mut header, (uid, gid)) = (Header::new_gnu(), owner.unwrap_or(item.owner));
-            header.set_entry_type(item.kind);
-            let changed = |text| mode::changed(text, item.mode, item.kind.is_dir());
-            let mode = mode.map_or(Some(item.mode), changed);
-            header
-                .set_mode(mode.ok_or_else(|| invalid("--chmod needs a mode such as 755 or u+x"))?);
-            header.set_uid(uid);
-            header.set_gid(gid);
-            header.set_mtime(item.modified);
-            header.set_size(0);
+            let mut header = header_of(item, owner, mode)?;
             match item.kind {
                 EntryType::Symlink | EntryType::Link => {
                     archive.append_link(&mut header, &item.path, &item.source)?
@@ -324,13 +315,36 @@ impl Bundle {
     }
 }
 
+fn relative_to(root: &Path, path: &Path) -> io::Result<PathBuf> {
+    path.strip_prefix(root)
+        .map(Path::to_owned)
+        .map_err(|_| about(path, &invalid("a hard link leads out of the source")))
+}
+
+/// The tar header of an item with size 0, after `--chown` and `--chmod`.
+fn header_of(item: &Item, owner: Option<(u64, u64)>, mode: Option<&str>) -> io::Result<Header> {
+    let mut header = Header::new_gnu();
+    let (uid, gid) = owner.unwrap_or(item.owner);
+    header.set_entry_type(item.kind);
+    let mode = mode.map_or(Some(item.mode), |text| {
+        mode::changed(text, item.mode, item.kind.is_dir())
+    });
+    header.set_mode(mode.ok_or_else(|| invalid("--chmod needs a mode such as 755 or u+x"))?);
+    header.set_uid(uid);
+    header.set_gid(gid);
+    header.set_mtime(item.modified);
+    header.set_size(0);
+    Ok(header)
+}
+
 /// Recognizes a tar archive by its first header, as Docker does.
 fn is_archive(path: &Path) -> bool {
-    let has_header = || {
-        let mut archive = tar::Archive::new(archive::decompress(File::open(path)?)?);
-        io::Result::Ok(matches!(archive.entries()?.raw(true).next(), Some(Ok(_))))
-    };
-    path.is_file() && has_header().unwrap_or(false)
+    path.is_file() && has_tar_header(path).unwrap_or(false)
+}
+
+fn has_tar_header(path: &Path) -> io::Result<bool> {
+    let mut archive = tar::Archive::new(archive::decompress(File::open(path)?)?);
+    Ok(matches!(archive.entries()?.raw(true).next(), Some(Ok(_))))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{
     fs, io,
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
@@ -16,8 +16,8 @@ pub fn is_repository(url: &str) -> bool {
         || starts(&["http://", "https://"]) && address.ends_with(".git")
 }
 
-/// Checks out `URL[#REFERENCE[:FOLDER]]` with its submodules. Returns the checkout, and the folder in it. The commit's id
-/// must begin with `commit`.
+/// Checks out `URL[#REFERENCE[:FOLDER]]` with its submodules. Returns the checkout, and the folder in it. The commit's
+/// id must begin with `commit`.
 pub fn check_out(url: &str, commit: &str, scratch: &Scratch) -> io::Result<(PathBuf, PathBuf)> {
     let (address, rest) = url.split_once('#').unwrap_or((url, ""));
     let (reference, folder) = rest.split_once(':').unwrap_or((rest, ""));
@@ -26,34 +26,42 @@ pub fn check_out(url: &str, commit: &str, scratch: &Scratch) -> io::Result<(Path
     } else {
         reference
     };
+
     let root = scratch.create()?.1.with_extension("git");
     fs::create_dir(&root)?;
-    let git = |arguments: &[&str]| {
-        let mut git = Command::new("git");
-        git.args(arguments).current_dir(&root).stdin(Stdio::null());
-        // Neither a submodule nor the variables of a calling `git` may lead to the user's own repositories.
-        git.env("GIT_ALLOW_PROTOCOL", "http:https:ssh:git");
-        for name in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
-            git.env_remove(name);
-        }
-        let ran = git.output();
-        let ran = ran.map_err(|error| io::Error::other(format!("cannot run git: {error}")))?;
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
-        match ran.status.success() {
-            true => Ok(text(&ran.stdout)),
-            false => Err(io::Error::other(format!(
-                "git failed: {:?}",
-                text(&ran.stderr)
-            ))),
-        }
-    };
-    git(&["init", "--quiet"])?;
-    git(&["remote", "add", "--", "origin", address])?;
-    git(&["fetch", "--quiet", "--depth=1", "--", "origin", reference])?;
-    git(&["checkout", "--quiet", "FETCH_HEAD"])?;
-    git(&["submodule", "update", "--init", "--recursive", "--depth=1"])?;
-    match git(&["rev-parse", "HEAD"])? {
+    git(&root, &["init", "--quiet"])?;
+    git(&root, &["remote", "add", "--", "origin", address])?;
+    git(
+        &root,
+        &["fetch", "--quiet", "--depth=1", "--", "origin", reference],
+    )?;
+    git(&root, &["checkout", "--quiet", "FETCH_HEAD"])?;
+    git(
+        &root,
+        &["submodule", "update", "--init", "--recursive", "--depth=1"],
+    )?;
+
+    match git(&root, &["rev-parse", "HEAD"])? {
         found if found.starts_with(commit) => Ok((root, inside(folder.as_ref())?)),
         found => Err(io::Error::other(format!("it has another commit: {found}"))),
     }
+}
+
+/// Runs git in `root`, and returns what it prints.
+fn git(root: &Path, arguments: &[&str]) -> io::Result<String> {
+    let mut git = Command::new("git");
+    git.args(arguments).current_dir(root).stdin(Stdio::null());
+    // Neither a submodule nor the variables of a calling `git` may lead to the user's own repositories.
+    git.env("GIT_ALLOW_PROTOCOL", "http:https:ssh:git");
+    for name in ["GIT_DIR", "GIT_WORK_TREE", "GIT_INDEX_FILE"] {
+        git.env_remove(name);
+    }
+    let output = git.output();
+    let output = output.map_err(|error| io::Error::other(format!("cannot run git: {error}")))?;
+
+    if !output.status.success() {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(io::Error::other(format!("git failed: {:?}", stderr.trim())));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }

@@ -25,7 +25,8 @@ use crate::{archive::about, digest::Hashing, scratch::Scratch};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time limit for a server that neither sends nor takes any bytes. A transfer as a whole has no limit.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time limit for the answer after the last byte of an upload. Buffers on the way must drain, and the server must store it.
+/// Time limit for the answer after the last byte of an upload. Buffers on the way must drain, and the server must store
+/// it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Bytes of an upload that count as progress.
 const PIECE: usize = 16 << 10;
@@ -186,23 +187,21 @@ impl Watchdog {
     }
 }
 
-/// Returns the authorities that a client must add to trust `host`: those of Docker's and Podman's `certs.d`, and those of
-/// the system if `SSL_CERT_FILE` or `SSL_CERT_DIR` would replace them.
+/// Returns the authorities that a client must add to trust `host`: those of Docker's and Podman's `certs.d`, and those
+/// of the system if `SSL_CERT_FILE` or `SSL_CERT_DIR` would replace them.
 fn more_authorities(host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
-    let read = |file: &Path| {
-        let all =
-            CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-        all.map_err(|error| about(file, &io::Error::other(error)))
-    };
     let mut all = Vec::new();
     if env::var_os("SSL_CERT_FILE")
         .or(env::var_os("SSL_CERT_DIR"))
         .is_some()
     {
         let mut files = SYSTEM_AUTHORITIES.into_iter().map(Path::new);
-        all = files.find(|file| file.exists()).map_or(Ok(all), read)?;
+        all = files
+            .find(|file| file.exists())
+            .map_or(Ok(all), read_certificates)?;
         all.retain(|one| RootCertStore::empty().add(one.clone()).is_ok());
     }
+
     let home = env::home_dir().unwrap_or_default();
     let own = env::var_os("DOCKER_CONFIG").map_or(home.join(".docker"), PathBuf::from);
     let settings = [
@@ -215,11 +214,16 @@ fn more_authorities(host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
         for entry in fs::read_dir(folder).into_iter().flatten() {
             let file = entry?.path();
             if file.extension().is_some_and(|ending| ending == "crt") {
-                all.extend(read(&file)?);
+                all.extend(read_certificates(&file)?);
             }
         }
     }
     Ok(all)
+}
+
+fn read_certificates(file: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
+    let all = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    all.map_err(|error| about(file, &io::Error::other(error)))
 }
 
 /// Repeats `attempt` a few times while its errors may pass.

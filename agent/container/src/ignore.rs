@@ -34,9 +34,9 @@ impl Ignore {
             if text.is_empty() || line.starts_with('#') || inside(text.as_ref()).is_err() {
                 continue;
             }
-            let named = |error| io::Error::other(format!("{line:?}: {error}"));
             rules.push(Rule {
-                pattern: pattern(text).map_err(named)?,
+                pattern: pattern(text)
+                    .map_err(|error| io::Error::other(format!("{line:?}: {error}")))?,
                 ignores: exception.is_none(),
             });
         }
@@ -45,11 +45,10 @@ impl Ignore {
 
     /// The last rule that matches the path, or a folder above it, decides.
     pub(crate) fn ignores(&self, path: &Path) -> bool {
-        let matches = |rule: &&Rule| {
+        let last = self.0.iter().rfind(|rule| {
             let mut named = path.ancestors().filter(|path| path.file_name().is_some());
             named.any(|path| rule.pattern.matches_with(&path.to_string_lossy(), MATCHING))
-        };
-        let last = self.0.iter().rfind(matches);
+        });
         last.is_some_and(|rule| rule.ignores)
     }
 
@@ -66,11 +65,13 @@ impl Ignore {
 pub(crate) fn pattern(text: &str) -> io::Result<Pattern> {
     let text = clamped(text.as_ref()).to_string_lossy().replace("[^", "[!");
     // The library accepts `**` only as a whole name.
-    let name = |name: &str| match name.strip_prefix("**") {
-        Some("") => name.to_owned(),
-        Some(rest) => format!("**/*{}", rest.replace("**", "*")),
-        None => name.replace("**", "*"),
-    };
-    let names: Vec<_> = text.split('/').map(name).collect();
+    let names: Vec<_> = text
+        .split('/')
+        .map(|name| match name.strip_prefix("**") {
+            Some("") => name.to_owned(),
+            Some(rest) => format!("**/*{}", rest.replace("**", "*")),
+            None => name.replace("**", "*"),
+        })
+        .collect();
     Pattern::new(&names.join("/")).map_err(io::Error::other)
 }

@@ -7,41 +7,24 @@ pub fn changed(text: &str, old: u32, is_folder: bool) -> Option<u32> {
             .ok()
             .filter(|mode| *mode <= 0o7777);
     }
+
     const OPERATORS: [char; 3] = ['+', '-', '='];
     let mut mode = old;
     for clause in text.split(',') {
-        let (who, changes) = clause.split_at(clause.find(OPERATORS)?);
-        let whose = |letter| match letter {
-            'u' => Some(0o4700),
-            'g' => Some(0o2070),
-            'o' => Some(0o1007),
-            'a' => Some(0o7777),
-            _ => None,
-        };
-        let who = if who.is_empty() { "a" } else { who };
-        let mask = who
+        let (classes, changes) = clause.split_at(clause.find(OPERATORS)?);
+        let classes = if classes.is_empty() { "a" } else { classes };
+        let mask = classes
             .chars()
-            .try_fold(0, |all, letter| Some(all | whose(letter)?))?;
+            .try_fold(0, |all, letter| Some(all | class_mask(letter)?))?;
+
         for (operator, letters) in changes
             .matches(OPERATORS)
             .zip(changes.split(OPERATORS).skip(1))
         {
-            let bits = |letter| match letter {
-                'r' => Some(0o444),
-                'w' => Some(0o222),
-                'X' if !is_folder && mode & 0o111 == 0 => Some(0),
-                'x' | 'X' => Some(0o111),
-                's' => Some(0o6000),
-                't' => Some(0o1000),
-                'u' => Some((mode >> 6 & 7) * 0o111),
-                'g' => Some((mode >> 3 & 7) * 0o111),
-                'o' => Some((mode & 7) * 0o111),
-                _ => None,
-            };
             let bits = mask
-                & letters
-                    .chars()
-                    .try_fold(0, |all, letter| Some(all | bits(letter)?))?;
+                & letters.chars().try_fold(0, |all, letter| {
+                    Some(all | permission_bits(letter, mode, is_folder)?)
+                })?;
             mode = match operator {
                 "+" => mode | bits,
                 "-" => mode & !bits,
@@ -50,6 +33,33 @@ pub fn changed(text: &str, old: u32, is_folder: bool) -> Option<u32> {
         }
     }
     Some(mode)
+}
+
+/// The bits that belong to a class of users.
+fn class_mask(letter: char) -> Option<u32> {
+    match letter {
+        'u' => Some(0o4700),
+        'g' => Some(0o2070),
+        'o' => Some(0o1007),
+        'a' => Some(0o7777),
+        _ => None,
+    }
+}
+
+/// The bits that a permission's letter stands for, in all classes. `mode` is the mode so far.
+fn permission_bits(letter: char, mode: u32, is_folder: bool) -> Option<u32> {
+    match letter {
+        'r' => Some(0o444),
+        'w' => Some(0o222),
+        'X' if !is_folder && mode & 0o111 == 0 => Some(0),
+        'x' | 'X' => Some(0o111),
+        's' => Some(0o6000),
+        't' => Some(0o1000),
+        'u' => Some((mode >> 6 & 7) * 0o111),
+        'g' => Some((mode >> 3 & 7) * 0o111),
+        'o' => Some((mode & 7) * 0o111),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

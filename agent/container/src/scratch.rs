@@ -53,7 +53,8 @@ impl Scratch {
 
     /// Copies `content` into a new file. Returns its path and size.
     pub(crate) fn store(&self, content: &mut dyn Read) -> io::Result<(PathBuf, u64)> {
-        let ((mut file, path), mut size) = (self.create()?, 0);
+        let (mut file, path) = self.create()?;
+        let mut size = 0;
         loop {
             self.check_room(0)?;
             let copied = io::copy(&mut content.take(PIECE), &mut file)?;
@@ -75,10 +76,8 @@ impl Scratch {
     /// Fails unless the folder has room for `bytes` more.
     pub(crate) fn check_room(&self, bytes: u64) -> io::Result<()> {
         let space = rustix::fs::statvfs(self.folder())?;
-        let (free, needed) = (
-            space.f_bavail * space.f_frsize,
-            bytes.saturating_add(RESERVE),
-        );
+        let free = space.f_bavail * space.f_frsize;
+        let needed = bytes.saturating_add(RESERVE);
         if needed <= free {
             return Ok(());
         }
@@ -94,9 +93,10 @@ impl Scratch {
     /// Counts processed bytes. Fails after [`Scratch::stop`].
     pub(crate) fn advance(&self, bytes: u64) -> io::Result<()> {
         self.done.fetch_add(bytes, Relaxed);
-        match self.is_stopped.load(Relaxed) {
-            true => Err(io::Error::other("the work was stopped")),
-            false => Ok(()),
+        if self.is_stopped.load(Relaxed) {
+            Err(io::Error::other("the work was stopped"))
+        } else {
+            Ok(())
         }
     }
 

@@ -63,6 +63,7 @@ pub(super) async fn finish(
             super::run::STORE,
         ]))
         .await?;
+
     // The image gets the disk as it is before the entry point has run.
     let cold = cluster.capture(&machine).await?;
     match &scope.ready {
@@ -71,25 +72,9 @@ pub(super) async fn finish(
                 .run(tool(&[BUSYBOX, "sh", "-c", ADD_HOOK, START]))
                 .await?
         }
-        Some(words) => {
-            eprintln!("==> waiting until READY succeeds");
-            if let Err(failure) = warm_up(&machine, program(words, &scope), timeout).await {
-                eprintln!("==> the end of the console:");
-                if let Err(unread) = machine.show_console().await {
-                    eprintln!("{}", unread.line());
-                }
-                // The guest agent ends with the entry point, and then another one ends the VM.
-                let is_late = failure.kind == FailureKind::TimedOut;
-                return Err(match !is_late && cluster.ends(&machine).await {
-                    true => Failure::refused(
-                        "the VM has ended before READY succeeded",
-                        "with READY, the entry point must keep running",
-                    ),
-                    false => about("READY", &failure),
-                });
-            }
-        }
+        Some(words) => wait_until_ready(cluster, &machine, program(words, &scope), timeout).await?,
     }
+
     let _progress = Progress::spinner(format!("saving {name}"));
     let warm = cluster.capture(&machine).await?;
     cluster.remove(machine).await?;
@@ -106,6 +91,33 @@ pub(super) async fn finish(
     let snapshot = cluster.name(&warm, name, None).await?;
     base::remove_unused(cluster).await?;
     Ok((snapshot, image))
+}
+
+/// Runs the entry point until `ready` succeeds. Shows the console if it does not.
+async fn wait_until_ready(
+    cluster: Cluster<'_>,
+    machine: &RunningVm<'_>,
+    ready: ExecStart,
+    timeout: Duration,
+) -> Result<(), Failure> {
+    eprintln!("==> waiting until READY succeeds");
+    let Err(failure) = warm_up(machine, ready, timeout).await else {
+        return Ok(());
+    };
+
+    eprintln!("==> the end of the console:");
+    if let Err(unread) = machine.show_console().await {
+        eprintln!("{}", unread.line());
+    }
+
+    // The guest agent ends with the entry point, and then another one ends the VM.
+    if failure.kind != FailureKind::TimedOut && cluster.ends(machine).await {
+        return Err(Failure::refused(
+            "the VM has ended before READY succeeded",
+            "with READY, the entry point must keep running",
+        ));
+    }
+    Err(about("READY", &failure))
 }
 
 /// Starts the entry point, and repeats `ready` until it succeeds.

@@ -51,32 +51,50 @@ pub(super) async fn step(
     files: Vec<CopiedFiles>,
     secrets: &Secrets,
 ) -> Result<(), Failure> {
-    let (user, folder) = (&scope.config.user, scope.config.folder());
+    let user = &scope.config.user;
+    let folder = scope.config.folder();
     let keys: Vec<_> = files.iter().map(CopiedFiles::key).collect();
     // As in Docker, the values of secrets do not count.
     let inputs = json!(["run", run, scope.variables(), user, folder, keys]);
-    let work = async |machine: &RunningVm<'_>| {
-        for files in files {
-            files.deliver(machine, cluster).await?;
-        }
-        let (mut start, mut has_secret) = (program(&run.words, scope), false);
-        for (number, one) in run.mounts.iter().enumerate() {
-            has_secret |= mount(machine, number, one, secrets, &mut start).await?;
-        }
-        if run.is_offline {
-            machine.run(tool(&[SCRIPT, "offline"])).await?;
-        }
-        machine.run(start).await?;
-        if run.is_offline || !run.mounts.is_empty() {
-            machine.run(tool(&[SCRIPT, "undo"])).await?;
-        }
-        if has_secret {
-            eprintln!("    rebooting, to remove the secret from memory; running programs end");
-            cluster.reboot(machine).await?;
-        }
-        Ok(())
-    };
-    steps.step(inputs, work).await
+    steps
+        .step(inputs, async |machine| {
+            execute(machine, cluster, run, scope, files, secrets).await
+        })
+        .await
+}
+
+/// Runs the command with its mounts, and leaves neither mounts nor secrets in the guest.
+async fn execute(
+    machine: &RunningVm<'_>,
+    cluster: Cluster<'_>,
+    run: &Run,
+    scope: &Scope,
+    files: Vec<CopiedFiles>,
+    secrets: &Secrets,
+) -> Result<(), Failure> {
+    for files in files {
+        files.deliver(machine, cluster).await?;
+    }
+
+    let mut start = program(&run.words, scope);
+    let mut has_secret = false;
+    for (number, one) in run.mounts.iter().enumerate() {
+        has_secret |= mount(machine, number, one, secrets, &mut start).await?;
+    }
+    if run.is_offline {
+        machine.run(tool(&[SCRIPT, "offline"])).await?;
+    }
+
+    machine.run(start).await?;
+
+    if run.is_offline || !run.mounts.is_empty() {
+        machine.run(tool(&[SCRIPT, "undo"])).await?;
+    }
+    if has_secret {
+        eprintln!("    rebooting, to remove the secret from memory; running programs end");
+        cluster.reboot(machine).await?;
+    }
+    Ok(())
 }
 
 /// Returns whether the guest has got a secret.
@@ -94,6 +112,7 @@ async fn mount(
         ..
     } = mount;
     let access = if mount.is_writable { "rw" } else { "ro" };
+
     let command = match &mount.kind {
         MountKind::Bind { .. } => tool(&[SCRIPT, "bind", &bound(number), target, access]),
         MountKind::Cache { id } => {
@@ -114,18 +133,31 @@ async fn mount(
                 eprintln!("    without the secret {id:?}, which was not given");
                 return Ok(false);
             };
-            let variable = |name: &String| [name.as_bytes(), b"=", secret].concat().into();
-            start.env.extend(env.iter().map(variable));
+
+            start.env.extend(
+                env.iter()
+                    .map(|name| [name.as_bytes(), b"=", secret].concat().into()),
+            );
             if !target.is_empty() {
-                let memory = memfd_create("secret", MemfdFlags::CLOEXEC);
-                let mut file = File::from(memory.map_err(std::io::Error::from)?);
-                file.write_all(secret)?;
-                let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-                let write = tool(&[SCRIPT, "secret", target, owner, mode]);
-                check(machine.exec(write, Some(path.as_ref()), &mut show).await?)?;
+                write_secret(machine, mount, secret).await?;
             }
             return Ok(true);
         }
     };
     machine.run(command).await.map(|()| false)
+}
+
+/// Sends a secret to its file in the guest, without writing it to a disk of this host.
+async fn write_secret(
+    machine: &RunningVm<'_>,
+    mount: &Mount,
+    secret: &[u8],
+) -> Result<(), Failure> {
+    let memory = memfd_create("secret", MemfdFlags::CLOEXEC);
+    let mut file = File::from(memory.map_err(std::io::Error::from)?);
+    file.write_all(secret)?;
+
+    let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+    let write = tool(&[SCRIPT, "secret", &mount.target, &mount.owner, &mount.mode]);
+    check(machine.exec(write, Some(path.as_ref()), &mut show).await?)
 }

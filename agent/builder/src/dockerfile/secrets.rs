@@ -23,7 +23,10 @@ impl Secrets {
 }
 
 fn read(option: &str) -> Result<(String, Vec<u8>), String> {
-    let (mut id, mut source, mut variable, mut kind) = (None, None, None, None);
+    let mut id = None;
+    let mut source = None;
+    let mut variable = None;
+    let mut kind = None;
     for field in option.split(',') {
         match field.split_once('=') {
             Some(("id", value)) => id = Some(value),
@@ -34,6 +37,7 @@ fn read(option: &str) -> Result<(String, Vec<u8>), String> {
             _ => return Err("it has an unknown field".to_owned()),
         }
     }
+
     let id = id.ok_or("the id is missing")?;
     let is_set = kind.is_none() && source.is_none() && env::var_os(id).is_some();
     let name = variable.or(source).unwrap_or(id);

@@ -64,37 +64,42 @@ impl<'a> Stages<'a> {
 
     pub async fn build(&mut self, index: usize) -> Result<Built<'a>, Failure> {
         let stage: &Stage = &self.inputs.file.stages[index];
-        let at = |line: usize| move |failure| about(format_args!("line {line}"), &failure);
         let base = self
             .inputs
             .global
             .base_of(stage)
             .map_err(refused)
-            .map_err(at(stage.line))?;
+            .map_err(at_line(stage.line))?;
         eprintln!("==> {}: FROM {base}", stage.line);
-        let mut built = self.open(&base, index).await.map_err(at(stage.line))?;
+        let mut built = self.open(&base, index).await.map_err(at_line(stage.line))?;
+
         for text in std::mem::take(&mut built.scope.config.on_build) {
-            let in_trigger =
-                |failure| at(stage.line)(about(format_args!("ONBUILD {text:?}"), &failure));
-            let trigger = Instruction::trigger(&text)
-                .map_err(refused)
-                .map_err(in_trigger)?;
-            eprintln!(
-                "==> {}: ONBUILD {}",
-                stage.line,
-                trigger.text.escape_debug()
-            );
-            self.apply(&trigger, &mut built, index)
+            self.apply_trigger(&text, stage.line, &mut built, index)
                 .await
-                .map_err(in_trigger)?;
+                .map_err(|failure| about(format_args!("ONBUILD {text:?}"), &failure))
+                .map_err(at_line(stage.line))?;
         }
+
         for instruction in &stage.instructions {
             eprintln!("==> {}: {}", instruction.line, instruction.text);
             self.apply(instruction, &mut built, index)
                 .await
-                .map_err(at(instruction.line))?;
+                .map_err(at_line(instruction.line))?;
         }
         Ok(built)
+    }
+
+    /// Applies an `ONBUILD` instruction of the base that `line` names.
+    async fn apply_trigger(
+        &mut self,
+        text: &str,
+        line: usize,
+        built: &mut Built<'a>,
+        index: usize,
+    ) -> Result<(), Failure> {
+        let trigger = Instruction::trigger(text).map_err(refused)?;
+        eprintln!("==> {line}: ONBUILD {}", trigger.text.escape_debug());
+        self.apply(&trigger, built, index).await
     }
 
     async fn apply(
@@ -127,7 +132,8 @@ impl<'a> Stages<'a> {
             }
             Action::Folders(paths) => copy::folders(steps, &paths, &scope.config.user).await,
             Action::Copy(transfer) => {
-                let (files, cluster) = (self.files(transfer, index).await?, self.cluster);
+                let files = self.files(transfer, index).await?;
+                let cluster = self.cluster;
                 let key = files.key();
                 steps
                     .step(key, async |machine| files.deliver(machine, cluster).await)
@@ -189,4 +195,9 @@ impl<'a> Stages<'a> {
             steps: Steps::boot(self.cluster, *cache, vm, image).await?,
         })
     }
+}
+
+/// Returns a closure for `map_err` that adds the line of the Dockerfile to a failure.
+fn at_line(line: usize) -> impl Fn(Failure) -> Failure {
+    move |failure| about(format_args!("line {line}"), &failure)
 }

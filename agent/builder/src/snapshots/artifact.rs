@@ -119,18 +119,20 @@ impl Artifact {
                 "for a container image, use `fpagent image import NAME docker://…`",
             ));
         };
-        match artifact.config.is_valid(manifest::MAX_BYTES)
+
+        let max_layer_bytes = SEGMENT_PARTS as usize * MAX_PART;
+        let is_valid = artifact.config.is_valid(manifest::MAX_BYTES)
             && artifact
                 .layers
                 .iter()
-                .all(|layer| layer.is_valid(SEGMENT_PARTS as usize * MAX_PART))
-        {
-            true => Ok(artifact),
-            false => Err(Failure::refused(
+                .all(|layer| layer.is_valid(max_layer_bytes));
+        if !is_valid {
+            return Err(Failure::refused(
                 "the artifact has a layer that is too large, or an invalid digest",
                 "",
-            )),
+            ));
         }
+        Ok(artifact)
     }
 
     /// Stores manifests of at most `max_layers`, and sets the tag. Returns the digest of what the tag names.

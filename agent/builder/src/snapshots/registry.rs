@@ -28,7 +28,8 @@ use crate::{
 
 /// Number of layers that are transferred at a time. Each is held in memory.
 const AT_ONCE: usize = 4;
-/// Default limit for the layers of one manifest. With the configuration, they are the 500 blobs that Amazon's ECR takes.
+/// Default limit for the layers of one manifest. With the configuration, they are the 500 blobs that Amazon's ECR
+/// takes.
 pub const MAX_LAYERS: NonZeroUsize = NonZeroUsize::new(499).unwrap();
 /// Number of tags in which a push looks for its layers.
 const SEARCHED_TAGS: usize = 20;
@@ -41,14 +42,8 @@ pub async fn push(
     login: &Login,
     max_layers: NonZeroUsize,
 ) -> Result<RegistryTransfer, Failure> {
-    let host = reference.split_once('/').map_or("", |(host, _)| host);
-    if !host.contains(['.', ':']) && host != "localhost" {
-        // A typing error must not publish a machine's memory.
-        return Err(Failure::usage(
-            format!("{reference:?} names no registry"),
-            "write REGISTRY/NAME:TAG, with docker.io for Docker Hub",
-        ));
-    }
+    check_names_registry(reference)?;
+
     let reading = Progress::spinner(format!("reading {snapshot}"));
     let snapshot = ask!(
         reach,
@@ -60,63 +55,31 @@ pub async fn push(
     let repository = Repository::open(reference, login, Access::Push, warn)
         .await
         .map_err(advised)?;
-    let export = async |selection| {
-        let parts = calls::export(reach, &snapshot.id, Some(selection)).await?;
-        parts
-            .try_fold(Vec::new(), async |mut all, part| {
-                all.extend_from_slice(&part.chunk);
-                Ok(all)
-            })
-            .await
-            .map(Bytes::from)
-    };
-    let json = export(Selection::ManifestOnly(true)).await?;
+    let json = export(reach, &snapshot.id, Selection::ManifestOnly(true)).await?;
     let manifest = Manifest::parse(&json).map_err(refused)?;
-    let (known, segments) = (
-        known_layers(&repository, &manifest).await,
-        manifest.segments(),
-    );
+    let known = known_layers(&repository, &manifest).await;
+    let segments = manifest.segments();
     drop(reading);
-    let (progress, moved) = (
-        Progress::things("pushing layer", segments.len() as u64),
-        Cell::new(0),
-    );
-    let upload = async |blob: Bytes, segment| {
-        let hashed = blob.clone();
-        let layer = spawn_blocking(move || Descriptor::of(&hashed, segment))
-            .await
-            .map_err(refused)?;
-        if !repository.has_blob(&layer.digest).await.map_err(advised)? {
-            repository
-                .push_blob(&layer.digest, &blob)
-                .await
-                .map_err(advised)?;
-            moved.set(moved.get() + blob.len() as u64);
-            progress.say(format!(
-                "{} sent; pushing layer",
-                units::show_size(moved.get())
-            ));
-        }
-        Ok::<_, Failure>(layer)
+
+    let uploader = Uploader {
+        reach,
+        snapshot: &snapshot.id,
+        repository: &repository,
+        known,
+        progress: Progress::things("pushing layer", segments.len() as u64),
+        moved_bytes: Cell::new(0),
     };
-    let ensure = async |segment: String| match known.get(&segment) {
-        Some(layer) if repository.has_blob(&layer.digest).await.map_err(advised)? => {
-            Ok(layer.clone())
-        }
-        _ => {
-            upload(
-                export(Selection::Segment(segment.clone())).await?,
-                Some(segment),
-            )
-            .await
-        }
-    };
-    let layers = stream::iter(segments).map(ensure).buffered(AT_ONCE);
-    let layers = layers.inspect(|_| progress.another()).try_collect().await?;
-    let moved_bytes = moved.get();
+    let layers = stream::iter(segments)
+        .map(|segment| uploader.layer(segment))
+        .buffered(AT_ONCE)
+        .inspect(|_| uploader.progress.another())
+        .try_collect()
+        .await?;
+    let moved_bytes = uploader.moved_bytes.get();
+
     let artifact = Artifact {
         layers,
-        config: upload(json, None).await?,
+        config: uploader.upload(json, None).await?,
     };
     let digest = artifact.publish(&repository, max_layers).await?;
     Ok(RegistryTransfer {
@@ -128,7 +91,85 @@ pub async fn push(
     })
 }
 
-/// Finds the layers of earlier pushes that have segments of `manifest`. Tags that cannot be read only make a push larger.
+fn check_names_registry(reference: &str) -> Result<(), Failure> {
+    let host = reference.split_once('/').map_or("", |(host, _)| host);
+    if !host.contains(['.', ':']) && host != "localhost" {
+        // A typing error must not publish a machine's memory.
+        return Err(Failure::usage(
+            format!("{reference:?} names no registry"),
+            "write REGISTRY/NAME:TAG, with docker.io for Docker Hub",
+        ));
+    }
+    Ok(())
+}
+
+/// Reads a part of a snapshot's archive into memory.
+async fn export(reach: &Reach, snapshot: &str, selection: Selection) -> Result<Bytes, Failure> {
+    let parts = calls::export(reach, snapshot, Some(selection)).await?;
+    parts
+        .try_fold(Vec::new(), async |mut all, part| {
+            all.extend_from_slice(&part.chunk);
+            Ok(all)
+        })
+        .await
+        .map(Bytes::from)
+}
+
+/// Sends the blobs of one snapshot that a repository lacks.
+struct Uploader<'a> {
+    reach: &'a Reach,
+    snapshot: &'a str,
+    repository: &'a Repository,
+    /// Layers of earlier pushes, by segment.
+    known: BTreeMap<String, Descriptor>,
+    progress: Progress,
+    moved_bytes: Cell<u64>,
+}
+
+impl Uploader<'_> {
+    /// Returns the layer of a segment. Exports the segment only if no earlier layer can be used.
+    async fn layer(&self, segment: String) -> Result<Descriptor, Failure> {
+        if let Some(layer) = self.known.get(&segment)
+            && self.is_stored(layer).await?
+        {
+            return Ok(layer.clone());
+        }
+
+        let selection = Selection::Segment(segment.clone());
+        let blob = export(self.reach, self.snapshot, selection).await?;
+        self.upload(blob, Some(segment)).await
+    }
+
+    async fn upload(&self, blob: Bytes, segment: Option<String>) -> Result<Descriptor, Failure> {
+        let hashed = blob.clone();
+        let layer = spawn_blocking(move || Descriptor::of(&hashed, segment))
+            .await
+            .map_err(refused)?;
+        if self.is_stored(&layer).await? {
+            return Ok(layer);
+        }
+
+        self.repository
+            .push_blob(&layer.digest, &blob)
+            .await
+            .map_err(advised)?;
+        let moved_bytes = self.moved_bytes.get() + blob.len() as u64;
+        self.moved_bytes.set(moved_bytes);
+        let size = units::show_size(moved_bytes);
+        self.progress.say(format!("{size} sent; pushing layer"));
+        Ok(layer)
+    }
+
+    async fn is_stored(&self, layer: &Descriptor) -> Result<bool, Failure> {
+        self.repository
+            .has_blob(&layer.digest)
+            .await
+            .map_err(advised)
+    }
+}
+
+/// Finds the layers of earlier pushes that have segments of `manifest`. Tags that cannot be read only make a push
+/// larger.
 async fn known_layers(
     repository: &Repository,
     manifest: &Manifest,
@@ -136,21 +177,10 @@ async fn known_layers(
     let mut tags = repository.tags().await.unwrap_or_default();
     // Registries do not say which tags are new. This order puts `v10` after `v9`.
     tags.sort_by_key(|tag| (Some(&**tag) == repository.name().1, tag.len(), tag.clone()));
-    let wanted = manifest.segments();
-    let usable = async |tag: String| {
-        let top = repository.manifest(&tag).await.ok()?;
-        let Artifact { config, mut layers } = Artifact::fetch(repository, &top).await.ok()?;
-        layers
-            .iter()
-            .find(|layer| wanted.contains(layer.segment()))?;
-        let earlier =
-            Manifest::parse(&repository.blob(&config.digest, config.size).await.ok()?).ok()?;
-        let new = manifest.segments_beyond(&earlier);
-        layers.retain(|layer| !new.contains(layer.segment()));
-        Some(layers)
-    };
+
+    let segments = manifest.segments();
     let found = stream::iter(tags.split_off(tags.len().saturating_sub(SEARCHED_TAGS)))
-        .map(usable)
+        .map(|tag| reusable_layers(repository, manifest, &segments, tag))
         .buffered(AT_ONCE);
     let layers = found
         .collect::<Vec<_>>()
@@ -161,6 +191,26 @@ async fn known_layers(
     layers
         .map(|layer| (layer.segment().to_owned(), layer))
         .collect()
+}
+
+/// The layers of the artifact `tag` that are also valid for `manifest`, whose segments are `segments`.
+async fn reusable_layers(
+    repository: &Repository,
+    manifest: &Manifest,
+    segments: &BTreeSet<String>,
+    tag: String,
+) -> Option<Vec<Descriptor>> {
+    let top = repository.manifest(&tag).await.ok()?;
+    let Artifact { config, mut layers } = Artifact::fetch(repository, &top).await.ok()?;
+    layers
+        .iter()
+        .find(|layer| segments.contains(layer.segment()))?;
+
+    let earlier =
+        Manifest::parse(&repository.blob(&config.digest, config.size).await.ok()?).ok()?;
+    let new = manifest.segments_beyond(&earlier);
+    layers.retain(|layer| !new.contains(layer.segment()));
+    Some(layers)
 }
 
 /// Downloads only the layers that the node lacks. An empty `name` is made of the reference.
@@ -182,30 +232,26 @@ pub async fn pull(
         .await
         .map_err(advised)?;
     let mut artifact = Artifact::fetch(&repository, &top).await?;
-    let download = async |blob: &Descriptor| {
-        repository
-            .blob(&blob.digest, blob.size)
-            .await
-            .map_err(advised)
-    };
-    let manifest = Record::Manifest(download(&artifact.config).await?.into()).encode()?;
+    let manifest =
+        Record::Manifest(download(&repository, &artifact.config).await?.into()).encode()?;
+
     let name = if name.is_empty() {
         default_name(repository.name())
     } else {
         name
     };
     let mut import = Import::open(reach, name.clone(), disk_only).await?;
-    let (mut missing, total_bytes) = (
-        BTreeSet::from_iter(import.offer(manifest).await?),
-        artifact.bytes(),
-    );
+    let mut missing = BTreeSet::from_iter(import.offer(manifest).await?);
+    let total_bytes = artifact.bytes();
     artifact
         .layers
         .retain(|layer| missing.remove(layer.segment()));
     drop(reading);
-    let (progress, mut moved_bytes) = (Progress::bytes("pulling", artifact.bytes()), 0);
+
+    let progress = Progress::bytes("pulling", artifact.bytes());
+    let mut moved_bytes = 0;
     let layers = stream::iter(&artifact.layers)
-        .map(download)
+        .map(|layer| download(&repository, layer))
         .buffer_unordered(AT_ONCE)
         .inspect_ok(|blob| {
             moved_bytes += blob.len() as u64;
@@ -214,6 +260,7 @@ pub async fn pull(
     let result = import
         .finish(layers.chain(stream::iter([Ok(Record::End.encode()?)])))
         .await?;
+
     let id = result
         .snapshot
         .map(|one| one.id)
@@ -226,6 +273,13 @@ pub async fn pull(
         total_bytes,
         moved_bytes,
     })
+}
+
+async fn download(repository: &Repository, blob: &Descriptor) -> Result<Bytes, Failure> {
+    repository
+        .blob(&blob.digest, blob.size)
+        .await
+        .map_err(advised)
 }
 
 fn default_name((name, tag): (&str, Option<&str>)) -> String {

@@ -17,10 +17,8 @@ use crate::{base, cluster::Cluster};
 
 /// Returns the resulting snapshot. `step` is set to the name of each step as it begins.
 pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<String, Failure> {
-    let (build, asked) = (
-        job.build.clone().unwrap_or_default(),
-        job.recipe.clone().unwrap_or_default(),
-    );
+    let build = job.build.clone().unwrap_or_default();
+    let request = job.recipe.clone().unwrap_or_default();
 
     // The agent renews and ends the lease.
     let lease = Lease::held(reach, build.id.clone(), build.owner.clone(), Duration::MAX);
@@ -28,16 +26,19 @@ pub async fn build(reach: &Reach, job: &BuildJob, step: &mut String) -> Result<S
         reach,
         lease: &lease,
     };
+
     "base".clone_into(step);
-    let mut recipe = Recipe::begin(cluster, job, &asked).await?;
-    for (number, one) in (1..).zip(&asked.steps) {
+    let mut recipe = Recipe::begin(cluster, job, &request).await?;
+
+    for (number, instruction) in (1..).zip(&request.steps) {
         *step = format!("{number}");
-        eprint!("==> {number}/{}: ", asked.steps.len());
-        recipe.apply(one).await?;
+        eprint!("==> {number}/{}: ", request.steps.len());
+        recipe.apply(instruction).await?;
     }
+
     "finalize".clone_into(step);
     recipe.ensure_free_disk(job.min_free_bytes).await?;
-    let snapshot = recipe.finish(&asked, &build).await?;
+    let snapshot = recipe.finish(&request, &build).await?;
     base::remove_unused(cluster).await?;
     Ok(snapshot)
 }

@@ -60,8 +60,8 @@ impl<'a> Origin<'a> {
         })
     }
 
-    /// Continues from a fork of the template. Boots its disk instead if the machine differs, or if its start command runs:
-    /// that command must start after the new steps.
+    /// Continues from a fork of the template. Boots its disk instead if the machine differs, or if its start command
+    /// runs: that command must start after the new steps.
     pub async fn of_template(
         cluster: Cluster<'a>,
         cache: CacheOptions,
@@ -76,8 +76,10 @@ impl<'a> Origin<'a> {
 
         if !cluster.suits(&snapshot).await? {
             eprintln!("    the template was made for another host; booting its disk");
-            let commit = async |name: &str| cluster.commit(&snapshot.id, name).await;
-            let image = base::cached(cluster, &disk, commit).await?;
+            let image = base::cached(cluster, &disk, async |name| {
+                cluster.commit(&snapshot.id, name).await
+            })
+            .await?;
             return Self::read(Steps::boot(cluster, cache, vm, image).await?).await;
         }
 

@@ -53,7 +53,7 @@ impl<'a> Recipe<'a> {
     pub async fn begin(
         cluster: Cluster<'a>,
         job: &'a BuildJob,
-        asked: &StartBuildRequest,
+        request: &StartBuildRequest,
     ) -> Result<Self, Failure> {
         let vm = VmOptions {
             cpus: job.cpus,
@@ -68,17 +68,17 @@ impl<'a> Recipe<'a> {
             }),
         };
         let cache = CacheOptions {
-            is_skipped: asked.skip_cache,
+            is_skipped: request.skip_cache,
             ttl: CACHE_TTL,
         };
 
-        let Some(base @ (Base::Image(name) | Base::Template(name))) = &asked.base else {
+        let Some(base @ (Base::Image(name) | Base::Template(name))) = &request.base else {
             return Err(Failure::refused("the build has no base", ""));
         };
         eprintln!("==> FROM {name}");
         let opened = match base {
             Base::Image(_) => {
-                Origin::of_image(cluster, cache, &vm, name, job, asked.login.clone()).await
+                Origin::of_image(cluster, cache, &vm, name, job, request.login.clone()).await
             }
             Base::Template(_) => Origin::of_template(cluster, cache, &vm, name).await,
         };
@@ -177,41 +177,20 @@ impl<'a> Recipe<'a> {
         if !user.is_empty() {
             config.user.clone_from(user);
         }
-        let work = async |machine: &RunningVm<'_>| {
-            // Programs for E2B look for these words.
-            let problem = match machine
-                .exec(as_user("run", command, &config), None, &mut show)
-                .await?
-            {
-                How::Code(0) => return Ok(()),
-                How::Code(code) => format!("exit status {code}"),
-                How::Signal(signal) => format!("signal {signal}"),
-                How::TimedOut(_) => "it took too long".to_owned(),
-                How::NotStarted(_) if machine.owner(&config.user).await.is_err() => {
-                    format!(
-                        "command failed: unauthenticated: invalid username: '{}'",
-                        config.user
-                    )
-                }
-                How::NotStarted(why) => why,
-            };
-            Err(Failure::refused(
-                format!("failed to run command '{command:.500}': {problem}"),
-                "",
-            ))
-        };
+
+        let inputs = json!(["shell", command, config]);
         self.steps
-            .step(json!(["shell", command, config]), work)
+            .step(inputs, async |machine| {
+                run_command(machine, command, &config).await
+            })
             .await
     }
 
     async fn copy(&mut self, step: &CopyStep) -> Result<(), Failure> {
         eprintln!("COPY {} {}", step.source, step.destination);
-        let (work, archive, source) = (
-            Work::new()?,
-            self.archives.join(&step.archive),
-            step.source.clone(),
-        );
+        let work = Work::new()?;
+        let archive = self.archives.join(&step.archive);
+        let source = step.source.clone();
         let read = work.run("reading files", move |scratch| {
             let bundle = Bundle::from_archive(&archive, &source, scratch)?;
             // The archive's name is the client's claim, so it cannot be the key of the cache.
@@ -234,14 +213,15 @@ impl<'a> Recipe<'a> {
 
         let config = &self.config;
         let inputs = json!(["upload", transfer, digest, config]);
-        let deliver = async |machine: &RunningVm<'_>| {
-            if !transfer.destination.starts_with('/') {
-                let folder = machine.ask(as_user("folder", "", config)).await?;
-                transfer.destination = format!("{folder}/{}", transfer.destination);
-            }
-            copy::unpack(machine, bundle, &transfer, &work).await
-        };
-        self.steps.step(inputs, deliver).await
+        self.steps
+            .step(inputs, async |machine| {
+                if !transfer.destination.starts_with('/') {
+                    let folder = machine.ask(as_user("folder", "", config)).await?;
+                    transfer.destination = format!("{folder}/{}", transfer.destination);
+                }
+                copy::unpack(machine, bundle, &transfer, &work).await
+            })
+            .await
     }
 
     pub async fn ensure_free_disk(&mut self, bytes: u64) -> Result<(), Failure> {
@@ -261,7 +241,7 @@ impl<'a> Recipe<'a> {
     /// Runs the start command. Returns a new snapshot, which the build's lease keeps.
     pub async fn finish(
         self,
-        asked: &StartBuildRequest,
+        request: &StartBuildRequest,
         build: &v1::Build,
     ) -> Result<String, Failure> {
         let Self {
@@ -272,30 +252,33 @@ impl<'a> Recipe<'a> {
             ..
         } = self;
         eprintln!("==> finalizing the template");
-        if !asked.start_command.is_empty() || start.command.is_empty() {
+        if !request.start_command.is_empty() || start.command.is_empty() {
             start = Start {
-                command: asked.start_command.clone(),
+                command: request.start_command.clone(),
                 ready: String::new(),
                 config: config.clone(),
             };
         }
-        if !asked.ready_command.is_empty() {
-            start.ready.clone_from(&asked.ready_command);
+        if !request.ready_command.is_empty() {
+            start.ready.clone_from(&request.ready_command);
         }
+
         let texts = [json!(config).to_string(), json!(start).to_string()];
-        let work = async |machine: &RunningVm<'_>| {
-            machine
-                .run(script(&[
-                    "configure",
-                    CONFIG,
-                    &texts[0],
-                    start::FILE,
-                    &texts[1],
-                ]))
-                .await?;
-            start.run(machine).await
-        };
-        steps.step(json!(["start", texts]), work).await?;
+        steps
+            .step(json!(["start", texts]), async |machine| {
+                machine
+                    .run(script(&[
+                        "configure",
+                        CONFIG,
+                        &texts[0],
+                        start::FILE,
+                        &texts[1],
+                    ]))
+                    .await?;
+                start.run(machine).await
+            })
+            .await?;
+
         // The cache keeps its own snapshot, which other templates may share.
         let last = steps.end().await?;
         let template = &build.template;
@@ -308,6 +291,34 @@ impl<'a> Recipe<'a> {
         machine.run(script(&["identify", template, &id])).await?;
         cluster.capture(&machine).await
     }
+}
+
+async fn run_command(
+    machine: &RunningVm<'_>,
+    command: &str,
+    config: &Config,
+) -> Result<(), Failure> {
+    // Programs for E2B look for these words.
+    let problem = match machine
+        .exec(as_user("run", command, config), None, &mut show)
+        .await?
+    {
+        How::Code(0) => return Ok(()),
+        How::Code(code) => format!("exit status {code}"),
+        How::Signal(signal) => format!("signal {signal}"),
+        How::TimedOut(_) => "it took too long".to_owned(),
+        How::NotStarted(_) if machine.owner(&config.user).await.is_err() => {
+            format!(
+                "command failed: unauthenticated: invalid username: '{}'",
+                config.user
+            )
+        }
+        How::NotStarted(why) => why,
+    };
+    Err(Failure::refused(
+        format!("failed to run command '{command:.500}': {problem}"),
+        "",
+    ))
 }
 
 /// Adds what every template has at E2B. All later steps depend on these, and so on the script.

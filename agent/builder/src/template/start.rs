@@ -46,7 +46,8 @@ impl Start {
     }
 
     async fn wait(&self, machine: &RunningVm<'_>, command: &str) -> Result<(), Failure> {
-        let (begun, mut ready) = (Instant::now(), as_user("run", command, &self.config));
+        let begun = Instant::now();
+        let mut ready = as_user("run", command, &self.config);
         while let Some(left) = READY_TIMEOUT.checked_sub(begun.elapsed()) {
             ready.timeout_ms = units::millis(left).max(1);
             let how = machine.exec(ready.clone(), None, &mut show).await?;

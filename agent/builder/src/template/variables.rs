@@ -1,5 +1,5 @@
-//! Expands variables in the arguments of steps. The template's own come first, as in Docker. Others come from root's login
-//! shell, in which E2B expands them.
+//! Expands variables in the arguments of steps. The template's own come first, as in Docker. Others come from root's
+//! login shell, in which E2B expands them.
 
 use client::failure::Failure;
 use container::dockerfile;
@@ -34,15 +34,19 @@ fn is_set(config: &Config, name: &str) -> bool {
 
 /// The names after `$` and `${`.
 fn references(text: &str) -> impl Iterator<Item = &str> {
-    let is_initial = |letter: char| letter.is_ascii_alphabetic() || letter == '_';
     text.split('$')
         .skip(1)
         .map(|rest| rest.strip_prefix('{').unwrap_or(rest))
-        .filter(move |rest| rest.starts_with(is_initial))
-        .filter_map(move |rest| {
+        .filter(|rest| rest.starts_with(is_initial))
+        .filter_map(|rest| {
             rest.split(|next| !is_initial(next) && !next.is_ascii_digit())
                 .next()
         })
+}
+
+/// True if the name of a variable can start with `letter`.
+fn is_initial(letter: char) -> bool {
+    letter.is_ascii_alphabetic() || letter == '_'
 }
 
 #[cfg(test)]

@@ -28,8 +28,8 @@ use tokio::{
 /// Largest piece, bytes.
 pub(super) const CHUNK: usize = 1 << 20;
 
-/// Largest size to which a compressed disk may expand, bytes. A small damaged or malicious file could otherwise keep the
-/// import busy for days.
+/// Largest size to which a compressed disk may expand, bytes. A small damaged or malicious file could otherwise keep
+/// the import busy for days.
 const EXPANDED_LIMIT: u64 = 1 << 40;
 
 /// How a file is read.
@@ -37,8 +37,8 @@ const EXPANDED_LIMIT: u64 = 1 << 40;
 enum Reading {
     /// Every byte is sent.
     Whole,
-    /// Long runs of zeros are only counted. Agents of earlier versions do not accept this, and they accept only disks in
-    /// qcow2, which have no such runs.
+    /// Long runs of zeros are only counted. Agents of earlier versions do not accept this, and they accept only disks
+    /// in qcow2, which have no such runs.
     Sparse,
     /// The file is decompressed, and long runs of zeros are only counted.
     Packed(Compression),
@@ -96,17 +96,7 @@ impl LocalFile {
 /// Opens a regular file that is not empty, and returns its size.
 fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
     let word = file_kind_word(kind);
-    let hint = match kind == ImageFileKind::Disk && path.to_string_lossy().contains(':') {
-        true => "check the path, or name a container image as docker://NAME:TAG",
-        false => "check the path",
-    };
-    let cannot = |error: io::Error| {
-        Failure::refused(
-            format!("the {word} {} cannot be read: {error}", path.display()),
-            hint,
-        )
-    };
-    let metadata = fs::metadata(path).map_err(cannot)?;
+    let metadata = fs::metadata(path).map_err(|error| unreadable(kind, path, &error))?;
     let what = match metadata.file_type() {
         kind if kind.is_file() => None,
         kind if kind.is_dir() => Some("a folder"),
@@ -120,7 +110,8 @@ fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
             "give a regular file; `qemu-img convert` turns a disk into one",
         ));
     }
-    let file = File::open(path).map_err(cannot)?;
+
+    let file = File::open(path).map_err(|error| unreadable(kind, path, &error))?;
     if metadata.len() == 0 {
         return Err(Failure::refused(
             format!("the {word} {} is empty", path.display()),
@@ -128,6 +119,19 @@ fn open(kind: ImageFileKind, path: &Path) -> Result<(File, u64), Failure> {
         ));
     }
     Ok((file, metadata.len()))
+}
+
+fn unreadable(kind: ImageFileKind, path: &Path, error: &io::Error) -> Failure {
+    let word = file_kind_word(kind);
+    let hint = if kind == ImageFileKind::Disk && path.to_string_lossy().contains(':') {
+        "check the path, or name a container image as docker://NAME:TAG"
+    } else {
+        "check the path"
+    };
+    Failure::refused(
+        format!("the {word} {} cannot be read: {error}", path.display()),
+        hint,
+    )
 }
 
 /// Finds out how to read a disk. Refuses a file that cannot be imported.
@@ -280,13 +284,17 @@ impl UploadSource {
                 if self.read == *size {
                     return Ok(None);
                 }
-                let (file, size, skips_zeros, place) =
-                    (Arc::clone(file), *size, *skips_zeros, self.read);
+
+                let file = Arc::clone(file);
+                let size = *size;
+                let skips_zeros = *skips_zeros;
+                let place = self.read;
                 let piece =
                     spawn_blocking(move || read_piece(&file, place, size, skips_zeros)).await;
                 let piece = piece.map_err(io::Error::other).flatten().map_err(|error| {
                     Failure::refused(format!("{} cannot be read: {error}", path.display()), "")
                 })?;
+
                 self.read += match &piece {
                     Piece::Data(data) if data.is_empty() => {
                         return Err(Failure::refused(
@@ -305,19 +313,14 @@ impl UploadSource {
                 count,
                 expanded,
             } => {
-                let mut chunk = BytesMut::with_capacity(CHUNK);
-                while chunk.len() < CHUNK {
-                    let read = reader.read_buf(&mut chunk).await.map_err(|error| {
-                        let message = format!(
-                            "{} cannot be decompressed with {compression}: {error}",
-                            path.display()
-                        );
-                        Failure::refused(message, "download or copy it again")
-                    })?;
-                    if read == 0 {
-                        break;
-                    }
-                }
+                let chunk = read_chunk(reader).await.map_err(|error| {
+                    let message = format!(
+                        "{} cannot be decompressed with {compression}: {error}",
+                        path.display()
+                    );
+                    Failure::refused(message, "download or copy it again")
+                })?;
+
                 self.read = count.load(Ordering::Relaxed);
                 *expanded += chunk.len() as u64;
                 if *expanded > EXPANDED_LIMIT {
@@ -330,6 +333,7 @@ impl UploadSource {
                         "decompress it yourself, check it, and import the result",
                     ));
                 }
+
                 Ok(match chunk.len() {
                     0 => None,
                     _ => Some(piece(chunk.freeze())),
@@ -337,6 +341,17 @@ impl UploadSource {
             }
         }
     }
+}
+
+/// Reads a whole chunk, or the rest of the data.
+async fn read_chunk(reader: &mut Decompressed) -> io::Result<BytesMut> {
+    let mut chunk = BytesMut::with_capacity(CHUNK);
+    while chunk.len() < CHUNK {
+        if reader.read_buf(&mut chunk).await? == 0 {
+            break;
+        }
+    }
+    Ok(chunk)
 }
 
 /// Reads a file from `place` on. An empty piece means that the file has become shorter.
@@ -352,22 +367,25 @@ fn read_piece(file: &File, place: u64, size: u64, skips_zeros: bool) -> io::Resu
             return Ok(Piece::Zeros(data - place));
         }
     }
+
     let length = usize::try_from(size - place).unwrap_or(CHUNK).min(CHUNK);
     let mut chunk = vec![0; length];
     let read = file.read_at(&mut chunk, place)?;
     chunk.truncate(read);
-    match skips_zeros {
-        true => Ok(piece(chunk.into())),
-        false => Ok(Piece::Data(chunk.into())),
+    if skips_zeros {
+        Ok(piece(chunk.into()))
+    } else {
+        Ok(Piece::Data(chunk.into()))
     }
 }
 
 fn piece(data: Bytes) -> Piece {
     // Comparing the data with itself, moved by one byte, is as fast as `memcmp`.
     let is_zero = data.first() == Some(&0) && data[1..] == data[..data.len() - 1];
-    match is_zero {
-        true => Piece::Zeros(data.len() as u64),
-        false => Piece::Data(data),
+    if is_zero {
+        Piece::Zeros(data.len() as u64)
+    } else {
+        Piece::Data(data)
     }
 }
 

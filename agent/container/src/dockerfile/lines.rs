@@ -39,9 +39,10 @@ impl Document {
     }
 
     fn without_indent<'a>(&self, line: &'a str) -> &'a str {
-        match self.word.contains("<<-") {
-            true => line.trim_start_matches('\t'),
-            false => line,
+        if self.word.contains("<<-") {
+            line.trim_start_matches('\t')
+        } else {
+            line
         }
     }
 }
@@ -49,8 +50,11 @@ impl Document {
 impl Line {
     /// Appends the here-documents to `command`, as a shell expects them.
     pub fn with_documents(&self, command: &str) -> String {
-        let ended = |one: &Document| format!("\n{}{}", one.written, one.name);
-        command.to_owned() + &self.documents.iter().map(ended).collect::<String>()
+        let mut text = command.to_owned();
+        for document in &self.documents {
+            text.extend(["\n", &document.written, &document.name]);
+        }
+        text
     }
 }
 
@@ -74,17 +78,18 @@ pub(super) fn escape(text: &str) -> Result<char, SyntaxError> {
 }
 
 pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, SyntaxError> {
-    let has_text =
-        |(_, line): &(usize, &str)| !matches!(line.trim().chars().next(), None | Some('#'));
-    let (mut rest, mut all) = ((1..).zip(text.lines()), Vec::new());
+    let mut rest = (1..).zip(text.lines());
+    let mut all = Vec::new();
     while let Some((number, first)) = rest.find(has_text) {
-        let (mut joined, mut last) = (String::new(), first.trim_start());
+        let mut joined = String::new();
+        let mut last = first.trim_start();
         while let Some(start) = continued(last, escape) {
             joined += start;
             last = rest.find(has_text).map_or("", |(_, line)| line);
         }
         joined += last;
         let (keyword, arguments) = first_word(&joined);
+
         let mut documents = Vec::new();
         for mut document in announced(&joined, escape) {
             loop {
@@ -99,6 +104,7 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, SyntaxError> 
             }
             documents.push(document);
         }
+
         all.push(Line {
             number,
             first: first.trim().to_owned(),
@@ -108,6 +114,11 @@ pub(super) fn split(text: &str, escape: char) -> Result<Vec<Line>, SyntaxError> 
         });
     }
     Ok(all)
+}
+
+/// False for a numbered line that is empty or a comment.
+fn has_text((_, line): &(usize, &str)) -> bool {
+    !matches!(line.trim().chars().next(), None | Some('#'))
 }
 
 /// Returns a line without its last character, if that continues it.
@@ -126,34 +137,40 @@ fn first_word(text: &str) -> (&str, &str) {
 /// Returns the here-documents that an instruction announces, without their lines.
 fn announced(instruction: &str, escape: char) -> Vec<Document> {
     let (keyword, rest) = first_word(instruction);
-    let (keyword, rest) = match keyword.eq_ignore_ascii_case("ONBUILD") {
-        true => first_word(rest),
-        false => (keyword, rest),
+    let (keyword, rest) = if keyword.eq_ignore_ascii_case("ONBUILD") {
+        first_word(rest)
+    } else {
+        (keyword, rest)
     };
     if !["RUN", "READY", "COPY", "ADD"].contains(&&*keyword.to_ascii_uppercase()) {
         return Vec::new();
     }
-    let document = |word: &str| {
-        let name = word.trim_start_matches(|one: char| one.is_ascii_digit());
-        let name = name.strip_prefix("<<")?;
-        let name = name.strip_prefix('-').unwrap_or(name).trim_start();
-        let name = name.replace(['"', '\''], "");
-        // `$(( 1 << 2 ))` is a shift.
-        let is_shift = word.contains(char::is_whitespace) && rest.contains("$((");
-        (!name.is_empty() && !name.contains('<') && !is_shift).then(|| Document {
-            word: word.to_owned(),
-            name,
-            written: String::new(),
-        })
-    };
-    words(rest, escape).filter_map(document).collect()
+    words(rest, escape)
+        .filter_map(|word| document_of(word, rest))
+        .collect()
+}
+
+/// The empty here-document that `word`, one of `arguments`, announces.
+fn document_of(word: &str, arguments: &str) -> Option<Document> {
+    let name = word.trim_start_matches(|one: char| one.is_ascii_digit());
+    let name = name.strip_prefix("<<")?;
+    let name = name.strip_prefix('-').unwrap_or(name).trim_start();
+    let name = name.replace(['"', '\''], "");
+    // `$(( 1 << 2 ))` is a shift.
+    let is_shift = word.contains(char::is_whitespace) && arguments.contains("$((");
+    (!name.is_empty() && !name.contains('<') && !is_shift).then(|| Document {
+        word: word.to_owned(),
+        name,
+        written: String::new(),
+    })
 }
 
 /// Splits a text at white space outside quotes, and keeps the quotes. `<< END` is one word.
 pub(super) fn words(mut text: &str, escape: char) -> impl Iterator<Item = &str> {
     std::iter::from_fn(move || {
         text = text.trim_start();
-        let (mut quote, mut is_escaped) = (None, false);
+        let mut quote = None;
+        let mut is_escaped = false;
         let end = text.char_indices().find(|(at, next)| {
             match (quote, *next) {
                 _ if std::mem::take(&mut is_escaped) => {}

@@ -154,13 +154,12 @@ pub enum Problem {
 impl Dockerfile {
     /// Finds a stage by name, among the first `before`.
     pub fn stage(&self, name: &str, before: usize) -> Option<usize> {
-        let is_named = |stage: &Stage| {
+        self.stages.iter().take(before).position(|stage| {
             stage
                 .name
                 .as_ref()
-                .is_some_and(|its| its.eq_ignore_ascii_case(name))
-        };
-        self.stages.iter().take(before).position(is_named)
+                .is_some_and(|stage_name| stage_name.eq_ignore_ascii_case(name))
+        })
     }
 }
 

@@ -39,9 +39,11 @@ pub enum MountKind {
     },
 }
 
-impl Mount {
-    /// Parses the option's value. Returns `None` for an SSH agent that the command can do without.
-    pub(super) fn parse(text: &str) -> Result<Option<Self>, Problem> {
+/// The fields of the option that have not been used yet, by their main names.
+struct Fields(BTreeMap<String, String>);
+
+impl Fields {
+    fn parse(text: &str) -> Self {
         let mut fields = BTreeMap::new();
         for field in text.split(',').filter(|field| !field.is_empty()) {
             let (name, value) = field.split_once('=').unwrap_or((field, ""));
@@ -55,37 +57,52 @@ impl Mount {
             };
             fields.insert(name.to_owned(), value.to_owned());
         }
-        let mut take = |name: &str| fields.remove(name);
-        let mut switch = |name: &str| take(name).as_deref().map(boolean).transpose();
-        let (ro, rw, required) = (
-            switch("ro")?,
-            switch("rw")?,
-            switch("required")? == Some(true),
-        );
-        let (mut target, id) = (take("target").unwrap_or_default(), take("id"));
-        let (from, source) = (take("from").filter(|from| !from.is_empty()), take("source"));
-        let bind = |source: Option<String>| MountKind::Bind {
-            from: from.clone(),
-            source: source.unwrap_or_else(|| ".".to_owned()),
-        };
-        let (kind, is_writable, mode) = match take("type").as_deref().unwrap_or("bind") {
-            "bind" => (bind(source), false, "755"),
-            "cache" if from.is_some() => (bind(source), true, "755"),
+        Self(fields)
+    }
+
+    fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
+    }
+
+    fn switch(&mut self, name: &str) -> Result<Option<bool>, Problem> {
+        self.take(name).as_deref().map(boolean).transpose()
+    }
+
+    fn number(&mut self, name: &str, default: &str) -> Result<String, Problem> {
+        let value = self.take(name).unwrap_or_else(|| default.to_owned());
+        let checked = value.parse::<u32>().map(|_| value);
+        checked.map_err(|_| Problem::Expected("numbers for uid, gid and mode"))
+    }
+}
+
+impl Mount {
+    /// Parses the option's value. Returns `None` for an SSH agent that the command can do without.
+    pub(super) fn parse(text: &str) -> Result<Option<Self>, Problem> {
+        let mut fields = Fields::parse(text);
+        let ro = fields.switch("ro")?;
+        let rw = fields.switch("rw")?;
+        let required = fields.switch("required")? == Some(true);
+        let mut target = fields.take("target").unwrap_or_default();
+        let id = fields.take("id");
+        let from = fields.take("from").filter(|from| !from.is_empty());
+        let source = fields.take("source");
+
+        let (kind, is_writable, mode) = match fields.take("type").as_deref().unwrap_or("bind") {
+            "bind" => (bind(from, source), false, "755"),
+            "cache" if from.is_some() => (bind(from, source), true, "755"),
             "cache" => {
                 let id = id.unwrap_or_else(|| target.clone());
                 (MountKind::Cache { id }, true, "755")
             }
             "tmpfs" => {
-                let size = take("size").unwrap_or_default();
+                let size = fields.take("size").unwrap_or_default();
                 (MountKind::Tmpfs { size }, true, "1777")
             }
             "secret" => {
                 let name = target.rsplit('/').next().filter(|name| !name.is_empty());
                 let id = id.or(source).or(name.map(str::to_owned));
-                let (id, env) = (
-                    id.ok_or(Problem::Expected("the id of the secret"))?,
-                    take("env"),
-                );
+                let id = id.ok_or(Problem::Expected("the id of the secret"))?;
+                let env = fields.take("env");
                 if target.is_empty() && env.is_none() {
                     target = format!("/run/secrets/{id}");
                 }
@@ -101,16 +118,17 @@ impl Mount {
         if target.is_empty() && !matches!(kind, MountKind::Secret { .. }) {
             target.push('.');
         }
-        let mut number = |name: &str, default: &str| {
-            let value = take(name).unwrap_or_else(|| default.to_owned());
-            let checked = value.parse::<u32>().map(|_| value);
-            checked.map_err(|_| Problem::Expected("numbers for uid, gid and mode"))
-        };
-        let owner = format!("{}:{}", number("uid", "0")?, number("gid", "0")?);
-        let mode = number("mode", mode)?;
+
+        let owner = format!(
+            "{}:{}",
+            fields.number("uid", "0")?,
+            fields.number("gid", "0")?
+        );
+        let mode = fields.number("mode", mode)?;
         // Builds share no cache, so they need no locks.
-        take("sharing");
-        if let Some(name) = fields.keys().next() {
+        fields.take("sharing");
+
+        if let Some(name) = fields.0.keys().next() {
             return Err(Problem::Unsupported(format!("{name:?} in --mount")));
         }
         Ok(Some(Self {
@@ -121,4 +139,9 @@ impl Mount {
             mode,
         }))
     }
+}
+
+fn bind(from: Option<String>, source: Option<String>) -> MountKind {
+    let source = source.unwrap_or_else(|| ".".to_owned());
+    MountKind::Bind { from, source }
 }

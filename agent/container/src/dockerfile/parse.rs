@@ -15,22 +15,26 @@ impl Dockerfile {
             stages: Vec::new(),
             escape: lines::escape(text)?,
         };
+
         for line in lines::split(text, file.escape)? {
-            let at = |problem| SyntaxError::Line(line.number, problem);
+            let at_line = |problem| SyntaxError::Line(line.number, problem);
             if line.keyword == "FROM" {
-                file.stages.push(stage(&line, file.escape).map_err(at)?);
+                file.stages
+                    .push(stage(&line, file.escape).map_err(at_line)?);
                 continue;
             }
-            let instruction = instruction(&line, file.escape).map_err(at)?;
+            let instruction = instruction(&line, file.escape).map_err(at_line)?;
             match file.stages.last_mut() {
                 Some(stage) => stage.instructions.push(instruction),
                 None if line.keyword == "ARG" => file.globals.push(instruction),
-                None => return Err(at(Problem::Expected("FROM"))),
+                None => return Err(at_line(Problem::Expected("FROM"))),
             }
         }
-        match file.stages.is_empty() {
-            true => Err(SyntaxError::Line(1, Problem::Expected("FROM"))),
-            false => Ok(file),
+
+        if file.stages.is_empty() {
+            Err(SyntaxError::Line(1, Problem::Expected("FROM")))
+        } else {
+            Ok(file)
         }
     }
 }
@@ -93,6 +97,7 @@ fn instruction(line: &Line, escape: char) -> Result<Instruction, Problem> {
         "LABEL" | "MAINTAINER" | "HEALTHCHECK" => InstructionKind::Ignored,
         other => return Err(Problem::UnknownInstruction(other.to_owned())),
     };
+
     if line.rest.is_empty()
         && !matches!(
             kind,
@@ -151,17 +156,21 @@ fn transfer(line: &Line, escape: char) -> Result<Transfer, Problem> {
     let mut paths = list(rest, escape);
     let destination = paths.pop().filter(|_| !paths.is_empty());
     let mut documents = line.documents.iter().peekable();
-    let source = |path: String| match documents.next_if(|document| document.word == path) {
-        None => TransferSource::Path(path),
-        Some(document) => TransferSource::Text {
-            name: document.name.clone(),
-            content: document.content(),
-            expands: document.expands(),
-        },
-    };
+    let sources =
+        paths.into_iter().map(
+            |path| match documents.next_if(|document| document.word == path) {
+                None => TransferSource::Path(path),
+                Some(document) => TransferSource::Text {
+                    name: document.name.clone(),
+                    content: document.content(),
+                    expands: document.expands(),
+                },
+            },
+        );
+
     let mut transfer = Transfer {
         is_add: line.keyword == "ADD",
-        sources: paths.into_iter().map(source).collect(),
+        sources: sources.collect(),
         destination: destination.ok_or(Problem::Expected("a source and a destination"))?,
         owner: options.one("chown"),
         mode: options.one("chmod"),

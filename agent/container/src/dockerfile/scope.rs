@@ -51,7 +51,7 @@ pub struct Scope {
     /// The program of the last `READY`.
     pub ready: Option<Vec<String>>,
     /// The values of `--build-arg`.
-    given: Variables,
+    build_args: Variables,
     /// The values for `ARG` without a default.
     globals: Variables,
     arguments: Variables,
@@ -61,8 +61,8 @@ pub struct Scope {
 }
 
 impl Scope {
-    /// Returns the scope of the lines with `FROM`. `given` are the values of `--build-arg`.
-    pub fn global(file: &Dockerfile, given: Variables) -> Result<Self, SyntaxError> {
+    /// Returns the scope of the lines with `FROM`. `build_args` are the values of `--build-arg`.
+    pub fn global(file: &Dockerfile, build_args: Variables) -> Result<Self, SyntaxError> {
         let platform = [
             ("PLATFORM", PLATFORM),
             ("OS", "linux"),
@@ -75,7 +75,7 @@ impl Scope {
         let mut scope = Self {
             config: Config::default(),
             ready: None,
-            given,
+            build_args,
             globals: Variables::new(),
             arguments: predefined.collect(),
             has_cmd: false,
@@ -133,7 +133,7 @@ impl Scope {
 
     /// The environment of programs. Like Docker, passes on the settings of proxies without `ARG`.
     pub fn environment(&self) -> Vec<String> {
-        let mut all = self.given.clone();
+        let mut all = self.build_args.clone();
         all.retain(|name, _| name.to_ascii_lowercase().ends_with("_proxy"));
         all.extend(self.variables());
         all.iter()
@@ -169,6 +169,8 @@ impl Scope {
                 self.config.working_dir = self.path(path)?;
                 return Ok(Action::Folders(vec![self.config.working_dir.clone()]));
             }
+
+            // The remaining instructions only change the scope.
             InstructionKind::Arg(text) => self.declare(text)?,
             InstructionKind::Env(text) => self.assign(text)?,
             InstructionKind::User(user) => self.config.user = self.word(user)?,
@@ -179,17 +181,10 @@ impl Scope {
             }
             InstructionKind::Shell(shell) => self.config.shell.clone_from(shell),
             InstructionKind::Ready(command) => self.ready = Some(self.program(command)),
-            InstructionKind::Expose(ports) => {
-                for port in self.word(&ports.join(" "))?.split_whitespace() {
-                    let protocol = if port.contains('/') { "" } else { "/tcp" };
-                    self.config
-                        .exposed_ports
-                        .entry(format!("{port}{protocol}"))
-                        .or_default();
-                }
-            }
+            InstructionKind::Expose(ports) => self.expose(ports)?,
             InstructionKind::Cmd(command) => {
-                (self.config.cmd, self.has_cmd) = (self.program(command), true)
+                self.config.cmd = self.program(command);
+                self.has_cmd = true;
             }
             InstructionKind::Entrypoint(command) => {
                 self.config.entrypoint = self.program(command);
@@ -202,6 +197,17 @@ impl Scope {
         Ok(Action::Set)
     }
 
+    fn expose(&mut self, ports: &[String]) -> Result<(), Problem> {
+        for port in self.word(&ports.join(" "))?.split_whitespace() {
+            let protocol = if port.contains('/') { "" } else { "/tcp" };
+            self.config
+                .exposed_ports
+                .entry(format!("{port}{protocol}"))
+                .or_default();
+        }
+        Ok(())
+    }
+
     fn declare(&mut self, text: &str) -> Result<(), Problem> {
         for word in Words::new(text, &self.variables(), self.escape).split()? {
             let (name, default) = match word.split_once('=') {
@@ -209,7 +215,7 @@ impl Scope {
                 Some((name, default)) => (name, Some(default)),
                 None => (&*word, self.globals.get(&word).map(String::as_str)),
             };
-            if let Some(value) = self.given.get(name).map(String::as_str).or(default) {
+            if let Some(value) = self.build_args.get(name).map(String::as_str).or(default) {
                 self.arguments.insert(name.to_owned(), value.to_owned());
             }
         }
@@ -258,17 +264,6 @@ impl Scope {
     }
 
     fn transfer(&self, written: &Transfer) -> Result<Transfer, Problem> {
-        let source = |source: &TransferSource| {
-            let mut source = source.clone();
-            match &mut source {
-                TransferSource::Path(path) => *path = self.word(path)?,
-                TransferSource::Text { expands: false, .. } => {}
-                TransferSource::Text { content, .. } => {
-                    *content = Words::new(content, &self.variables(), self.escape).document()?;
-                }
-            }
-            Ok(source)
-        };
         let excludes = written.excludes.iter().map(|text| self.word(text));
         let mut destination = self.path(&written.destination)?;
         if matches!(
@@ -277,11 +272,12 @@ impl Scope {
         ) {
             destination = format!("{}/", destination.trim_end_matches('/'));
         }
+
         Ok(Transfer {
             sources: written
                 .sources
                 .iter()
-                .map(source)
+                .map(|source| self.expand_source(source))
                 .collect::<Result<_, _>>()?,
             destination,
             from: self.optional(written.from.as_deref())?,
@@ -291,6 +287,18 @@ impl Scope {
             excludes: excludes.collect::<Result<_, _>>()?,
             ..*written
         })
+    }
+
+    fn expand_source(&self, source: &TransferSource) -> Result<TransferSource, Problem> {
+        let mut source = source.clone();
+        match &mut source {
+            TransferSource::Path(path) => *path = self.word(path)?,
+            TransferSource::Text { expands: false, .. } => {}
+            TransferSource::Text { content, .. } => {
+                *content = Words::new(content, &self.variables(), self.escape).document()?;
+            }
+        }
+        Ok(source)
     }
 
     fn path(&self, text: &str) -> Result<String, Problem> {

@@ -82,9 +82,9 @@ impl<'a> Words<'a> {
                 None => return Err(Problem::Unclosed('"')),
                 Some('$') => word += &self.variable()?,
                 Some(escape) if escape == self.escape => {
-                    let is_special =
-                        |next: &char| [Some('$'), Some(escape), end].contains(&Some(*next));
-                    word.push(self.rest.next_if(is_special).unwrap_or(escape));
+                    let special = [Some('$'), Some(escape), end];
+                    let escaped = self.rest.next_if(|next| special.contains(&Some(*next)));
+                    word.push(escaped.unwrap_or(escape));
                 }
                 Some(next) => word.push(next),
             }
@@ -137,9 +137,9 @@ impl<'a> Words<'a> {
         let pattern = self.pattern(operator == '/')?;
         self.rest.next_if_eq(&'/');
         let replacement = self.operand()?;
-        let cuts = || (0..=value.len()).filter(|at| value.is_char_boundary(*at));
+
         if operator == '#' {
-            let mut ends = cuts().filter(|end| pattern.matches(&value[..*end]));
+            let mut ends = boundaries(value).filter(|end| pattern.matches(&value[..*end]));
             let end = if is_doubled {
                 ends.next_back()
             } else {
@@ -147,8 +147,9 @@ impl<'a> Words<'a> {
             };
             return Ok(value[end.unwrap_or(0)..].to_owned());
         }
+
         if operator == '%' {
-            let mut starts = cuts().filter(|start| pattern.matches(&value[*start..]));
+            let mut starts = boundaries(value).filter(|start| pattern.matches(&value[*start..]));
             let start = if is_doubled {
                 starts.next()
             } else {
@@ -156,9 +157,13 @@ impl<'a> Words<'a> {
             };
             return Ok(value[..start.unwrap_or(value.len())].to_owned());
         }
-        let (mut edited, mut done) = (String::new(), 0);
-        for start in cuts() {
-            let mut ends = cuts().rev().take_while(|end| *end > start && start >= done);
+
+        let mut edited = String::new();
+        let mut done = 0;
+        for start in boundaries(value) {
+            let mut ends = boundaries(value)
+                .rev()
+                .take_while(|end| *end > start && start >= done);
             if let Some(end) = ends.find(|end| pattern.matches(&value[start..*end])) {
                 edited.extend([&value[done..start], &replacement]);
                 done = end;
@@ -173,8 +178,8 @@ impl<'a> Words<'a> {
     /// Reads a pattern with the wildcards `*` and `?`.
     fn pattern(&mut self, ends_at_slash: bool) -> Result<Pattern, Problem> {
         let mut pattern = String::new();
-        let is_end = |next: &char| *next == '}' || ends_at_slash && *next == '/';
-        while let Some(next) = self.rest.next_if(|next| !is_end(next)) {
+        let ends = if ends_at_slash { "}/" } else { "}" };
+        while let Some(next) = self.rest.next_if(|next| !ends.contains(*next)) {
             match next {
                 // The library has another meaning for `**`.
                 '*' if pattern.ends_with('*') => {}
@@ -188,4 +193,9 @@ impl<'a> Words<'a> {
     fn take(&mut self, fits: fn(char) -> bool) -> String {
         std::iter::from_fn(|| self.rest.next_if(|next| fits(*next))).collect()
     }
+}
+
+/// The indexes at which a text can be split.
+fn boundaries(value: &str) -> impl DoubleEndedIterator<Item = usize> {
+    (0..=value.len()).filter(|at| value.is_char_boundary(*at))
 }

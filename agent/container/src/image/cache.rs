@@ -22,8 +22,8 @@ pub(super) struct Cache(PathBuf);
 impl Cache {
     /// Opens `fpagent/images` in `$XDG_CACHE_HOME` or `~/.cache`.
     pub fn of_user() -> io::Result<Self> {
-        let given = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty());
-        let caches = given.map(PathBuf::from);
+        let cache_home = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty());
+        let caches = cache_home.map(PathBuf::from);
         let caches = caches.or_else(|| Some(env::home_dir()?.join(".cache")));
         let caches = caches.ok_or_else(|| io::Error::other("HOME is not set"))?;
         let folder = caches.join("fpagent/images");

@@ -65,16 +65,19 @@ impl Index {
             Some(_) => one.tag() == tag,
             None => tags.len() <= 1,
         });
-        match self.manifests.is_empty() {
-            true => Err(ImageError::Tags(tags.into_iter().collect())),
-            false => Ok(self),
+        if self.manifests.is_empty() {
+            Err(ImageError::Tags(tags.into_iter().collect()))
+        } else {
+            Ok(self)
         }
     }
 
     /// Selects the image for amd64 that needs the fewest features of the processor.
     pub fn for_amd64(&self) -> Result<Descriptor, ImageError> {
-        let fits = |one: &&Descriptor| one.platform.as_ref().is_none_or(Platform::is_amd64);
-        let fitting = self.manifests.iter().filter(fits);
+        let fitting = self
+            .manifests
+            .iter()
+            .filter(|one| one.platform.as_ref().is_none_or(Platform::is_amd64));
         let best = fitting.min_by_key(|one| one.platform.as_ref()?.variant.clone());
         best.cloned().ok_or_else(|| {
             let platforms = self.manifests.iter().flat_map(|one| &one.platform);
@@ -116,16 +119,24 @@ pub(super) struct Saved {
 impl Saved {
     /// Selects the image with `tag`, or the only image.
     pub fn tagged(mut all: Vec<Self>, tag: Option<&str>) -> Result<Self, ImageError> {
-        let tags = |one: &Self| one.repo_tags.clone().unwrap_or_default();
-        let known = all.iter().flat_map(tags).collect();
+        let known = all.iter().flat_map(Self::tags).cloned().collect();
         if let Some(tag) = tag {
-            let wanted: Reference = tag.parse()?;
-            let is_wanted = |tag: &String| tag.parse().is_ok_and(|its: Reference| its == wanted);
-            all.retain(|one| tags(one).iter().any(is_wanted));
+            let reference: Reference = tag.parse()?;
+            all.retain(|image| image.is_tagged(&reference));
         }
         all.pop()
             .filter(|_| all.is_empty())
             .ok_or(ImageError::Tags(known))
+    }
+
+    fn tags(&self) -> &[String] {
+        self.repo_tags.as_deref().unwrap_or_default()
+    }
+
+    fn is_tagged(&self, reference: &Reference) -> bool {
+        self.tags()
+            .iter()
+            .any(|tag| tag.parse().is_ok_and(|tag: Reference| tag == *reference))
     }
 }
 

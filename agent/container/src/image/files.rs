@@ -73,16 +73,19 @@ impl ImageArchive {
 
     fn list(path: &Path) -> Result<Self, ImageError> {
         let whole = Blob::whole(path.to_owned())?;
-        let (mut files, mut links) = (HashMap::new(), Vec::new());
+        let mut files = HashMap::new();
+        let mut links = Vec::new();
         for entry in tar::Archive::new(File::open(path)?).entries_with_seek()? {
             // The library's message would quote the file's bytes.
             let entry = entry
                 .map_err(|_| ImageError::Damaged("the file is truncated, or no tar archive"))?;
             let name = inside(&entry.path()?)?;
-            let (offset, size) = (entry.raw_file_position(), entry.size());
+            let offset = entry.raw_file_position();
+            let size = entry.size();
             if offset.saturating_add(size) > whole.size {
                 return Err(ImageError::Damaged("the file is truncated"));
             }
+
             match entry.link_name()? {
                 // Docker stores a repeated layer as a symbolic link.
                 Some(target) => links.push((inside(&name.join("..").join(target))?, name)),
@@ -98,6 +101,7 @@ impl ImageArchive {
                 }
             }
         }
+
         for (target, name) in links {
             if let Some(blob) = files.get(&target) {
                 files.insert(name, blob.clone());
@@ -119,13 +123,14 @@ impl ImageArchive {
     }
 
     /// Finds a file in the OCI layout.
-    pub fn blob(&self, wanted: &Descriptor) -> Result<Blob, ImageError> {
-        let blob = self.find(&format!("blobs/{}", wanted.digest.replace(':', "/")))?;
-        match blob.size == wanted.size {
-            true => Ok(blob),
-            false => Err(ImageError::Damaged(
+    pub fn blob(&self, descriptor: &Descriptor) -> Result<Blob, ImageError> {
+        let blob = self.find(&format!("blobs/{}", descriptor.digest.replace(':', "/")))?;
+        if blob.size == descriptor.size {
+            Ok(blob)
+        } else {
+            Err(ImageError::Damaged(
                 "one of its files is truncated or was changed",
-            )),
+            ))
         }
     }
 }

@@ -88,8 +88,10 @@ impl Registry {
             }
         }
 
-        let attempt = async || self.ask(&self.image, false, &self.pull.login).await;
-        http::repeat(ImageError::may_pass, attempt).await
+        http::repeat(ImageError::may_pass, async || {
+            self.ask(&self.image, false, &self.pull.login).await
+        })
+        .await
     }
 
     async fn ask(
@@ -104,39 +106,43 @@ impl Registry {
         Ok(Source { connection, top })
     }
 
-    pub async fn manifest(&self, wanted: &Descriptor) -> Result<Vec<u8>, ImageError> {
-        let kept = self.cache.document(&wanted.digest);
-        if let Some(document) = kept.filter(|kept| digest::of(kept) == wanted.digest) {
+    pub async fn manifest(&self, descriptor: &Descriptor) -> Result<Vec<u8>, ImageError> {
+        let kept = self.cache.document(&descriptor.digest);
+        if let Some(document) = kept.filter(|kept| digest::of(kept) == descriptor.digest) {
             return Ok(document);
         }
         let connection = &self.source().await?.connection;
-        let attempt = async || connection.document(&wanted.digest).await;
-        let document = http::repeat(ImageError::may_pass, attempt).await?;
-        self.cache.store(&wanted.digest, &document)?;
+        let document = http::repeat(ImageError::may_pass, async || {
+            connection.document(&descriptor.digest).await
+        })
+        .await?;
+        self.cache.store(&descriptor.digest, &document)?;
         Ok(document)
     }
 
     /// Continues where an earlier download has stopped.
     pub async fn download(
         &self,
-        wanted: &Descriptor,
+        descriptor: &Descriptor,
         scratch: &Scratch,
     ) -> Result<Blob, ImageError> {
-        let (file, path) = self.cache.lock(&wanted.digest).await?;
-        let length = || file.metadata().map(|about| about.len());
-        if length()? >= wanted.size && !is_whole(&path, wanted)? {
+        let (file, path) = self.cache.lock(&descriptor.digest).await?;
+        if file.metadata()?.len() >= descriptor.size && !is_whole(&path, descriptor)? {
             file.set_len(0)?;
         }
-        scratch.advance(length()?)?;
-        while length()? < wanted.size {
+        scratch.advance(file.metadata()?.len())?;
+
+        while file.metadata()?.len() < descriptor.size {
             let connection = &self.source().await?.connection;
-            let before = length()?;
-            let attempt = async || append(connection, wanted, &file, scratch).await;
-            match http::repeat(ImageError::may_pass, attempt).await {
+            let before = file.metadata()?.len();
+            let appended = http::repeat(ImageError::may_pass, async || {
+                append(connection, descriptor, &file, scratch).await
+            });
+            match appended.await {
                 // A slow link may break more often, as long as the file grows.
-                Err(error) if error.may_pass() && length()? > before => {}
+                Err(error) if error.may_pass() && file.metadata()?.len() > before => {}
                 Err(error) => return Err(error),
-                Ok(()) if is_whole(&path, wanted)? => {}
+                Ok(()) if is_whole(&path, descriptor)? => {}
                 Ok(()) => {
                     file.set_len(0)?;
                     return Err(ImageError::Damaged("a layer does not match its digest"));
@@ -147,23 +153,21 @@ impl Registry {
     }
 }
 
-fn is_whole(file: &Path, wanted: &Descriptor) -> std::io::Result<bool> {
-    Ok(
-        digest::matches(&wanted.digest, File::open(file)?)?
-            && file.metadata()?.len() == wanted.size,
-    )
+fn is_whole(file: &Path, descriptor: &Descriptor) -> std::io::Result<bool> {
+    Ok(digest::matches(&descriptor.digest, File::open(file)?)?
+        && file.metadata()?.len() == descriptor.size)
 }
 
 /// Appends the rest of a blob to `file`.
 async fn append(
     connection: &Connection,
-    wanted: &Descriptor,
+    descriptor: &Descriptor,
     file: &File,
     scratch: &Scratch,
 ) -> Result<(), ImageError> {
     let mut size = file.metadata()?.len();
-    let mut request = connection.request(Method::GET, &format!("blobs/{}", wanted.digest));
-    if 0 < size && size < wanted.size {
+    let mut request = connection.request(Method::GET, &format!("blobs/{}", descriptor.digest));
+    if 0 < size && size < descriptor.size {
         request.header = Some((header::RANGE, format!("bytes={size}-")));
     }
 
@@ -175,11 +179,11 @@ async fn append(
 
     loop {
         match http::chunk(&mut answer).await? {
-            Some(bytes) if size + bytes.len() as u64 <= wanted.size => {
+            Some(bytes) if size + bytes.len() as u64 <= descriptor.size => {
                 size += bytes.len() as u64;
                 scratch.append(file, &bytes)?;
             }
-            None if size == wanted.size => return Ok(()),
+            None if size == descriptor.size => return Ok(()),
             _ => {
                 return Err(ImageError::Damaged(
                     "a layer has another size than its manifest says",

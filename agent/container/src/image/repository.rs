@@ -72,9 +72,10 @@ impl Repository {
     /// Downloads a blob of `size` bytes, and compares it with its digest.
     pub async fn blob(&self, digest: &str, size: usize) -> Result<Bytes, ImageError> {
         let request = self.0.request(Method::GET, &format!("blobs/{digest}"));
-        let download = async || Ok(http::body(self.0.send(&request).await?, size).await?);
+        let downloaded =
+            repeat(async || Ok(http::body(self.0.send(&request).await?, size).await?)).await;
 
-        match repeat(download).await {
+        match downloaded {
             Ok(Some(blob)) if digest::of(&blob) == digest => Ok(blob.into()),
             Ok(_) => Err(ImageError::AlteredBlob(digest.to_owned())),
             Err(ImageError::Unknown) => Err(ImageError::LostBlob(digest.to_owned())),

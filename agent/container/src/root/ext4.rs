@@ -1,8 +1,8 @@
 //! Writes a tree as an ext4 file system, with `mke2fs` and `debugfs`.
 //!
-//! debugfs finds a name by reading its whole folder, so filling a large folder would take quadratic time. Most entries of
-//! such a folder are therefore created in small *staging folders*. Then `e2fsck` indexes the folder, and `ln` moves the
-//! entries there: it is the only command that uses the index.
+//! debugfs finds a name by reading its whole folder, so filling a large folder would take quadratic time. Most entries
+//! of such a folder are therefore created in small *staging folders*. Then `e2fsck` indexes the folder, and `ln` moves
+//! the entries there: it is the only command that uses the index.
 
 use std::{
     env,
@@ -50,6 +50,7 @@ pub(super) fn write(tree: &Tree, free: u64, scratch: &Scratch) -> Result<PathBuf
     let mut names = vec![0; tree.nodes.len()];
     let used = measure(tree, ROOT, &mut names) + (JOURNAL_MIB << 20);
     scratch.check_room(used)?;
+
     let (file, disk) = scratch.create()?;
     // Inodes and bitmaps take less than a tenth.
     file.set_len((used + used / 10).saturating_add(free) >> 20 << 20)?;
@@ -63,20 +64,21 @@ pub(super) fn write(tree: &Tree, free: u64, scratch: &Scratch) -> Result<PathBuf
          -E root_owner=0:0,lazy_itable_init=0,lazy_journal_init=0 {number}"
     );
     run("mke2fs", &options, scratch, |_| Ok(()))?;
-    let (debugfs, mut staged) = (format!("-w -f - {number}"), Vec::new());
-    let script = |out: &mut dyn Write, staged: &mut Vec<Staging>| {
-        let first = vec![None; names.len()];
-        Script {
+
+    let debugfs = format!("-w -f - {number}");
+    let mut staged = Vec::new();
+    run("debugfs", &debugfs, scratch, |out| {
+        let mut script = Script {
             tree,
             scratch,
             out,
+            first: vec![None; names.len()],
             names,
-            first,
-            staged,
-        }
-        .folder(ROOT, "/".as_ref(), "/".as_ref())
-    };
-    run("debugfs", &debugfs, scratch, |out| script(out, &mut staged))?;
+            staged: &mut staged,
+        };
+        script.folder(ROOT, "/".as_ref(), "/".as_ref())
+    })?;
+
     if !staged.is_empty() {
         run("e2fsck", &format!("-fyD {number}"), scratch, |_| Ok(()))?;
         run("debugfs", &debugfs, scratch, |out| {
@@ -142,10 +144,12 @@ fn run(
         .stderr(errors)
         .spawn()
         .map_err(|error| DiskError::Start(program, error))?;
+
     let mut writer = BufWriter::new(writer);
     let fed = feed(&mut writer).and_then(|()| writer.flush());
     drop(writer);
     let status = child.wait()?;
+
     // debugfs succeeds whatever its commands do. It prints its version, and then only errors.
     let errors = fs::read(errors_path)?;
     let errors = String::from_utf8_lossy(&errors);
@@ -183,8 +187,11 @@ impl Script<'_> {
             return Ok(());
         };
         // mke2fs has created it.
-        let is_new = |(name, _): &(&OsString, _)| id != ROOT || *name != "lost+found";
-        let children: Vec<_> = children.iter().filter(is_new).collect();
+        let children: Vec<_> = children
+            .iter()
+            .filter(|(name, _)| id != ROOT || *name != "lost+found")
+            .collect();
+
         for (number, entries) in children.chunks(DIRECT_ENTRIES).enumerate() {
             if number == 0 {
                 self.entries(entries, place, path)?;
@@ -214,11 +221,13 @@ impl Script<'_> {
         let mut links = Vec::new();
         for (name, child) in entries {
             // debugfs would read a bare name such as `<2>` as the number of an inode.
-            let (path, here) = (path.join(name), Path::new(".").join(name));
+            let path = path.join(name);
+            let here = Path::new(".").join(name);
             if let Some(first) = &self.first[child.id] {
                 links.push((first.clone(), here));
                 continue;
             }
+
             let node = &self.tree.nodes[child.id];
             self.create(node, name, &here)
                 .map_err(|error| about(&path, &error))?;
@@ -234,6 +243,7 @@ impl Script<'_> {
                 self.first[child.id] = Some(place.join(name));
             }
         }
+
         // Unlike the other commands, `ln` does not enlarge a full folder.
         for block in links.chunks(ENTRIES_PER_BLOCK) {
             self.command("expand_dir", &[&"."])?;
@@ -266,9 +276,10 @@ impl Script<'_> {
                 major,
                 minor,
             } => {
-                let (letter, kind) = match is_block {
-                    true => ("b", FileType::BlockDevice),
-                    false => ("c", FileType::CharacterDevice),
+                let (letter, kind) = if *is_block {
+                    ("b", FileType::BlockDevice)
+                } else {
+                    ("c", FileType::CharacterDevice)
                 };
                 self.command(
                     "mknod",
@@ -277,6 +288,7 @@ impl Script<'_> {
                 kind
             }
         };
+
         for (field, value) in [
             ("mode", kind.as_raw_mode() | node.mode),
             ("uid", node.uid),

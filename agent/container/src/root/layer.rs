@@ -39,12 +39,12 @@ pub(super) fn unpack(
 }
 
 pub(super) fn apply(tree: &mut Tree, layer: &Layer, scratch: &Scratch) -> io::Result<()> {
-    match unpack(tree, layer.blob.open()?, scratch)? == layer.digest {
-        true => Ok(()),
-        false => Err(invalid(
+    if unpack(tree, layer.blob.open()?, scratch)? != layer.digest {
+        return Err(invalid(
             "its checksum is wrong; save or copy the image again",
-        )),
+        ));
     }
+    Ok(())
 }
 
 fn add(
@@ -65,6 +65,7 @@ fn add(
             (hidden != OPAQUE).then(|| OsStr::from_bytes(hidden)),
         );
     }
+
     let header = entry.header().clone();
     let kind = match header.entry_type() {
         EntryType::Link => return tree.hard_link(path, &inside(&target(entry)?)?),
@@ -83,16 +84,20 @@ fn add(
         }
         _ => return Err(invalid("this type of file is unknown")),
     };
-    let id = |id: u64| u32::try_from(id).map_err(|_| invalid("the owner's number is too large"));
+
     let node = Node {
         kind,
         mode: header.mode()? & 0o7777,
-        uid: id(header.uid()?)?,
-        gid: id(header.gid()?)?,
+        uid: owner_id(header.uid()?)?,
+        gid: owner_id(header.gid()?)?,
         modified: header.mtime()?,
         attributes: attributes(entry, scratch)?,
     };
     tree.put(path, node)
+}
+
+fn owner_id(id: u64) -> io::Result<u32> {
+    u32::try_from(id).map_err(|_| invalid("the owner's number is too large"))
 }
 
 fn target(entry: &Entry<'_, '_>) -> io::Result<PathBuf> {
@@ -107,7 +112,8 @@ fn target(entry: &Entry<'_, '_>) -> io::Result<PathBuf> {
 /// Returns a file's capabilities and the attributes of users. Others, such as SELinux labels, describe the machine that
 /// built the image.
 fn attributes(entry: &mut Entry<'_, '_>, scratch: &Scratch) -> io::Result<Vec<(Vec<u8>, PathBuf)>> {
-    let (mut all, mut bytes) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut bytes = 0;
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let extension = extension?;
         if extension.key_bytes().starts_with(b"GNU.sparse.") {

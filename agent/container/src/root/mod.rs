@@ -1,7 +1,7 @@
 //! Turns the layers of an image into a disk with an ext4 file system.
 //!
-//! Layers are not trusted, and the user need not be root. So they are never unpacked under their own names: names, owners
-//! and links exist only in a tree in memory, and the content of each file is stored under a number.
+//! Layers are not trusted, and the user need not be root. So they are never unpacked under their own names: names,
+//! owners and links exist only in a tree in memory, and the content of each file is stored under a number.
 
 mod ext4;
 mod layer;
@@ -55,6 +55,7 @@ impl Root {
         if tree.find("tmp".as_ref())?.is_none() {
             tree.put("tmp".as_ref(), Node::new(NodeKind::folder(), 0o1777))?;
         }
+
         let files = [
             (CONFIG, &*serde_json::to_string(config)?),
             ("/etc/hostname", "forkypig\n"),
@@ -63,19 +64,20 @@ impl Root {
             ("/etc/resolv.conf", ""),
             ("/etc/machine-id", ""),
         ];
-        let mut put = |path: &str, node| {
-            tree.put(path.as_ref(), node)
-                .map_err(|error| about(path.as_ref(), &error))
-        };
         for (path, text) in files {
             let (content, size) = scratch.store(&mut text.as_bytes())?;
-            put(path, Node::new(NodeKind::File { content, size }, 0o644))?;
+            put(
+                tree,
+                path,
+                Node::new(NodeKind::File { content, size }, 0o644),
+            )?;
         }
+
         for (path, target) in [
             ("/etc/mtab", "/proc/mounts"),
             ("/usr/local/bin/fpguest", PROGRAM),
         ] {
-            put(path, Node::new(NodeKind::Link(target.into()), 0o777))?;
+            put(tree, path, Node::new(NodeKind::Link(target.into()), 0o777))?;
         }
         Ok(())
     }
@@ -89,6 +91,12 @@ impl Root {
     pub fn write_disk(&self, free: u64, scratch: &Scratch) -> Result<PathBuf, DiskError> {
         ext4::write(&self.0, free, scratch)
     }
+}
+
+/// Adds a node to the tree. Errors name the path.
+fn put(tree: &mut Tree, path: &str, node: Node) -> io::Result<()> {
+    tree.put(path.as_ref(), node)
+        .map_err(|error| about(path.as_ref(), &error))
 }
 
 #[cfg(test)]

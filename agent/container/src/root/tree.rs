@@ -106,7 +106,8 @@ impl Tree {
     /// Returns the folder at `path`. Follows links, and creates missing folders.
     pub fn folder(&mut self, path: &Path) -> io::Result<Id> {
         let mut rest: Vec<_> = path.iter().rev().map(OsStr::to_owned).collect();
-        let (mut trail, mut links) = (Vec::new(), 0);
+        let mut trail = Vec::new();
+        let mut links = 0;
         while let Some(name) = rest.pop() {
             match name.as_encoded_bytes() {
                 b"." => {}
