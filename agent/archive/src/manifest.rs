@@ -134,7 +134,8 @@ pub struct UsedPages(BTreeMap<Key, Vec<Range<u32>>>);
 impl UsedPages {
     /// The used pages of a part, counted from its start.
     pub fn of(&self, file: Key, index: u32) -> Vec<Range<u32>> {
-        let (start, end) = (index * part::PAGES, (index + 1) * part::PAGES);
+        let start = index * part::PAGES;
+        let end = (index + 1) * part::PAGES;
         let Some(runs) = self.0.get(&file) else {
             return std::iter::once(0..part::PAGES).collect();
         };
@@ -159,7 +160,37 @@ impl Manifest {
     }
 
     fn check(&self) -> Result<(), &'static str> {
-        let require = |holds: bool, problem| if holds { Ok(()) } else { Err(problem) };
+        self.check_counts()?;
+        // The later checks rely on each named file being listed.
+        self.check_files()?;
+        self.check_memory()?;
+
+        require(
+            self.files[&self.stream].size <= MAX_STREAM,
+            "its stream is too large",
+        )?;
+        require(
+            self.machine.disk_bytes <= 8 * MAX_FILE,
+            "its disk is too large",
+        )?;
+        require(
+            self.disk.is_empty() || self.machine.disk_bytes > 0,
+            "its disk has no size",
+        )?;
+
+        for mount in self.mounts.values() {
+            let is_known = mount.slots.len() <= self.layers.len()
+                && mount
+                    .slots
+                    .iter()
+                    .all(|slot| self.layers.contains_key(slot));
+            require(is_known, "a mount has an unknown layer")?;
+        }
+        Ok(())
+    }
+
+    /// Bounds the work of the other checks.
+    fn check_counts(&self) -> Result<(), &'static str> {
         require(
             self.files.len() <= MAX_FILES && self.disk.len() <= MAX_DISK_LAYERS,
             "it has too many files",
@@ -172,11 +203,16 @@ impl Manifest {
             self.memory_bytes() <= MAX_MEMORY && self.memory.extents().len() <= MAX_EXTENTS,
             "its memory is too large",
         )?;
+        Ok(())
+    }
+
+    fn check_files(&self) -> Result<(), &'static str> {
         let count = self.memory.files().len();
         require(
             count > 0 && self.memory_files().count() == count,
             "its memory has no valid files",
         )?;
+
         let layers: BTreeSet<Key> = self.layers.values().copied().collect();
         let mut named: Vec<Key> = self
             .snapshot_files()
@@ -188,6 +224,7 @@ impl Manifest {
             named.iter().eq(self.files.keys()),
             "each file must be listed, and have one purpose",
         )?;
+
         for (key, file) in &self.files {
             require(
                 key >> KEY_BITS == 0 && file.size <= MAX_FILE,
@@ -204,6 +241,10 @@ impl Manifest {
                 "a file has more data than parts",
             )?;
         }
+        Ok(())
+    }
+
+    fn check_memory(&self) -> Result<(), &'static str> {
         for (key, runs) in self.used_pages().0 {
             let size = self.files[&key].size;
             let is_inside = runs.iter().all(|run| sparse::bytes(run.end) <= size);
@@ -220,29 +261,7 @@ impl Manifest {
                 "a file is larger than its memory",
             )?;
         }
-        require(
-            self.files[&self.stream].size <= MAX_STREAM,
-            "its stream is too large",
-        )?;
-        require(
-            self.machine.disk_bytes <= 8 * MAX_FILE,
-            "its disk is too large",
-        )?;
-        require(
-            self.disk.is_empty() || self.machine.disk_bytes > 0,
-            "its disk has no size",
-        )?;
-        let is_known = |mount: &Mount| {
-            mount.slots.len() <= self.layers.len()
-                && mount
-                    .slots
-                    .iter()
-                    .all(|slot| self.layers.contains_key(slot))
-        };
-        require(
-            self.mounts.values().all(is_known),
-            "a mount has an unknown layer",
-        )
+        Ok(())
     }
 
     pub fn memory_bytes(&self) -> u64 {
@@ -300,25 +319,35 @@ impl Manifest {
             .collect()
     }
 
-    /// The segments that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from a
-    /// snapshot that used more of its pages.
+    /// The segments that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from
+    /// a snapshot that used more of its pages.
     pub fn segments_beyond(&self, earlier: &Self) -> BTreeSet<String> {
-        let (ours, theirs) = (self.used_pages(), earlier.used_pages());
-        let is_there = |(file, index): (Key, u32)| {
-            let has_more = || {
-                let [mut needed, there] =
-                    [&ours, &theirs].map(|used| PageSet::of(&used.of(file, index)));
-                let is_larger = there.len() > needed.len();
-                needed.subtract(&there);
-                is_larger && needed.is_empty()
-            };
-            earlier
-                .hash(file, index)
-                .is_some_and(|hash| Some(hash) == self.hash(file, index) || has_more())
-        };
-        self.parts()
-            .filter(|part| !is_there(*part))
-            .map(|(file, index)| segment(file, index))
-            .collect()
+        let ours = self.used_pages();
+        let theirs = earlier.used_pages();
+
+        let mut segments = BTreeSet::new();
+        for (file, index) in self.parts() {
+            let is_covered = earlier.hash(file, index).is_some_and(|hash| {
+                Some(hash) == self.hash(file, index)
+                    || is_proper_subset(&ours.of(file, index), &theirs.of(file, index))
+            });
+            if !is_covered {
+                segments.insert(segment(file, index));
+            }
+        }
+        segments
     }
+}
+
+fn require(holds: bool, problem: &'static str) -> Result<(), &'static str> {
+    if holds { Ok(()) } else { Err(problem) }
+}
+
+/// True if `present` has all pages of `needed`, and more.
+fn is_proper_subset(needed: &[Range<u32>], present: &[Range<u32>]) -> bool {
+    let mut needed = PageSet::of(needed);
+    let present = PageSet::of(present);
+    let is_larger = present.len() > needed.len();
+    needed.subtract(&present);
+    is_larger && needed.is_empty()
 }

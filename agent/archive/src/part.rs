@@ -18,16 +18,15 @@ pub(crate) const LEVEL: i32 = 1;
 pub struct Part(Vec<u8>);
 
 impl Part {
-    /// Reads the pages `used` of the part `index`, counted from its start. Only the first `size` bytes of the file count.
+    /// Reads the pages `used` of the part `index`, counted from its start. Only the first `size` bytes of the file
+    /// count.
     pub fn read(file: &File, size: u64, index: u32, used: &[Range<u32>]) -> io::Result<Self> {
         let mut data = vec![0; BITMAP + qemu::page_set::page_count(used) * PAGE];
         let mut end = BITMAP;
         for run in used {
             let offset = u64::from(index) * BYTES + sparse::bytes(run.start);
-            let (start, length) = (
-                end,
-                size.saturating_sub(offset).min((run.len() * PAGE) as u64) as usize,
-            );
+            let start = end;
+            let length = size.saturating_sub(offset).min((run.len() * PAGE) as u64) as usize;
             file.read_exact_at(&mut data[start..start + length], offset)?;
             data[start + length..start + length.next_multiple_of(PAGE)].fill(0);
             for (page, at) in run.clone().zip((start..start + length).step_by(PAGE)) {
@@ -49,8 +48,10 @@ impl Part {
             .map(runs_of)
             .filter(|runs| data.len() == BITMAP + qemu::page_set::page_count(runs) * PAGE);
         let runs = runs.ok_or(BadArchive::Damaged("a part has the wrong length"))?;
+
         data[..BITMAP].fill(0);
-        let (used, mut end) = (qemu::page_set::PageSet::of(used), BITMAP);
+        let used = qemu::page_set::PageSet::of(used);
+        let mut end = BITMAP;
         for (page, at) in runs.into_iter().flatten().zip((BITMAP..).step_by(PAGE)) {
             if used.contains(page) {
                 end = keep(&mut data, page, at, end);
@@ -77,10 +78,8 @@ impl Part {
     pub fn write(&self, file: &File, size: u64, index: u32) -> io::Result<()> {
         let (bitmap, mut rest) = self.0.split_at(BITMAP);
         for run in runs_of(bitmap) {
-            let (offset, length) = (
-                u64::from(index) * BYTES + sparse::bytes(run.start),
-                run.len() * PAGE,
-            );
+            let offset = u64::from(index) * BYTES + sparse::bytes(run.start);
+            let length = run.len() * PAGE;
             sparse::write(
                 file,
                 &rest[..size.saturating_sub(offset).min(length as u64) as usize],

@@ -1,4 +1,5 @@
-//! The framing of an archive. Each record is a skippable frame of Zstandard with its header, followed by an ordinary frame.
+//! The framing of an archive. Each record is a skippable frame of Zstandard with its header, followed by an ordinary
+//! frame.
 
 use std::io::{self, Read as _};
 
@@ -67,28 +68,29 @@ impl Decoder {
 
     /// Returns the next record, or `None` if it is not complete. The first one is a manifest, and no other is.
     pub fn take(&mut self) -> Result<Option<Record>, BadArchive> {
-        let unknown = match self.has_begun {
-            true => BadArchive::Damaged("a record has an invalid header"),
-            false => BadArchive::Foreign,
+        let unknown = if self.has_begun {
+            BadArchive::Damaged("a record has an invalid header")
+        } else {
+            BadArchive::Foreign
         };
         if !START.starts_with(&self.buffer[..self.buffer.len().min(START.len())]) {
             return Err(unknown);
         }
+
         let Some(mut header) = self.buffer.get(START.len()..HEADER) else {
             return Ok(None);
         };
-        let (kind, file, index, length) = (
-            header.get_u8(),
-            header.get_u64_le(),
-            header.get_u32_le(),
-            header.get_u32_le() as usize,
-        );
+        let kind = header.get_u8();
+        let file = header.get_u64_le();
+        let index = header.get_u32_le();
+        let length = header.get_u32_le() as usize;
         match (kind, self.has_begun, length) {
             (b'M', false, _) if index != VERSION => return Err(BadArchive::Version(index)),
             (b'M', false, ..=manifest::MAX_BYTES) | (b'P', true, ..=MAX_PART) | (b'E', true, 0) => {
             }
             _ => return Err(unknown),
         }
+
         if self.buffer.len() < HEADER + length {
             return Ok(None);
         }
@@ -109,7 +111,8 @@ impl Decoder {
 }
 
 fn inflate(frame: &[u8]) -> io::Result<Vec<u8>> {
-    let (mut decoder, mut json) = (zstd::Decoder::with_buffer(frame)?, Vec::new());
+    let mut decoder = zstd::Decoder::with_buffer(frame)?;
+    let mut json = Vec::new();
     decoder.window_log_max(manifest::MAX_BYTES.ilog2())?;
     match decoder
         .take(manifest::MAX_BYTES as u64 + 1)

@@ -167,17 +167,21 @@ impl Log {
     }
 
     fn rotate(&mut self) -> io::Result<()> {
-        let old = |number: u32| PathBuf::from(format!("{}.{number}", self.path.display()));
         for number in (1..KEPT).rev() {
-            match fs::rename(old(number), old(number + 1)) {
+            match fs::rename(self.rotated_path(number), self.rotated_path(number + 1)) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
             }
         }
-        fs::rename(&self.path, old(1))?;
+        fs::rename(&self.path, self.rotated_path(1))?;
         self.file = open(&self.path)?;
         self.bytes = 0;
         Ok(())
+    }
+
+    /// The path of an earlier file of the log; 1 is the newest.
+    fn rotated_path(&self, number: u32) -> PathBuf {
+        PathBuf::from(format!("{}.{number}", self.path.display()))
     }
 }
 

@@ -122,18 +122,16 @@ impl Authority {
     /// # Errors
     /// `Malformed` if one of them is invalid, or if they do not belong together.
     pub fn from_der(cluster: Ulid, certificate: &[u8], key: &[u8]) -> Result<Self, TrustError> {
-        let wrong = |problem: String| TrustError::Malformed {
-            what: "the authority",
-            problem,
-        };
         let key = KeyPair::try_from(&PrivatePkcs8KeyDer::from(key))
-            .map_err(|error| wrong(error.to_string()))?;
+            .map_err(|error| TrustError::malformed_authority(error.to_string()))?;
         let certificate = CertificateDer::from(certificate.to_vec());
         if spki_of(&certificate)? != key.subject_public_key_info() {
-            return Err(wrong("the key is not the certificate's".to_owned()));
+            return Err(TrustError::malformed_authority(
+                "the key is not the certificate's".to_owned(),
+            ));
         }
         let issuer = Issuer::from_ca_cert_der(&certificate, key)
-            .map_err(|error| wrong(error.to_string()))?;
+            .map_err(|error| TrustError::malformed_authority(error.to_string()))?;
         Ok(Self {
             cluster,
             certificate,
@@ -180,8 +178,9 @@ impl Authority {
     /// Returns true if the certificate names this authority as its issuer. Each authority of a cluster has a different
     /// name. Does not check the signature.
     pub fn has_signed(&self, certificate: &CertificateDer<'_>) -> Result<bool, TrustError> {
-        let (own, of) = (parse(&self.certificate)?, parse(certificate)?);
-        Ok(own.subject().as_raw() == of.issuer().as_raw())
+        let own = parse(&self.certificate)?;
+        let other = parse(certificate)?;
+        Ok(own.subject().as_raw() == other.issuer().as_raw())
     }
 
     /// Returns the SHA-256 of the authority's certificate. Join tokens contain it.

@@ -101,7 +101,9 @@ impl Identity {
         }
         names::check_address(new_listen)?;
         names::check_advertised(new_advertise)?;
-        (self.listen, self.advertise) = (new_listen.to_owned(), new_advertise.to_owned());
+
+        self.advertise = new_advertise.to_owned();
+        self.listen = new_listen.to_owned();
         Ok(())
     }
 }
@@ -178,9 +180,10 @@ impl DataDir {
     }
 
     fn of_incarnation(&self, name: &str, identity: &Identity) -> PathBuf {
-        match identity.incarnation == identity.cluster {
-            true => self.root.join(name),
-            false => self.root.join(format!("{name}-{}", identity.incarnation)),
+        if identity.incarnation == identity.cluster {
+            self.root.join(name)
+        } else {
+            self.root.join(format!("{name}-{}", identity.incarnation))
         }
     }
 
@@ -250,16 +253,13 @@ impl DataDir {
             }
             read => read?,
         };
-        let damaged = |problem: String| TrustError::Damaged {
-            path: path.clone(),
-            problem,
-        };
-        let stored: StoredIdentity =
-            serde_json::from_slice(&content).map_err(|error| damaged(error.to_string()))?;
+
+        let stored: StoredIdentity = serde_json::from_slice(&content)
+            .map_err(|error| TrustError::damaged(&path, error.to_string()))?;
         stored
             .check()
             .map(Some)
-            .map_err(|error| damaged(error.to_string()))
+            .map_err(|error| TrustError::damaged(&path, error.to_string()))
     }
 
     /// Loads the directory's node.

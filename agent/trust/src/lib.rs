@@ -16,7 +16,10 @@ pub mod test_util;
 pub mod tls;
 pub mod token;
 
-use std::{io, path::PathBuf};
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
 
 /// An error about identities, certificates or keys. No message contains a secret.
 #[derive(Debug, thiserror::Error)]
@@ -120,6 +123,22 @@ impl TrustError {
             action,
             path,
             source,
+        }
+    }
+
+    /// The error for a file whose content is invalid.
+    pub(crate) fn damaged(path: &Path, problem: String) -> Self {
+        Self::Damaged {
+            path: path.to_owned(),
+            problem,
+        }
+    }
+
+    /// The error for an authority whose certificate or key cannot be used.
+    pub(crate) fn malformed_authority(problem: String) -> Self {
+        Self::Malformed {
+            what: "the authority",
+            problem,
         }
     }
 }

@@ -1,5 +1,5 @@
-//! Checks names and addresses, and forms the names in the certificates of nodes. The client checks names before it sends a
-//! request; `fpagent init` and `fpagent join` check them before they write a node.
+//! Checks names and addresses, and forms the names in the certificates of nodes. The client checks names before it
+//! sends a request; `fpagent init` and `fpagent join` check them before they write a node.
 
 /// The server name that clients and joining nodes use. Every node's certificate contains it.
 pub const AGENT_SERVER_NAME: &str = "agent.forkypig";
@@ -37,16 +37,21 @@ pub enum NameError {
 
 /// Checks that a name is `[a-z0-9][a-z0-9-]{0,62}`.
 pub fn check_name(name: &str) -> Result<(), NameError> {
-    let letter = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = name.as_bytes();
-    let right = (1..=63).contains(&bytes.len())
-        && letter(bytes[0])
-        && bytes.iter().all(|&byte| letter(byte) || byte == b'-');
-    if right {
+    let is_valid = (1..=63).contains(&bytes.len())
+        && is_lowercase_or_digit(bytes[0])
+        && bytes
+            .iter()
+            .all(|&byte| is_lowercase_or_digit(byte) || byte == b'-');
+    if is_valid {
         Ok(())
     } else {
         Err(NameError::Name(shorten(name)))
     }
+}
+
+fn is_lowercase_or_digit(byte: u8) -> bool {
+    byte.is_ascii_lowercase() || byte.is_ascii_digit()
 }
 
 /// Checks that an address is HOST:PORT with a port other than 0. An IPv6 host needs brackets.
@@ -65,26 +70,29 @@ pub fn check_advertised(address: &str) -> Result<(), NameError> {
 
 /// Splits HOST:PORT. Returns an IPv6 host without its brackets.
 pub fn split_address(address: &str) -> Result<(&str, u16), NameError> {
-    let wrong = || NameError::Address(shorten(address));
-    let (host, port) = address.rsplit_once(':').ok_or_else(wrong)?;
-    let port: u16 = port.parse().map_err(|_| wrong())?;
+    let invalid = || NameError::Address(shorten(address));
+    let (host, port) = address.rsplit_once(':').ok_or_else(invalid)?;
+    let port: u16 = port.parse().map_err(|_| invalid())?;
     if port == 0 {
-        return Err(wrong());
+        return Err(invalid());
     }
+
     if let Some(v6) = host
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'))
     {
-        v6.parse::<std::net::Ipv6Addr>().map_err(|_| wrong())?;
+        v6.parse::<std::net::Ipv6Addr>().map_err(|_| invalid())?;
         return Ok((v6, port));
     }
-    let plain =
-        |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.' || byte == b'_';
-    let right = (1..=253).contains(&host.len()) && host.bytes().all(plain);
-    if right {
+
+    let is_valid = (1..=253).contains(&host.len())
+        && host.bytes().all(|byte| {
+            byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.' || byte == b'_'
+        });
+    if is_valid {
         Ok((host, port))
     } else {
-        Err(wrong())
+        Err(invalid())
     }
 }
 

@@ -51,9 +51,10 @@ impl Known {
     /// Reads the replacement from the replicated state. `None` if there was none.
     pub fn of(state: &State) -> Option<Self> {
         let replacement = state.replacement.clone()?;
-        let keys = match replacement.is_compromised && replacement.is_open() {
-            true => keys(state),
-            false => BTreeMap::new(),
+        let keys = if replacement.is_compromised && replacement.is_open() {
+            keys(state)
+        } else {
+            BTreeMap::new()
         };
         Some(Self { replacement, keys })
     }
@@ -201,12 +202,7 @@ impl Stored {
         if self.version != 1 {
             return Err(ContentError::Version(self.version));
         }
-        let bytes = |text: &str| STANDARD.decode(text);
-        let key = |(node, text): (NodeId, String)| {
-            let key = bytes(&text)?.try_into();
-            key.map(|key| (node, key))
-                .map_err(|_| ContentError::KeyHash)
-        };
+
         let replacement = Replacement {
             number: self.number,
             phase: match self.phase {
@@ -214,16 +210,22 @@ impl Stored {
                 Phase::Renewing => ReplacementPhase::Renewing,
                 Phase::Finished => ReplacementPhase::Finished,
             },
-            old: certificate(bytes(&self.old)?)?,
-            new: certificate(bytes(&self.new)?)?,
-            cross: bytes(&self.cross)?,
+            old: certificate(STANDARD.decode(&self.old)?)?,
+            new: certificate(STANDARD.decode(&self.new)?)?,
+            cross: STANDARD.decode(&self.cross)?,
             is_compromised: self.is_compromised,
             began_at: self.began_at,
             finished_at: self.finished_at,
         };
+
+        let mut keys = BTreeMap::new();
+        for (node, text) in self.keys {
+            let key = STANDARD.decode(text)?.try_into();
+            keys.insert(node, key.map_err(|_| ContentError::KeyHash)?);
+        }
         Ok(Known {
             replacement: Arc::new(replacement),
-            keys: self.keys.into_iter().map(key).collect::<Result<_, _>>()?,
+            keys,
         })
     }
 }

@@ -33,7 +33,7 @@ pub fn millis(time: Duration) -> u64 {
 /// Parses a size in bytes: a number, optionally with K, M, G or T (powers of 1,024), such as
 /// `256M`, `1.5G`, `500GB` or `2GiB`. Rounds fractions down to the next smaller unit.
 pub fn parse_size(text: &str) -> Result<u64, ParseError> {
-    let wrong = || ParseError::NotSize(text.to_owned());
+    let invalid = || ParseError::NotSize(text.to_owned());
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.');
     let (number, unit) = text.split_at(end.unwrap_or(text.len()));
     let shift = match unit.to_ascii_uppercase().as_str() {
@@ -42,44 +42,49 @@ pub fn parse_size(text: &str) -> Result<u64, ParseError> {
         "M" | "MB" | "MIB" => 20,
         "G" | "GB" | "GIB" => 30,
         "T" | "TB" | "TIB" => 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let digits = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => text.parse::<u64>().map_err(|_| wrong()),
-        false => Err(wrong()),
-    };
-    let too_large = || ParseError::TooLarge(text.to_owned());
-    let whole = |text: &str| {
-        let size = digits(text)?.checked_mul(1 << shift);
-        size.ok_or_else(too_large)
-    };
-    match number.split_once('.') {
-        None => whole(number),
-        Some((_, part)) if part.len() > 3 || shift == 0 => Err(wrong()),
-        Some((number, part)) => {
-            let thousandths = digits(part)? * 10_u64.pow(3 - part.len() as u32);
-            let smaller = thousandths * 1024 / 1000;
-            let size = whole(number)?.checked_add(smaller << (shift - 10));
-            size.ok_or_else(too_large)
+
+    let (whole, fraction_bytes) = match number.split_once('.') {
+        None => (number, 0),
+        Some((_, fraction)) if fraction.len() > 3 || shift == 0 => return Err(invalid()),
+        Some((whole, fraction)) => {
+            let thousandths =
+                parse_digits(fraction).ok_or_else(invalid)? * 10_u64.pow(3 - fraction.len() as u32);
+            (whole, (thousandths * 1024 / 1000) << (shift - 10))
         }
+    };
+
+    parse_digits(whole)
+        .ok_or_else(invalid)?
+        .checked_mul(1 << shift)
+        .and_then(|bytes| bytes.checked_add(fraction_bytes))
+        .ok_or_else(|| ParseError::TooLarge(text.to_owned()))
+}
+
+/// Parses a decimal number. Unlike `str::parse`, refuses a sign.
+fn parse_digits(text: &str) -> Option<u64> {
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
     }
+    text.parse().ok()
 }
 
 /// Parses a time: a number with `ms`, `s`, `m`, `h` or `d`, such as `30s`.
 pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
-    let wrong = || ParseError::NotTime(text.to_owned());
+    let invalid = || ParseError::NotTime(text.to_owned());
     let end = text
         .bytes()
         .position(|byte| !byte.is_ascii_digit())
-        .ok_or_else(wrong)?;
-    let number: u64 = text[..end].parse().map_err(|_| wrong())?;
+        .ok_or_else(invalid)?;
+    let number: u64 = text[..end].parse().map_err(|_| invalid())?;
     let milliseconds: u64 = match &text[end..] {
         "ms" => 1,
         "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
         "d" => 86_400_000,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
     let milliseconds = number
         .checked_mul(milliseconds)
@@ -92,24 +97,21 @@ pub fn parse_duration(text: &str) -> Result<Duration, ParseError> {
 /// Parses an amount of CPU time: a percentage of one CPU such as `50%`, or a number of CPUs such as
 /// `2` or `1.5`. Returns percent of one CPU.
 pub fn parse_processors(text: &str) -> Result<u32, ParseError> {
-    let wrong = || ParseError::NotProcessors(text.to_owned());
-    let digits = |text: &str| {
-        let all = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        all.then(|| text.parse::<u32>().ok()).flatten()
-    };
     let percent = if let Some(percent) = text.strip_suffix('%') {
-        digits(percent).ok_or_else(wrong)?
+        parse_digits(percent)
     } else {
-        let (whole, part) = text.split_once('.').unwrap_or((text, "0"));
-        let hundredths = match part.len() {
-            1 => digits(part).map(|tenths| tenths * 10),
-            2 => digits(part),
+        let (whole, fraction) = text.split_once('.').unwrap_or((text, "0"));
+        let hundredths = match fraction.len() {
+            1 => parse_digits(fraction).map(|tenths| tenths * 10),
+            2 => parse_digits(fraction),
             _ => None,
         };
-        digits(whole)
-            .and_then(|whole| whole.checked_mul(100)?.checked_add(hundredths?))
-            .ok_or_else(wrong)?
+        parse_digits(whole).and_then(|whole| whole.checked_mul(100)?.checked_add(hundredths?))
     };
+    let percent = percent
+        .and_then(|percent| u32::try_from(percent).ok())
+        .ok_or_else(|| ParseError::NotProcessors(text.to_owned()))?;
+
     if percent == 0 {
         return Err(ParseError::ZeroProcessors(text.to_owned()));
     }

@@ -84,16 +84,16 @@ pub fn load_certificate(path: &Path) -> Result<CertificateDer<'static>, TrustErr
 
 /// Reads one or more certificates from a PEM file.
 pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TrustError> {
-    let damaged = |problem: String| TrustError::Damaged {
-        path: path.to_owned(),
-        problem,
-    };
     let text = files::read(path)?;
     let all = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>();
-    let all = all.map_err(|error| damaged(error.to_string()))?;
-    match all.is_empty() {
-        true => Err(damaged("it contains no certificate".to_owned())),
-        false => Ok(all),
+    let all = all.map_err(|error| TrustError::damaged(path, error.to_string()))?;
+    if all.is_empty() {
+        Err(TrustError::damaged(
+            path,
+            "it contains no certificate".to_owned(),
+        ))
+    } else {
+        Ok(all)
     }
 }
 

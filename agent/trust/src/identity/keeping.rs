@@ -32,7 +32,8 @@ impl DataDir {
     /// Stores the next authority. The current one continues to sign.
     pub fn stage_authority(&self, authority: &Authority) -> Result<(), TrustError> {
         let certs = self.root.join(CERTS);
-        let (part, next) = (certs.join(NEXT_PART), certs.join(NEXT));
+        let part = certs.join(NEXT_PART);
+        let next = certs.join(NEXT);
         remove_all(&part)?;
         remove_all(&next)?;
         files::private_folder(&part)?;

@@ -44,7 +44,8 @@ impl Reserved {
         node: &LocalNode,
         admin: Option<&Credentials>,
     ) -> Result<Prepared, TrustError> {
-        let (cluster, name) = (node.identity.cluster, &node.identity.name);
+        let cluster = node.identity.cluster;
+        let name = &node.identity.name;
         let prepared = match self.dir.check(Some(cluster), name)? {
             None => self.dir.write(node, admin).map(|()| Prepared::New)?,
             Some(identity) => Prepared::Already(identity),

@@ -148,7 +148,8 @@ impl Accepting {
         }
         let number = self.next;
         self.next += 1;
-        let (tls, refused) = (self.tls.clone(), Arc::clone(&self.refused));
+        let tls = self.tls.clone();
+        let refused = Arc::clone(&self.refused);
         let (handshake, abort) = abortable(handshake(stream, address, tls, refused));
         self.under_way.insert(number, (address, abort));
         self.handshakes.push(Box::pin(async move {

@@ -150,8 +150,9 @@ pub fn channel_with(target: Target, windows: Windows) -> Channel {
             config,
         } => {
             let connector = service_fn(move |_| {
-                let (address, name, config) =
-                    (address.clone(), server_name.clone(), config.clone());
+                let address = address.clone();
+                let name = server_name.clone();
+                let config = config.clone();
                 async move { connect_tls(&address, &name, config).await.map(TokioIo::new) }
             });
             endpoint.connect_with_connector_lazy(connector)

@@ -137,17 +137,20 @@ impl PeerVerifier {
 
     /// Returns the role in a certificate that a trusted authority signed.
     fn member_role(&self, leaf: &CertificateDer<'_>) -> Result<PeerRole, Error> {
-        let wrong = || Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure);
-        let (_, leaf) = X509Certificate::from_der(leaf).map_err(|_| wrong())?;
-        let Subject { cluster, unit, .. } = subject_of(&leaf).ok_or_else(wrong)?;
+        let (_, leaf) = X509Certificate::from_der(leaf).map_err(|_| not_a_member())?;
+        let Subject { cluster, unit, .. } = subject_of(&leaf).ok_or_else(not_a_member)?;
         if cluster != self.cluster {
-            return Err(wrong());
+            return Err(not_a_member());
         }
         if unit == NODE_ROLE {
-            return node_id(&leaf).map(PeerRole::Node).ok_or_else(wrong);
+            return node_id(&leaf).map(PeerRole::Node).ok_or_else(not_a_member);
         }
-        user(&leaf).map(PeerRole::User).ok_or_else(wrong)
+        user(&leaf).map(PeerRole::User).ok_or_else(not_a_member)
     }
+}
+
+fn not_a_member() -> Error {
+    Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
 impl ClientCertVerifier for PeerVerifier {

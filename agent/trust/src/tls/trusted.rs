@@ -35,18 +35,15 @@ impl Anchor {
         let mut roots = RootCertStore::empty();
         roots.add(certificate.clone().into_owned())?;
         let roots = Arc::new(roots);
-        let malformed = |problem: String| TrustError::Malformed {
-            what: "the authority",
-            problem,
-        };
+
         Ok(Self {
             fingerprint: fingerprint(certificate),
             clients: WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
                 .build()
-                .map_err(|error| malformed(error.to_string()))?,
+                .map_err(|error| TrustError::malformed_authority(error.to_string()))?,
             servers: WebPkiServerVerifier::builder_with_provider(roots, provider())
                 .build()
-                .map_err(|error| malformed(error.to_string()))?,
+                .map_err(|error| TrustError::malformed_authority(error.to_string()))?,
         })
     }
 }

@@ -56,7 +56,8 @@ impl Within {
     pub fn channel(&self, role: PeerRole) -> Channel {
         let within = self.clone();
         let connector = service_fn(move |_| {
-            let (within, role) = (within.clone(), role.clone());
+            let within = within.clone();
+            let role = role.clone();
             async move { within.connect(role).await.map(TokioIo::new) }
         });
         endpoint(WINDOWS).connect_with_connector_lazy(connector)
