@@ -7,6 +7,7 @@ mod table;
 
 use std::{
     convert::Infallible,
+    future::ready,
     mem,
     sync::Arc,
     task::{Context, Poll},
@@ -33,7 +34,7 @@ use self::{
     table::{Permission, VIEWER, permission_for},
 };
 use super::{call::actor, metrics};
-use crate::{cluster::peers::INCARNATION, node::Node};
+use crate::{cluster::peers::INCARNATION, errors::ApiError, node::Node};
 
 pub(super) use self::check::check_certificate;
 
@@ -87,77 +88,130 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let call = request.uri().path().trim_start_matches('/').to_owned();
-        let peer = request.extensions().get::<Peer>().cloned();
-        let wants_metrics = call == metrics::PATH;
-        let permission = match wants_metrics {
-            true => Some(VIEWER),
-            false => permission_for(&call),
-        };
-        let incarnation = request.headers().get(INCARNATION);
-        let checked = check_call(&self.node, &call, permission, peer.as_ref(), incarnation);
-        let role = peer.as_ref().map(|peer| peer.role.clone());
-        let name = call.clone();
-        let node = Arc::clone(&self.node);
-        let record = move |about: &str, outcome: &str| {
-            let entry = Entry {
-                call: &call,
-                peer: peer.as_ref(),
-                about,
-                outcome,
-            };
-            match peer.as_ref().map(|peer| &peer.role) {
-                // A removed node may repeat its call many times.
-                Some(PeerRole::Node(_)) => node.audit.refused_node(&entry),
-                _ => node.audit.note(&entry),
-            }
-        };
-        if let Err(why) = checked {
-            record("", &format!("refused: {why}"));
-            return Box::pin(async move {
-                Ok(match wants_metrics {
-                    true => plain(http::StatusCode::FORBIDDEN, format!("{why}\n")),
-                    false => Status::from(why).into_http(),
-                })
-            });
+        let call = IncomingCall::new(&self.node, &request);
+        if let Err(refusal) = call.check(&request) {
+            return Box::pin(ready(Ok(call.refuse(refusal))));
         }
-        if wants_metrics {
-            let node = Arc::clone(&self.node);
-            return Box::pin(
-                async move { Ok(plain(http::StatusCode::OK, metrics::text(&node).await)) },
-            );
+        if call.wants_metrics() {
+            return Box::pin(call.answer_metrics());
         }
-        if let Some(PeerRole::Node(id)) = role {
-            request.extensions_mut().insert(Caller(id));
+
+        if let Some(PeerRole::Node(id)) = call.role() {
+            request.extensions_mut().insert(Caller(*id));
         }
+
         // `poll_ready` has prepared this service, not its clone: use this one for the call, and leave the clone.
         let next = self.inner.clone();
         let mut inner = mem::replace(&mut self.inner, next);
-        let user = peer_user(request.extensions());
-        let node = Arc::clone(&self.node);
-        // A caller who cannot see all objects may get "not found" for somebody else's object: record that.
-        let may_be_hidden = role.as_ref().and_then(actor).is_some_and(|by| !by.is_admin);
-        let is_audited = !matches!(
-            permission,
-            Some(VIEWER | Permission::Node | Permission::RaftMember)
-        );
         Box::pin(async move {
             let begun = Instant::now();
-            let (about, answer) = audit::during(inner.call(request)).await;
-            let Ok(answer) = answer;
-            let outcome = outcome(&answer);
-            crate::metrics::call(&name, outcome, begun.elapsed());
-            let is_refused = is_refusal(outcome) || (may_be_hidden && outcome == NOT_FOUND);
-            match (outcome, is_audited || is_refused) {
-                (_, false) => {}
-                (OK, true) => record(&about, OK),
-                (failed, true) => record(&about, &format!("failed: {failed}")),
-            }
-            Ok(match user {
-                Some(user) => answer.map(|body| while_valid(&node, user, body)),
-                None => answer,
-            })
+            let (about, Ok(answer)) = audit::during(inner.call(request)).await;
+            Ok(call.finish(begun, &about, answer))
         })
+    }
+}
+
+/// A call, from the check of its permission to its entry in the audit log.
+struct IncomingCall {
+    node: Arc<Node>,
+    /// Without the leading slash.
+    path: String,
+    peer: Option<Peer>,
+    /// `None` if the call is unknown.
+    permission: Option<Permission>,
+}
+
+impl IncomingCall {
+    fn new(node: &Arc<Node>, request: &http::Request<Body>) -> Self {
+        let path = request.uri().path().trim_start_matches('/');
+        Self {
+            node: Arc::clone(node),
+            path: path.to_owned(),
+            peer: request.extensions().get::<Peer>().cloned(),
+            permission: match path {
+                metrics::PATH => Some(VIEWER),
+                _ => permission_for(path),
+            },
+        }
+    }
+
+    fn role(&self) -> Option<&PeerRole> {
+        self.peer.as_ref().map(|peer| &peer.role)
+    }
+
+    fn wants_metrics(&self) -> bool {
+        self.path == metrics::PATH
+    }
+
+    fn check(&self, request: &http::Request<Body>) -> Result<(), ApiError> {
+        check_call(
+            &self.node,
+            &self.path,
+            self.permission,
+            self.peer.as_ref(),
+            request.headers().get(INCARNATION),
+        )
+    }
+
+    fn refuse(&self, refusal: ApiError) -> http::Response<Body> {
+        self.record("", &format!("refused: {refusal}"));
+        if self.wants_metrics() {
+            plain(http::StatusCode::FORBIDDEN, format!("{refusal}\n"))
+        } else {
+            Status::from(refusal).into_http()
+        }
+    }
+
+    async fn answer_metrics(self) -> Result<http::Response<Body>, Infallible> {
+        Ok(plain(http::StatusCode::OK, metrics::text(&self.node).await))
+    }
+
+    /// Records the outcome, and ties the rest of the answer to the caller's certificate.
+    fn finish(
+        &self,
+        begun: Instant,
+        about: &str,
+        answer: http::Response<Body>,
+    ) -> http::Response<Body> {
+        let outcome = outcome(&answer);
+        crate::metrics::call(&self.path, outcome, begun.elapsed());
+        if self.is_audited(outcome) {
+            match outcome {
+                OK => self.record(about, OK),
+                failed => self.record(about, &format!("failed: {failed}")),
+            }
+        }
+
+        match self.role() {
+            Some(PeerRole::User(user)) => {
+                answer.map(|body| while_valid(&self.node, user.clone(), body))
+            }
+            _ => answer,
+        }
+    }
+
+    fn is_audited(&self, outcome: &str) -> bool {
+        let is_always_audited = !matches!(
+            self.permission,
+            Some(VIEWER | Permission::Node | Permission::RaftMember)
+        );
+        // A caller who cannot see all objects may get "not found" for somebody else's object: record that.
+        let may_be_hidden = self.role().and_then(actor).is_some_and(|by| !by.is_admin);
+        is_always_audited || is_refusal(outcome) || (may_be_hidden && outcome == NOT_FOUND)
+    }
+
+    fn record(&self, about: &str, outcome: &str) {
+        let entry = Entry {
+            call: &self.path,
+            peer: self.peer.as_ref(),
+            about,
+            outcome,
+        };
+        match self.role() {
+            // A removed node may repeat its call many times.
+            Some(PeerRole::Node(_)) => self.node.audit.refused_node(&entry),
+            _ => self.node.audit.note(&entry),
+        }
     }
 }
 

@@ -75,13 +75,16 @@ impl ArchiveService for ArchiveApi {
         &self,
         request: Request<Streaming<ImportSnapshotRequest>>,
     ) -> Result<Response<Self::ImportSnapshotStream>, Status> {
-        let ((by, deadline), author) = (asked(&request)?, author(&request));
+        let (by, deadline) = asked(&request)?;
+        let author = author(&request);
         let mut requests = request.into_inner();
         let first = first(&mut requests).await?;
         audit::about(|| format!("snapshot {}", first.name));
         check_optional_name(&first.name)?;
         self.cluster.read(deadline).await?;
-        let ((answers, answered), importer) = (mpsc::channel(2), self.importer.clone());
+
+        let (answers, answered) = mpsc::channel(2);
+        let importer = self.importer.clone();
         let call = ImportCall {
             by,
             author,
@@ -89,6 +92,7 @@ impl ArchiveService for ArchiveApi {
             requests,
             answers: answers.clone(),
         };
+
         // A task of its own: the files must stay protected until the state has them, even if the caller leaves.
         let importing = async move {
             let _caller_may_be_gone = answers
@@ -126,13 +130,7 @@ impl ArchiveService for ArchiveApi {
         let request = request.into_inner();
         audit::about(|| format!("snapshot from {}", request.reference));
         check_optional_name(&request.name)?;
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte);
-        if !(1..=512).contains(&request.reference.len())
-            || !request.reference.bytes().all(is_plain)
-            || request.reference.contains("..")
-        {
-            return Err(invalid("reference", "must be REGISTRY/NAME:TAG").into());
-        }
+        check_reference(&request.reference)?;
         self.in_worker(user, Work::Pull(request)).await
     }
 }
@@ -144,8 +142,10 @@ impl ArchiveApi {
         user: User,
         work: Work,
     ) -> Result<Response<RegistryTransfer>, Status> {
-        let (builds, left) = (Arc::clone(&self.builds), CancellationToken::new());
-        let _cancels = left.clone().drop_guard();
+        let builds = Arc::clone(&self.builds);
+        let caller_left = CancellationToken::new();
+        let _cancels = caller_left.clone().drop_guard();
+
         let transfer = async move {
             let folder = builds.workers.store.new_work_folder()?;
             let path = folder.path().join("log");
@@ -156,7 +156,7 @@ impl ArchiveApi {
                     work,
                     Vec::new(),
                     &BuildLog::create(&path)?,
-                    left.cancelled(),
+                    caller_left.cancelled(),
                 )
                 .await?;
             let warning = log::read(&path, 0, 100)?
@@ -167,6 +167,7 @@ impl ArchiveApi {
                 .transfer
                 .ok_or_else(|| std::io::Error::other(result.error + &warning))
         };
+
         let done = self
             .tasks
             .spawn_on(transfer, &self.builds.workers.runtime)
@@ -183,4 +184,14 @@ fn check_optional_name(name: &str) -> Result<(), ApiError> {
         "" => Ok(()),
         _ => Ok(names::check_name("name", name)?),
     }
+}
+
+fn check_reference(reference: &str) -> Result<(), ApiError> {
+    let is_plain = reference
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"._-/:@".contains(&byte));
+    if !(1..=512).contains(&reference.len()) || !is_plain || reference.contains("..") {
+        return Err(invalid("reference", "must be REGISTRY/NAME:TAG"));
+    }
+    Ok(())
 }

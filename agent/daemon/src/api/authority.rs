@@ -62,27 +62,31 @@ impl Authorities {
         let request = request.into_inner();
         let is_compromised = request.compromised;
         let key = request_key(&request, |request| &mut request.request_id);
+
         // One replacement at a time, and not while `trust::rotation` works: both store a new key in the same place.
         let _turn = self.cluster.replacing.lock().await;
         let state = self.cluster.read(deadline).await?;
         let own = self.cluster.authority();
         let (new, cross) = own.successor().map_err(internal)?;
         let replacement = state.replacement.as_deref();
-        let further = replacement.filter(|one| one.phase == ReplacementPhase::Renewing);
+        let renewing =
+            replacement.filter(|replacement| replacement.phase == ReplacementPhase::Renewing);
         let data = DataDir::new(self.vms.engine().layout.root());
+
         // Otherwise the command is rejected. Do not overwrite the stored key: this node may be about to sign with it.
-        let is_signing =
-            replacement.is_none_or(|one| one.signing().fingerprint == own.fingerprint());
-        let is_made = further.is_none() && is_signing && !self.cluster.is_repeated(&by, &key);
+        let is_signing = replacement
+            .is_none_or(|replacement| replacement.signing().fingerprint == own.fingerprint());
+        let stages_key = renewing.is_none() && is_signing && !self.cluster.is_repeated(&by, &key);
         // Store the key on disk before the replacement is proposed: other nodes rely on this key from then on.
-        if is_made {
+        if stages_key {
             data.stage_authority(&new).map_err(internal)?;
             failpoint::reached("authority.laid");
         }
+
         let command = ReplaceAuthority {
             old: stated(own.certificate().to_vec())?,
-            new: match further {
-                Some(further) => further.new.clone(),
+            new: match renewing {
+                Some(renewing) => renewing.new.clone(),
                 None => stated(new.certificate().to_vec())?,
             },
             cross: cross.to_vec(),
@@ -92,10 +96,11 @@ impl Authorities {
         }
         .into();
         let changed = self.cluster.change(&by, key, command, deadline).await;
-        if is_made && matches!(changed, Err(ApiError::Rejected(_))) {
+        if stages_key && matches!(changed, Err(ApiError::Rejected(_))) {
             data.unstage_authority().map_err(internal)?;
         }
         changed?;
+
         tracing::info!(is_compromised, "the cluster's authority will be replaced");
         Ok(Response::new(self.authority(deadline).await?))
     }
@@ -107,9 +112,12 @@ impl Authorities {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let force = request.force;
-        audit::about(|| match force {
-            true => "nodes that are not renewed are abandoned".to_owned(),
-            false => "every node is renewed".to_owned(),
+        audit::about(|| {
+            if force {
+                "nodes that are not renewed are abandoned".to_owned()
+            } else {
+                "every node is renewed".to_owned()
+            }
         });
         let key = request_key(&request, |request| &mut request.request_id);
         self.cluster
@@ -142,35 +150,39 @@ impl Authorities {
         let state = self.cluster.read(deadline).await?;
         let own = stated(self.cluster.authority().certificate().to_vec())?;
         let online = self.cluster.heartbeats.online();
-        let is_online = |id| online.as_ref().is_some_and(|online| online.contains(&id));
-        let node = |node: &Arc<domain::Node>| NodeAuthority {
+        let nodes = state.nodes.values().map(|node| NodeAuthority {
             node: node.name.clone(),
             certificate: hex(node.trust.as_ref().map(|trust| trust.authority)),
             holds: hex(node.trust.as_ref().map(|trust| trust.holds)),
-            online: is_online(node.id),
-        };
+            online: online
+                .as_ref()
+                .is_some_and(|online| online.contains(&node.id)),
+        });
         let mut message = Message {
             signing: Some(convert::authority_certificate(&own)),
             phase: AuthorityPhase::First.into(),
-            nodes: state.nodes.values().map(node).collect(),
+            nodes: nodes.collect(),
             ..Message::default()
         };
-        if let Some(one) = &state.replacement {
-            let phase = match one.phase {
+
+        if let Some(replacement) = &state.replacement {
+            let phase = match replacement.phase {
                 ReplacementPhase::Spreading => AuthorityPhase::Spreading,
                 ReplacementPhase::Renewing => AuthorityPhase::Renewing,
                 ReplacementPhase::Finished => AuthorityPhase::Finished,
             };
-            let (signing, other) = match one.phase {
-                ReplacementPhase::Spreading => (&one.old, &one.new),
-                ReplacementPhase::Renewing | ReplacementPhase::Finished => (&one.new, &one.old),
+            let (signing, other) = match replacement.phase {
+                ReplacementPhase::Spreading => (&replacement.old, &replacement.new),
+                ReplacementPhase::Renewing | ReplacementPhase::Finished => {
+                    (&replacement.new, &replacement.old)
+                }
             };
             message.signing = Some(convert::authority_certificate(signing));
             message.other = Some(convert::authority_certificate(other));
             message.phase = phase.into();
-            message.compromised = one.is_compromised;
-            message.began_at = Some(convert::timestamp(one.began_at));
-            message.finished_at = one.finished_at.map(convert::timestamp);
+            message.compromised = replacement.is_compromised;
+            message.began_at = Some(convert::timestamp(replacement.began_at));
+            message.finished_at = replacement.finished_at.map(convert::timestamp);
         }
         Ok(message)
     }
@@ -205,7 +217,7 @@ pub fn known(cluster: &Cluster, state: &State) -> Option<Known> {
     let own = cluster.own.trusted.known();
     match (&state.replacement, own) {
         (None, own) => own,
-        (Some(one), Some(own)) if own.replacement.is_newer(one) => Some(own),
+        (Some(replicated), Some(own)) if own.replacement.is_newer(replicated) => Some(own),
         (Some(_), _) => Known::of(state),
     }
 }

@@ -90,11 +90,13 @@ impl BuildNode {
         by: &Actor,
         request: Request<Streaming<UploadArchiveRequest>>,
     ) -> Result<Response<UploadArchiveResponse>, Status> {
-        let (deadline, mut rest) = (deadline(&request), request.into_inner());
+        let deadline = deadline(&request);
+        let mut rest = request.into_inner();
         let mut first = first(&mut rest).await?;
         let build = self.find(by, &first.build, deadline).await?;
         let path = self.archive(&build, &first.archive)?;
         first.build = build.id.to_string();
+
         let parts = until_error(first, rest);
         if build.node != self.cluster.here() {
             return self
@@ -103,6 +105,7 @@ impl BuildNode {
                 })
                 .await;
         }
+
         self.store(&build.owner, parts, path.clone()).await?;
         Ok(Response::new(UploadArchiveResponse {
             present: BuildStore::touch(&path),
@@ -115,14 +118,18 @@ impl BuildNode {
         mut parts: impl Stream<Item = UploadArchiveRequest> + Unpin,
         path: PathBuf,
     ) -> Result<(), ApiError> {
-        let failed =
-            |error: io::Error| ApiError::WorkFailed(format!("cannot store the archive: {error}"));
         let store = &self.builds.workers.store;
-        let (file, temporary) = store.begin_upload(owner).map_err(failed)?.into_parts();
-        let (mut file, mut unchecked) = (tokio::fs::File::from_std(file), 0);
+        let (file, temporary) = store
+            .begin_upload(owner)
+            .map_err(store_failed)?
+            .into_parts();
+        let mut file = tokio::fs::File::from_std(file);
+
+        let mut unchecked = 0;
         while let Some(part) = parts.next().await {
             has_room(&self.builds.workers.host)?;
-            file.write_all(&part.chunk).await.map_err(failed)?;
+            file.write_all(&part.chunk).await.map_err(store_failed)?;
+
             unchecked += part.chunk.len();
             if unchecked > CHECKED_EVERY || part.complete {
                 unchecked = 0;
@@ -136,12 +143,15 @@ impl BuildNode {
                     ));
                 }
             }
+
             if part.complete {
                 file.flush()
                     .await
                     .and(file.sync_data().await)
-                    .map_err(failed)?;
-                return temporary.persist(path).map_err(|error| failed(error.error));
+                    .map_err(store_failed)?;
+                return temporary
+                    .persist(path)
+                    .map_err(|error| store_failed(error.error));
             }
         }
         Ok(())
@@ -152,7 +162,8 @@ impl BuildNode {
         by: &Actor,
         request: Request<StartBuildRequest>,
     ) -> Result<Response<v1::Build>, Status> {
-        let (deadline, mut recipe) = (deadline(&request), request.into_inner());
+        let deadline = deadline(&request);
+        let mut recipe = request.into_inner();
         let build = self.find(by, &recipe.build, deadline).await?;
         recipe.build = build.id.to_string();
         if build.node != self.cluster.here() {
@@ -160,6 +171,7 @@ impl BuildNode {
                 .forward(&build, async |mut node| node.start_build(recipe).await)
                 .await;
         }
+
         let id = recipe.build.clone();
         if !build.has_ended() {
             let archives = self.check(&build, &recipe)?;
@@ -176,6 +188,7 @@ impl BuildNode {
                 &self.builds.workers.runtime,
             );
         }
+
         let build = self.find(by, &id, deadline).await?;
         Ok(Response::new(convert::build(&self.cluster.state(), &build)))
     }
@@ -188,6 +201,7 @@ impl BuildNode {
         if recipe.steps.len() > MAX_STEPS {
             return Err(invalid("steps", &format!("must be at most {MAX_STEPS}")));
         }
+
         let mut archives = BTreeSet::new();
         for step in &recipe.steps {
             if let Some(Action::Copy(copy)) = &step.action {
@@ -212,9 +226,11 @@ impl BuildNode {
         by: &Actor,
         request: Request<ReadBuildRequest>,
     ) -> Result<Response<ReadBuildResponse>, Status> {
-        let (deadline, mut request) = (deadline(&request), request.into_inner());
+        let deadline = deadline(&request);
+        let mut request = request.into_inner();
         let build = self.find(by, &request.build, deadline).await?;
         request.build = build.id.to_string();
+
         let lines = if build.node == self.cluster.here() {
             let limit = if (1..MAX_LINES).contains(&request.limit) {
                 request.limit
@@ -237,6 +253,7 @@ impl BuildNode {
                 Err(_) => Err("the build's node does not answer".to_owned()),
             }
         };
+
         Ok(Response::new(ReadBuildResponse {
             build: Some(convert::build(&self.cluster.state(), &build)),
             log_problem: lines.as_ref().err().cloned().unwrap_or_default(),
@@ -251,4 +268,8 @@ fn until_error(
     rest: Streaming<UploadArchiveRequest>,
 ) -> impl Stream<Item = UploadArchiveRequest> + Send + Unpin + 'static {
     stream::iter([first]).chain(rest.scan((), |(), part| ready(part.ok())))
+}
+
+fn store_failed(error: io::Error) -> ApiError {
+    ApiError::WorkFailed(format!("cannot store the archive: {error}"))
 }

@@ -1,9 +1,9 @@
 //! Bidirectional streaming calls about a VM: reads the first message, forwards the call to the VM's node, and ends the
 //! call when the caller may not see the VM any more.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{pin::Pin, time::Duration};
 
-use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, Vm, VmId, names};
+use domain::{Actor, NodeId, ObjectKind, Owned as _, Rejection, VmId, names};
 use futures::{Stream, StreamExt as _, future::BoxFuture};
 use tokio::{
     sync::mpsc,
@@ -68,6 +68,7 @@ pub(super) async fn carry<Q: Send + 'static, A: Send + 'static>(
     let node = cluster.state().node_name(node);
     let called = call(ReceiverStream::new(receiver)).await;
     let outputs = called.map_err(|status| cut(status, &node))?.into_inner();
+
     // A task of its own: requests are forwarded even while the caller does not read answers. It ends with either
     // side, and when the caller's stream is dropped.
     let carrying = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -93,16 +94,11 @@ pub(super) async fn find_vm(
     deadline: Instant,
 ) -> Result<Found, ApiError> {
     audit::about(|| format!("VM {vm}"));
-    let found = |vm: &Vm| Found {
-        vm: vm.id,
-        name: vm.name.clone(),
-        node: vm.node,
-    };
     if let Ok(vm) = names::vm(&cluster.state(), by, vm) {
-        return Ok(found(vm));
+        return Ok(Found::of(vm));
     }
     let state = cluster.read(deadline).await?;
-    Ok(found(names::vm(&state, by, vm)?))
+    Ok(Found::of(names::vm(&state, by, vm)?))
 }
 
 /// Ends a stream about a VM when its caller may not see the VM any more: an owner can stop sharing it.
@@ -123,12 +119,18 @@ pub(super) fn while_seen<T: Send + 'static>(
         kind: ObjectKind::Vm,
         name: shared.name_for(by),
     }));
-    let (mut published, by) = (cluster.raft.published(), by.clone());
+
+    let mut published = cluster.raft.published();
+    let by = by.clone();
     let (sender, receiver) = mpsc::channel(AHEAD);
     // A task of its own: it also cuts off callers that do not read.
     let passing = AbortOnDropHandle::new(tokio::spawn(async move {
-        let is_hidden = |vm: &Arc<Vm>| !vm.ownership.is_seen_by(&by);
-        let stopped = published.wait_for(|now| now.view.vms.get(&vm).is_some_and(is_hidden));
+        let stopped = published.wait_for(|now| {
+            now.view
+                .vms
+                .get(&vm)
+                .is_some_and(|vm| !vm.ownership.is_seen_by(&by))
+        });
         let is_cut = tokio::select! {
             stopped = stopped => stopped.is_ok(),
             () = pass(&mut answers, &sender) => false,
@@ -140,6 +142,7 @@ pub(super) fn while_seen<T: Send + 'static>(
             let _gone = sender.send(Err(hidden)).await;
         }
     }));
+
     let answers = ReceiverStream::new(receiver).inspect(move |_| {
         let _as_long_as_this = &passing;
     });

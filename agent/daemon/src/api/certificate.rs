@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use domain::{
-    self, Actor, CertificateId, Command, IssueCertificate, RequestKey, Response as Outcome,
+    self, Actor, CertificateId, Command, IssueCertificate, Millis, RequestKey, Response as Outcome,
 };
 use proto::v1::{Certificate, CreateCertificateRequest, CreateCertificateResponse};
 use tokio::time::Instant;
@@ -14,7 +14,10 @@ use super::{
     call::{request_key, unexpected},
     cluster_access::ClusterAccess,
 };
-use crate::{convert, errors::ApiError};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+};
 
 /// Default lifetime of a user's certificate.
 const DEFAULT_TTL: Duration = Duration::from_secs(90 * 24 * 3600);
@@ -37,7 +40,7 @@ pub(super) fn lifetime(seconds: u64) -> Result<u64, ApiError> {
 pub(super) fn key_hash(bytes: &[u8]) -> Result<[u8; 32], ApiError> {
     bytes
         .try_into()
-        .map_err(|_| crate::errors::invalid("sha256", "must be 32 bytes"))
+        .map_err(|_| invalid("sha256", "must be 32 bytes"))
 }
 
 /// Checks this node's clock before it signs a certificate. With a wrong clock, other nodes would see a certificate
@@ -60,34 +63,31 @@ pub(super) async fn issue_certificate(
     request: CreateCertificateRequest,
     deadline: Instant,
 ) -> Result<CreateCertificateResponse, ApiError> {
-    let invalid = |field, problem: &str| ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
-    };
     let role = convert::role(request.role())
         .ok_or_else(|| invalid("role", "must be viewer, operator or admin"))?;
     let ttl = lifetime(request.ttl_seconds)?;
     can_sign(cluster)?;
     let expires_at = cluster.now() + ttl;
-    let owner = match request.owner.is_empty() {
-        true => request.name.clone(),
-        false => request.owner.clone(),
+    let owner = if request.owner.is_empty() {
+        request.name.clone()
+    } else {
+        request.owner.clone()
     };
     let id = CertificateId(Ulid::new().0);
+
     // Sign a trial certificate before anything is recorded: a request with an invalid CSR then changes nothing.
     let authority = cluster.authority();
-    let sign = |id: CertificateId, name: &str, owner: &str, role, expires_at: u64| {
-        let user = UserCertificate {
-            id: Ulid(id.0),
-            name,
-            owner,
-            role,
-            expires_at: SystemTime::UNIX_EPOCH + Duration::from_millis(expires_at),
-        };
-        authority.sign_user_request(user, &request.csr)
+    let trial = UserCertificate {
+        id: Ulid(id.0),
+        name: "trial",
+        owner: "trial",
+        role,
+        expires_at: system_time(expires_at),
     };
-    sign(id, "trial", "trial", role, expires_at)
+    authority
+        .sign_user_request(trial, &request.csr)
         .map_err(|error| invalid("csr", &error.to_string()))?;
+
     let mut body = request.clone();
     // A client that repeats the request after a lost answer has a new key.
     body.csr.clear();
@@ -107,19 +107,29 @@ pub(super) async fn issue_certificate(
         let problem = "was used for a certificate of an authority that has been replaced since: use a new one";
         return Err(invalid("requestId", problem));
     }
-    let der = sign(
-        id,
-        &recorded.name,
-        &recorded.owner,
-        recorded.role,
-        recorded.expires_at,
-    )
-    .map_err(internal)?;
+
+    let der = authority
+        .sign_user_request(user_certificate(id, &recorded), &request.csr)
+        .map_err(internal)?;
     Ok(CreateCertificateResponse {
         certificate: Some(convert::certificate(id, &recorded)),
         der: der.to_vec().into(),
         authority_certificate: authority.certificate().to_vec().into(),
     })
+}
+
+fn user_certificate(id: CertificateId, record: &domain::Certificate) -> UserCertificate<'_> {
+    UserCertificate {
+        id: Ulid(id.0),
+        name: &record.name,
+        owner: &record.owner,
+        role: record.role,
+        expires_at: system_time(record.expires_at),
+    }
+}
+
+fn system_time(at: Millis) -> SystemTime {
+    SystemTime::UNIX_EPOCH + Duration::from_millis(at)
 }
 
 /// Lists the API keys, or else the certificates, that have not expired.
@@ -128,11 +138,13 @@ pub(super) async fn unexpired(
     keys: bool,
     deadline: Instant,
 ) -> Result<Vec<Certificate>, ApiError> {
-    let (state, now) = (cluster.read(deadline).await?, cluster.now());
+    let state = cluster.read(deadline).await?;
+    let now = cluster.now();
     let all = state.certificates.iter();
-    let wanted = all.filter(|(_, one)| one.expires_at > now && one.key_hash.is_some() == keys);
-    Ok(wanted
-        .map(|(id, one)| convert::certificate(*id, one))
+    let listed =
+        all.filter(|(_, record)| record.expires_at > now && record.key_hash.is_some() == keys);
+    Ok(listed
+        .map(|(id, record)| convert::certificate(*id, record))
         .collect())
 }
 
@@ -148,8 +160,9 @@ pub(super) async fn change_certificate(
         Outcome::Certificate(id) => {
             let state = cluster.read(deadline).await?;
             let recorded = state.certificates.get(&id).cloned();
-            let gone = || ApiError::Internal(format!("the certificate {id} has expired"));
-            Ok((id, recorded.ok_or_else(gone)?))
+            let recorded = recorded
+                .ok_or_else(|| ApiError::Internal(format!("the certificate {id} has expired")))?;
+            Ok((id, recorded))
         }
         other => Err(unexpected(other)),
     }

@@ -33,7 +33,7 @@ use crate::{
     backup::{About, Backup},
     cluster::queue,
     convert, doctor,
-    errors::ApiError,
+    errors::{ApiError, invalid},
     host::Host,
     node::{Node, from_node},
     storage::blobs::hex,
@@ -66,25 +66,29 @@ impl ClusterService for ClusterApi {
         let (by, _) = asked(&request)?;
         let node = &self.node;
         let published = node.cluster.raft.published().borrow().clone();
-        let (state, status) = (published.view, node.cluster.raft.status());
+        let state = published.view;
+        let status = node.cluster.raft.status();
+
         let online = node.cluster.heartbeats.online();
         let nodes: Vec<_> = state
             .nodes
             .values()
-            .map(|one| proto::v1::Node {
-                queued_requests: node.cluster.queued_on(one.id),
-                ..convert::node(&state, &by, one, online.as_ref(), &status)
+            .map(|member| proto::v1::Node {
+                queued_requests: node.cluster.queued_on(member.id),
+                ..convert::node(&state, &by, member, online.as_ref(), &status)
             })
             .collect();
         let own = nodes
             .iter()
-            .find(|one| one.id == node.cluster.here())
+            .find(|member| member.id == node.cluster.here())
             .cloned();
+
         // Hashing the state of many VMs takes long: it must not block other calls.
         let whole = Arc::clone(&state);
         let digest = spawn_blocking(move || domain::codec::digest(&whole))
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))?;
+
         Ok(Response::new(GetStatusResponse {
             cluster_id: node.cluster.id().to_string(),
             incarnation: node.cluster.identity.incarnation.to_string(),
@@ -95,16 +99,17 @@ impl ClusterService for ClusterApi {
             quorum: status.quorum_ok,
             term: status.term,
             applied_index: published.index,
-            queued_requests: nodes.iter().map(|one| one.queued_requests).sum(),
+            queued_requests: nodes.iter().map(|member| member.queued_requests).sum(),
             queue_limit: queue::LIMIT,
             nodes,
             vms: count_visible(state.vms.len(), state.vms.values(), &by),
             snapshots: count_visible(state.snapshots.len(), state.snapshots.values(), &by),
             images: count_visible(state.images.len(), state.images.values(), &by),
             problems: problems(&self.cluster, &self.host, &by, &status, online.as_ref()),
-            warnings: match by.is_admin {
-                true => doctor::egress::warnings(&self.cluster, &state),
-                false => Vec::new(),
+            warnings: if by.is_admin {
+                doctor::egress::warnings(&self.cluster, &state)
+            } else {
+                Vec::new()
             },
             started_at: Some(node.settings.started_at.into()),
             state_digest: digest,
@@ -124,7 +129,8 @@ impl ClusterService for ClusterApi {
         _: Request<CheckHostRequest>,
     ) -> Result<Response<CheckHostResponse>, Status> {
         self.host.fitness.test_kvm().await;
-        let (mut checks, node) = (doctor::check(&self.node), Arc::clone(&self.node));
+        let mut checks = doctor::check(&self.node);
+        let node = Arc::clone(&self.node);
         let devices = spawn_blocking(move || doctor::devices::check(&node)).await;
         checks.push(devices.map_err(|panic| ApiError::Internal(panic.to_string()))?);
         Ok(Response::new(CheckHostResponse { checks }))
@@ -136,33 +142,16 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<CreateTokenResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
-        let ttl = match Duration::from_secs(request.ttl_seconds) {
-            Duration::ZERO => TOKEN_TTL,
-            ttl if ttl > MAX_TOKEN_TTL => {
-                let problem = "a token can be valid for 30 days at most".to_owned();
-                return Err(ApiError::InvalidField {
-                    field: "ttlSeconds",
-                    problem,
-                }
-                .into());
-            }
-            ttl => ttl,
-        };
+        let ttl = token_lifetime(request.ttl_seconds)?;
+
         let state = self.cluster.read(deadline).await?;
-        // This node's address comes first: this node knows the token before the others do.
-        let mut addresses = vec![self.cluster.identity.advertise.clone()];
-        addresses.extend(
-            state
-                .nodes
-                .values()
-                .filter(|node| node.id != self.cluster.here())
-                .map(|node| node.address.clone()),
-        );
+        let addresses = self.join_addresses(&state);
         let id = Ulid::new();
         let authority = self.cluster.authority().fingerprint();
         let token = JoinToken::generate(id, authority, &addresses).map_err(internal)?;
         let key_hash = token.key_hash().map_err(internal)?;
         let expires_at = self.cluster.now() + ttl.as_millis() as u64;
+
         let key = request_key(&request, |request| &mut request.request_id);
         let command = CreateToken {
             id: TokenId(id.0),
@@ -174,14 +163,10 @@ impl ClusterService for ClusterApi {
         self.cluster.change(&by, key, command, deadline).await?;
         if !self.cluster.state().tokens.contains_key(&TokenId(id.0)) {
             // This is a repeated request. The first answer contained the token's secret, which is not stored.
-            let problem =
-                "a token was already created for this request, and is shown only once: use a new request id".to_owned();
-            return Err(ApiError::InvalidField {
-                field: "requestId",
-                problem,
-            }
-            .into());
+            let problem = "a token was already created for this request, and is shown only once: use a new request id";
+            return Err(invalid("requestId", problem).into());
         }
+
         Ok(Response::new(CreateTokenResponse {
             token: token.to_text(),
             id: TokenId(id.0).to_string(),
@@ -274,35 +259,21 @@ impl ClusterService for ClusterApi {
     ) -> Result<Response<Self::CreateBackupStream>, Status> {
         let deadline = deadline(&request);
         let with_authority = request.into_inner().with_authority;
-        audit::about(|| match with_authority {
-            true => "the state and the authority's key".to_owned(),
-            false => "the state".to_owned(),
+        audit::about(|| {
+            if with_authority {
+                "the state and the authority's key".to_owned()
+            } else {
+                "the state".to_owned()
+            }
         });
+
         self.cluster.read(deadline).await?;
-        let published = self.cluster.raft.published().borrow().clone();
-        let (identity, authority) = (&self.cluster.identity, self.cluster.authority());
-        if with_authority {
-            // A backup with another authority's key could not be restored.
-            authority::check_signs(&authority, Known::of(&published.view).as_ref())?;
-        }
-        let backup = Backup {
-            about: About {
-                cluster: identity.cluster.0,
-                incarnation: identity.incarnation.0,
-                node: identity.name.clone(),
-                taken_at: self.cluster.now(),
-                term: self.cluster.raft.status().term,
-                index: published.index,
-                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-                authority: authority.certificate().to_vec(),
-            },
-            state: State::clone(&published.view),
-            authority_key: with_authority.then(|| authority.key_der()),
-        };
+        let backup = self.backup(with_authority)?;
         let bytes: Bytes = spawn_blocking(move || backup.to_bytes())
             .await
             .map_err(|error| ApiError::Internal(error.to_string()))?
             .into();
+
         let chunks = (0..bytes.len()).step_by(BACKUP_CHUNK).map(move |start| {
             let chunk = bytes.slice(start..bytes.len().min(start + BACKUP_CHUNK));
             Ok(CreateBackupResponse { chunk })
@@ -324,15 +295,69 @@ impl ClusterService for ClusterApi {
     }
 }
 
+impl ClusterApi {
+    /// The addresses for a join token. This node comes first, because it knows the token before the others do.
+    fn join_addresses(&self, state: &State) -> Vec<String> {
+        let mut addresses = vec![self.cluster.identity.advertise.clone()];
+        addresses.extend(
+            state
+                .nodes
+                .values()
+                .filter(|node| node.id != self.cluster.here())
+                .map(|node| node.address.clone()),
+        );
+        addresses
+    }
+
+    /// Makes a backup of this node's copy of the state.
+    fn backup(&self, with_authority: bool) -> Result<Backup, ApiError> {
+        let published = self.cluster.raft.published().borrow().clone();
+        let identity = &self.cluster.identity;
+        let authority = self.cluster.authority();
+        if with_authority {
+            // A backup with another authority's key could not be restored.
+            authority::check_signs(&authority, Known::of(&published.view).as_ref())?;
+        }
+
+        Ok(Backup {
+            about: About {
+                cluster: identity.cluster.0,
+                incarnation: identity.incarnation.0,
+                node: identity.name.clone(),
+                taken_at: self.cluster.now(),
+                term: self.cluster.raft.status().term,
+                index: published.index,
+                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+                authority: authority.certificate().to_vec(),
+            },
+            state: State::clone(&published.view),
+            authority_key: with_authority.then(|| authority.key_der()),
+        })
+    }
+}
+
+fn token_lifetime(seconds: u64) -> Result<Duration, ApiError> {
+    match Duration::from_secs(seconds) {
+        Duration::ZERO => Ok(TOKEN_TTL),
+        ttl if ttl <= MAX_TOKEN_TTL => Ok(ttl),
+        _ => Err(invalid(
+            "ttlSeconds",
+            "a token can be valid for 30 days at most",
+        )),
+    }
+}
+
 /// Counts the objects that `by` may see. `count` is the number of all objects.
 fn count_visible<'a, T: Owned + 'a>(
     count: usize,
     all: impl Iterator<Item = &'a Arc<T>>,
     by: &Actor,
 ) -> u32 {
-    let count = match by.is_admin {
-        true => count,
-        false => all.filter(|one| one.ownership().is_seen_by(by)).count(),
+    let count = if by.is_admin {
+        count
+    } else {
+        all.filter(|object| object.ownership().is_seen_by(by))
+            .count()
     };
     u32::try_from(count).unwrap_or(u32::MAX)
 }

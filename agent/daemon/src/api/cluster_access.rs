@@ -1,8 +1,9 @@
-//! The cluster as calls use it: changes and reads of the state, and clients for other nodes. Errors are those of the API.
+//! The cluster as calls use it: changes and reads of the state, and clients for other nodes.
+//! Errors are those of the API.
 
 use std::{ops::Deref, sync::Arc, time::Duration};
 
-use domain::{Actor, Command, NodeId, RequestKey, Response, State, VmId};
+use domain::{Actor, Command, NodeId, RequestKey, Response, State, Vm, VmId};
 use raft::node::held_back_by;
 use tokio::time::Instant;
 use trust::audit;
@@ -96,7 +97,8 @@ impl ClusterAccess {
         Ok(self.propose_for(by, None, command, deadline).await??)
     }
 
-    /// Applies a command to a copy of the state. This refuses a taken name or an exceeded quota before any data is copied.
+    /// Applies a command to a copy of the state.
+    /// This refuses a taken name or an exceeded quota before any data is copied.
     pub(super) fn try_out(
         &self,
         by: &Actor,
@@ -135,8 +137,8 @@ impl ClusterAccess {
         Ok(self.state())
     }
 
-    /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back. `what`
-    /// says what is not possible until then.
+    /// Waits until the cluster uses at least the version `needed` of its records. Fails if an agent holds it back.
+    /// `what` says what is not possible until then.
     pub(super) async fn require_version(
         &self,
         needed: u32,
@@ -144,15 +146,16 @@ impl ClusterAccess {
         what: &str,
     ) -> Result<(), ApiError> {
         // A new cluster starts with an older version, and raises it within moments.
-        let is_known = |state: &Arc<State>| {
+        self.wait_for(deadline, |state| {
             let is_held_back = state.common_version().is_some_and(|all| all < needed);
             (state.version >= needed || is_held_back).then_some(())
-        };
-        self.wait_for(deadline, is_known).await;
+        })
+        .await;
         let state = self.state();
         if state.version >= needed {
             return Ok(());
         }
+
         let nodes = state.nodes.values();
         let older = nodes.filter(|node| node.newest_version().is_none_or(|newest| newest < needed));
         let older: Vec<String> = older.map(|node| node.name.clone()).collect();
@@ -181,6 +184,14 @@ pub(super) struct Found {
 }
 
 impl Found {
+    pub fn of(vm: &Vm) -> Self {
+        Self {
+            vm: vm.id,
+            name: vm.name.clone(),
+            node: vm.node,
+        }
+    }
+
     /// Builds the error for a guest's agent that cannot be reached.
     pub fn unheard(&self, problem: GuestUnreachable) -> ApiError {
         ApiError::Guest {

@@ -25,30 +25,7 @@ pub(super) async fn wait_for_power_state(
                 name: id.to_string(),
             })));
         };
-        if vm.reported_boot < vm.boot {
-            return None;
-        }
-        match (vm.phase, vm.power) {
-            (Phase::Running, Power::Running)
-            | (Phase::Paused, Power::Paused)
-            | (Phase::Stopped, Power::Stopped { .. })
-            | (Phase::Failed, Power::Stopped { .. }) => Some(Ok(())),
-            // The guest has done its work so soon that it was never seen running.
-            (Phase::Stopped, Power::Running)
-                if vm
-                    .ending
-                    .as_ref()
-                    .is_some_and(|ending| ending.exit_code == Some(0)) =>
-            {
-                Some(Ok(()))
-            }
-            (Phase::Failed, _) => Some(Err(failure_of(vm))),
-            (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
-                let problem = format!("VM {:?} stands still: {}", vm.name, vm.reason);
-                Some(Err(ApiError::DiskFull(problem)))
-            }
-            _ => None,
-        }
+        power_outcome(vm)
     });
     match reached.await {
         Some(result) => result,
@@ -56,6 +33,28 @@ pub(super) async fn wait_for_power_state(
             what: format!("VM {id}"),
             operation: None,
         }),
+    }
+}
+
+/// Returns `None` while a VM is still on its way to its desired power state.
+fn power_outcome(vm: &model::Vm) -> Option<Result<(), ApiError>> {
+    if vm.reported_boot < vm.boot {
+        return None;
+    }
+
+    let exit_code = vm.ending.as_ref().and_then(|ending| ending.exit_code);
+    match (vm.phase, vm.power) {
+        (Phase::Running, Power::Running)
+        | (Phase::Paused, Power::Paused)
+        | (Phase::Stopped | Phase::Failed, Power::Stopped { .. }) => Some(Ok(())),
+        // The guest has done its work so soon that it was never seen running.
+        (Phase::Stopped, Power::Running) if exit_code == Some(0) => Some(Ok(())),
+        (Phase::Failed, _) => Some(Err(failure_of(vm))),
+        (Phase::Paused, Power::Running) if !vm.reason.is_empty() => {
+            let problem = format!("VM {:?} stands still: {}", vm.name, vm.reason);
+            Some(Err(ApiError::DiskFull(problem)))
+        }
+        _ => None,
     }
 }
 
@@ -68,16 +67,15 @@ pub(super) async fn wait_until_purged(
 ) -> bool {
     let deadline = deadline.min(Instant::now() + MAX_DELETION);
     let mut offline = false;
-    let wait_until_purged =
-        cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
-            None => Some(()),
-            Some(tombstone) => {
-                let online = cluster.heartbeats.online().unwrap_or_default();
-                offline = tombstone.nodes.iter().all(|node| !online.contains(node));
-                offline.then_some(())
-            }
-        });
-    wait_until_purged.await.is_some() && !offline
+    let ended = cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
+        None => Some(()),
+        Some(tombstone) => {
+            let online = cluster.heartbeats.online().unwrap_or_default();
+            offline = tombstone.nodes.iter().all(|node| !online.contains(node));
+            offline.then_some(())
+        }
+    });
+    ended.await.is_some() && !offline
 }
 
 /// Returns the error for a VM that has failed, by its reason.

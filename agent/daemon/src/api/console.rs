@@ -29,6 +29,7 @@ pub(super) fn open(
         )
     })?;
     let printed = handle.follow_console();
+
     // Carries an error of the input. The channel closes when the input ends.
     let (report, failed) = mpsc::channel(1);
     let ended = guests.cancel.clone();
@@ -48,6 +49,7 @@ pub(super) fn open(
             let _gone = report.send(status).await;
         }
     });
+
     let opened = stream::once(async { Ok(ConsoleResponse::default()) });
     let outputs = stream::unfold((printed, failed), |(mut printed, mut failed)| async move {
         let item = tokio::select! {

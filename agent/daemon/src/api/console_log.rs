@@ -27,6 +27,7 @@ pub(super) fn stream_log(guests: &Guests, vm: VmId, follow: bool) -> Result<Chun
     } else {
         None
     };
+
     let kept = qemu::console::read_log(&log).map_err(|error| {
         ApiError::Internal(format!("the console's log cannot be read: {error}"))
     })?;
@@ -34,6 +35,7 @@ pub(super) fn stream_log(guests: &Guests, vm: VmId, follow: bool) -> Result<Chun
         .chunks(CHUNK_BYTES)
         .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
         .collect();
+
     let ended = guests.cancel.clone().cancelled_owned();
     let live = stream::unfold(receiver, |receiver| async move {
         let mut receiver = receiver?;

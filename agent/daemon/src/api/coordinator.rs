@@ -54,6 +54,7 @@ impl Coordinator {
             let _kept = notified.send(Instant::now());
             return when;
         }
+
         let peers = Arc::clone(&self.cluster.peers);
         let request = PrepareForkRequest {
             operation: operation.to_string(),
@@ -69,6 +70,7 @@ impl Coordinator {
             }
             .into(),
         };
+
         self.tasks.spawn(async move {
             let Ok(mut client) = peers.client(node).await else {
                 return;
@@ -103,6 +105,7 @@ impl Coordinator {
                 operation: Some(id),
             });
         };
+
         let operation = found.ok_or_else(|| Rejection::NotFound {
             kind: ObjectKind::Operation,
             name: id.to_string(),

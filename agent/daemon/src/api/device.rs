@@ -37,24 +37,27 @@ impl DeviceService for DeviceApi {
     ) -> Result<Response<Self::ListDevicesStream>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
+
         let mut all = BTreeMap::new();
         for (&node, host) in &state.nodes {
             let present = host.devices.iter().flat_map(|all| all.iter());
             // A released device is listed even while it is missing.
-            for device in present.chain(state.released_on(node).map(|one| &one.device)) {
+            for device in present.chain(state.released_on(node).map(|released| &released.device)) {
                 all.insert(
                     (state.node_name(node), &device.address),
                     (node, device.clone()),
                 );
             }
         }
+
         let all = all.into_values().collect();
-        let shown = move |(node, device): &(NodeId, HostDevice)| {
-            Some(attach::device(&state, &by, *node, device))
-        };
-        Ok(Response::new(in_parts(all, shown, |devices| {
-            ListDevicesResponse { devices }
-        })))
+        Ok(Response::new(in_parts(
+            all,
+            move |(node, device): &(NodeId, HostDevice)| {
+                Some(attach::device(&state, &by, *node, device))
+            },
+            |devices| ListDevicesResponse { devices },
+        )))
     }
 
     async fn release_device(
@@ -73,6 +76,7 @@ impl DeviceService for DeviceApi {
         self.cluster
             .require_version(SECOND, deadline, "VMs cannot have devices")
             .await?;
+
         let release = ReleaseDevice {
             node: node.clone(),
             address: address.clone(),
@@ -80,13 +84,14 @@ impl DeviceService for DeviceApi {
         }
         .into();
         self.cluster.change(&by, key, release, deadline).await?;
-        let is_tried = |device: &HostDevice| device.is_ready || !device.problem.is_empty();
+
         let device = self
-            .reported(&by, (&node, &address), is_tried, deadline)
+            .reported(&by, &node, &address, is_tried, deadline)
             .await?;
         if device.problem.is_empty() {
             return Ok(Response::new(device));
         }
+
         // Otherwise the node would take the device as soon as the host leaves it unused for a moment.
         self.cluster
             .report(ReclaimDevice { node, address }.into())
@@ -111,13 +116,15 @@ impl DeviceService for DeviceApi {
         self.cluster
             .require_version(SECOND, deadline, "VMs cannot have devices")
             .await?;
+
         let reclaim = ReclaimDevice {
             node: node.clone(),
             address: address.clone(),
         }
         .into();
         self.cluster.change(&by, key, reclaim, deadline).await?;
-        let device = self.reported(&by, (&node, &address), |device| !device.is_ready, deadline);
+
+        let device = self.reported(&by, &node, &address, |device| !device.is_ready, deadline);
         Ok(Response::new(device.await?))
     }
 }
@@ -127,8 +134,9 @@ impl DeviceApi {
     async fn reported(
         &self,
         by: &Actor,
-        (node, address): (&str, &str),
-        fits: impl Fn(&HostDevice) -> bool,
+        node: &str,
+        address: &str,
+        fits: fn(&HostDevice) -> bool,
         deadline: Instant,
     ) -> Result<Device, ApiError> {
         let found =
@@ -149,4 +157,9 @@ impl DeviceApi {
             operation: None,
         })
     }
+}
+
+/// True once the device's node has tried to take the device from its host.
+fn is_tried(device: &HostDevice) -> bool {
+    device.is_ready || !device.problem.is_empty()
 }

@@ -1,6 +1,6 @@
 //! Implements `EgressService`: policies, limits, journals and secrets.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use domain::{
     DeleteSecret, PutSecret, Response as Outcome, SetEgress, SetEgressLimit, VmId,
@@ -28,7 +28,11 @@ use super::{
     observe::Observer,
     vault,
 };
-use crate::{convert::egress as convert, errors::ApiError, node::from_node};
+use crate::{
+    convert::egress as convert,
+    errors::{ApiError, invalid},
+    node::from_node,
+};
 
 /// Maximum length of a secret in bytes. Few servers accept longer headers.
 const MAX_SECRET: usize = 8 << 10;
@@ -45,10 +49,10 @@ from_node! {
     }
 }
 
-fn invalid(field: &'static str, problem: &str) -> ApiError {
-    ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
+fn limit_message(owner: &str, limit: &Policy) -> EgressLimit {
+    EgressLimit {
+        owner: owner.to_owned(),
+        policy: Some(convert::policy_message(limit)),
     }
 }
 
@@ -60,6 +64,7 @@ impl EgressService for EgressApi {
         let key = request_key(&request, |request| &mut request.request_id);
         let change = vault::policy_change(&self.cluster, request.policy.as_ref(), deadline).await?;
         let change = change.ok_or_else(|| invalid("policy", "needs a scope or a rule"))?;
+
         let command = SetEgress {
             vm: request.vm,
             change,
@@ -69,6 +74,7 @@ impl EgressService for EgressApi {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         if let Some(vm) = self.cluster.state().vms.get(&id) {
             self.nodes.enforce(vm, deadline).await?;
         }
@@ -118,6 +124,7 @@ impl EgressService for EgressApi {
             }
             change => change.map(|change| change.apply_to(&Policy::of(Scope::All), "")),
         };
+
         let answer = EgressLimit {
             owner: request.owner.clone(),
             policy: limit.as_ref().map(convert::policy_message),
@@ -137,17 +144,18 @@ impl EgressService for EgressApi {
     ) -> Result<Response<ListEgressLimitsResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let message = |(owner, limit): (&String, &Arc<Policy>)| EgressLimit {
-            owner: owner.clone(),
-            policy: Some(convert::policy_message(limit)),
-        };
-        let limits = match by.is_admin {
-            true => state.egress_limits.iter().map(message).collect(),
-            false => state
+        let limits = if by.is_admin {
+            state
+                .egress_limits
+                .iter()
+                .map(|(owner, limit)| limit_message(owner, limit))
+                .collect()
+        } else {
+            state
                 .egress_limit(&by.owner)
-                .map(|limit| message((&by.owner, limit)))
+                .map(|limit| limit_message(&by.owner, limit))
                 .into_iter()
-                .collect(),
+                .collect()
         };
         Ok(Response::new(ListEgressLimitsResponse { limits }))
     }
@@ -159,6 +167,7 @@ impl EgressService for EgressApi {
         let (by, deadline) = asked(&request)?;
         let mut request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
+
         // The request's key is stored, so it must not depend on the value.
         let value = Zeroizing::new(std::mem::take(&mut request.value));
         let key = request_key(&request, |request| &mut request.request_id);
@@ -169,6 +178,7 @@ impl EgressService for EgressApi {
             )
             .into());
         }
+
         let CreateSecretRequest {
             name,
             replace,
@@ -187,6 +197,7 @@ impl EgressService for EgressApi {
         self.cluster
             .change(&by, key, command.into(), deadline)
             .await?;
+
         let state = self.cluster.state();
         let stored = state
             .secret(&by.owner, &name)
@@ -258,6 +269,7 @@ impl Follows for JournalReader {
             {
                 return Ok(None);
             }
+
             let Some(vm) = self.api.cluster.state().vms.get(&self.vm).cloned() else {
                 return Ok(None);
             };

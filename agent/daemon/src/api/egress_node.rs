@@ -20,8 +20,8 @@ use crate::{
 };
 
 /// The warning for a VM whose process does not use the proxy.
-pub(super) const OLD_PROCESS: &str = "an older agent started its process, so its egress policy is not enforced: `fpagent vm \
-     suspend` and `fpagent vm resume` give it a new process";
+pub(super) const OLD_PROCESS: &str = "an older agent started its process, so its egress policy is not enforced: \
+    `fpagent vm suspend` and `fpagent vm resume` give it a new process";
 
 from_node! {
     /// Reaches the egress proxy of a VM's node.
@@ -34,6 +34,13 @@ from_node! {
 
 fn unavailable(error: ProxyError) -> Status {
     Status::unavailable(error.to_string())
+}
+
+fn not_enforced(vm: &Vm, problem: &str) -> ApiError {
+    ApiError::WorkFailed(format!(
+        "the policy of VM {} is stored, but {problem}",
+        vm.name
+    ))
 }
 
 impl EgressNode {
@@ -60,24 +67,18 @@ impl EgressNode {
         let (Some(vm), Some(handle)) = (state.vms.get(&id), self.vms.get(id)) else {
             return Ok(());
         };
-        let stored_but = |problem: &str| {
-            ApiError::WorkFailed(format!(
-                "the policy of VM {} is stored, but {problem}",
-                vm.name
-            ))
-        };
+
         if handle.bypasses_proxy() {
-            return Err(stored_but(OLD_PROCESS).into());
+            return Err(not_enforced(vm, OLD_PROCESS).into());
         }
         if let Some(certificate) =
             identity::egress_authority(&state, vm).filter(|_| can_answer(&handle))
         {
-            let untrusted = |problem| {
-                stored_but(&format!(
-                    "its guest has not installed the authority for header rules: {problem}"
-                ))
-            };
-            trust(&handle, certificate).await.map_err(untrusted)?;
+            trust(&handle, certificate).await.map_err(|cause| {
+                let problem =
+                    format!("its guest has not installed the authority for header rules: {cause}");
+                not_enforced(vm, &problem)
+            })?;
         }
         Ok(())
     }

@@ -49,22 +49,14 @@ impl EventService for EventApi {
         if !request.vm.is_empty() {
             audit::about(|| format!("VM {}", request.vm));
         }
-        let is_known = |text: &String| EventKind::ALL.iter().any(|kind| kind.is_meant_by(text));
-        if let Some(unknown) = request.kinds.iter().find(|text| !is_known(text)) {
-            let unknown = &unknown[..unknown.floor_char_boundary(SHOWN)];
-            let problem =
-                format!("{unknown:?} is not a kind of event: see `fpagent events --help`");
-            return Err(ApiError::InvalidField {
-                field: "kinds",
-                problem,
-            }
-            .into());
-        }
+        check_kinds(&request.kinds)?;
+
         let state = self.cluster.read(deadline).await?;
         let vm = match request.vm.as_str() {
             "" => None,
             vm => Some(state.vm_of_events(&by, vm).map_err(ApiError::from)?),
         };
+
         let incarnation = self.cluster.identity.incarnation;
         let position = match (request.since.as_str(), request.follow) {
             ("oldest", _) | ("", false) => state.events.before_oldest(),
@@ -76,6 +68,7 @@ impl EventService for EventApi {
             .after(position)
             .map(drop)
             .map_err(out_of_range)?;
+
         let reader = Reader {
             follower: self.follower.clone(),
             published: self.cluster.raft.published(),
@@ -84,10 +77,25 @@ impl EventService for EventApi {
             kinds: request.kinds,
             until: (!request.follow).then(|| state.events.newest()),
             position,
-            into_stream: None,
+            last_sent: None,
         };
         Ok(Response::new(into_stream(reader)))
     }
+}
+
+fn check_kinds(kinds: &[String]) -> Result<(), ApiError> {
+    let unknown = kinds
+        .iter()
+        .find(|text| !EventKind::ALL.iter().any(|kind| kind.is_meant_by(text)));
+    let Some(unknown) = unknown else {
+        return Ok(());
+    };
+
+    let unknown = &unknown[..unknown.floor_char_boundary(SHOWN)];
+    Err(ApiError::InvalidField {
+        field: "kinds",
+        problem: format!("{unknown:?} is not a kind of event: see `fpagent events --help`"),
+    })
 }
 
 fn out_of_range(problem: BadPosition) -> ApiError {
@@ -130,7 +138,7 @@ struct Reader {
     /// All events up to this position were examined.
     position: u64,
     /// The last position that was sent to the reader.
-    into_stream: Option<u64>,
+    last_sent: Option<u64>,
 }
 
 impl Follows for Reader {
@@ -145,21 +153,21 @@ impl Follows for Reader {
                 let until = self.until.unwrap_or(state.events.newest());
                 (events, self.position < until)
             };
-            let passed = self
-                .into_stream
-                .map(|into_stream| self.position - into_stream);
+
+            let passed = self.last_sent.map(|sent| self.position - sent);
             let is_due = match passed {
                 None => true,
                 Some(0) => false,
                 Some(passed) => passed >= AT_ONCE as u64 || (!is_behind && self.until.is_some()),
             };
             if !events.is_empty() || is_due {
-                self.into_stream = Some(self.position);
+                self.last_sent = Some(self.position);
                 return Ok(Some(ReadEventsResponse {
                     events,
                     position: self.shown(self.position),
                 }));
             }
+
             if is_behind {
                 yield_now().await;
             } else if self.until.is_some() {
@@ -174,7 +182,9 @@ impl Follows for Reader {
 impl Reader {
     /// Returns the next events that fit into a message, and moves the position behind them.
     fn inspect(&mut self, state: &State) -> Result<Vec<v1::Event>, BadPosition> {
-        let (mut events, mut bytes, mut position) = (Vec::new(), 0, self.position);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut position = self.position;
         for (number, event) in state.events.after(position)?.take(AT_ONCE) {
             let is_over = self.until.is_some_and(|until| number > until);
             if is_over || events.len() == PART || bytes >= ENOUGH {

@@ -22,12 +22,11 @@ pub(super) async fn check_container_settings(
 ) -> Result<(), ApiError> {
     let state = cluster.read(deadline).await?;
     let mut texts = settings.env.iter().chain(&settings.command);
-    let is_assignment = |text: &String| text.find('=').is_some_and(|at| at > 0);
     let problem = if !takes_settings(&names::image(&state, by, image)?.cmdline) {
         "a command or an environment needs a container image; import it again if an earlier version imported it"
     } else if settings.encoded_len() > MAX_SETTINGS {
         "the command and the environment have more than 32 KiB"
-    } else if !settings.env.iter().all(is_assignment) {
+    } else if !settings.env.iter().all(|text| is_assignment(text)) {
         "each variable must have the form NAME=VALUE"
     } else if texts.any(|text| text.contains('\0')) {
         "the command and the environment must not contain NUL"
@@ -38,4 +37,8 @@ pub(super) async fn check_container_settings(
         field: "firstBoot.container",
         problem: problem.to_owned(),
     })
+}
+
+fn is_assignment(text: &str) -> bool {
+    text.find('=').is_some_and(|at| at > 0)
 }

@@ -48,6 +48,7 @@ impl GatewayService for GatewayApi {
         self.cluster
             .require_version(SECOND, deadline, "there are no API keys")
             .await?;
+
         let now = self.cluster.now();
         let record = domain::Certificate {
             role: convert::role(request.role())
@@ -63,6 +64,7 @@ impl GatewayService for GatewayApi {
             key_hash: None,
             session: None,
         };
+
         let id = CertificateId(Ulid::new().0);
         let command = CreateKey { id, record, hash }.into();
         let (id, record) = change_certificate(&self.cluster, &by, key, command, deadline).await?;
@@ -84,6 +86,7 @@ impl GatewayService for GatewayApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
+
         let state = self.cluster.read(deadline).await?;
         let is_key = names::certificate(&state, &request.key)
             .is_ok_and(|(_, record)| record.key_hash.is_some());
@@ -94,6 +97,7 @@ impl GatewayService for GatewayApi {
             )
             .into());
         }
+
         let command = RevokeCertificate {
             certificate: request.key,
         }
@@ -109,12 +113,6 @@ impl GatewayService for GatewayApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let port = |number| {
-            u16::try_from(number)
-                .ok()
-                .filter(|port| *port != 0)
-                .ok_or_else(|| invalid("port", "must be 1 to 65535"))
-        };
         let change = match request
             .change
             .ok_or_else(|| invalid("change", "is missing"))?
@@ -128,6 +126,7 @@ impl GatewayService for GatewayApi {
         self.cluster
             .require_version(SECOND, deadline, "VMs cannot sleep or have public ports")
             .await?;
+
         let command = SetServing {
             vm: request.vm,
             change,
@@ -151,26 +150,28 @@ pub(super) async fn serving(
     if sandbox.is_some() && keep.is_some() {
         return Err(invalid("keep", "a sandbox is kept until it times out"));
     }
-    if sandbox.is_some_and(|asked| asked.drops_memory && (!asked.pauses || asked.resumes)) {
+    if sandbox
+        .is_some_and(|settings| settings.drops_memory && (!settings.pauses || settings.resumes))
+    {
         return Err(invalid(
             "sandbox",
             "a pause without memory needs a sandbox that pauses at its time-out, and that requests do not resume",
         ));
     }
-    let https_ports = https_ports(sandbox.map_or(&[], |asked| &asked.https_ports))?;
+    let https_ports = https_ports(sandbox.map_or(&[], |settings| &settings.https_ports))?;
 
     let serving = Serving {
         sleep_after: unless_zero(sleep_after_ms),
-        sandbox: sandbox.cloned().map(|asked| Sandbox {
-            template: asked.template,
-            metadata: asked.metadata,
-            timeout: asked.timeout_ms,
-            pauses: asked.pauses,
-            resumes: asked.resumes,
-            retention: unless_zero(asked.retention_ms),
-            is_public: asked.public,
-            drops_memory: asked.drops_memory,
-            host_mask: Some(asked.host_mask).filter(|mask| !mask.is_empty()),
+        sandbox: sandbox.cloned().map(|settings| Sandbox {
+            template: settings.template,
+            metadata: settings.metadata,
+            timeout: settings.timeout_ms,
+            pauses: settings.pauses,
+            resumes: settings.resumes,
+            retention: unless_zero(settings.retention_ms),
+            is_public: settings.public,
+            drops_memory: settings.drops_memory,
+            host_mask: Some(settings.host_mask).filter(|mask| !mask.is_empty()),
             https_ports,
             salt: Ulid::new().random(),
             ..Sandbox::default()
@@ -183,6 +184,13 @@ pub(super) async fn serving(
             .await?;
     }
     Ok(Arc::new(serving))
+}
+
+fn port(number: u32) -> Result<u16, ApiError> {
+    u16::try_from(number)
+        .ok()
+        .filter(|port| *port != 0)
+        .ok_or_else(|| invalid("port", "must be 1 to 65535"))
 }
 
 fn https_ports(numbers: &[u32]) -> Result<BTreeSet<u16>, ApiError> {

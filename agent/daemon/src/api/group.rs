@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use domain::{
@@ -51,6 +52,7 @@ impl Groups {
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
         let mode = convert::capture_mode(request.mode());
+
         let command = ForkGroup {
             operation: OperationId::from_ulid(Ulid::new().0),
             count: request.count,
@@ -67,35 +69,10 @@ impl Groups {
             other => return Err(unexpected(other)),
         };
         let committed = arrived.elapsed();
+
         // The operations of all members end together.
         self.coordinator.wait_for_end(id, deadline).await?;
-        let state = self.cluster.state();
-        let parts = state.parts_of_group(Some(id)).into_iter();
-        let parts: Vec<Arc<Operation>> = parts
-            .filter_map(|part| state.operations.get(&part).cloned())
-            .collect();
-        let ahead = |_: NodeId| committed;
-        let copies = (0..parts.first().map_or(0, |first| first.count)).map(|number| {
-            let members = parts.iter();
-            let members = members.map(|part| child_message(&state, by, part, number, &ahead));
-            copy_message(&state, id.child(number), members.collect())
-        });
-        let copies = copies.collect();
-        let members: Vec<CapturedMember> = parts
-            .iter()
-            .map(|part| captured_message(&state, part))
-            .collect();
-        let pauses = members
-            .iter()
-            .filter_map(|member| Some(member.capture.as_ref()?.agent_pause_ms));
-        Ok(ForkGroupResponse {
-            operation: id.to_string(),
-            // The members pause together: each pause starts when all are ready, and ends when all are captured. The
-            // longest one counts.
-            pause_ms: pauses.fold(0.0, f64::max),
-            members,
-            copies,
-        })
+        Ok(fork_response(&self.cluster.state(), by, id, committed))
     }
 
     /// Streams the groups that `by` owns, sorted by name and owner.
@@ -112,12 +89,16 @@ impl Groups {
         for members in &mut groups {
             members.sort_by_key(|vm| vm.group.as_ref().map(|group| group.number));
         }
+
         let online = self.cluster.heartbeats.online();
-        let shown = move |members: &Vec<Arc<Vm>>| {
-            let members: Vec<&Arc<Vm>> = members.iter().collect();
-            Some(message(&state, &by, &members, online.as_ref()))
-        };
-        in_parts(groups, shown, |groups| ListGroupsResponse { groups })
+        in_parts(
+            groups,
+            move |members: &Vec<Arc<Vm>>| {
+                let members: Vec<&Arc<Vm>> = members.iter().collect();
+                Some(message(&state, &by, &members, online.as_ref()))
+            },
+            |groups| ListGroupsResponse { groups },
+        )
     }
 
     /// Deletes a group, and waits until its node has deleted the members' files.
@@ -133,6 +114,7 @@ impl Groups {
         let members: Vec<VmId> = names::group(&state, by, &request.group)
             .map(|members| members.iter().map(|vm| vm.id).collect())
             .unwrap_or_default();
+
         let command = DeleteGroup {
             group: request.group,
             force: request.force,
@@ -142,12 +124,13 @@ impl Groups {
             Response::Done => {}
             other => return Err(unexpected(other)),
         }
-        let wait_until_purged = members
+
+        let purges = members
             .into_iter()
             .map(|vm| wait_until_purged(&self.cluster, ObjectId::Vm(vm), deadline));
-        let wait_until_purged = join_all(wait_until_purged).await;
+        let purged = join_all(purges).await;
         Ok(DeleteGroupResponse {
-            completed: wait_until_purged.into_iter().all(|done| done),
+            completed: purged.into_iter().all(|done| done),
         })
     }
 }
@@ -161,36 +144,81 @@ pub(super) fn message(
 ) -> Group {
     let first = members.first();
     let group = first.and_then(|vm| vm.group.as_ref());
-    let member = |vm: &&Arc<Vm>| {
-        let is_online = online.is_none_or(|online| online.contains(&vm.node));
-        let shown = convert::vm(state, by, vm, None, is_online);
-        GroupMember {
-            number: shown.group_number,
-            address: shown.group_address.clone(),
-            state: shown.state,
-            id: shown.id,
-            name: shown.name,
-            reason: shown.reason,
-        }
-    };
     Group {
         id: group.map_or_else(String::new, |group| group.id.to_string()),
         name: group.map_or_else(String::new, |group| group.name.clone()),
         owner: first.map_or_else(String::new, |vm| vm.ownership.owner.clone()),
         node: first.map_or_else(String::new, |vm| state.node_name(vm.node)),
-        members: members.iter().map(member).collect(),
+        members: members
+            .iter()
+            .map(|vm| member_message(state, by, vm, online))
+            .collect(),
+    }
+}
+
+fn member_message(
+    state: &State,
+    by: &Actor,
+    vm: &Vm,
+    online: Option<&BTreeSet<NodeId>>,
+) -> GroupMember {
+    let is_online = online.is_none_or(|online| online.contains(&vm.node));
+    let message = convert::vm(state, by, vm, None, is_online);
+    GroupMember {
+        number: message.group_number,
+        address: message.group_address,
+        state: message.state,
+        id: message.id,
+        name: message.name,
+        reason: message.reason,
+    }
+}
+
+/// Builds the answer for a group's fork that has ended. `committed` is the time from the request to its log entry.
+fn fork_response(
+    state: &State,
+    by: &Actor,
+    id: OperationId,
+    committed: Duration,
+) -> ForkGroupResponse {
+    let parts: Vec<Arc<Operation>> = state
+        .parts_of_group(Some(id))
+        .into_iter()
+        .filter_map(|part| state.operations.get(&part).cloned())
+        .collect();
+    let copies = (0..parts.first().map_or(0, |first| first.count)).map(|number| {
+        let members = parts
+            .iter()
+            .map(|part| child_message(state, by, part, number, &|_: NodeId| committed));
+        copy_message(state, id.child(number), members.collect())
+    });
+
+    let members: Vec<CapturedMember> = parts
+        .iter()
+        .map(|part| captured_message(state, part))
+        .collect();
+    let pauses = members
+        .iter()
+        .filter_map(|member| Some(member.capture.as_ref()?.agent_pause_ms));
+    ForkGroupResponse {
+        operation: id.to_string(),
+        // The members pause together: each pause starts when all are ready, and ends when all are captured. The
+        // longest one counts.
+        pause_ms: pauses.fold(0.0, f64::max),
+        members,
+        copies: copies.collect(),
     }
 }
 
 /// Builds the message for one copy of a group. Its members may already have been deleted.
 fn copy_message(state: &State, id: VmId, members: Vec<ForkedVm>) -> GroupCopy {
-    let there = members
+    let group = members
         .iter()
         .find_map(|member| state.vms.get(&member.id.parse().ok()?)?.group.clone());
     let failed = members.iter().find(|member| !member.error.is_empty());
     GroupCopy {
         id: id.to_string(),
-        name: there.map_or_else(String::new, |group| group.name),
+        name: group.map_or_else(String::new, |group| group.name),
         error: failed.map_or_else(String::new, |member| member.error.clone()),
         members,
     }

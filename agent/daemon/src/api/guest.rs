@@ -48,6 +48,7 @@ impl GuestService for GuestApi {
         let start = exec::First::new(first(&mut inputs).await?)?;
         let key = start.key();
         let found = find_vm(&self.cluster, &by, start.vm(), deadline).await?;
+
         let answers = if found.node == self.cluster.here() {
             exec::open(&self.guests, &found, start, inputs, deadline).await?
         } else {
@@ -58,7 +59,8 @@ impl GuestService for GuestApi {
             });
             carried.await?
         };
-        let answers = unless_barred(&self.guests, (&by, user), &found, key, answers);
+
+        let answers = unless_barred(&self.guests, &by, user, &found, key, answers);
         Ok(Response::new(while_seen(
             &self.cluster,
             &by,
@@ -77,6 +79,7 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let mut start = forward::start(first(&mut inputs).await?)?;
         let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
+
         if found.node == self.cluster.here() {
             let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(Response::new(while_seen(
@@ -86,6 +89,7 @@ impl GuestService for GuestApi {
                 answers,
             )));
         }
+
         start.vm = found.vm.to_string();
         let mut client = self.cluster.stream_client(&found).await?;
         let first = ForwardRequest {
@@ -113,6 +117,7 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let mut start = copy::start_in(first(&mut inputs).await?)?;
         let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
+
         if found.node == self.cluster.here() {
             let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(Response::new(while_seen(
@@ -122,6 +127,7 @@ impl GuestService for GuestApi {
                 answers,
             )));
         }
+
         start.vm = found.vm.to_string();
         let mut client = self.cluster.stream_client(&found).await?;
         let first = CopyInRequest {
@@ -149,6 +155,7 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let mut start = copy::start_out(first(&mut inputs).await?)?;
         let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
+
         if found.node == self.cluster.here() {
             let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(Response::new(while_seen(
@@ -158,6 +165,7 @@ impl GuestService for GuestApi {
                 answers,
             )));
         }
+
         start.vm = found.vm.to_string();
         let mut client = self.cluster.stream_client(&found).await?;
         let first = CopyOutRequest {

@@ -46,24 +46,26 @@ impl Heartbeats {
         &self,
         request: Request<RenewLeaseRequest>,
     ) -> Result<RenewLeaseResponse, Status> {
-        let named = request.get_ref().node;
-        if !matches!(role(&request), Some(PeerRole::Node(caller)) if *caller == named) {
-            let problem = format!("this certificate is not for node {named}");
+        let sender = request.get_ref().node;
+        if !matches!(role(&request), Some(PeerRole::Node(caller)) if *caller == sender) {
+            let problem = format!("this certificate is not for node {sender}");
             return Err(ApiError::NotAllowed(problem).into());
         }
-        self.cluster.peers.moved(named, &request.get_ref().address);
+        self.cluster.peers.moved(sender, &request.get_ref().address);
+
         let leader = self.cluster.raft.status().leader;
         if leader != Some(self.cluster.here()) {
             // The caller and the leader may not find each other before the state has the caller's new address: record
             // it here.
             if leader.is_some() {
                 let address = request.into_inner().address;
-                self.record_address(named, address).await;
+                self.record_address(sender, address).await;
             }
             return Err(Status::failed_precondition(
                 "this node does not lead the cluster",
             ));
         }
+
         let RenewLeaseRequest {
             node,
             address,
@@ -72,11 +74,13 @@ impl Heartbeats {
             queued,
         } = request.into_inner();
         self.cluster.queue.reported.lock().insert(node, queued);
+
         // Read this node's own clock again. It may have been corrected since; an outdated value and the wrong value of
         // another node could form a majority.
         self.cluster.hear_own_clock();
         let voters = self.cluster.raft.status().voters;
         let now_ms = self.cluster.clock.hear(node, now_ms, &voters);
+
         self.record_address(node, address).await;
         let renewals = self.cluster.heartbeats.renew(node, room.map(convert::room));
         let ages = renewals.into_iter().map(|(node, (age, room))| NodeAge {
@@ -84,6 +88,7 @@ impl Heartbeats {
             age_ms: Some(age.as_millis() as u64),
             room: room.map(convert::room_message),
         });
+
         // Grant this only after the heartbeat was recorded: see `fence`.
         let term = self.cluster.raft.status().term;
         let granted = self.vms.fence().answer(node, term);
@@ -125,44 +130,52 @@ impl Heartbeats {
     pub async fn send_heartbeats(self) {
         loop {
             match self.cluster.raft.status().leader {
-                Some(leader) if leader == self.cluster.here() => {
-                    let renewals = self
-                        .cluster
-                        .heartbeats
-                        .renew(self.cluster.here(), self.host.room());
-                    self.cluster.heartbeats.learn(renewals);
-                    self.cluster.hear_own_clock();
-                    let (sent, term) = (fence::boottime(), self.cluster.raft.status().term);
-                    if let Some(granted) = self.vms.fence().answer(self.cluster.here(), term) {
-                        self.vms.fence().granted(sent, granted);
-                    }
-                }
+                Some(leader) if leader == self.cluster.here() => self.renew_as_leader(),
                 Some(leader) => self.send_to(leader).await,
-                // Without a known leader, ask all nodes. The leader may not have this node's current address, or this node
-                // may have been removed: any node can report that.
+                // Without a known leader, ask all nodes. The leader may not have this node's current address, or this
+                // node may have been removed: any node can report that.
                 None => {
                     let others = self.cluster.peers.others(self.cluster.here());
                     join_all(others.into_iter().map(|other| self.send_to(other))).await;
                 }
             }
-            // Contact nodes that have moved and whose new address is not in the state yet. They may be unable to reach any
-            // other node. This node then records their address in the state.
-            let leader = self.cluster.raft.status().leader;
-            if leader.is_some() {
-                let moved = self.cluster.peers.unnoted().into_iter();
-                let moved =
-                    moved.filter(|other| Some(*other) != leader && *other != self.cluster.here());
-                join_all(moved.map(|other| self.send_to(other))).await;
-            }
-            let pause = match self.cluster.clock.is_known() {
-                true => self.cluster.interval(HEARTBEAT_INTERVAL),
-                false => FIRST_INTERVAL,
+            self.send_to_moved_nodes().await;
+
+            let pause = if self.cluster.clock.is_known() {
+                self.cluster.interval(HEARTBEAT_INTERVAL)
+            } else {
+                FIRST_INTERVAL
             };
             tokio::select! {
                 () = self.cancel.cancelled() => return,
                 () = next_tick(pause) => {}
             }
         }
+    }
+
+    /// Records the leader's own heartbeat.
+    fn renew_as_leader(&self) {
+        let here = self.cluster.here();
+        let renewals = self.cluster.heartbeats.renew(here, self.host.room());
+        self.cluster.heartbeats.learn(renewals);
+        self.cluster.hear_own_clock();
+
+        let sent = fence::boottime();
+        let term = self.cluster.raft.status().term;
+        if let Some(granted) = self.vms.fence().answer(here, term) {
+            self.vms.fence().granted(sent, granted);
+        }
+    }
+
+    /// Contacts nodes that have moved and whose new address is not in the state yet. They may be unable to reach any
+    /// other node. This node then records their address in the state.
+    async fn send_to_moved_nodes(&self) {
+        let Some(leader) = self.cluster.raft.status().leader else {
+            return;
+        };
+        let moved = self.cluster.peers.unnoted().into_iter();
+        let moved = moved.filter(|other| *other != leader && *other != self.cluster.here());
+        join_all(moved.map(|other| self.send_to(other))).await;
     }
 
     /// Sends a renewal to `other`, and applies the answer.
@@ -177,7 +190,9 @@ impl Heartbeats {
             queued: self.cluster.queue.count(),
             room: self.host.room().map(convert::room_message),
         };
-        let (asked, sent) = (Instant::now(), fence::boottime());
+
+        let begun = Instant::now();
+        let sent = fence::boottime();
         match timeout(HEARTBEAT_TIMEOUT, client.renew_lease(request)).await {
             Ok(Ok(answer)) => {
                 let RenewLeaseResponse {
@@ -192,11 +207,11 @@ impl Heartbeats {
                     self.vms.fence().granted(sent, Answered { age, index });
                 }
                 if let Some(now) = now_ms {
-                    self.cluster.clock.learn(now, asked.elapsed());
+                    self.cluster.clock.learn(now, begun.elapsed());
                 }
-                let renewals = ages.into_iter().filter_map(|one| {
-                    let age = Duration::from_millis(one.age_ms?);
-                    Some((one.node, (age, one.room.map(convert::room))))
+                let renewals = ages.into_iter().filter_map(|renewal| {
+                    let age = Duration::from_millis(renewal.age_ms?);
+                    Some((renewal.node, (age, renewal.room.map(convert::room))))
                 });
                 self.cluster.heartbeats.learn(renewals.collect());
             }

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
-use trust::audit;
+use trust::{audit, tls::server::PeerRole};
 
 use super::{
     call::{asked, role},
@@ -68,7 +68,7 @@ impl<'a> Side<'a> {
                 Ok(Self {
                     source: format!("@{}", snapshot.id),
                     image: snapshot.spec.image,
-                    origin: line.get(1).map(|one| one.id),
+                    origin: line.get(1).map(|ancestor| ancestor.id),
                     line,
                 })
             }
@@ -82,13 +82,13 @@ impl<'a> Side<'a> {
         let common = self
             .line
             .iter()
-            .find(|one| other.line.iter().any(|its| its.id == one.id));
+            .find(|ancestor| other.line.iter().any(|theirs| theirs.id == ancestor.id));
         let image = state
             .images
             .get(&self.image)
             .filter(|image| image.id == other.image);
         common
-            .map(|one| one.created_at)
+            .map(|ancestor| ancestor.created_at)
             .or(image.map(|image| image.created_at))
             .unwrap_or_default()
     }
@@ -104,21 +104,23 @@ impl HistoryService for HistoryApi {
         audit::about(|| format!("history of {}", request.get_ref().source));
         let state = self.cluster.read(deadline).await?;
         let side = Side::find(&state, &by, &request.get_ref().source)?;
+
         let mut steps = Vec::new();
-        for one in side.line {
-            let has_vm = one.imported.is_empty() && one.vm.is_seen_by(&state, &by);
+        for ancestor in side.line {
+            let has_vm = ancestor.imported.is_empty() && ancestor.vm.is_seen_by(&state, &by);
             let vm = if has_vm {
-                one.vm.name.clone()
+                ancestor.vm.name.clone()
             } else {
                 String::new()
             };
             steps.push(v1::HistoryStep {
-                snapshot: one.id.to_string(),
+                snapshot: ancestor.id.to_string(),
                 vm,
-                ..message(HistoryStep::of(one))
+                ..message(HistoryStep::of(ancestor))
             });
-            steps.extend(one.imported.iter().cloned().map(message));
+            steps.extend(ancestor.imported.iter().cloned().map(message));
         }
+
         let image = state
             .images
             .get(&side.image)
@@ -141,6 +143,7 @@ impl HistoryService for HistoryApi {
             .ok_or_else(|| Status::unauthenticated("the caller is unknown"))?;
         let mut request = request.into_inner();
         audit::about(|| format!("{} and {}", request.before, request.after));
+
         let state = self.cluster.read(deadline).await?;
         let after = Side::find(&state, &by, &request.after)?;
         if request.before.is_empty() {
@@ -156,11 +159,23 @@ impl HistoryService for HistoryApi {
         if !request.path.is_empty() && !request.path.starts_with('/') {
             return Err(invalid("path", "must begin with /").into());
         }
-        let (parted, batch) = (
-            before.parted(&after, &state) / 1000,
-            if request.patch { 1 } else { BATCH },
-        );
-        (request.before, request.after) = (before.source, after.source);
+
+        let parted = before.parted(&after, &state) / 1000;
+        request.before = before.source;
+        request.after = after.source;
+        Ok(Response::new(self.compare(caller, request, parted)))
+    }
+}
+
+impl HistoryApi {
+    /// Starts a comparison with the rights of `caller`. `parted` is [`Side::parted`] in seconds.
+    fn compare(
+        &self,
+        caller: PeerRole,
+        request: DiffRequest,
+        parted: u64,
+    ) -> Answers<DiffResponse> {
+        let batch = if request.patch { 1 } else { BATCH };
         let (results, differences) = mpsc::channel(batch);
         let comparison = Comparison {
             request,
@@ -168,13 +183,17 @@ impl HistoryService for HistoryApi {
             guest_program: self.settings.guest_program.clone(),
             results,
         };
-        let (workers, cancel) = (&self.builds.workers, self.cancel.clone());
-        let (calls, runtime) = (workers.calls.clone(), workers.runtime.clone());
+
+        let workers = &self.builds.workers;
+        let cancel = self.cancel.clone();
+        let calls = workers.calls.clone();
+        let runtime = workers.runtime.clone();
         // The client's calls cannot move between threads.
         let compared = workers.runtime.spawn_blocking(move || {
             let reach = Reach::within(calls.channel(caller), CALL_TIMEOUT);
             runtime.block_on(cancel.run_until_cancelled(comparison.run(&reach)))
         });
+
         let end = stream::once(async {
             match compared.await {
                 Ok(Some(Ok(()))) => Ok(DiffResponse::default()),
@@ -187,7 +206,7 @@ impl HistoryService for HistoryApi {
         let parts = ReceiverStream::new(differences)
             .ready_chunks(batch)
             .map(|differences| Ok(DiffResponse { differences }));
-        Ok(Response::new(parts.chain(end).boxed()))
+        parts.chain(end).boxed()
     }
 }
 

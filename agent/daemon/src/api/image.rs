@@ -6,8 +6,8 @@ pub(super) mod upload;
 use std::sync::Arc;
 
 use domain::{
-    DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome, SetBootTimeout,
-    names, version::SECOND,
+    Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
+    SetBootTimeout, names, version::SECOND,
 };
 use prost::Message as _;
 use proto::v1::{
@@ -75,57 +75,17 @@ impl ImageService for ImageApi {
         let by = for_owner(by, &header.owner)?;
         audit::about(|| made(&by, format!("image {}", header.name)));
         names::check_name("name", &header.name).map_err(ApiError::from)?;
+
         let _until_it_is_referred_to = self.storage.begin_import();
         let files = self.uploads.take_files(&mut parts).await?;
         // The upload may have taken longer than a request usually may.
         let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
-        if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
-            return Err(invalid("kernel", "an initrd or a command line needs a kernel").into());
-        }
-        if files.is_layer {
-            self.cluster
-                .require_version(SECOND, deadline, "a layer cannot be imported")
-                .await?;
-        }
+        self.check_files(&header, &files, deadline).await?;
+
         let key = import_key(&header, &files);
-        let guest_agent = convert::spec::guest_agent(header.guest_agent());
-        let firmware = files.firmware.filter(|_| files.kernel.is_none());
-        if firmware.is_some() {
-            self.cluster
-                .require_version(
-                    SECOND,
-                    deadline,
-                    "an image that boots from its disk cannot be imported",
-                )
-                .await?;
-        }
-        let command = ImportImage {
-            id: ImageId(Ulid::new().0),
-            name: header.name,
-            kernel: files.kernel,
-            initrd: files.initrd,
-            disk: files.disk,
-            cmdline: header.cmdline,
-            ready_line: Some(header.ready_line).filter(|line| !line.is_empty()),
-            boot_timeout_ms: match header.boot_timeout_ms {
-                0 if firmware.is_some() => DISTRIBUTION_BOOT_TIMEOUT_MS,
-                0 => BOOT_TIMEOUT_MS,
-                chosen => chosen,
-            },
-            guest_agent,
-            firmware,
-            is_layer: files.is_layer,
-            node: self.cluster.here(),
-        }
-        .into();
-        match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Image(id) => {
-                let state = self.cluster.state();
-                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
-                Ok(Response::new(convert::image(&state, &by, image)))
-            }
-            other => Err(unexpected(other).into()),
-        }
+        let command = self.import_command(header, files).into();
+        let outcome = self.cluster.change(&by, key, command, deadline).await?;
+        Ok(Response::new(self.changed_image(&by, outcome)?))
     }
 
     async fn commit_image(
@@ -135,14 +95,8 @@ impl ImageService for ImageApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
-        match self.committer.commit(&by, &request, deadline).await? {
-            Outcome::Image(id) => {
-                let state = self.cluster.state();
-                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
-                Ok(Response::new(convert::image(&state, &by, image)))
-            }
-            other => Err(unexpected(other).into()),
-        }
+        let outcome = self.committer.commit(&by, &request, deadline).await?;
+        Ok(Response::new(self.changed_image(&by, outcome)?))
     }
 
     async fn list_images(
@@ -167,14 +121,11 @@ impl ImageService for ImageApi {
         request: Request<GetImageRequest>,
     ) -> Result<Response<Image>, Status> {
         let (by, deadline) = asked(&request)?;
-        let GetImageRequest {
-            image: named,
-            layer,
-        } = request.into_inner();
+        let GetImageRequest { image: name, layer } = request.into_inner();
         let find = if layer { names::layer } else { names::image };
-        audit::about(|| format!("image {named}"));
+        audit::about(|| format!("image {name}"));
         let state = self.cluster.read(deadline).await?;
-        let image = find(&state, &by, &named).map_err(ApiError::from)?;
+        let image = find(&state, &by, &name).map_err(ApiError::from)?;
         Ok(Response::new(convert::image(&state, &by, image)))
     }
 
@@ -190,20 +141,15 @@ impl ImageService for ImageApi {
         self.cluster
             .require_version(SECOND, deadline, "images cannot be changed")
             .await?;
+
         let key = request_key(&request, |request| &mut request.request_id);
         let command = SetBootTimeout {
             image: request.image,
             boot_timeout_ms: request.boot_timeout_ms,
         }
         .into();
-        match self.cluster.change(&by, key, command, deadline).await? {
-            Outcome::Image(id) => {
-                let state = self.cluster.state();
-                let image = names::image(&state, &by, &id.to_string()).map_err(ApiError::from)?;
-                Ok(Response::new(convert::image(&state, &by, image)))
-            }
-            other => Err(unexpected(other).into()),
-        }
+        let outcome = self.cluster.change(&by, key, command, deadline).await?;
+        Ok(Response::new(self.changed_image(&by, outcome)?))
     }
 
     async fn replicate_image(
@@ -225,6 +171,7 @@ impl ImageService for ImageApi {
         let request = request.into_inner();
         let state = self.cluster.read(deadline).await?;
         let id = names::image(&state, &by, &request.image).map(|image| image.id);
+
         let key = request_key(&request, |request| &mut request.request_id);
         self.cluster
             .change(
@@ -237,11 +184,74 @@ impl ImageService for ImageApi {
                 deadline,
             )
             .await?;
+
         if let Ok(id) = id {
             // Nodes that are offline delete their copy when they return.
             wait_until_purged(&self.cluster, ObjectId::Image(id), deadline).await;
         }
         Ok(Response::new(DeleteImageResponse {}))
+    }
+}
+
+impl ImageApi {
+    /// Refuses files that do not fit together, or that the cluster cannot record yet.
+    async fn check_files(
+        &self,
+        header: &ImportImageHeader,
+        files: &UploadedFiles,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        if files.kernel.is_none() && (!header.cmdline.is_empty() || files.initrd.is_some()) {
+            return Err(invalid(
+                "kernel",
+                "an initrd or a command line needs a kernel",
+            ));
+        }
+        if files.is_layer {
+            self.cluster
+                .require_version(SECOND, deadline, "a layer cannot be imported")
+                .await?;
+        }
+        if files.boot_firmware().is_some() {
+            let refusal = "an image that boots from its disk cannot be imported";
+            self.cluster
+                .require_version(SECOND, deadline, refusal)
+                .await?;
+        }
+        Ok(())
+    }
+
+    fn import_command(&self, header: ImportImageHeader, files: UploadedFiles) -> ImportImage {
+        let guest_agent = convert::spec::guest_agent(header.guest_agent());
+        let firmware = files.boot_firmware();
+        ImportImage {
+            id: ImageId(Ulid::new().0),
+            name: header.name,
+            kernel: files.kernel,
+            initrd: files.initrd,
+            disk: files.disk,
+            cmdline: header.cmdline,
+            ready_line: Some(header.ready_line).filter(|line| !line.is_empty()),
+            boot_timeout_ms: match header.boot_timeout_ms {
+                0 if firmware.is_some() => DISTRIBUTION_BOOT_TIMEOUT_MS,
+                0 => BOOT_TIMEOUT_MS,
+                chosen => chosen,
+            },
+            guest_agent,
+            firmware,
+            is_layer: files.is_layer,
+            node: self.cluster.here(),
+        }
+    }
+
+    /// Builds the message for the image that a command has created or changed.
+    fn changed_image(&self, by: &Actor, outcome: Outcome) -> Result<Image, ApiError> {
+        let Outcome::Image(id) = outcome else {
+            return Err(unexpected(outcome));
+        };
+        let state = self.cluster.state();
+        let image = names::image(&state, by, &id.to_string())?;
+        Ok(convert::image(&state, by, image))
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use domain::{self, Actor, Join, Response as Outcome, WithdrawJoin};
+use domain::{Actor, Join, NodeId, Response as Outcome, WithdrawJoin};
 use proto::v1::{
     JoinRequest, JoinResponse, WithdrawJoinRequest, WithdrawJoinResponse,
     join_service_server::JoinService,
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 use trust::{names, tls::server::PeerRole};
 
@@ -18,7 +19,7 @@ use super::{
 };
 use crate::{
     convert,
-    errors::ApiError,
+    errors::{ApiError, invalid},
     node::{Settings, from_node},
 };
 
@@ -37,61 +38,24 @@ impl JoinService for JoinApi {
         let key_hash = token_hash(&request)?;
         can_sign(&self.cluster)?;
         let request = request.into_inner();
-        names::check_advertised(&request.address).map_err(|error| ApiError::InvalidField {
-            field: "address",
-            problem: error.to_string(),
-        })?;
-        let state = self.cluster.state();
-        let has_address = |node: &&Arc<domain::Node>| node.address == request.address;
-        if let Some(other) = state.nodes.values().find(has_address)
-            && other.name != request.name
-        {
-            return Err(ApiError::InvalidField {
-                field: "address",
-                problem: format!(
-                    "node {} already uses {}: set this node's own address with --listen or --advertise",
-                    other.name, other.address
-                ),
-            }
-            .into());
-        }
+        self.check_address(&request)?;
+
         // Sign a trial certificate before the token is used up: a request with an invalid CSR then costs nothing.
         let own = self.cluster.authority();
         let trial = own.sign_node_request(0, "trial", &request.csr);
-        trial.map_err(|error| ApiError::InvalidField {
-            field: "csr",
-            problem: error.to_string(),
-        })?;
+        trial.map_err(|error| invalid("csr", &error.to_string()))?;
         // Certificates signed with a compromised key are not accepted: refuse to sign with it.
         let known = authority::known(&self.cluster, &self.cluster.state());
         let known = known.filter(|known| known.replacement.is_compromised);
         authority::check_signs(&own, known.as_ref())?;
-        let mut body = request.clone();
-        // A repeated call may contain a new CSR.
-        body.csr.clear();
-        let key = request_key(&body, |request| &mut request.request_id);
-        let timeout = self.settings.first_start_timeout.as_millis() as u64;
-        let command = Join {
-            start_by: self.cluster.now() + timeout,
-            key_hash,
-            name: request.name.clone(),
-            address: request.address,
-            newest_version: request.newest_version,
-            features: request.features.into_iter().collect(),
-        }
-        .into();
-        let id = match self
-            .cluster
-            .change(&Actor::cluster(), key, command, deadline)
-            .await?
-        {
-            Outcome::Node(id) => id,
-            other => return Err(unexpected(other).into()),
-        };
+
+        let id = self.record(&request, key_hash, deadline).await?;
         let certificate = own
             .sign_node_request(id, &request.name, &request.csr)
             .map_err(internal)?;
-        let (state, status) = (self.cluster.state(), self.cluster.raft.status());
+
+        let state = self.cluster.state();
+        let status = self.cluster.raft.status();
         let online = self.cluster.heartbeats.online();
         let known = authority::known(&self.cluster, &state);
         let replacement = known.map_or_else(Vec::new, |known| known.to_text().into_bytes());
@@ -107,7 +71,9 @@ impl JoinService for JoinApi {
             nodes: state
                 .nodes
                 .values()
-                .map(|one| convert::node(&state, &Actor::cluster(), one, online.as_ref(), &status))
+                .map(|member| {
+                    convert::node(&state, &Actor::cluster(), member, online.as_ref(), &status)
+                })
                 .collect(),
         }))
     }
@@ -123,6 +89,62 @@ impl JoinService for JoinApi {
         let outcome = self.cluster.propose(None, command, deadline).await;
         outcome.map_err(ApiError::from)?.map_err(ApiError::from)?;
         Ok(Response::new(WithdrawJoinResponse {}))
+    }
+}
+
+impl JoinApi {
+    /// Refuses an address that cannot be advertised, or that another node has.
+    fn check_address(&self, request: &JoinRequest) -> Result<(), ApiError> {
+        names::check_advertised(&request.address)
+            .map_err(|error| invalid("address", &error.to_string()))?;
+
+        let state = self.cluster.state();
+        let holder = state
+            .nodes
+            .values()
+            .find(|node| node.address == request.address);
+        if let Some(other) = holder
+            && other.name != request.name
+        {
+            let problem = format!(
+                "node {} already uses {}: set this node's own address with --listen or --advertise",
+                other.name, other.address
+            );
+            return Err(invalid("address", &problem));
+        }
+        Ok(())
+    }
+
+    /// Adds the node to the replicated state, which uses up its token.
+    async fn record(
+        &self,
+        request: &JoinRequest,
+        key_hash: [u8; 32],
+        deadline: Instant,
+    ) -> Result<NodeId, ApiError> {
+        let mut body = request.clone();
+        // A repeated call may contain a new CSR.
+        body.csr.clear();
+        let key = request_key(&body, |request| &mut request.request_id);
+
+        let timeout = self.settings.first_start_timeout.as_millis() as u64;
+        let command = Join {
+            start_by: self.cluster.now() + timeout,
+            key_hash,
+            name: body.name,
+            address: body.address,
+            newest_version: body.newest_version,
+            features: body.features.into_iter().collect(),
+        }
+        .into();
+        match self
+            .cluster
+            .change(&Actor::cluster(), key, command, deadline)
+            .await?
+        {
+            Outcome::Node(id) => Ok(id),
+            other => Err(unexpected(other)),
+        }
     }
 }
 

@@ -50,6 +50,7 @@ impl LayerService for LayerApi {
         self.cluster
             .require_version(SECOND, deadline, "VMs cannot have layers")
             .await?;
+
         let command = SetLayers {
             vm: request.vm,
             to: attach::mounts(&request.layers),
@@ -59,6 +60,7 @@ impl LayerService for LayerApi {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         wait_for_layers(&self.cluster, id, deadline).await?;
         Ok(Response::new(self.observer.vm_message(&by, id).await?))
     }
@@ -76,16 +78,14 @@ impl LayerService for LayerApi {
         let layer = names::layer(&state, &by, &name).map_err(ApiError::from)?;
         let fetched = self.storage.fetch_image(layer.id).await;
         fetched.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
-        let no_index = || {
-            ApiError::Unsupported(format!(
-                "layer {name:?} has no list of files: `fpagent layer build` adds one"
-            ))
-        };
-        let hash = hex(&layer.disk.as_ref().ok_or_else(no_index)?.blob.sha256);
+
+        let disk = layer.disk.as_ref().ok_or_else(|| no_index(&name))?;
+        let hash = hex(&disk.blob.sha256);
         let file = Arc::new(File::open(self.vms.engine().layout.image(&hash)).map_err(unreadable)?);
         let index = guest::layers::find_index(&file)
             .map_err(unreadable)?
-            .ok_or_else(no_index)?;
+            .ok_or_else(|| no_index(&name))?;
+
         let end = index.end;
         let chunks = stream::iter(index.step_by(CHUNK as usize)).then(move |at| {
             let file = Arc::clone(&file);
@@ -101,6 +101,12 @@ impl LayerService for LayerApi {
             chunks.map(|chunk| Ok(chunk.map_err(unreadable)?)).boxed(),
         ))
     }
+}
+
+fn no_index(name: &str) -> ApiError {
+    ApiError::Unsupported(format!(
+        "layer {name:?} has no list of files: `fpagent layer build` adds one"
+    ))
 }
 
 fn unreadable(error: io::Error) -> ApiError {

@@ -21,7 +21,11 @@ use super::{
     cluster_access::ClusterAccess,
     completion::wait_until_purged,
 };
-use crate::{convert, errors::ApiError, node::from_node};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    node::from_node,
+};
 
 /// Longest wait for a lock in one call.
 const LOCK_WAIT: Duration = Duration::from_secs(20);
@@ -79,6 +83,7 @@ impl LeaseService for LeaseApi {
                 .wait_for(until, |state| state.can_lock(id, &lock).then_some(()))
                 .await;
         }
+
         let command = SetLock {
             lease,
             lock: Some(lock).filter(|name| !name.is_empty()),
@@ -99,6 +104,7 @@ impl LeaseService for LeaseApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
+
         let before = self.cluster.read(deadline).await?;
         let command = EndLease {
             lease: request.lease,
@@ -108,17 +114,15 @@ impl LeaseService for LeaseApi {
             Outcome::EndedLease(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         let vms: Vec<VmId> = before.vms.leased(ended).collect();
-        let wait_until_purged = vms
+        let purges = vms
             .iter()
             .map(|vm| wait_until_purged(&self.cluster, ObjectId::Vm(*vm), deadline));
-        let wait_until_purged = join_all(wait_until_purged).await;
+        let purged = join_all(purges).await;
         Ok(Response::new(EndLeaseResponse {
             vms: vms.len() as u32,
-            pending: wait_until_purged
-                .iter()
-                .filter(|wait_until_purged| !**wait_until_purged)
-                .count() as u32,
+            pending: purged.iter().filter(|is_purged| !**is_purged).count() as u32,
         }))
     }
 
@@ -129,8 +133,8 @@ impl LeaseService for LeaseApi {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
         let leases = state.leases.iter();
-        let seen = leases.filter(|(_, lease)| by.sees(&lease.owner));
-        let leases = seen.filter_map(|(id, _)| message(&state, *id)).collect();
+        let visible = leases.filter(|(_, lease)| by.sees(&lease.owner));
+        let leases = visible.filter_map(|(id, _)| message(&state, *id)).collect();
         Ok(Response::new(ListLeasesResponse { leases }))
     }
 
@@ -141,26 +145,28 @@ impl LeaseService for LeaseApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let life = life(&self.cluster, request.keep.as_ref())?;
+        let lifetime = life(&self.cluster, request.keep.as_ref())?;
         let object = match request.object {
             Some(Object::Vm(name)) => ObjectName::Vm(name),
             Some(Object::Snapshot(name)) => ObjectName::Snapshot(name),
-            None => {
-                let problem = "name a VM or a snapshot".to_owned();
-                let field = "object";
-                return Err(ApiError::InvalidField { field, problem }.into());
-            }
+            None => return Err(invalid("object", "name a VM or a snapshot").into()),
         };
-        let command = SetLife { object, life }.into();
+
+        let command = SetLife {
+            object,
+            life: lifetime,
+        }
+        .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
+
         let state = self.cluster.state();
-        let life = match outcome {
+        let lifetime = match outcome {
             Outcome::Vm(id) => state.vms.get(&id).map(|vm| vm.life),
-            Outcome::Snapshot(id) => state.snapshots.get(&id).map(|one| one.life),
+            Outcome::Snapshot(id) => state.snapshots.get(&id).map(|snapshot| snapshot.life),
             other => return Err(unexpected(other).into()),
         };
         // The object may have been deleted meanwhile.
-        let (expires_at, _) = convert::life(life.unwrap_or_default());
+        let (expires_at, _) = convert::life(lifetime.unwrap_or_default());
         Ok(Response::new(SetKeepResponse { expires_at }))
     }
 }

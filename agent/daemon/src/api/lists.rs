@@ -15,11 +15,11 @@ const PART: usize = 64;
 /// that large.
 const ENOUGH: usize = 256 << 10;
 
-/// Streams `objects` as messages of up to [`PART`] objects. `shown` converts an object, or returns `None` to leave it
+/// Streams `objects` as messages of up to [`PART`] objects. `convert` converts an object, or returns `None` to leave it
 /// out. The next message is built when the previous one has been taken; other tasks run in between.
 pub(super) fn in_parts<T, M, P>(
     objects: Vec<T>,
-    shown: impl Fn(&T) -> Option<M> + Send + 'static,
+    convert: impl Fn(&T) -> Option<M> + Send + 'static,
     part_of: impl Fn(Vec<M>) -> P + Send + 'static,
 ) -> Answers<P>
 where
@@ -27,14 +27,15 @@ where
     M: Message + 'static,
     P: Send + 'static,
 {
-    let mut left = objects.into_iter();
+    let mut remaining = objects.into_iter();
     let parts = iter::from_fn(move || {
-        let (mut part, mut bytes) = (Vec::new(), 0);
+        let mut part = Vec::new();
+        let mut bytes = 0;
         while part.len() < PART
             && bytes < ENOUGH
-            && let Some(object) = left.next()
+            && let Some(object) = remaining.next()
         {
-            if let Some(message) = shown(&object) {
+            if let Some(message) = convert(&object) {
                 bytes += message.encoded_len();
                 part.push(message);
             }

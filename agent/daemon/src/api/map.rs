@@ -59,6 +59,7 @@ impl MapService for MapApi {
         let source = fork_source(&request.source)?;
         let egress =
             super::vault::policy_change(&self.cluster, request.egress.as_ref(), deadline).await?;
+
         let operation = OperationId::from_ulid(Ulid::new().0);
         let state = self.cluster.state();
         if !self.cluster.is_repeated(&by, &key)
@@ -69,9 +70,10 @@ impl MapService for MapApi {
             self.coordinator
                 .prepare(vm.node, operation, Parent::Vm(vm.id), vec![], mode);
         }
+
         let kept_for = match request.kept_for_ms {
             0 => KEPT_FOR,
-            asked => asked,
+            time => time,
         };
         let command = StartMap {
             id: MapId(Ulid::new().0),
@@ -98,12 +100,14 @@ impl MapService for MapApi {
     ) -> Result<Response<Self::ListMapsStream>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let seen = state.maps.values();
-        let seen = seen.filter(|map| map.ownership.is_seen_by(&by));
-        let seen: Vec<_> = seen.cloned().collect();
-        let shown = move |map: &Arc<_>| Some(convert::map(&state, map));
-        let part_of = |maps| ListMapsResponse { maps };
-        Ok(Response::new(in_parts(seen, shown, part_of)))
+        let visible = state.maps.values();
+        let visible = visible.filter(|map| map.ownership.is_seen_by(&by));
+        let visible: Vec<_> = visible.cloned().collect();
+        Ok(Response::new(in_parts(
+            visible,
+            move |map: &Arc<_>| Some(convert::map(&state, map)),
+            |maps| ListMapsResponse { maps },
+        )))
     }
 
     async fn get_map(&self, request: Request<GetMapRequest>) -> Result<Response<v1::Map>, Status> {
@@ -132,6 +136,7 @@ impl MapService for MapApi {
             let field = "position";
             return Err(ApiError::InvalidField { field, problem }.into());
         }
+
         let reader = Reader {
             follower: self.follower.clone(),
             published: self.cluster.raft.published(),
@@ -195,12 +200,11 @@ fn gone(name: &str) -> Status {
 }
 
 fn job(request: StartMapRequest, egress: Option<PolicyChange>) -> MapJob {
-    let bytes = |all: Vec<bytes::Bytes>| all.into_iter().map(Vec::from).collect();
     MapJob {
         source: request.source,
         count: request.count,
-        inputs: bytes(request.inputs),
-        argv: bytes(request.argv),
+        inputs: request.inputs.into_iter().map(Vec::from).collect(),
+        argv: request.argv.into_iter().map(Vec::from).collect(),
         env: request.env,
         user: request.user,
         limit: Some(request.limit_ms).filter(|limit| *limit > 0),
@@ -248,7 +252,9 @@ impl Reader {
     fn inspect(&mut self) -> Result<Option<ReadMapResponse>, Status> {
         let state = Arc::clone(&self.published.borrow_and_update().view);
         let map = state.maps.get(&self.map).ok_or_else(|| gone(&self.name))?;
-        let (mut results, mut bytes) = (Vec::new(), 0);
+
+        let mut results = Vec::new();
+        let mut bytes = 0;
         if !self.only_end {
             for (place, result) in map.results.range(self.position..) {
                 let result = convert::map_result(result);
@@ -260,6 +266,7 @@ impl Reader {
                 }
             }
         }
+
         let is_reported = self.only_end || self.position as usize == map.results.len();
         self.is_over = is_reported && !map.is_running();
         let part = ReadMapResponse {

@@ -21,6 +21,13 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 /// Returns all metrics with current values.
 pub async fn text(node: &Node) -> String {
+    update_raft(node);
+    update_work(node);
+    update_host(node).await;
+    metrics::render()
+}
+
+fn update_raft(node: &Node) {
     let status = node.cluster.raft.status();
     set(&TERM, status.term);
     set(
@@ -30,7 +37,10 @@ pub async fn text(node: &Node) -> String {
     set(&QUORUM, status.quorum_ok.into());
     set(&APPLIED, status.applied);
     set(&LAG, status.last_log.saturating_sub(status.applied));
-    for (state, count) in by_state(node.vms.observe().values().map(|seen| &seen.phase)) {
+}
+
+fn update_work(node: &Node) {
+    for (state, count) in by_state(node.vms.observe().values().map(|status| &status.phase)) {
         VMS.with_label_values(&[state]).set(f64::from(count));
     }
     let ready: u32 = node.pool.ready().iter().map(|(_, count)| count).sum();
@@ -41,6 +51,9 @@ pub async fn text(node: &Node) -> String {
         &metrics::OPEN_OPERATIONS,
         node.operations.running().len() as u64,
     );
+}
+
+async fn update_host(node: &Node) {
     match node.host.memory(node.vms.pids()).await {
         Ok(memory) => {
             let guests = memory.guests.unwrap_or_default();
@@ -59,7 +72,6 @@ pub async fn text(node: &Node) -> String {
         Ok(counts) => metrics::egress(&counts),
         Err(error) => tracing::warn!(%error, "the metrics lack the guests' connections"),
     }
-    metrics::render()
 }
 
 /// Counts the VMs in each state. States without a VM are included, so that their gauges return to zero.

@@ -15,9 +15,11 @@ pub(super) async fn receive(
     operations: &Operations,
     request: ReceiveVmRequest,
 ) -> Result<ReceiveVmResponse, Status> {
-    let came = Instant::now();
-    let malformed = |_| Status::invalid_argument("the operation's id is malformed");
-    let operation = request.operation.parse().map_err(malformed)?;
+    let arrived = Instant::now();
+    let operation = request
+        .operation
+        .parse()
+        .map_err(|_| Status::invalid_argument("the operation's id is malformed"))?;
     let proposal = codec::decode_proposal(&request.arrival)
         .map_err(|error| Status::invalid_argument(error.to_string()))?;
     let Command::Arrive(Arrive { content, disk, .. }) = proposal.command else {
@@ -25,23 +27,30 @@ pub(super) async fn receive(
             "the message is not the arrival of a VM",
         ));
     };
+
     let stopped = Duration::from_micros(request.stopped_us);
     let arrival = Arrival {
         content,
         disk,
         last: request.last,
-        stopped: came.checked_sub(stopped).filter(|_| request.stopped_us > 0),
+        stopped: arrived
+            .checked_sub(stopped)
+            .filter(|_| request.stopped_us > 0),
         printed: request.printed,
         printed_before: request.printed_before,
     };
-    let unknown = || Status::unavailable("this node is not ready to take the VM yet");
-    let taker = operations.inbox(operation).ok_or_else(unknown)?;
+
+    let inbox = operations.inbox(operation).ok_or_else(not_ready)?;
     let (done, answer) = oneshot::channel();
-    let sent = taker.send(Delivery { arrival, done }).await;
-    sent.map_err(|_| unknown())?;
+    let sent = inbox.send(Delivery { arrival, done }).await;
+    sent.map_err(|_| not_ready())?;
     match answer.await {
         Ok(Ok(())) => Ok(ReceiveVmResponse {}),
         Ok(Err(problem)) => Err(Status::failed_precondition(problem.reason())),
-        Err(_) => Err(unknown()),
+        Err(_) => Err(not_ready()),
     }
+}
+
+fn not_ready() -> Status {
+    Status::unavailable("this node is not ready to take the VM yet")
 }

@@ -123,11 +123,13 @@ impl NodeService for NodeApi {
         let request = request.into_inner();
         audit::about(|| format!("node {}", request.node));
         let key = request_key(&request, |request| &mut request.request_id);
+
         // In a repeated request, the named node is already gone: skip the check.
         self.cluster.read(deadline).await?;
         if !self.cluster.is_repeated(&by, &key) {
             self.check_majority_without(&request.node, deadline).await?;
         }
+
         let command = DeleteNode {
             node: request.node,
             force: request.force,
@@ -142,14 +144,14 @@ impl NodeService for NodeApi {
             ApiError::Internal(format!("the record of the removed node {id} is gone"))
         })?;
         tracing::info!(node = id, name = removed.name, "a node was removed");
+
         self.until_let_go(id, &removed.name, deadline).await?;
-        let names = |all: Vec<&String>| all.into_iter().cloned().collect();
         Ok(Response::new(DeleteNodeResponse {
             id,
             name: removed.name.clone(),
-            vms: names(removed.vms.values().map(|vm| &vm.name).collect()),
-            snapshots: names(removed.snapshots.values().collect()),
-            images: names(removed.images.values().collect()),
+            vms: removed.vms.values().map(|vm| vm.name.clone()).collect(),
+            snapshots: removed.snapshots.values().cloned().collect(),
+            images: removed.images.values().cloned().collect(),
         }))
     }
 }
@@ -167,6 +169,7 @@ impl NodeApi {
             let Some(away) = away_without(&state, node.id, &voters, &online) else {
                 return Ok(());
             };
+
             if Instant::now() >= timeout {
                 let name = node.name.clone();
                 let problem = format!(
@@ -201,8 +204,12 @@ impl NodeApi {
             let node = names::node(&state, &request.node)?;
             let online = self.cluster.heartbeats.online().unwrap_or_default();
             let voters: Vec<NodeId> = self.cluster.raft.status().voters.into_iter().collect();
-            let is_silent = |voter: &NodeId| !online.contains(voter);
-            let silent: Vec<NodeId> = voters.iter().copied().filter(is_silent).collect();
+            let silent: Vec<NodeId> = voters
+                .iter()
+                .copied()
+                .filter(|voter| !online.contains(voter))
+                .collect();
+
             let is_refused = state.check_drain(node, &voters, &silent).is_err();
             // `check_drain` accepts a node that is already drained.
             let by_silence = is_refused && state.check_drain(node, &voters, &[]).is_ok();
@@ -253,11 +260,12 @@ impl NodeApi {
         );
         message.queued_requests = self.cluster.queued_on(message.id);
         let candidates = self.cluster.heartbeats.candidates().unwrap_or_default();
-        let said = candidates.iter().find(|one| one.node == node.id);
-        let bytes = |mib: u32| u64::from(mib) << 20;
-        message.room = said.and_then(|said| said.room).map(|room| NodeRoom {
-            free_memory_bytes: bytes(room.memory_mib),
-            free_disk_bytes: bytes(room.disk_mib),
+        let own = candidates
+            .iter()
+            .find(|candidate| candidate.node == node.id);
+        message.room = own.and_then(|own| own.room).map(|room| NodeRoom {
+            free_memory_bytes: u64::from(room.memory_mib) << 20,
+            free_disk_bytes: u64::from(room.disk_mib) << 20,
             promised_memory_bytes: state.vms.load_of(node.id).promised_bytes(),
         });
         message
@@ -281,24 +289,29 @@ fn away_without(
     voters: &BTreeSet<NodeId>,
     online: &BTreeSet<NodeId>,
 ) -> Option<Vec<String>> {
-    let others = || {
-        let others = state.nodes.values();
-        others.filter(|other| other.id != node && other.has_started())
-    };
-    let left = others().filter(|other| voters.contains(&other.id)).count();
-    let live = others().filter(|other| voters.contains(&other.id) && online.contains(&other.id));
-    let stands_in = voters.contains(&node)
-        && others().any(|other| !voters.contains(&other.id) && online.contains(&other.id));
-    let (left, live) = (
-        left + usize::from(stands_in),
-        live.count() + usize::from(stands_in),
-    );
+    let others = state
+        .nodes
+        .values()
+        .filter(|other| other.id != node && other.has_started());
+    let (present, away): (Vec<_>, Vec<_>) = others.partition(|other| online.contains(&other.id));
     // For the last node, the replicated state returns the error.
-    if live * 2 > left || others().next().is_none() {
+    if present.is_empty() && away.is_empty() {
         return None;
     }
-    let away = others().filter(|other| !online.contains(&other.id));
-    Some(away.map(|other| other.name.clone()).collect())
+
+    let present_voters = present
+        .iter()
+        .filter(|other| voters.contains(&other.id))
+        .count();
+    let away_voters = away
+        .iter()
+        .filter(|other| voters.contains(&other.id))
+        .count();
+    let has_stand_in = voters.contains(&node) && present.len() > present_voters;
+    if present_voters + usize::from(has_stand_in) > away_voters {
+        return None;
+    }
+    Some(away.iter().map(|other| other.name.clone()).collect())
 }
 
 #[cfg(test)]

@@ -3,10 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -70,8 +67,8 @@ impl Observer {
         id: VmId,
     ) -> Result<Vm, ApiError> {
         let vm = state.vms.get(&id);
-        let seen = vm.filter(|vm| vm.ownership.is_seen_by(by));
-        let vm = seen.ok_or_else(|| Rejection::NotFound {
+        let visible = vm.filter(|vm| vm.ownership.is_seen_by(by));
+        let vm = visible.ok_or_else(|| Rejection::NotFound {
             kind: ObjectKind::Vm,
             name: id.to_string(),
         })?;
@@ -154,6 +151,7 @@ pub(super) async fn observe_with_guests(
     if request.vms.is_empty() {
         return response;
     }
+
     let reports = response.vms.iter_mut().map(|observed| async {
         let handle = observed.id.parse().ok().and_then(|vm| observer.vms.get(vm));
         if let Some(handle) = handle.filter(|_| observed.pid != 0) {
@@ -208,7 +206,6 @@ fn observe_here(observer: &Observer, request: &ObserveRequest) -> ObserveRespons
     });
 
     let pools = observer.pool.ready().into_iter();
-    let load = |count: &AtomicU64| count.load(Ordering::Relaxed);
     let transfers = observer.storage.transfers.progress().into_iter();
     ObserveResponse {
         vms: vms.collect(),
@@ -224,16 +221,17 @@ fn observe_here(observer: &Observer, request: &ObserveRequest) -> ObserveRespons
                 snapshot: snapshot.to_string(),
                 transfer: Some(Transfer {
                     node: observer.cluster.identity.name.clone(),
-                    done_bytes: load(&progress.done),
-                    total_bytes: load(&progress.total),
-                    moved_bytes: load(&progress.moved),
+                    done_bytes: progress.done.load(Ordering::Relaxed),
+                    total_bytes: progress.total.load(Ordering::Relaxed),
+                    moved_bytes: progress.moved.load(Ordering::Relaxed),
                 }),
             })
             .collect(),
     }
 }
 
-/// Returns what this node knows of one of its VMs. Contains its use of memory and processor only if `with_usage` is true.
+/// Returns what this node knows of one of its VMs.
+/// Contains its use of memory and processor only if `with_usage` is true.
 fn observed_vm(
     observer: &Observer,
     state: &State,
@@ -266,31 +264,32 @@ fn observed_vm(
 /// Lists what does not work as specified for a VM that runs as process `pid`.
 fn warnings(observer: &Observer, vm: &model::Vm, handle: &VmHandle, pid: u32) -> Vec<String> {
     let limits = launch::limits(&vm.spec);
-    let mut all = observer.vms.engine().cgroups.not_enforced(pid, &limits);
-    all.extend(observer.ports.problems(vm.id));
-    all.extend(handle.device_warning());
+    let mut warnings = observer.vms.engine().cgroups.not_enforced(pid, &limits);
+    warnings.extend(observer.ports.problems(vm.id));
+    warnings.extend(handle.device_warning());
 
     let paging = handle.seen().paging;
     if paging.bytes_on_disk > 0 {
-        all.push(format!(
+        warnings.push(format!(
             "{} of its memory were paged out to disk",
             units::show_size(paging.bytes_on_disk)
         ));
     }
     if paging.throttle != Throttle::Off {
-        all.push("it stands still until its host has free memory".to_owned());
+        warnings.push("it stands still until its host has free memory".to_owned());
     }
 
     let layers = &vm.spec.attachments.layers.problem;
-    all.extend((!layers.is_empty()).then(|| format!("layers: {layers}")));
+    warnings.extend((!layers.is_empty()).then(|| format!("layers: {layers}")));
     let problem = observer
         .networks
         .switch
         .problem(vm.id)
         .map(|error| chain(&error));
-    all.extend(problem.map(|why| format!("it is not connected to its group's network: {why}")));
+    warnings
+        .extend(problem.map(|why| format!("it is not connected to its group's network: {why}")));
     if let Contact::Unsound(why) = handle.guest().contact() {
-        all.push(format!("its guest's agent is ignored: {why}"));
+        warnings.push(format!("its guest's agent is ignored: {why}"));
     }
-    all
+    warnings
 }

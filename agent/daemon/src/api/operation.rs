@@ -55,10 +55,10 @@ impl OperationApi {
                 let transfers = answer
                     .transfers
                     .into_iter()
-                    .filter(|one| one.snapshot == message.snapshot);
+                    .filter(|observed| observed.snapshot == message.snapshot);
                 message
                     .transfers
-                    .extend(transfers.filter_map(|one| one.transfer));
+                    .extend(transfers.filter_map(|observed| observed.transfer));
             }
         }
     }
@@ -74,13 +74,18 @@ impl OperationService for OperationApi {
     ) -> Result<Response<Self::ListOperationsStream>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let seen = state.operations.values();
-        let mut seen: Vec<_> = seen.filter(|one| one.is_seen_by(&by)).cloned().collect();
+        let visible = state.operations.values();
+        let mut visible: Vec<_> = visible
+            .filter(|operation| operation.is_seen_by(&by))
+            .cloned()
+            .collect();
         // Ids are sorted by time: the newest operation comes first.
-        seen.reverse();
-        let shown = move |one: &Arc<_>| Some(convert::operation(&state, &by, one));
-        let part_of = |operations| ListOperationsResponse { operations };
-        Ok(Response::new(in_parts(seen, shown, part_of)))
+        visible.reverse();
+        Ok(Response::new(in_parts(
+            visible,
+            move |operation: &Arc<_>| Some(convert::operation(&state, &by, operation)),
+            |operations| ListOperationsResponse { operations },
+        )))
     }
 
     async fn get_operation(
@@ -88,13 +93,13 @@ impl OperationService for OperationApi {
         request: Request<GetOperationRequest>,
     ) -> Result<Response<v1::Operation>, Status> {
         let (by, deadline) = asked(&request)?;
-        let named = request.into_inner().operation;
-        audit::about(|| format!("operation {named}"));
+        let name = request.into_inner().operation;
+        audit::about(|| format!("operation {name}"));
         let state = self.cluster.read(deadline).await?;
-        let operation = names::operation(&state, &by, &named).map_err(ApiError::from)?;
-        let mut shown = convert::operation(&state, &by, operation);
-        self.add_progress(&state, operation, &mut shown).await;
-        Ok(Response::new(shown))
+        let operation = names::operation(&state, &by, &name).map_err(ApiError::from)?;
+        let mut message = convert::operation(&state, &by, operation);
+        self.add_progress(&state, operation, &mut message).await;
+        Ok(Response::new(message))
     }
 
     async fn cancel_operation(

@@ -1,5 +1,7 @@
 //! Shares objects with other owners, and manages owners' quotas.
 
+use std::collections::BTreeSet;
+
 use domain::{
     self, DeleteQuota, ObjectKind, ObjectName, Rejection, Response as Outcome, SetQuota, Share,
     State, names,
@@ -17,7 +19,11 @@ use super::{
     call::{asked, request_key, unexpected},
     cluster_access::ClusterAccess,
 };
-use crate::{convert, errors::ApiError, node::from_node};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    node::from_node,
+};
 
 from_node! {
     /// Implements `OwnerService`.
@@ -48,6 +54,7 @@ impl OwnerService for OwnerApi {
                 return Err(invalid("with", "name an owner, or everyone").into());
             }
         };
+
         let command = Share {
             object,
             with,
@@ -55,11 +62,15 @@ impl OwnerService for OwnerApi {
         }
         .into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
+
         let state = self.cluster.state();
         let ownership = match outcome {
-            Outcome::Image(id) => state.images.get(&id).map(|one| one.ownership.clone()),
-            Outcome::Vm(id) => state.vms.get(&id).map(|one| one.ownership.clone()),
-            Outcome::Snapshot(id) => state.snapshots.get(&id).map(|one| one.ownership.clone()),
+            Outcome::Image(id) => state.images.get(&id).map(|image| image.ownership.clone()),
+            Outcome::Vm(id) => state.vms.get(&id).map(|vm| vm.ownership.clone()),
+            Outcome::Snapshot(id) => state
+                .snapshots
+                .get(&id)
+                .map(|snapshot| snapshot.ownership.clone()),
             other => return Err(unexpected(other).into()),
         };
         // The object may have been deleted meanwhile.
@@ -74,17 +85,17 @@ impl OwnerService for OwnerApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let said = request.quota.unwrap_or_default();
+        let limits = request.quota.unwrap_or_default();
         let command = SetQuota {
             owner: request.owner.clone(),
             quota: domain::Quota {
-                vms: said.vms,
-                cpus: said.cpus,
-                memory_bytes: said.memory_bytes,
-                disk_bytes: said.disk_bytes,
-                snapshots: said.snapshots,
-                images: said.images,
-                snapshot_bytes: said.snapshot_bytes,
+                vms: limits.vms,
+                cpus: limits.cpus,
+                memory_bytes: limits.memory_bytes,
+                disk_bytes: limits.disk_bytes,
+                snapshots: limits.snapshots,
+                images: limits.images,
+                snapshot_bytes: limits.snapshot_bytes,
             },
         }
         .into();
@@ -121,15 +132,12 @@ impl OwnerService for OwnerApi {
     ) -> Result<Response<ListQuotasResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let mut owners: Vec<&str> = match by.is_admin {
-            true => state.owners().collect(),
-            false => vec![&by.owner],
+        let owners: BTreeSet<&str> = if by.is_admin {
+            let with_quota = state.quotas.keys().map(String::as_str);
+            state.owners().chain(with_quota).collect()
+        } else {
+            [by.owner.as_str()].into()
         };
-        if by.is_admin {
-            owners.extend(state.quotas.keys().map(String::as_str));
-            owners.sort_unstable();
-            owners.dedup();
-        }
         let quotas = owners.into_iter().map(|owner| message(&state, owner));
         Ok(Response::new(ListQuotasResponse {
             quotas: quotas.collect(),
@@ -175,12 +183,5 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             images: used.images,
             snapshot_bytes: state.snapshot_bytes_of(owner),
         }),
-    }
-}
-
-fn invalid(field: &'static str, problem: &str) -> ApiError {
-    ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
     }
 }

@@ -95,12 +95,12 @@ impl PeerService for PeerApi {
     ) -> Result<Response<PrepareForkResponse>, Status> {
         let request = request.into_inner();
         let mode = convert::capture_mode(request.mode());
-        let malformed = |_| Status::invalid_argument("an id is not a ULID");
-        let operation = request.operation.parse().map_err(malformed)?;
+        let operation = request.operation.parse().map_err(|_| malformed_id())?;
         let source = match request.source.strip_prefix('@') {
-            Some(snapshot) => Parent::Snapshot(snapshot.parse().map_err(malformed)?),
-            None => Parent::Vm(request.source.parse().map_err(malformed)?),
+            Some(snapshot) => Parent::Snapshot(snapshot.parse().map_err(|_| malformed_id())?),
+            None => Parent::Vm(request.source.parse().map_err(|_| malformed_id())?),
         };
+
         let mut children = request.children;
         children.retain(|number| *number < MAX_CHILDREN);
         children.truncate(MAX_CHILDREN as usize);
@@ -149,12 +149,9 @@ impl PeerService for PeerApi {
         request: Request<HandSecretsRequest>,
     ) -> Result<Response<HandSecretsResponse>, Status> {
         let request = request.into_inner();
-        let operation = request
-            .operation
-            .parse()
-            .map_err(|_| Status::invalid_argument("an id is not a ULID"))?;
-        if let Some(given) = secrets::take(request.secrets).map_err(ApiError::from)? {
-            self.vms.secrets.put(operation, given);
+        let operation = request.operation.parse().map_err(|_| malformed_id())?;
+        if let Some(secrets) = secrets::take(request.secrets).map_err(ApiError::from)? {
+            self.vms.secrets.put(operation, secrets);
         }
         Ok(Response::new(HandSecretsResponse {}))
     }
@@ -249,19 +246,20 @@ impl PeerService for PeerApi {
         &self,
         request: Request<FetchAuthorityRequest>,
     ) -> Result<Response<FetchAuthorityResponse>, Status> {
-        let wanted = request.into_inner().fingerprint;
+        let fingerprint = request.into_inner().fingerprint;
         failpoint::reached("authority.asked");
         let own = self.cluster.authority();
-        let key = match own.fingerprint() == *wanted {
-            true => own.key_der(),
-            false => {
-                let data = DataDir::new(self.vms.engine().layout.root());
-                let staged = data.staged_authority(&own).map_err(internal)?;
-                let staged = staged.filter(|staged| staged.fingerprint() == *wanted);
-                let not_found =
-                    || Status::not_found("this node does not have the key of that authority");
-                staged.ok_or_else(not_found)?.key_der()
-            }
+        let key = if own.fingerprint() == *fingerprint {
+            own.key_der()
+        } else {
+            let data = DataDir::new(self.vms.engine().layout.root());
+            let staged = data.staged_authority(&own).map_err(internal)?;
+            let staged = staged.filter(|staged| staged.fingerprint() == *fingerprint);
+            staged
+                .ok_or_else(|| {
+                    Status::not_found("this node does not have the key of that authority")
+                })?
+                .key_der()
         };
         Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
     }
@@ -302,10 +300,7 @@ impl PeerService for PeerApi {
     ) -> Result<Response<Self::ConsoleStream>, Status> {
         let mut inputs = request.into_inner();
         let first = first(&mut inputs).await?;
-        let vm = first
-            .vm
-            .parse()
-            .map_err(|_| Status::invalid_argument("not a VM's id"))?;
+        let vm = vm_id(&first.vm)?;
         console::open(&self.guests, vm, first.input, inputs).map(Response::new)
     }
 
@@ -330,4 +325,8 @@ impl PeerService for PeerApi {
 fn vm_id(text: &str) -> Result<VmId, Status> {
     text.parse()
         .map_err(|_| Status::invalid_argument("not a VM's id"))
+}
+
+fn malformed_id() -> Status {
+    Status::invalid_argument("an id is not a ULID")
 }

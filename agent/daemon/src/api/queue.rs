@@ -116,7 +116,8 @@ impl<'a> RoomRequest<'a> {
         Ok(response)
     }
 
-    /// Prepares another attempt if `error` is a lack of room and the request may still wait. Otherwise returns the error.
+    /// Prepares another attempt if `error` is a lack of room and the request may still wait.
+    /// Otherwise returns the error.
     pub async fn retry_after(&mut self, error: ApiError) -> Result<(), ApiError> {
         self.offer = None;
         if !self.may_wait() || !is_shortage(&error) {

@@ -46,12 +46,14 @@ impl Replicator {
         let state = self.cluster.read(deadline).await?;
         let image = names::image(&state, by, &request.image)?;
         image.check_ruled_by(by)?;
+
         let targets = self.targets(&state, &image.nodes, &request)?;
         let copies = targets
             .into_iter()
             .map(|node| self.copy_to(image.id, node, deadline));
         let copied: Result<Vec<()>, ApiError> = join_all(copies).await.into_iter().collect();
         copied?;
+
         let state = self.cluster.read(deadline).await?;
         let image = names::image(&state, by, &image.id.to_string())?;
         Ok(convert::image(&state, by, image))
@@ -62,7 +64,7 @@ impl Replicator {
     fn targets(
         &self,
         state: &State,
-        held: &BTreeSet<NodeId>,
+        holders: &BTreeSet<NodeId>,
         request: &ReplicateImageRequest,
     ) -> Result<Vec<NodeId>, ApiError> {
         if !request.nodes.is_empty() {
@@ -71,35 +73,43 @@ impl Replicator {
                 .iter()
                 .map(|node| Ok(names::node(state, node)?.id));
             let named: Result<BTreeSet<NodeId>, ApiError> = named.collect();
-            return Ok(named?.difference(held).copied().collect());
+            return Ok(named?.difference(holders).copied().collect());
         }
-        let is_free = |node: &NodeId| {
-            let there = state.nodes.get(node);
-            !held.contains(node) && there.is_some_and(|node| node.schedulable)
-        };
+
         let mut others: Vec<_> = self
             .cluster
             .candidates(self.host.room())
             .into_iter()
-            .filter(|candidate| is_free(&candidate.node))
+            .filter(|candidate| {
+                !holders.contains(&candidate.node) && is_schedulable(state, candidate.node)
+            })
             .collect();
-        others.sort_by_key(|one| std::cmp::Reverse(one.room.map_or(0, |room| room.disk_mib)));
+        others.sort_by_key(|candidate| {
+            std::cmp::Reverse(candidate.room.map_or(0, |room| room.disk_mib))
+        });
+
         // Copies on cordoned or draining nodes do not count: these nodes may leave.
-        let stay = |node: &&NodeId| state.nodes.get(*node).is_some_and(|node| node.schedulable);
-        let there = held.iter().filter(stay).count();
-        let missing = (request.replicas as usize).saturating_sub(there);
+        let copies = holders
+            .iter()
+            .filter(|node| is_schedulable(state, **node))
+            .count();
+        let missing = (request.replicas as usize).saturating_sub(copies);
         if missing > others.len() {
             let problem = format!(
                 "{} nodes are to hold it, and only {} can: start or uncordon more nodes",
                 request.replicas,
-                there + others.len()
+                copies + others.len()
             );
             return Err(ApiError::InvalidField {
                 field: "replicas",
                 problem,
             });
         }
-        Ok(others.iter().take(missing).map(|one| one.node).collect())
+        Ok(others
+            .iter()
+            .take(missing)
+            .map(|candidate| candidate.node)
+            .collect())
     }
 
     async fn copy_to(
@@ -109,30 +119,24 @@ impl Replicator {
         deadline: Instant,
     ) -> Result<(), ApiError> {
         let name = self.cluster.state().node_name(node);
-        let failed = |why: String| {
-            ApiError::WorkFailed(format!("the image was not copied to {name}: {why}"))
-        };
-        let pending = || ApiError::Pending {
-            what: format!("the copy to {name}"),
-            operation: None,
-        };
         if node == self.cluster.here() {
             let fetched = timeout_at(deadline, self.storage.fetch_image(image)).await;
-            let fetched = fetched.map_err(|_| pending())?;
-            return fetched.map_err(|error| failed(chain(&error)));
+            let fetched = fetched.map_err(|_| pending(&name))?;
+            return fetched.map_err(|error| not_copied(&name, &chain(&error)));
         }
+
         let client = self.cluster.peers.client(node).await;
-        let mut client = client.map_err(|error| failed(error.to_string()))?;
+        let mut client = client.map_err(|error| not_copied(&name, &error.to_string()))?;
         let request = FetchImageRequest {
             image: image.to_string(),
         };
         match timeout_at(deadline, client.fetch_image(request)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if status.code() == Code::Unimplemented => {
-                Err(failed("its agent is too old: upgrade it".to_owned()))
+                Err(not_copied(&name, "its agent is too old: upgrade it"))
             }
-            Ok(Err(status)) => Err(failed(status.message().to_owned())),
-            Err(_) => Err(pending()),
+            Ok(Err(status)) => Err(not_copied(&name, status.message())),
+            Err(_) => Err(pending(&name)),
         }
     }
 
@@ -159,5 +163,20 @@ impl Replicator {
             Ok(Err(error)) => Err(ApiError::WorkFailed(chain(&error)).into()),
             Err(panic) => Err(ApiError::Internal(panic.to_string()).into()),
         }
+    }
+}
+
+fn is_schedulable(state: &State, node: NodeId) -> bool {
+    state.nodes.get(&node).is_some_and(|node| node.schedulable)
+}
+
+fn not_copied(node: &str, why: &str) -> ApiError {
+    ApiError::WorkFailed(format!("the image was not copied to {node}: {why}"))
+}
+
+fn pending(node: &str) -> ApiError {
+    ApiError::Pending {
+        what: format!("the copy to {node}"),
+        operation: None,
     }
 }

@@ -25,7 +25,7 @@ pub(super) async fn send_ahead(
     vms: &Vms,
     (by, key): (&Actor, &RequestKey),
     operation: OperationId,
-    given: &Arc<ForkSecrets>,
+    secrets: &Arc<ForkSecrets>,
     deadline: Instant,
     places: impl FnOnce(&State) -> Result<Vec<NodeId>, Rejection>,
 ) -> Result<Option<BTreeSet<NodeId>>, ApiError> {
@@ -35,20 +35,20 @@ pub(super) async fn send_ahead(
     }
     let nodes: BTreeSet<NodeId> = places(&state)?.into_iter().collect();
     for node in &nodes {
-        send(cluster, vms, *node, operation, given, deadline).await?;
+        send(cluster, vms, *node, operation, secrets, deadline).await?;
     }
     Ok(Some(nodes))
 }
 
-/// Sends secrets to the nodes of an open operation's children, except the nodes in `have`. This is necessary in two
-/// cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
+/// Sends secrets to the nodes of an open operation's children, except the nodes in `delivered`. This is necessary in
+/// two cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
 /// other nodes than expected.
 pub(super) async fn send_to_its_nodes(
     cluster: &ClusterAccess,
     vms: &Vms,
     operation: OperationId,
-    have: &BTreeSet<NodeId>,
-    given: &Arc<ForkSecrets>,
+    delivered: &BTreeSet<NodeId>,
+    secrets: &Arc<ForkSecrets>,
     deadline: Instant,
 ) -> Result<(), ApiError> {
     let state = cluster.state();
@@ -59,8 +59,8 @@ pub(super) async fn send_to_its_nodes(
     let nodes: BTreeSet<NodeId> = (0..found.count)
         .map(|number| state.node_of_child(found, number))
         .collect();
-    for node in nodes.difference(have) {
-        send(cluster, vms, *node, operation, given, deadline).await?;
+    for node in nodes.difference(delivered) {
+        send(cluster, vms, *node, operation, secrets, deadline).await?;
     }
     Ok(())
 }
@@ -70,27 +70,29 @@ async fn send(
     vms: &Vms,
     node: NodeId,
     operation: OperationId,
-    given: &Arc<ForkSecrets>,
+    secrets: &Arc<ForkSecrets>,
     deadline: Instant,
 ) -> Result<(), ApiError> {
     if node == cluster.here() {
-        vms.secrets.put(operation, Arc::clone(given));
+        vms.secrets.put(operation, Arc::clone(secrets));
         return Ok(());
     }
+
     let state = cluster.state();
-    let failed = |problem: String| ApiError::NodeOffline {
-        node: state.node_name(node),
-        problem: format!("cannot send the fork's secrets to it: {problem}"),
-    };
     let mut client = cluster.client(&state, node).await?;
     let request = HandSecretsRequest {
         operation: operation.to_string(),
-        secrets: secrets::message(given),
+        secrets: secrets::message(secrets),
     };
+
     let deadline = deadline.min(Instant::now() + TIMEOUT);
-    match timeout_at(deadline, client.hand_secrets(request)).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(status)) => Err(failed(status.message().to_owned())),
-        Err(_) => Err(failed("it does not answer".to_owned())),
-    }
+    let problem = match timeout_at(deadline, client.hand_secrets(request)).await {
+        Ok(Ok(_)) => return Ok(()),
+        Ok(Err(status)) => status.message().to_owned(),
+        Err(_) => "it does not answer".to_owned(),
+    };
+    Err(ApiError::NodeOffline {
+        node: state.node_name(node),
+        problem: format!("cannot send the fork's secrets to it: {problem}"),
+    })
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use domain::{
-    Certificate, CertificateId, Command, CreateKey, Millis, RedeemLink, RevokeCertificate, Role,
-    features::SESSIONS,
+    Certificate, CertificateId, Command, CreateKey, Millis, RedeemLink, Requester,
+    RevokeCertificate, Role, features::SESSIONS,
 };
 use proto::v1::{
     self, CreateLinkRequest, EndSessionRequest, EndSessionResponse, GetSessionRequest,
@@ -49,6 +49,31 @@ impl SessionApi {
         }))
     }
 
+    /// The record of a link with the rights of `user`, or of an administrator for a caller at the Unix socket.
+    fn link_record(&self, id: CertificateId, owner: &str, user: Option<&Requester>) -> Certificate {
+        let now = self.cluster.now();
+        Certificate {
+            name: format!(
+                "{:.48}-web-{}",
+                user.map_or(owner, |user| &user.name),
+                id.to_string()[20..].to_lowercase()
+            ),
+            owner: owner.to_owned(),
+            role: user.map_or(Role::Admin, |user| user.role),
+            created_at: now,
+            expires_at: user
+                .map_or(Millis::MAX, |user| user.expires_at)
+                .min(now + LIFETIME),
+            revoked_at: None,
+            authority: self.cluster.authority().fingerprint(),
+            key_hash: None,
+            session: Some(domain::Session {
+                parent: user.map(|user| user.certificate),
+                is_link: true,
+            }),
+        }
+    }
+
     /// Proposes a command about the caller's own link or session.
     async fn change_own<T: Sync>(
         &self,
@@ -64,7 +89,7 @@ impl SessionApi {
                 state
                     .certificates
                     .get(id)
-                    .is_some_and(|one| one.session.is_some())
+                    .is_some_and(|record| record.session.is_some())
             })
             .ok_or_else(|| invalid("session", "the caller's key belongs to no link or session"))?;
         self.cluster
@@ -89,32 +114,10 @@ impl SessionService for SessionApi {
             )
             .into());
         }
-        let (id, now, user) = (
-            CertificateId(Ulid::new().0),
-            self.cluster.now(),
-            role(&request).and_then(requester),
-        );
-        let user = user.as_ref();
-        let record = Certificate {
-            name: format!(
-                "{:.48}-web-{}",
-                user.map_or(&by.owner, |user| &user.name),
-                id.to_string()[20..].to_lowercase()
-            ),
-            owner: by.owner.clone(),
-            role: user.map_or(Role::Admin, |user| user.role),
-            created_at: now,
-            expires_at: user
-                .map_or(Millis::MAX, |user| user.expires_at)
-                .min(now + LIFETIME),
-            revoked_at: None,
-            authority: self.cluster.authority().fingerprint(),
-            key_hash: None,
-            session: Some(domain::Session {
-                parent: user.map(|user| user.certificate),
-                is_link: true,
-            }),
-        };
+
+        let id = CertificateId(Ulid::new().0);
+        let user = role(&request).and_then(requester);
+        let record = self.link_record(id, &by.owner, user.as_ref());
         let key = request_key(request.get_ref(), |request| &mut request.request_id);
         self.cluster
             .change(&by, key, CreateKey { id, record, hash }.into(), deadline)

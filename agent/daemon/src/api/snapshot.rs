@@ -59,7 +59,8 @@ impl SnapshotService for SnapshotApi {
         has_room(&self.host)?;
         audit::about(|| made(&by, format!("VM {}", request.vm)));
         self.waker.wake_named(&by, &request.vm, deadline).await?;
-        let life = life(&self.cluster, request.keep.as_ref())?;
+
+        let lifetime = life(&self.cluster, request.keep.as_ref())?;
         let key = request_key(&request, |request| &mut request.request_id);
         let operation = OperationId::from_ulid(Ulid::new().0);
         let mode = convert::capture_mode(request.mode());
@@ -70,6 +71,7 @@ impl SnapshotService for SnapshotApi {
             self.coordinator
                 .prepare(vm.node, operation, Parent::Vm(vm.id), vec![], mode);
         }
+
         let wait = request.wait;
         let name = Some(request.name).filter(|name| !name.is_empty());
         let expires_at = self.coordinator.expiry();
@@ -78,7 +80,7 @@ impl SnapshotService for SnapshotApi {
             vm: request.vm,
             name,
             mode,
-            life,
+            life: lifetime,
             replicas: request.replicas,
             candidates: self.candidates_for(request.replicas),
             expires_at,
@@ -92,6 +94,7 @@ impl SnapshotService for SnapshotApi {
             Outcome::Operation(operation) => operation,
             other => return Err(unexpected(other).into()),
         };
+
         let ended = self.coordinator.wait_for_end(operation, deadline).await?;
         if wait {
             self.held_as_asked(&by, ended.snapshot, deadline).await?;
@@ -109,16 +112,19 @@ impl SnapshotService for SnapshotApi {
     ) -> Result<Response<Self::ListSnapshotsStream>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let seen = state.snapshots.values();
-        let seen = seen.filter(|snapshot| snapshot.ownership.is_seen_by(&by));
-        let seen: Vec<_> = seen.cloned().collect();
-        let space = SnapshotSpace::of(&state, seen.iter().map(|one| &**one));
-        let shown = move |one: &Arc<_>| {
-            let shown = convert::snapshot(&state, &by, &space, one);
-            (shown.state() != SnapshotState::Capturing).then_some(shown)
-        };
-        let part_of = |snapshots| ListSnapshotsResponse { snapshots };
-        Ok(Response::new(in_parts(seen, shown, part_of)))
+        let visible = state.snapshots.values();
+        let visible = visible.filter(|snapshot| snapshot.ownership.is_seen_by(&by));
+        let visible: Vec<_> = visible.cloned().collect();
+        let space = SnapshotSpace::of(&state, visible.iter().map(|snapshot| &**snapshot));
+
+        Ok(Response::new(in_parts(
+            visible,
+            move |snapshot: &Arc<_>| {
+                let message = convert::snapshot(&state, &by, &space, snapshot);
+                (message.state() != SnapshotState::Capturing).then_some(message)
+            },
+            |snapshots| ListSnapshotsResponse { snapshots },
+        )))
     }
 
     async fn get_snapshot(
@@ -246,7 +252,7 @@ impl SnapshotApi {
     ) -> Result<(), ApiError> {
         let held = self.cluster.wait_for(deadline, |state| {
             let found = state.snapshots.get(&id);
-            let Some(found) = found.filter(|one| one.ownership.is_seen_by(by)) else {
+            let Some(found) = found.filter(|snapshot| snapshot.ownership.is_seen_by(by)) else {
                 return Some(Err(not_found(id)));
             };
             if found.content.is_some() && found.nodes.is_empty() {

@@ -16,33 +16,48 @@ use trust::authority::unit_of;
 pub(super) fn subject(by: &Actor, command: &Command) -> String {
     match command {
         Command::RevokeToken(RevokeToken { id }) => format!("token {id}"),
-        Command::IssueCertificate(IssueCertificate { id,
+        Command::IssueCertificate(IssueCertificate {
+            id,
             name,
             owner,
             role,
-            .. }) => {
+            ..
+        }) => {
             let role = unit_of(*role);
-            match owner == name {
-                true => format!("certificate {id} of {name}, {role}"),
-                false => format!("certificate {id} of {name}, {role}, owner {owner}"),
+            if owner == name {
+                format!("certificate {id} of {name}, {role}")
+            } else {
+                format!("certificate {id} of {name}, {role}, owner {owner}")
             }
         }
-        Command::RedeemLink(link) => format!("key {}", link.id), Command::CreateKey(CreateKey { id, record, .. }) => {
-            let (name, role, owner) = (&record.name, unit_of(record.role), &record.owner);
+        Command::RedeemLink(link) => format!("key {}", link.id),
+        Command::CreateKey(CreateKey { id, record, .. }) => {
+            let name = &record.name;
+            let role = unit_of(record.role);
+            let owner = &record.owner;
             format!("key {id} of {name}, {role}, owner {owner}")
         }
-        Command::SetEgress(SetEgress { vm, change }) => format!("VM {vm}, {}", policy_words(change)),
+        Command::SetEgress(SetEgress { vm, change }) => {
+            format!("VM {vm}, {}", policy_words(change))
+        }
         Command::SetEgressLimit(SetEgressLimit { owner, limit }) => match limit {
             Some(limit) => format!("owner {owner}, {limit}"),
             None => format!("owner {owner}, no limit"),
         },
-        Command::PutSecret(PutSecret { name, .. }) | Command::DeleteSecret(DeleteSecret { name }) => made(by, format!("secret {name}")),
+        Command::PutSecret(PutSecret { name, .. })
+        | Command::DeleteSecret(DeleteSecret { name }) => made(by, format!("secret {name}")),
         Command::SetServing(SetServing { vm, change }) => format!("VM {vm}, {change:?}"),
-        Command::RevokeCertificate(RevokeCertificate { certificate }) => format!("certificate {certificate}"),
-        Command::ReplaceAuthority(ReplaceAuthority { is_compromised, .. }) => match is_compromised {
-            true => "authority, compromised".to_owned(),
-            false => "authority".to_owned(),
-        },
+        Command::RevokeCertificate(RevokeCertificate { certificate }) => {
+            format!("certificate {certificate}")
+        }
+        Command::ReplaceAuthority(ReplaceAuthority { is_compromised, .. }) => {
+            if *is_compromised {
+                "authority, compromised".to_owned()
+            } else {
+                "authority".to_owned()
+            }
+        }
+
         Command::Join(Join { name, address, .. }) => format!("node {name} at {address}"),
         Command::LabelNode(LabelNode { node, .. })
         | Command::CordonNode(CordonNode { node, .. })
@@ -54,8 +69,10 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::ReclaimDevice(ReclaimDevice { node, address }) => {
             format!("device {address} of node {node}")
         }
+
         Command::ImportImage(ImportImage { name, .. }) => made(by, format!("image {name}")),
-        Command::DeleteImage(DeleteImage { image }) | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
+        Command::DeleteImage(DeleteImage { image })
+        | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
             format!("image {image}")
         }
         Command::CreateVm(CreateVm { name, .. }) => made(by, format!("VM {name}")),
@@ -79,6 +96,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::WarmSnapshot(WarmSnapshot { snapshot, .. })
         | Command::ReplicateSnapshot(ReplicateSnapshot { snapshot, .. })
         | Command::DeleteSnapshot(DeleteSnapshot { snapshot }) => format!("snapshot {snapshot}"),
+
         Command::Share(Share { object, with, stop }) => {
             let what = called(object);
             let with = with.as_deref().unwrap_or("everyone");
@@ -86,27 +104,39 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
             format!("{what}, {shared} with {with}")
         }
         Command::CreateLease(CreateLease { id, .. }) => made(by, format!("lease {id}")),
-        Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => format!("lease {lease}"),
-        Command::StartMap(StartMap { id, source, .. }) => format!("map {id} of {}", forked(by, source)),
-        Command::CancelMap(CancelMap { map }) | Command::DeleteMap(DeleteMap { map, .. }) => format!("map {map}"),
+        Command::RenewLease(RenewLease { lease }) | Command::EndLease(EndLease { lease }) => {
+            format!("lease {lease}")
+        }
+        Command::StartMap(StartMap { id, source, .. }) => {
+            format!("map {id} of {}", forked(by, source))
+        }
+        Command::CancelMap(CancelMap { map }) | Command::DeleteMap(DeleteMap { map, .. }) => {
+            format!("map {map}")
+        }
         Command::SetLock(command) => format!("lease {}", command.lease),
-        Command::TagTemplate(command) => format!("snapshot {}, template {}", command.snapshot, command.template),
+        Command::TagTemplate(command) => format!(
+            "snapshot {}, template {}",
+            command.snapshot, command.template
+        ),
         Command::DeleteTemplate(command) => made(by, format!("template {}", command.template)),
-        Command::CreateBuild(command) => format!("build {} of template {}", command.id, command.spec.template),
+        Command::CreateBuild(command) => {
+            format!("build {} of template {}", command.id, command.spec.template)
+        }
         Command::AdvanceBuild(command) => format!("build {}", command.build),
         Command::ImportSnapshot(command) => format!("snapshot {}", command.name),
         Command::SetLife(SetLife { object, .. }) => called(object),
         Command::SetQuota(SetQuota { owner, .. }) | Command::DeleteQuota(DeleteQuota { owner }) => {
             format!("quota of {owner}")
         }
-        // A token has an id but no name. The commands below come from nodes, not from users: they have no description.
         Command::CreateToken(CreateToken { id, .. }) => format!("token {id}"),
+        // `authority::finish` describes this command itself.
+        Command::FinishAuthority(_) => String::new(),
+
+        // These commands come from nodes, not from users.
         Command::Found(_)
         | Command::WithdrawJoin(_)
         | Command::ForgetNewcomers(_)
         | Command::MoveNode(_)
-        // `authority::finish` describes this command itself.
-        | Command::FinishAuthority(_)
         | Command::SignWithNewAuthority(_)
         | Command::ReportTrust(_)
         | Command::ReportNode(_)
@@ -183,8 +213,9 @@ pub(super) fn forked(by: &Actor, source: &ForkSource) -> String {
 
 /// Adds the owner to `subject` if an administrator creates an object for somebody else.
 pub(super) fn made(by: &Actor, subject: String) -> String {
-    match by.is_admin && by.owner != LOCAL_OWNER {
-        true => format!("{subject}, owner {}", by.owner),
-        false => subject,
+    if by.is_admin && by.owner != LOCAL_OWNER {
+        format!("{subject}, owner {}", by.owner)
+    } else {
+        subject
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Actor, AdvanceBuild, BuildId, BuildSpec, BuildState, CreateBuild, DEFAULT_TAG, DeleteTemplate,
-    NodeId, Response as Outcome, TagTemplate, names,
+    NodeId, Requester, Response as Outcome, TagTemplate, names,
 };
 use proto::v1::{
     Build, CancelBuildRequest, CreateBuildRequest, DeleteTemplateRequest, DeleteTemplateResponse,
@@ -56,37 +56,14 @@ impl TemplateService for TemplateApi {
         let requester = role(&request).and_then(requester);
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let CreateBuildRequest {
-            template,
-            tags,
-            cpus,
-            memory_bytes,
-            free_bytes,
-            ..
-        } = request;
-        if free_bytes > MAX_FREE_BYTES {
+        if request.free_bytes > MAX_FREE_BYTES {
             return Err(invalid("freeBytes", "must be at most 1 TiB").into());
         }
+
         let command = CreateBuild {
             id: BuildId(Ulid::new().0),
-            node: self.node_for(&by.owner, &template),
-            spec: BuildSpec {
-                template,
-                tags: if tags.is_empty() {
-                    vec![DEFAULT_TAG.to_owned()]
-                } else {
-                    tags
-                },
-                cpus: if cpus == 0 { CPUS } else { cpus },
-                memory_bytes: if memory_bytes == 0 {
-                    MEMORY_BYTES
-                } else {
-                    memory_bytes
-                },
-                free_bytes: free_bytes.max(MIN_FREE_BYTES),
-                min_free_bytes: free_bytes,
-                requester,
-            },
+            node: self.node_for(&by.owner, &request.template),
+            spec: build_spec(request, requester),
         };
         self.build_message(
             &by,
@@ -200,7 +177,7 @@ impl TemplateApi {
             .cluster
             .candidates(self.host.room())
             .into_iter()
-            .map(|one| one.node);
+            .map(|candidate| candidate.node);
         let open = online.filter(|node| state.nodes.get(node).is_some_and(|node| node.schedulable));
         open.max_by_key(|node| Sha256::digest(format!("{owner}/{template}/{node}")))
             .unwrap_or(self.cluster.here())
@@ -213,5 +190,29 @@ impl TemplateApi {
         let state = self.cluster.state();
         let build = names::build(&state, by, &id.to_string()).map_err(ApiError::from)?;
         Ok(Response::new(convert::build(&state, build)))
+    }
+}
+
+/// Reads a request for a build, and fills in the defaults.
+fn build_spec(request: CreateBuildRequest, requester: Option<Requester>) -> BuildSpec {
+    let mut tags = request.tags;
+    if tags.is_empty() {
+        tags.push(DEFAULT_TAG.to_owned());
+    }
+
+    BuildSpec {
+        template: request.template,
+        tags,
+        cpus: match request.cpus {
+            0 => CPUS,
+            cpus => cpus,
+        },
+        memory_bytes: match request.memory_bytes {
+            0 => MEMORY_BYTES,
+            bytes => bytes,
+        },
+        free_bytes: request.free_bytes.max(MIN_FREE_BYTES),
+        min_free_bytes: request.free_bytes,
+        requester,
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use domain::{
-    Actor, CHILD_BYTES, Candidate, CaptureMode, Command, MoveVm, NodeId, OperationId, Power,
-    ResetVm, State, SuspendVm, names,
+    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, ResetVm, State,
+    SuspendVm, names,
 };
 use proto::v1::{
     MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
@@ -47,23 +47,19 @@ impl Transitions {
                 problem: "name the snapshot to go back to".to_owned(),
             });
         }
+
         let (of, name) = vm_and_name(&request.snapshot);
         let to = Some((name.to_owned(), of.map(str::to_owned)));
-        let change = |operation| {
-            ResetVm {
-                operation,
-                vm: request.vm.clone(),
-                to,
-                paused: request.paused,
-                expires_at: self.coordinator.expiry(),
-            }
-            .into()
+        let command = ResetVm {
+            to,
+            paused: request.paused,
+            ..self.resume_command(&request.vm)
         };
         let source = names::snapshot_of(&self.cluster.state(), by, name, of)
             .ok()
             .map(|found| Parent::Snapshot(found.id));
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, 0, deadline);
-        self.reset_to(&mut room, &request.vm, source, change).await
+        self.reset_to(&mut room, source, command).await
     }
 
     /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended.
@@ -78,46 +74,47 @@ impl Transitions {
         audit::about(|| format!("VM {vm}, Resume"));
         let state = self.cluster.read(deadline).await?;
         let found = names::vm(&state, by, vm)?;
-        let domain::VmSource::Snapshot(moment) = found.source else {
+        let domain::VmSource::Snapshot(snapshot) = found.source else {
             return Ok(None);
         };
         if found.power != Power::Suspended {
             return Ok(None);
         }
-        let change = |operation| {
-            ResetVm {
-                operation,
-                vm: vm.to_owned(),
-                to: None,
-                paused: false,
-                expires_at: self.coordinator.expiry(),
-            }
-            .into()
-        };
-        let source = Some(Parent::Snapshot(moment));
+        let source = Some(Parent::Snapshot(snapshot));
 
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
         loop {
             room.wait_for_room(&|state, candidates| check_room(state, candidates, found.node))
                 .await?;
-            match self.reset_to(&mut room, vm, source, change).await {
+            let command = self.resume_command(vm);
+            match self.reset_to(&mut room, source, command).await {
                 Ok(resumed) => return Ok(Some(resumed)),
                 Err(error) => room.retry_after(error).await?,
             }
         }
     }
 
+    /// A reset that names no snapshot, which resumes a suspended VM. Each call gives a new operation.
+    fn resume_command(&self, vm: &str) -> ResetVm {
+        ResetVm {
+            operation: OperationId::from_ulid(Ulid::new().0),
+            vm: vm.to_owned(),
+            to: None,
+            paused: false,
+            expires_at: self.coordinator.expiry(),
+        }
+    }
+
     async fn reset_to(
         &self,
         room: &mut RoomRequest<'_>,
-        vm: &str,
         source: Option<Parent>,
-        change: impl FnOnce(OperationId) -> Command,
+        command: ResetVm,
     ) -> Result<ResetVmResponse, ApiError> {
         let RoomRequest { by, deadline, .. } = *room;
         let arrived = Instant::now();
-        let operation = OperationId::from_ulid(Ulid::new().0);
-        let notified = match (names::vm(&self.cluster.state(), by, vm), source) {
+        let operation = command.operation;
+        let notified = match (names::vm(&self.cluster.state(), by, &command.vm), source) {
             // Only the owner can reset a VM: prepare nothing for other callers.
             (Ok(vm), Some(source))
                 if vm.ownership.is_ruled_by(by) && !self.cluster.is_repeated(by, &room.key) =>
@@ -133,14 +130,15 @@ impl Transitions {
             _ => None,
         };
 
-        let committed = room.commit(change(operation)).await?;
+        let committed = room.commit(command.into()).await?;
         let ended = self
             .coordinator
             .wait_for_result(committed, deadline)
             .await?;
+
         let result = ended.results.get(&0);
         let running = result.map_or(0, |result| result.running_us);
-        let ahead = match notified {
+        let node_delay = match notified {
             Some(notified) => notified
                 .await
                 .map_or_else(|_| arrived.elapsed(), |at: Instant| at - arrived),
@@ -150,7 +148,8 @@ impl Transitions {
         Ok(ResetVmResponse {
             operation: ended.id.to_string(),
             vm: Some(self.observer.vm_message(by, id).await?),
-            running_ms: convert::ms(running) + ahead.min(arrived.elapsed()).as_secs_f64() * 1e3,
+            running_ms: convert::ms(running)
+                + node_delay.min(arrived.elapsed()).as_secs_f64() * 1e3,
         })
     }
 
@@ -171,7 +170,8 @@ impl Transitions {
             self.coordinator
                 .prepare(vm.node, operation, source, vec![], CaptureMode::Auto);
         }
-        let change = SuspendVm {
+
+        let command = SuspendVm {
             operation,
             vm: request.vm,
             mode: CaptureMode::Auto,
@@ -180,7 +180,7 @@ impl Transitions {
         .into();
         let ended = self
             .coordinator
-            .run_operation(by, key, change, deadline)
+            .run_operation(by, key, command, deadline)
             .await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         self.observer.vm_message(by, id).await
@@ -193,7 +193,7 @@ impl Transitions {
         deadline: Instant,
     ) -> Result<MoveVmResponse, ApiError> {
         let key = request_key(&request, |request| &mut request.request_id);
-        let change = MoveVm {
+        let command = MoveVm {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: request.vm,
             node: Some(request.node).filter(|node| !node.is_empty()),
@@ -203,7 +203,7 @@ impl Transitions {
         .into();
         let ended = self
             .coordinator
-            .run_operation(by, key, change, deadline)
+            .run_operation(by, key, command, deadline)
             .await?;
         let id = ended.vm.unwrap_or_else(|| ended.id.child(0));
         Ok(MoveVmResponse {

@@ -7,7 +7,7 @@ use std::{
 
 use domain::{
     self as model, Actor, Candidate, CreateVm, DeleteVm, GuestAgent, ObjectId, PowerAction,
-    ProtectVm, Response as Outcome, SetPower, State, VmId, names, version::SECOND,
+    ProtectVm, Response as Outcome, SetPower, VmId, names, version::SECOND,
 };
 use futures::StreamExt as _;
 use proto::{
@@ -50,7 +50,7 @@ use super::{
 };
 use crate::{
     convert::{self, spec},
-    errors::ApiError,
+    errors::{ApiError, invalid},
     host::Host,
     node::from_node,
 };
@@ -78,79 +78,12 @@ from_node! {
 impl VmService for VmApi {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;
-        let mut request = request.into_inner();
+        let request = request.into_inner();
         let by = for_owner(by, &request.owner)?;
         has_room(&self.host)?;
         let key = request_key(&request, |request| &mut request.request_id);
 
-        let life = life(&self.cluster, request.keep.as_ref())?;
-        let ha = spec::ha(request.on_host_loss())? == Some(true);
-        let node_ports = self.node_ports(&request, deadline).await?;
-        let attach = attach(
-            &self.cluster,
-            &request.layers,
-            request.devices.as_ref(),
-            deadline,
-        )
-        .await?;
-        let network = request.network.as_ref();
-        let egress = policy_change(
-            &self.cluster,
-            network.and_then(|network| network.egress.as_ref()),
-            deadline,
-        )
-        .await?;
-        let serving = serving(
-            &self.cluster,
-            request.sleep_after_ms,
-            request.sandbox.as_ref(),
-            request.keep.as_ref(),
-            deadline,
-        )
-        .await?;
-        let boots_from_disk = self.boots_from_disk(&by, &request.image, deadline).await?;
-        let spec = spec::of_request(&request, boots_from_disk.is_some(), &attach)?;
-        let first = request.first_boot.as_ref();
-        if let Some(settings) = first.and_then(|first| first.container.as_ref()) {
-            check_container_settings(&self.cluster, &by, &request.image, settings, deadline)
-                .await?;
-        }
-        let first_boot = match (boots_from_disk, request.first_boot.take()) {
-            (Some(agent), first) => Some(spec::first_boot(first.unwrap_or_default(), agent)),
-            (None, first) => first.map(|first| spec::first_boot(first, GuestAgent::ForkyPig)),
-        };
-        if first_boot.is_some() {
-            self.cluster
-                .require_version(
-                    SECOND,
-                    deadline,
-                    "a VM cannot have settings for its first boot",
-                )
-                .await?;
-        }
-        let installs_agent = boots_from_disk.is_some()
-            && first_boot
-                .as_ref()
-                .is_some_and(|first| first.installs_agent);
-        let command = CreateVm {
-            id: VmId(Ulid::new().0),
-            name: request.name,
-            image: request.image,
-            node: Some(request.node).filter(|node| !node.is_empty()),
-            constraints: convert::constraints(request.constraints),
-            candidates: self.cluster.candidates(self.host.room()),
-            spec,
-            labels: request.labels,
-            life,
-            schedule: request.snapshots.map(spec::schedule),
-            ha,
-            group: Some(request.group).filter(|group| !group.is_empty()),
-            node_ports,
-            first_boot,
-            attach,
-            serving,
-            egress,
-        };
+        let new = self.validate(&by, &request, deadline).await?;
 
         let room = RoomRequest::new(
             &self.cluster,
@@ -161,17 +94,19 @@ impl VmService for VmApi {
             deadline,
         );
         let id = match self
-            .create_when_room(room, &command, request.keep.as_ref())
+            .create_when_room(room, &new.command, request.keep.as_ref())
             .await?
         {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         let mut lacks_agent = false;
         if request.wait {
             wait_for_power_state(&self.cluster, id, deadline).await?;
             wait_for_layers(&self.cluster, id, deadline).await?;
-            lacks_agent = installs_agent && !self.waiter.wait_for_first_boot(id, deadline).await?;
+            lacks_agent =
+                new.installs_agent && !self.waiter.wait_for_first_boot(id, deadline).await?;
         }
         let mut vm = self.observer.vm_message(&by, id).await?;
         vm.warnings.extend(lacks_agent.then(|| NO_AGENT.to_owned()));
@@ -191,34 +126,41 @@ impl VmService for VmApi {
             .iter()
             .map(|id| id.parse())
             .collect::<Result<BTreeSet<VmId>, _>>();
-        let ids = ids.map_err(|_| crate::errors::invalid("ids", "must be complete ids of VMs"))?;
+        let ids = ids.map_err(|_| invalid("ids", "must be complete ids of VMs"))?;
+
         let only_here = request.get_ref().local.then(|| self.cluster.here());
         let state = match only_here {
             Some(_) => self.cluster.state(),
             None => self.cluster.read(deadline).await?,
         };
-        let fresh = self.observer.observe_vms(&state, None).await;
+        let observed = self.observer.observe_vms(&state, None).await;
         // This node is online, even if no leader knows it.
         let online = match only_here {
             Some(node) => Some(BTreeSet::from([node])),
             None => self.cluster.heartbeats.online(),
         };
-        let seen = state.vms.by_name();
-        let seen = seen.filter(|vm| vm.ownership.is_seen_by(&by));
-        let seen = seen.filter(|vm| only_here.is_none_or(|node| vm.node == node));
-        let seen = seen.filter(|vm| ids.is_empty() || ids.contains(&vm.id));
-        let seen: Vec<Arc<model::Vm>> = seen.cloned().collect();
-        let shown = move |vm: &Arc<_>| Some(message(&state, &by, vm, &fresh, online.as_ref()));
-        let part_of = |vms| ListVmsResponse { vms };
-        Ok(Response::new(in_parts(seen, shown, part_of)))
+
+        let listed = state
+            .vms
+            .by_name()
+            .filter(|vm| vm.ownership.is_seen_by(&by))
+            .filter(|vm| only_here.is_none_or(|node| vm.node == node))
+            .filter(|vm| ids.is_empty() || ids.contains(&vm.id))
+            .cloned()
+            .collect();
+        Ok(Response::new(in_parts(
+            listed,
+            move |vm: &Arc<_>| Some(message(&state, &by, vm, &observed, online.as_ref())),
+            |vms| ListVmsResponse { vms },
+        )))
     }
 
     async fn get_vm(&self, request: Request<GetVmRequest>) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;
-        let named = request.into_inner().vm;
-        audit::about(|| format!("VM {named}"));
+        let name = request.into_inner().vm;
+        audit::about(|| format!("VM {name}"));
         let state = self.cluster.read(deadline).await?;
-        let vm = names::vm(&state, &by, &named).map_err(ApiError::from)?;
+        let vm = names::vm(&state, &by, &name).map_err(ApiError::from)?;
         self.observer
             .vm_message(&by, vm.id)
             .await
@@ -232,24 +174,10 @@ impl VmService for VmApi {
     ) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
-        let action = match request.action() {
-            Action::Start => PowerAction::Start,
-            Action::Stop => PowerAction::Stop,
-            Action::ForceStop => PowerAction::ForceStop,
-            Action::Pause => PowerAction::Pause,
-            Action::Resume => PowerAction::Resume,
-            Action::Restart => PowerAction::Restart,
-            Action::Unspecified => {
-                let problem = "must be start, stop, pause, resume or restart".to_owned();
-                return Err(ApiError::InvalidField {
-                    field: "action",
-                    problem,
-                }
-                .into());
-            }
-        };
+        let action = power_action(request.action())?;
         let no_wait = request.no_wait;
         let key = request_key(&request, |request| &mut request.request_id);
+
         if action == PowerAction::Resume
             && let Some(resumed) = self
                 .transitions
@@ -258,23 +186,17 @@ impl VmService for VmApi {
         {
             return Ok(Response::new(resumed.vm.unwrap_or_default()));
         }
-        let id = match self
-            .cluster
-            .change(
-                &by,
-                key,
-                SetPower {
-                    vm: request.vm,
-                    action,
-                }
-                .into(),
-                deadline,
-            )
-            .await?
-        {
+
+        let command = SetPower {
+            vm: request.vm,
+            action,
+        }
+        .into();
+        let id = match self.cluster.change(&by, key, command, deadline).await? {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         if !no_wait {
             wait_for_power_state(&self.cluster, id, deadline).await?;
         }
@@ -380,13 +302,13 @@ impl VmService for VmApi {
         request: Request<GetGroupRequest>,
     ) -> Result<Response<Group>, Status> {
         let (by, deadline) = asked(&request)?;
-        let named = request.into_inner().group;
-        audit::about(|| format!("group {named}"));
+        let name = request.into_inner().group;
+        audit::about(|| format!("group {name}"));
         let state = self.cluster.read(deadline).await?;
-        let members = names::group(&state, &by, &named).map_err(ApiError::from)?;
+        let members = names::group(&state, &by, &name).map_err(ApiError::from)?;
         let online = self.cluster.heartbeats.online();
-        let shown = group::message(&state, &by, &members, online.as_ref());
-        Ok(Response::new(shown))
+        let group = group::message(&state, &by, &members, online.as_ref());
+        Ok(Response::new(group))
     }
 
     async fn delete_group(
@@ -438,6 +360,7 @@ impl VmService for VmApi {
         audit::about(|| format!("VM {}", first.vm));
         let state = self.cluster.read(deadline).await?;
         let vm = names::vm(&state, &by, &first.vm).map_err(ApiError::from)?;
+
         if vm.node == self.cluster.here() {
             let answers = console::open(&self.guests, vm.id, first.input, inputs)?;
             return Ok(Response::new(while_seen(
@@ -447,6 +370,7 @@ impl VmService for VmApi {
                 answers,
             )));
         }
+
         let mut client = self.cluster.client(&state, vm.node).await?;
         let carried = ConsoleRequest {
             vm: vm.id.to_string(),
@@ -475,6 +399,7 @@ impl VmService for VmApi {
         audit::about(|| format!("VM {}", request.vm));
         let state = self.cluster.read(deadline).await?;
         let vm = names::vm(&state, &by, &request.vm).map_err(ApiError::from)?;
+
         if vm.node == self.cluster.here() {
             let chunks = console_log::stream_log(&self.guests, vm.id, request.follow)?;
             let chunks = chunks.map(|chunk| Ok(ReadLogsResponse { chunk: chunk? }));
@@ -485,6 +410,7 @@ impl VmService for VmApi {
                 chunks.boxed(),
             )));
         }
+
         let console = ReadConsoleRequest {
             vm: vm.id.to_string(),
             follow: request.follow,
@@ -501,7 +427,95 @@ impl VmService for VmApi {
     }
 }
 
+/// A valid request for a VM.
+struct NewVm {
+    command: CreateVm,
+    /// True if the first boot installs the guest's agent on the disk, which can fail.
+    installs_agent: bool,
+}
+
 impl VmApi {
+    /// Checks a request for a VM, and turns it into a command.
+    async fn validate(
+        &self,
+        by: &Actor,
+        request: &CreateVmRequest,
+        deadline: Instant,
+    ) -> Result<NewVm, ApiError> {
+        let cluster = &self.cluster;
+        let keep = request.keep.as_ref();
+        let lifetime = life(cluster, keep)?;
+        let ha = spec::ha(request.on_host_loss())? == Some(true);
+        let node_ports = self.node_ports(request, deadline).await?;
+        let attach = attach(cluster, &request.layers, request.devices.as_ref(), deadline).await?;
+
+        let network = request.network.as_ref();
+        let policy = network.and_then(|network| network.egress.as_ref());
+        let egress = policy_change(cluster, policy, deadline).await?;
+        let sandbox = request.sandbox.as_ref();
+        let serving = serving(cluster, request.sleep_after_ms, sandbox, keep, deadline).await?;
+
+        let boots_from_disk = self.boots_from_disk(by, &request.image, deadline).await?;
+        let spec = spec::of_request(request, boots_from_disk.is_some(), &attach)?;
+        let first_boot = self
+            .first_boot(by, request, boots_from_disk, deadline)
+            .await?;
+        let installs_agent = boots_from_disk.is_some()
+            && first_boot
+                .as_ref()
+                .is_some_and(|first| first.installs_agent);
+
+        let command = CreateVm {
+            id: VmId(Ulid::new().0),
+            name: request.name.clone(),
+            image: request.image.clone(),
+            node: Some(request.node.clone()).filter(|node| !node.is_empty()),
+            constraints: convert::constraints(request.constraints.clone()),
+            candidates: cluster.candidates(self.host.room()),
+            spec,
+            labels: request.labels.clone(),
+            life: lifetime,
+            schedule: request.snapshots.map(spec::schedule),
+            ha,
+            group: Some(request.group.clone()).filter(|group| !group.is_empty()),
+            node_ports,
+            first_boot,
+            attach,
+            serving,
+            egress,
+        };
+        Ok(NewVm {
+            command,
+            installs_agent,
+        })
+    }
+
+    /// Returns the settings for a VM's first boot. A VM that boots from its disk always has them.
+    async fn first_boot(
+        &self,
+        by: &Actor,
+        request: &CreateVmRequest,
+        boots_from_disk: Option<GuestAgent>,
+        deadline: Instant,
+    ) -> Result<Option<model::FirstBoot>, ApiError> {
+        if boots_from_disk.is_none() && request.first_boot.is_none() {
+            return Ok(None);
+        }
+
+        let settings = request.first_boot.clone().unwrap_or_default();
+        if let Some(container) = &settings.container {
+            check_container_settings(&self.cluster, by, &request.image, container, deadline)
+                .await?;
+        }
+        let refusal = "a VM cannot have settings for its first boot";
+        self.cluster
+            .require_version(SECOND, deadline, refusal)
+            .await?;
+
+        let agent = boots_from_disk.unwrap_or(GuestAgent::ForkyPig);
+        Ok(Some(spec::first_boot(settings, agent)))
+    }
+
     /// Proposes a new VM once a node has room for it. Its lifetime counts from then.
     async fn create_when_room(
         &self,
@@ -547,15 +561,13 @@ impl VmApi {
         image: &str,
         deadline: Instant,
     ) -> Result<Option<GuestAgent>, ApiError> {
-        let look = |state: &State| {
-            let image = names::image(state, by, image).ok()?;
-            Some(image.firmware.map(|_| image.guest_agent))
-        };
         // An image never changes, so an old state is as good as the latest if it has the image.
-        if let Some(found) = look(&self.cluster.state()) {
-            return Ok(found);
+        let mut state = self.cluster.state();
+        if names::image(&state, by, image).is_err() {
+            state = self.cluster.read(deadline).await?;
         }
-        Ok(look(&*self.cluster.read(deadline).await?).flatten())
+        let image = names::image(&state, by, image).ok();
+        Ok(image.and_then(|image| image.firmware.map(|_| image.guest_agent)))
     }
 
     /// Returns the ports of the node that the request maps to ports of the VM.
@@ -576,5 +588,20 @@ impl VmApi {
             )
             .await?;
         Ok(ports)
+    }
+}
+
+fn power_action(action: Action) -> Result<PowerAction, ApiError> {
+    match action {
+        Action::Start => Ok(PowerAction::Start),
+        Action::Stop => Ok(PowerAction::Stop),
+        Action::ForceStop => Ok(PowerAction::ForceStop),
+        Action::Pause => Ok(PowerAction::Pause),
+        Action::Resume => Ok(PowerAction::Resume),
+        Action::Restart => Ok(PowerAction::Restart),
+        Action::Unspecified => Err(invalid(
+            "action",
+            "must be start, stop, pause, resume or restart",
+        )),
     }
 }

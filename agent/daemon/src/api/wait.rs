@@ -13,7 +13,8 @@ use trust::audit;
 
 use super::{cluster_access::ClusterAccess, completion::failure_of, observe::Observer};
 use crate::{
-    errors::ApiError,
+    cluster::peers::PeerClient,
+    errors::{ApiError, invalid},
     node::from_node,
     vms::{
         Vms,
@@ -51,10 +52,6 @@ impl Waiter {
         request: WaitVmRequest,
         deadline: Instant,
     ) -> Result<Vm, ApiError> {
-        let invalid = |field, problem: &str| ApiError::InvalidField {
-            field,
-            problem: problem.to_owned(),
-        };
         let ports = 1..=u32::from(u16::MAX);
         let (met, inside): (Met, _) = match request.until() {
             WaitFor::Running => (runs, None),
@@ -67,6 +64,7 @@ impl Waiter {
                 return Err(invalid("until", problem));
             }
         };
+
         audit::about(|| format!("VM {}", request.vm));
         let id = names::vm(&*self.cluster.read(deadline).await?, by, &request.vm)?.id;
         loop {
@@ -92,9 +90,9 @@ impl Waiter {
         deadline: Instant,
     ) -> Result<Vm, ApiError> {
         let waited = self.cluster.wait_for(deadline, |state| {
-            let there = state.vms.get(&id);
+            let vm = state.vms.get(&id);
             // The VM may have been deleted, or may not be shared with the caller any more.
-            let Some(vm) = there.filter(|vm| vm.ownership.is_seen_by(by)) else {
+            let Some(vm) = vm.filter(|vm| vm.ownership.is_seen_by(by)) else {
                 return Some(Err(ApiError::from(Rejection::NotFound {
                     kind: ObjectKind::Vm,
                     name: request.vm.clone(),
@@ -131,43 +129,28 @@ impl Waiter {
         let Some(vm) = state.vms.get(&id) else {
             return Ok(false);
         };
-        let never = |problem| ApiError::Guest {
+
+        let waited = if vm.node == self.cluster.here() {
+            in_guest(self, id, port, deadline.min(Instant::now() + TURN)).await
+        } else {
+            let client = self.cluster.client(&state, vm.node).await?;
+            in_remote_guest(client, id, port, deadline).await
+        };
+
+        let problem = match waited {
+            Waited::Met => return Ok(true),
+            Waited::Open => return Ok(false),
+            Waited::Never(why) => GuestUnreachable::Unsound(why),
+            Waited::Absent => GuestUnreachable::Absent,
+        };
+        Err(ApiError::Guest {
             vm: name.to_owned(),
             problem,
-        };
-        if vm.node == self.cluster.here() {
-            let turn = deadline.min(Instant::now() + TURN);
-            return match in_guest(self, id, port, turn).await {
-                Waited::Met => Ok(true),
-                Waited::Never(why) => Err(never(GuestUnreachable::Unsound(why))),
-                Waited::Absent => Err(never(GuestUnreachable::Absent)),
-                Waited::Open => Ok(false),
-            };
-        }
-        let asked = WaitGuestRequest {
-            vm: id.to_string(),
-            port,
-        };
-        let mut client = self.cluster.client(&state, vm.node).await?;
-        match timeout_at(deadline, client.wait_guest(asked)).await {
-            Ok(Ok(answer)) => match answer.into_inner() {
-                WaitGuestResponse { absent: true, .. } => Err(never(GuestUnreachable::Absent)),
-                WaitGuestResponse {
-                    met, never: why, ..
-                } if why.is_empty() => Ok(met),
-                WaitGuestResponse { never: why, .. } => Err(never(GuestUnreachable::Unsound(why))),
-            },
-            Ok(Err(status)) => {
-                tracing::debug!(%status, "a node could not wait for a guest; trying again");
-                sleep(PAUSE).await;
-                Ok(false)
-            }
-            Err(_) => Ok(false),
-        }
+        })
     }
 
-    /// Waits until the guest has applied the settings of its first boot, which includes all of cloud-init, or until the VM
-    /// has ended. Returns false if the guest has no agent.
+    /// Waits until the guest has applied the settings of its first boot, which includes all of cloud-init, or until the
+    /// VM has ended. Returns false if the guest has no agent.
     pub(super) async fn wait_for_first_boot(
         &self,
         id: VmId,
@@ -175,8 +158,9 @@ impl Waiter {
     ) -> Result<bool, ApiError> {
         loop {
             let state = self.cluster.state();
-            let has_ended = |phase| matches!(phase, Phase::Stopped | Phase::Failed);
-            let Some(vm) = state.vms.get(&id).filter(|vm| !has_ended(vm.phase)) else {
+            let vm = state.vms.get(&id);
+            let Some(vm) = vm.filter(|vm| !matches!(vm.phase, Phase::Stopped | Phase::Failed))
+            else {
                 return Ok(true);
             };
             match self.wait_in_guest(id, &vm.name, 0, deadline).await {
@@ -203,6 +187,28 @@ pub(super) async fn in_guest(waiter: &Waiter, vm: VmId, port: u32, deadline: Ins
             other => other,
         },
         port => wait::listens(handle.guest(), port, deadline).await,
+    }
+}
+
+/// Asks another node to run [`in_guest`].
+async fn in_remote_guest(mut client: PeerClient, vm: VmId, port: u32, deadline: Instant) -> Waited {
+    let request = WaitGuestRequest {
+        vm: vm.to_string(),
+        port,
+    };
+    match timeout_at(deadline, client.wait_guest(request)).await {
+        Ok(Ok(answer)) => match answer.into_inner() {
+            WaitGuestResponse { absent: true, .. } => Waited::Absent,
+            WaitGuestResponse { never, .. } if !never.is_empty() => Waited::Never(never),
+            WaitGuestResponse { met: true, .. } => Waited::Met,
+            _ => Waited::Open,
+        },
+        Ok(Err(status)) => {
+            tracing::debug!(%status, "a node could not wait for a guest; trying again");
+            sleep(PAUSE).await;
+            Waited::Open
+        }
+        Err(_) => Waited::Open,
     }
 }
 

@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use domain::{Actor, Millis, Power, RequestKey, ServingChange, SetServing, State, VmId, names};
+use domain::{Actor, Millis, Power, ServingChange, SetServing, State, VmId, names};
 use tokio::time::Instant;
-use ulid::Ulid;
 
-use super::{cluster_access::ClusterAccess, transitions::Transitions};
+use super::{call::new_request_key, cluster_access::ClusterAccess, transitions::Transitions};
 use crate::{errors::ApiError, node::from_node, vms::activity::Activity};
 
 /// Shortest time-out of a sandbox that a request has resumed, as with E2B. A shorter one could pass during the request.
@@ -35,6 +34,7 @@ impl Waker {
         {
             return Ok(());
         }
+
         let usage = self.activity.of(id);
         let _only_caller = usage.turn().await;
         let settled = cluster.wait_for(deadline, |state| {
@@ -45,31 +45,23 @@ impl Waker {
             operation: None,
         })?;
         let Some(owner) = owner else { return Ok(()) };
-        let key = || RequestKey {
-            id: Ulid::new().to_string(),
-            body: [0; 32],
-        };
-        if cluster
-            .state()
-            .sandbox(id)
-            .is_some_and(|one| one.resumes && one.timeout < MIN_TIMEOUT)
-        {
-            let command = SetServing {
-                vm: id.to_string(),
-                change: ServingChange::Timeout(MIN_TIMEOUT),
-            };
-            cluster
-                .change(&owner, key(), command.into(), deadline)
-                .await?;
-        }
+
+        self.extend_timeout(&owner, id, deadline).await?;
         let queue_ms = cluster.state().sandbox(id).map_or(0, |_| gateway::QUEUE_MS);
         let Err(error) = self
             .transitions
-            .resume_suspended(&owner, key(), &id.to_string(), queue_ms, deadline)
+            .resume_suspended(
+                &owner,
+                new_request_key(),
+                &id.to_string(),
+                queue_ms,
+                deadline,
+            )
             .await
         else {
             return Ok(());
         };
+
         // Another node, or a user, may have been first.
         let is_awake = cluster.wait_for(deadline, |state| {
             (!state.is_switching(id)).then(|| owner_of_sleeper(state, id).is_none())
@@ -78,6 +70,30 @@ impl Waker {
             Some(true) => Ok(()),
             _ => Err(error),
         }
+    }
+
+    /// Gives a sandbox that requests resume a time-out of at least [`MIN_TIMEOUT`].
+    async fn extend_timeout(
+        &self,
+        owner: &Actor,
+        id: VmId,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        let is_short = self
+            .cluster
+            .state()
+            .sandbox(id)
+            .is_some_and(|sandbox| sandbox.resumes && sandbox.timeout < MIN_TIMEOUT);
+        if is_short {
+            let command = SetServing {
+                vm: id.to_string(),
+                change: ServingChange::Timeout(MIN_TIMEOUT),
+            };
+            self.cluster
+                .change(owner, new_request_key(), command.into(), deadline)
+                .await?;
+        }
+        Ok(())
     }
 
     /// Like [`Waker::wake`], for a VM that a user names. An unknown name is left to the caller's own checks.

@@ -1,7 +1,7 @@
 //! Decides whether a caller may make a call: compares its role with the permission that the call needs, and checks that
 //! its certificate still counts.
 
-use domain::{CertificateId, Forgotten, Millis, NodeId, State};
+use domain::{CertificateId, Millis, NodeId, Role, State};
 use tonic::codegen::http::HeaderValue;
 use trust::{
     authority::{User, unit_of},
@@ -31,10 +31,13 @@ pub(super) fn check_call(
         ApiError::Unsupported("this agent does not know this call: it may be too old".to_owned())
     })?;
     check_incarnation(call, incarnation, &node.cluster.identity)?;
-    let is_raft_member = |id| node.cluster.raft.status().takes_part(id);
-    let (state, now) = (node.cluster.state(), node.cluster.now());
+
+    let state = node.cluster.state();
+    let now = node.cluster.now();
     let known = authority::known(&node.cluster, &state);
-    let checked = check_permission(&peer.role, permission, &state, now, is_raft_member);
+    let checked = check_permission(&peer.role, permission, &state, now, |id| {
+        node.cluster.raft.status().takes_part(id)
+    });
     check_authority(peer, known.as_ref(), checked)
 }
 
@@ -62,14 +65,7 @@ pub(super) fn check_permission(
             }
         }
         (PeerRole::User(user), Permission::Role(least)) => {
-            match check_certificate(user, state, now) {
-                Ok(()) if user.role >= least => return Ok(()),
-                Ok(()) => {
-                    let (least, own) = (unit_of(least), unit_of(user.role));
-                    format!("this needs the role {least}, and {} is {own}", user.name)
-                }
-                Err(problem) => problem.to_string(),
-            }
+            return check_user(user, least, state, now);
         }
         (PeerRole::Joiner { .. }, _) => "a join token allows nothing but joining".to_owned(),
         (_, Permission::Token) => "joining needs a join token".to_owned(),
@@ -81,6 +77,21 @@ pub(super) fn check_permission(
         }
     };
     Err(ApiError::NotAllowed(refused))
+}
+
+/// Returns an error unless the user's certificate is valid and has at least the role `least`.
+fn check_user(user: &User, least: Role, state: &State, now: Millis) -> Result<(), ApiError> {
+    check_certificate(user, state, now)
+        .map_err(|problem| ApiError::NotAllowed(problem.to_string()))?;
+    if user.role >= least {
+        return Ok(());
+    }
+    Err(ApiError::NotAllowed(format!(
+        "this needs the role {}, and {} is {}",
+        unit_of(least),
+        user.name,
+        unit_of(user.role)
+    )))
 }
 
 /// Refuses callers whose certificate was signed by a replaced authority, or with a compromised key. The connection may
@@ -95,6 +106,7 @@ pub(super) fn check_authority(
     let (Some(shown), Some(known)) = (&peer.shown, known) else {
         return checked;
     };
+
     let (node, whose, hint) = match &peer.role {
         PeerRole::Node(id) => (
             Some(*id),
@@ -114,6 +126,7 @@ pub(super) fn check_authority(
         ),
         PeerRole::Joiner { .. } | PeerRole::Local => return checked,
     };
+
     match (known.standing(shown, node), &checked) {
         (Standing::Good, _) | (_, Err(ApiError::NodeRemoved(_))) => checked,
         (Standing::Replaced | Standing::Compromised, _) => {
@@ -131,12 +144,12 @@ pub(super) fn check_incarnation(
 ) -> Result<(), ApiError> {
     let own = identity.incarnation.to_string();
     let is_same = incarnation.is_some_and(|named| named.as_bytes() == own.as_bytes());
-    match call.starts_with(PEER_CALLS) && !is_same {
-        true => Err(ApiError::NotAllowed(
+    if call.starts_with(PEER_CALLS) && !is_same {
+        return Err(ApiError::NotAllowed(
             "the cluster was recovered or restored without this node".to_owned(),
-        )),
-        false => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// Why a user's certificate no longer counts. Each variant holds the certificate's id and the user's name.
@@ -160,12 +173,17 @@ pub fn check_certificate(
 ) -> Result<(), InvalidCertificate> {
     let recorded = state.certificates.get(&user.certificate);
     // The certificate may have been revoked in the state that was lost.
-    let is_older = |forgotten: &Forgotten| forgotten.is_older(user.certificate.0);
+    let is_forgotten = recorded.is_none()
+        && state
+            .forgotten
+            .as_ref()
+            .is_some_and(|forgotten| forgotten.is_older(user.certificate.0));
+
     let problem = if user.expires_at <= now {
         InvalidCertificate::Expired
     } else if recorded.is_some_and(|recorded| recorded.revoked_at.is_some()) {
         InvalidCertificate::Revoked
-    } else if recorded.is_none() && state.forgotten.as_ref().is_some_and(is_older) {
+    } else if is_forgotten {
         InvalidCertificate::Forgotten
     } else {
         return Ok(());

@@ -81,88 +81,74 @@ impl Draft {
 
     /// The command lacks the checksum of the stream.
     pub fn snapshot(&self, state: &State, manifest: &Manifest) -> ImportSnapshot {
-        let (machine, content) = (&manifest.machine, content(manifest));
-        let (mut images, mut reused) = (Vec::new(), Vec::new());
-        let mut find_or_add = |new: ImportImage| {
-            let mut own = state
-                .images
-                .values()
-                .filter(|old| old.ownership.owner == self.owner && old.nodes.contains(&self.node));
-            let found = own
-                .find(|old| is_same(old, &new) && !reused.contains(&old.id))
-                .map(|old| old.id);
-            let id = found.unwrap_or(new.id);
-            images.extend(found.is_none().then_some(new));
-            reused.push(id);
-            id
-        };
-        let has_network = machine
-            .devices
-            .iter()
-            .any(|device| device == Device::Network.name());
-        let mut spec = VmSpec {
-            image: find_or_add(self.image(&manifest.image)),
-            cpus: machine.cpus,
-            memory_bytes: manifest.memory_bytes(),
-            disk_bytes: machine.disk_bytes,
-            machine: if machine.machine_type == "microvm" {
-                MachineModel::Microvm
-            } else {
-                MachineModel::Q35
-            },
-            accelerator: content.accelerator,
-            cpu_model: Some(machine.cpu_model.clone()),
-            cmdline: machine.cmdline.clone(),
-            network: if has_network {
-                Network::User { egress: false }
-            } else {
-                Network::None
-            },
-            ..VmSpec::default()
-        };
-        let layers = &mut spec.attachments.layers;
-        for (slot, key) in &manifest.layers {
-            layers.slots.insert(
-                *slot,
-                find_or_add(ImportImage {
-                    is_layer: true,
-                    ..self.plain_image(Some(*key))
-                }),
-            );
-        }
-        for (path, mount) in &manifest.mounts {
-            let stacked = mount.slots.iter().map(|slot| layers.slots[slot]).collect();
-            layers.mounts.insert(
-                path.clone(),
-                Mount {
-                    layers: stacked,
-                    is_read_only: mount.read_only,
-                },
-            );
-        }
-        let step = |step: manifest::Step| HistoryStep {
-            name: step.name,
-            note: Note {
-                author: step.author,
-                message: step.message,
-            },
-            created_at: step.time_ms.min(LATEST_TIME),
-            added_bytes: step.added_bytes,
-        };
+        let content = content(manifest);
+        let mut images = ImageSet::new(state, self);
+        let image = images.find_or_add(self.image(&manifest.image));
+        let mut spec = vm_spec(manifest, image, content.accelerator);
+        self.attach_layers(manifest, &mut images, &mut spec);
+
         ImportSnapshot {
             operation: OperationId::from_ulid(Ulid::new().0),
             name: self.name.clone(),
             spec,
-            member: machine.member,
+            member: manifest.machine.member,
             content,
-            images,
+            images: images.added,
             note: Note {
                 author: self.author.clone(),
                 message: "imported".to_owned(),
             },
-            history: manifest.history.iter().cloned().map(step).collect(),
+            history: manifest.history.iter().cloned().map(history_step).collect(),
             node: self.node,
         }
+    }
+
+    fn attach_layers(&self, manifest: &Manifest, images: &mut ImageSet<'_>, spec: &mut VmSpec) {
+        let layers = &mut spec.attachments.layers;
+        for (slot, key) in &manifest.layers {
+            let layer = ImportImage {
+                is_layer: true,
+                ..self.plain_image(Some(*key))
+            };
+            layers.slots.insert(*slot, images.find_or_add(layer));
+        }
+
+        for (path, mount) in &manifest.mounts {
+            let mount = Mount {
+                layers: mount.slots.iter().map(|slot| layers.slots[slot]).collect(),
+                is_read_only: mount.read_only,
+            };
+            layers.mounts.insert(path.clone(), mount);
+        }
+    }
+}
+
+/// Chooses the image and the application layers of an imported snapshot.
+struct ImageSet<'a> {
+    /// The owner's images on this node that the snapshot does not use yet.
+    unused: Vec<&'a Image>,
+    /// The images that the import must create.
+    added: Vec<ImportImage>,
+}
+
+impl<'a> ImageSet<'a> {
+    fn new(state: &'a State, draft: &Draft) -> Self {
+        let own = state.images.values().filter(|image| {
+            image.ownership.owner == draft.owner && image.nodes.contains(&draft.node)
+        });
+        Self {
+            unused: own.map(|image| &**image).collect(),
+            added: Vec::new(),
+        }
+    }
+
+    fn find_or_add(&mut self, new: ImportImage) -> ImageId {
+        if let Some(index) = self.unused.iter().position(|old| is_same(old, &new)) {
+            return self.unused.remove(index).id;
+        }
+        let id = new.id;
+        self.added.push(new);
+        id
     }
 }
 
@@ -173,26 +159,72 @@ fn is_same(old: &Image, new: &ImportImage) -> bool {
             == (&new.cmdline, &new.ready_line, new.guest_agent, new.firmware)
 }
 
-fn content(manifest: &Manifest) -> Content {
-    let new = |kind: fn(FileId) -> FileName, key| FileUse {
+/// The machine of an archive, without its application layers.
+fn vm_spec(manifest: &Manifest, image: ImageId, accelerator: Accelerator) -> VmSpec {
+    let machine = &manifest.machine;
+    let has_network = machine
+        .devices
+        .iter()
+        .any(|device| device == Device::Network.name());
+
+    VmSpec {
+        image,
+        cpus: machine.cpus,
+        memory_bytes: manifest.memory_bytes(),
+        disk_bytes: machine.disk_bytes,
+        machine: if machine.machine_type == "microvm" {
+            MachineModel::Microvm
+        } else {
+            MachineModel::Q35
+        },
+        accelerator,
+        cpu_model: Some(machine.cpu_model.clone()),
+        cmdline: machine.cmdline.clone(),
+        network: if has_network {
+            Network::User { egress: false }
+        } else {
+            Network::None
+        },
+        ..VmSpec::default()
+    }
+}
+
+fn history_step(step: manifest::Step) -> HistoryStep {
+    HistoryStep {
+        name: step.name,
+        note: Note {
+            author: step.author,
+            message: step.message,
+        },
+        created_at: step.time_ms.min(LATEST_TIME),
+        added_bytes: step.added_bytes,
+    }
+}
+
+fn new_file(manifest: &Manifest, kind: fn(FileId) -> FileName, key: Key) -> FileUse {
+    FileUse {
         file: new_id(kind, key),
         bytes: manifest.files[&key].data_bytes,
-    };
+    }
+}
+
+fn content(manifest: &Manifest) -> Content {
     let files = SnapshotFiles {
         memory: manifest
             .memory_files()
-            .map(|key| new(FileName::Base, key))
+            .map(|key| new_file(manifest, FileName::Base, key))
             .collect(),
         disk: manifest
             .disk
             .iter()
-            .map(|key| new(FileName::Layer, *key))
+            .map(|key| new_file(manifest, FileName::Layer, *key))
             .collect(),
         added_bytes: manifest
             .snapshot_files()
             .map(|key| manifest.files[&key].data_bytes)
             .sum(),
     };
+
     let machine = manifest.machine.clone();
     Content {
         base: files.memory[0].file,

@@ -40,6 +40,14 @@ const CHUNK: usize = 1 << 20;
 /// The bytes of an answer, and the number of their pieces.
 type Chunks = (BoxStream<'static, io::Result<Bytes>>, usize);
 
+/// The open files of a snapshot, and their manifest.
+struct Description {
+    export: Arc<Export>,
+    manifest: Manifest,
+    /// The manifest as it is sent.
+    json: Vec<u8>,
+}
+
 from_node! {
     /// Streams snapshots.
     Exporter {
@@ -60,7 +68,7 @@ impl Exporter {
         let chunks = match request.selection {
             Some(Selection::DiskOnly(true)) => self.disk(snapshot).await?,
             Some(Selection::ManifestOnly(true)) => {
-                in_pieces(&self.describe(by, snapshot).await?.2.into())
+                in_pieces(&self.describe(by, snapshot).await?.json.into())
             }
             Some(Selection::Segment(name)) => {
                 let (export, mut parts) = self.open(snapshot).await?;
@@ -71,7 +79,7 @@ impl Exporter {
                 let earlier = self
                     .describe(by, names::snapshot(&state, by, &earlier)?)
                     .await?
-                    .1;
+                    .manifest;
                 self.archive(by, snapshot, Some(earlier)).await?
             }
             _ => self.archive(by, snapshot, None).await?,
@@ -79,7 +87,8 @@ impl Exporter {
         Ok(self.answers(by.clone(), snapshot.id, chunks))
     }
 
-    /// Ends with an error if the snapshot is deleted, because its pages may then be freed, or if it is no longer shared.
+    /// Ends with an error if the snapshot is deleted, because its pages may then be freed, or if it is no longer
+    /// shared.
     fn answers(
         &self,
         by: Actor,
@@ -94,7 +103,7 @@ impl Exporter {
                     .state()
                     .snapshots
                     .get(&id)
-                    .is_some_and(|one| one.ownership.is_seen_by(&by))
+                    .is_some_and(|snapshot| snapshot.ownership.is_seen_by(&by))
                 {
                     return Err(failed(StorageError::SnapshotGone).into());
                 }
@@ -117,11 +126,10 @@ impl Exporter {
             .filter(|_| !snapshot.nodes.is_empty());
         let content = content
             .ok_or_else(|| failed(io::Error::other("it is lost, or still being captured")))?;
-        let (state, storage, snapshot) = (
-            self.cluster.state(),
-            Arc::clone(&self.storage),
-            Arc::clone(snapshot),
-        );
+
+        let state = self.cluster.state();
+        let storage = Arc::clone(&self.storage);
+        let snapshot = Arc::clone(snapshot);
         let _pin = storage
             .obtain(snapshot.id, &content, Until::Whole)
             .await
@@ -134,6 +142,7 @@ impl Exporter {
         for image in images {
             storage.complete_image(&image).await.map_err(failed)?;
         }
+
         blocking(move || {
             let export = Export::open(&storage, &state, &snapshot, &content)?;
             export.candidates().map(|parts| (export, parts))
@@ -142,12 +151,11 @@ impl Exporter {
         .map_err(failed)
     }
 
-    /// Also returns the manifest as JSON.
     async fn describe(
         &self,
         by: &Actor,
         snapshot: &Arc<Snapshot>,
-    ) -> Result<(Arc<Export>, Manifest, Vec<u8>), ApiError> {
+    ) -> Result<Description, ApiError> {
         let (export, parts) = self.open(snapshot).await?;
         let mut manifest = Arc::clone(&export).manifest(parts).await.map_err(failed)?;
         manifest.history = self.history(by, snapshot);
@@ -159,7 +167,11 @@ impl Exporter {
                 ));
             }
             // An archive that no import would accept must not look like a backup.
-            Ok((export, Manifest::parse(&json)?, json))
+            Ok(Description {
+                export,
+                manifest: Manifest::parse(&json)?,
+                json,
+            })
         })
         .await
         .map_err(failed)
@@ -167,9 +179,9 @@ impl Exporter {
 
     fn history(&self, by: &Actor, snapshot: &Snapshot) -> Vec<Step> {
         let state = self.cluster.state();
-        let line = history::of_snapshot(&state, by, snapshot).into_iter();
-        let steps = line.flat_map(|one| {
-            std::iter::once(HistoryStep::of(one)).chain(one.imported.iter().cloned())
+        let ancestors = history::of_snapshot(&state, by, snapshot).into_iter();
+        let steps = ancestors.flat_map(|ancestor| {
+            std::iter::once(HistoryStep::of(ancestor)).chain(ancestor.imported.iter().cloned())
         });
         steps
             .take(MAX_IMPORTED_STEPS)
@@ -189,7 +201,11 @@ impl Exporter {
         snapshot: &Arc<Snapshot>,
         earlier: Option<Manifest>,
     ) -> Result<Chunks, ApiError> {
-        let (export, manifest, json) = self.describe(by, snapshot).await?;
+        let Description {
+            export,
+            manifest,
+            json,
+        } = self.describe(by, snapshot).await?;
         blocking(move || {
             let segments = earlier.map_or_else(
                 || manifest.segments(),
@@ -201,6 +217,7 @@ impl Exporter {
                 .collect();
             // The receiver hashes the image while the rest arrives.
             parts.sort_by_key(|(file, _)| manifest.files[file].sha256.is_none());
+
             let (head, pieces) = in_pieces(&Record::Manifest(json).encode()?);
             let count = pieces + parts.len() + 1;
             Ok((

@@ -95,6 +95,16 @@ impl Records {
             self.decoder.push(&request.chunk);
         }
     }
+
+    /// Reads the first record. Returns the manifest and its JSON.
+    async fn manifest(&mut self) -> Result<(Manifest, Vec<u8>), ApiError> {
+        let Record::Manifest(json) = self.next().await? else {
+            return Err(failed(BadArchive::Foreign));
+        };
+        blocking(|| Ok((Manifest::parse(&json)?, json)))
+            .await
+            .map_err(failed)
+    }
 }
 
 impl SnapshotImporter {
@@ -112,23 +122,9 @@ impl SnapshotImporter {
             is_interrupted: false,
         };
         records.decoder.push(&first.chunk);
-        let Record::Manifest(json) = records.next().await? else {
-            return Err(failed(BadArchive::Foreign));
-        };
-        let (manifest, json) = blocking(|| Ok((Manifest::parse(&json)?, json)))
-            .await
-            .map_err(failed)?;
-        let name = [&first.name, &manifest.name]
-            .into_iter()
-            .find(|name| !name.is_empty());
-        let name = name
-            .ok_or_else(|| {
-                invalid(
-                    "name",
-                    "the exported snapshot has none: give one with --name",
-                )
-            })?
-            .clone();
+        let (manifest, json) = records.manifest().await?;
+        let name = snapshot_name(&first.name, &manifest)?;
+
         let importing = self.storage.begin_import();
         let blobs = self.known_blobs(&by, &manifest).await;
         let mut draft = Draft {
@@ -138,38 +134,37 @@ impl SnapshotImporter {
             node: self.cluster.here(),
             blobs,
         };
-        let wanted = self.admit(&by, &draft, &manifest, first.disk_only)?;
-        let similar = self.similar_files(&by, &wanted).await;
-        let (layout, owner) = (self.host.engine.layout.clone(), by.owner.clone());
+        let keys = self.admit(&by, &draft, &manifest, first.disk_only)?;
+
+        let similar = self.similar_files(&by, &keys).await;
+        let layout = self.host.engine.layout.clone();
+        let owner = by.owner.clone();
         let staging = Arc::new(
-            blocking(move || Staging::open(&layout, &owner, &json, manifest, &wanted))
+            blocking(move || Staging::open(&layout, &owner, &json, manifest, &keys))
                 .await
                 .map_err(failed)?,
         );
+
         let imported = async {
-            self.uploads
-                .while_there_is_room(Arc::clone(&staging).reuse(similar))
-                .await?
-                .map_err(failed)?;
-            let missing = staging.missing_segments().into_iter().collect();
-            let _input_ends_too = answers
-                .send(Ok(ImportSnapshotResponse {
-                    missing,
-                    ..Default::default()
-                }))
-                .await;
+            self.request_missing(&staging, similar, &answers).await?;
             failpoint::reached("import.planned");
+
             self.receive(&mut records, &staging).await?;
             failpoint::reached("import.received");
+
             self.keep_blobs(&mut draft, &staging, first.disk_only)
                 .await?;
             failpoint::reached("import.images-kept");
-            match first.disk_only {
-                true => self.record_image(&by, &draft, &staging).await,
-                false => self.record_snapshot(&by, &draft, &staging).await,
+
+            if first.disk_only {
+                self.record_image(&by, &draft, &staging).await
+            } else {
+                self.record_snapshot(&by, &draft, &staging).await
             }
         }
         .await;
+
+        // An interrupted import keeps its folder, so that the next attempt can continue.
         if !records.is_interrupted
             && let Err(error) = blocking(move || staging.remove()).await
         {
@@ -188,47 +183,67 @@ impl SnapshotImporter {
         manifest: &Manifest,
         is_disk_only: bool,
     ) -> Result<BTreeSet<Key>, ApiError> {
-        let state = self.cluster.state();
-        let (command, mut wanted): (Command, BTreeSet<Key>) = match is_disk_only {
-            true if manifest.disk.is_empty() && manifest.image.disk.is_none() => {
-                return Err(invalid("diskOnly", "the snapshot has no disk"));
-            }
-            true => {
-                let image = ImportImage {
-                    name: draft.name.clone(),
-                    ..draft.image(&manifest.image)
-                };
-                (
-                    image.into(),
-                    manifest
-                        .image_files()
-                        .chain(manifest.disk.iter().copied())
-                        .collect(),
-                )
-            }
-            false if state.has_feature(HISTORY) => (
-                draft.snapshot(&state, manifest).into(),
-                manifest.files.keys().copied().collect(),
-            ),
-            false => {
-                return Err(ApiError::Unsupported(
-                    "snapshots cannot be imported before all agents are upgraded and running"
-                        .to_owned(),
-                ));
-            }
+        let mut keys = if is_disk_only {
+            self.try_out_image(by, draft, manifest)?;
+            manifest
+                .image_files()
+                .chain(manifest.disk.iter().copied())
+                .collect()
+        } else {
+            self.try_out_snapshot(by, draft, manifest)?;
+            BTreeSet::from_iter(manifest.files.keys().copied())
         };
-        self.cluster.try_out(by, None, command)?;
-        wanted.retain(|key| !draft.blobs.contains_key(key));
+
+        keys.retain(|key| !draft.blobs.contains_key(key));
+        self.check_disk_space(manifest, &keys)?;
+        Ok(keys)
+    }
+
+    fn try_out_image(
+        &self,
+        by: &Actor,
+        draft: &Draft,
+        manifest: &Manifest,
+    ) -> Result<(), ApiError> {
+        if manifest.disk.is_empty() && manifest.image.disk.is_none() {
+            return Err(invalid("diskOnly", "the snapshot has no disk"));
+        }
+        let command = ImportImage {
+            name: draft.name.clone(),
+            ..draft.image(&manifest.image)
+        };
+        self.cluster.try_out(by, None, command.into()).map(drop)
+    }
+
+    fn try_out_snapshot(
+        &self,
+        by: &Actor,
+        draft: &Draft,
+        manifest: &Manifest,
+    ) -> Result<(), ApiError> {
+        let state = self.cluster.state();
+        if !state.has_feature(HISTORY) {
+            return Err(ApiError::Unsupported(
+                "snapshots cannot be imported before all agents are upgraded and running"
+                    .to_owned(),
+            ));
+        }
+        let command = draft.snapshot(&state, manifest);
+        self.cluster.try_out(by, None, command.into()).map(drop)
+    }
+
+    fn check_disk_space(&self, manifest: &Manifest, keys: &BTreeSet<Key>) -> Result<(), ApiError> {
         // The files of images are hashed with their holes, so their whole size is limited.
         let sparse: BTreeSet<Key> = manifest.snapshot_files().collect();
-        let size = |key| {
+        let sizes = keys.iter().map(|key| {
             if sparse.contains(key) {
                 manifest.files[key].data_bytes
             } else {
                 manifest.files[key].size
             }
-        };
-        let needed: u64 = wanted.iter().map(size).sum();
+        });
+        let needed: u64 = sizes.sum();
+
         let free = self
             .host
             .free_bytes()
@@ -241,12 +256,13 @@ impl SnapshotImporter {
                 self.host.name
             )));
         }
-        Ok(wanted)
+        Ok(())
     }
 
     /// Finds the archive's files of images among the images that `by` may see, and fetches them to this node.
     async fn known_blobs(&self, by: &Actor, manifest: &Manifest) -> BTreeMap<Key, DiskBlob> {
-        let (state, mut known) = (self.cluster.state(), BTreeMap::new());
+        let state = self.cluster.state();
+        let mut known = BTreeMap::new();
         for (kind, key) in blob_kinds(manifest) {
             let matching = state
                 .images
@@ -278,37 +294,34 @@ impl SnapshotImporter {
         known
     }
 
-    /// Opens the files with wanted keys, of the snapshots that `by` may see. Fetches the snapshot that has most of them.
-    async fn similar_files(&self, by: &Actor, wanted: &BTreeSet<Key>) -> BTreeMap<Key, Vec<File>> {
+    /// Opens the files with these keys, of the snapshots that `by` may see. Fetches the snapshot that has most of them.
+    async fn similar_files(&self, by: &Actor, keys: &BTreeSet<Key>) -> BTreeMap<Key, Vec<File>> {
         let state = self.cluster.state();
-        let shared = |one: &Snapshot| -> Vec<FileName> {
-            one.content
-                .iter()
-                .flat_map(files_of)
-                .filter(|file| wanted.contains(&key_of(*file)))
-                .collect()
-        };
         let mut related: Vec<_> = state
             .snapshots
             .values()
-            .filter(|one| one.ownership.is_seen_by(by) && !shared(one).is_empty())
-            .cloned()
+            .filter(|snapshot| snapshot.ownership.is_seen_by(by))
+            .map(|snapshot| (Arc::clone(snapshot), files_with_keys(snapshot, keys)))
+            .filter(|(_, files)| !files.is_empty())
             .collect();
-        related.sort_by_cached_key(|one| {
-            (shared(one).len(), one.nodes.contains(&self.cluster.here()))
+        related.sort_by_key(|(snapshot, files)| {
+            (files.len(), snapshot.nodes.contains(&self.cluster.here()))
         });
+
         let _pin = match related
             .last()
-            .and_then(|best| Some((best.id, best.content.clone()?)))
+            .and_then(|(best, _)| Some((best.id, best.content.clone()?)))
         {
             Some((id, content)) => self.storage.obtain(id, &content, Until::Whole).await.ok(),
             None => None,
         };
-        let (mut similar, mut seen) = (BTreeMap::<_, Vec<_>>::new(), BTreeSet::new());
+
+        let mut similar = BTreeMap::<_, Vec<_>>::new();
+        let mut seen = BTreeSet::new();
         for name in related
             .iter()
             .rev()
-            .flat_map(|one| shared(one))
+            .flat_map(|(_, files)| files.iter().copied())
             .filter(|name| seen.insert(*name))
         {
             let files = similar.entry(key_of(name)).or_default();
@@ -319,8 +332,29 @@ impl SnapshotImporter {
         similar
     }
 
+    /// Takes all parts that the `similar` files have, and tells the client which segments it must send.
+    async fn request_missing(
+        &self,
+        staging: &Arc<Staging>,
+        similar: BTreeMap<Key, Vec<File>>,
+        answers: &mpsc::Sender<Result<ImportSnapshotResponse, Status>>,
+    ) -> Result<(), ApiError> {
+        self.uploads
+            .while_there_is_room(Arc::clone(staging).reuse(similar))
+            .await?
+            .map_err(failed)?;
+
+        let answer = ImportSnapshotResponse {
+            missing: staging.missing_segments().into_iter().collect(),
+            ..Default::default()
+        };
+        let _input_ends_too = answers.send(Ok(answer)).await;
+        Ok(())
+    }
+
     async fn receive(&self, records: &mut Records, staging: &Arc<Staging>) -> Result<(), ApiError> {
-        let (mut writes, most) = (JoinSet::new(), threads());
+        let mut writes = JoinSet::new();
+        let max_writes = threads();
         loop {
             let has_ended = match records.next().await? {
                 Record::Part { file, index, frame } => {
@@ -331,7 +365,8 @@ impl SnapshotImporter {
                 }
                 Record::Manifest(_) | Record::End => true,
             };
-            while (has_ended || writes.len() > most)
+
+            while (has_ended || writes.len() > max_writes)
                 && let Some(written) = writes.join_next().await
             {
                 written.map_err(failed)?.map_err(failed)?;
@@ -361,7 +396,8 @@ impl SnapshotImporter {
             if draft.blobs.contains_key(&key) || (is_disk_only && kind == ImageFileKind::Layer) {
                 continue;
             }
-            let (mut incoming, mut kept) = (self.uploads.new_file()?, UploadedFiles::default());
+            let mut incoming = self.uploads.new_file()?;
+            let mut kept = UploadedFiles::default();
             incoming
                 .replace_by(&staging.path(key), staging.take_hash(key))
                 .map_err(failed)?;
@@ -386,21 +422,22 @@ impl SnapshotImporter {
         staging: &Arc<Staging>,
     ) -> Result<ImportSnapshotResponse, ApiError> {
         let mut command = draft.snapshot(&self.cluster.state(), &staging.manifest);
-        let (id, content) = (command.operation.snapshot(), command.content.clone());
+        let id = command.operation.snapshot();
+        let content = command.content.clone();
         let expected = self
             .storage
             .expect_import(id, command.operation.child(0), &content)
             .await;
         let (_pin, lineage) = expected.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
-        let (staging, layout, group) = (
-            Arc::clone(staging),
-            self.host.engine.layout.clone(),
-            lineage.group(),
-        );
+
+        let staging = Arc::clone(staging);
+        let layout = self.host.engine.layout.clone();
+        let group = lineage.group();
         command.content = blocking(move || staging.install(&layout, content, group))
             .await
             .map_err(failed)?;
         failpoint::reached("import.installed");
+
         self.propose(by, command.into()).await?;
         failpoint::reached("import.recorded");
         Ok(ImportSnapshotResponse {
@@ -419,6 +456,7 @@ impl SnapshotImporter {
             name: draft.name.clone(),
             ..draft.image(&staging.manifest.image)
         };
+
         let mut files = staging
             .disk_layers(self.host.engine.layout.readers())
             .map_err(failed)?;
@@ -429,6 +467,7 @@ impl SnapshotImporter {
                     .map_err(failed)?,
             );
         }
+
         let virtual_bytes = staging.manifest.machine.disk_bytes;
         let blob = self
             .uploads
@@ -438,6 +477,7 @@ impl SnapshotImporter {
             blob,
             virtual_bytes,
         });
+
         self.propose(by, command.into()).await?;
         let state = self.cluster.state();
         Ok(ImportSnapshotResponse {
@@ -457,6 +497,26 @@ impl SnapshotImporter {
             .await??;
         Ok(())
     }
+}
+
+/// The requested name, or else the name in the archive.
+fn snapshot_name(requested: &str, manifest: &Manifest) -> Result<String, ApiError> {
+    match (requested, manifest.name.as_str()) {
+        ("", "") => Err(invalid(
+            "name",
+            "the exported snapshot has none: give one with --name",
+        )),
+        ("", name) | (name, _) => Ok(name.to_owned()),
+    }
+}
+
+fn files_with_keys(snapshot: &Snapshot, keys: &BTreeSet<Key>) -> Vec<FileName> {
+    snapshot
+        .content
+        .iter()
+        .flat_map(files_of)
+        .filter(|file| keys.contains(&key_of(*file)))
+        .collect()
 }
 
 /// The files of the image and of the application layers.

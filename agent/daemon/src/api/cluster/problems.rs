@@ -29,6 +29,7 @@ pub(super) fn problems(
                 .to_owned(),
         );
     }
+
     for node in state.nodes.values() {
         if !node.has_started() {
             problems.push(format!(
@@ -51,10 +52,12 @@ pub(super) fn problems(
         let capacity = node.capacity.iter().flat_map(|capacity| &capacity.problems);
         problems.extend(capacity.map(|problem| format!("node {}: {problem}", node.name)));
     }
+
     let paused = state.vms.values().filter(|vm| {
         vm.phase == Phase::Paused && !vm.reason.is_empty() && vm.ownership.is_seen_by(by)
     });
     problems.extend(paused.map(|vm| format!("VM {} stands still: {}", vm.name_for(by), vm.reason)));
+
     problems.extend(doctor::authority::problems(cluster, &state));
     problems.extend(upgrade::held_back_by(&state));
     problems.extend(host.density.problems());

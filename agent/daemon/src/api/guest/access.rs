@@ -77,12 +77,12 @@ fn at_rest(guests: &Guests, id: VmId, handle: Option<&VmHandle>) -> Option<AtRes
         .vms
         .get(&id)
         .map_or((Power::Running, Phase::Pending), |vm| (vm.power, vm.phase));
-    let seen = handle.map(VmHandle::seen);
+    let status = handle.map(VmHandle::seen);
     if handle.is_some_and(|handle| handle.pid() != 0) {
-        return match seen {
-            Some(seen) if seen.disk_full => Some(AtRest::DiskFull),
-            Some(seen)
-                if power == Power::Paused && matches!(seen.phase, VmPhase::Paused { .. }) =>
+        return match status {
+            Some(status) if status.disk_full => Some(AtRest::DiskFull),
+            Some(status)
+                if power == Power::Paused && matches!(status.phase, VmPhase::Paused { .. }) =>
             {
                 Some(AtRest::Paused)
             }
@@ -115,7 +115,8 @@ where
     F: Future<Output = Result<(), GuestUnreachable>> + Send + 'static,
 {
     let (answers, receiver) = mpsc::channel(ANSWERS);
-    let (ended, found) = (guests.cancel.clone(), found.clone());
+    let ended = guests.cancel.clone();
+    let found = found.clone();
     let attending = attend(answers.clone());
     let usage = guests.activity.of(found.vm);
     guests.tasks.spawn(async move {

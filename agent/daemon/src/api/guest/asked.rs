@@ -61,17 +61,18 @@ impl GuestRequests {
     /// Handles the requests of all guests until the node stops.
     pub async fn run(self, mut requests: mpsc::Receiver<GuestRequest>) {
         loop {
-            let asked = tokio::select! {
+            let request = tokio::select! {
                 () = self.cancel.cancelled() => return,
-                asked = requests.recv() => asked,
+                request = requests.recv() => request,
             };
-            let Some(GuestRequest { vm, what, stream }) = asked else {
+            let Some(GuestRequest { vm, what, stream }) = request else {
                 return;
             };
             let Ok(vm) = vm.parse::<VmId>() else {
                 stream.fail("the id of this VM is invalid");
                 continue;
             };
+
             let api = self.clone();
             let ended = self.cancel.clone();
             self.tasks.spawn(async move {
@@ -101,21 +102,7 @@ impl GuestRequests {
                 stream.tell(&forked).await
             }
             What::Exit(exit) => {
-                let problem = match self.vms.get(vm) {
-                    Some(handle) => handle
-                        .ask(|done| VmCommand::Exit {
-                            code: exit.code,
-                            done,
-                        })
-                        .await
-                        .err(),
-                    None => None,
-                };
-                // On success, the guest has ended and cannot receive an answer.
-                let error = problem.map_or_else(
-                    || "the VM's process did not end".to_owned(),
-                    |gone| gone.to_string(),
-                );
+                let error = self.exit(vm, exit).await;
                 stream.tell(&Answer { error }).await
             }
             What::Wait(wait) => self.wait_for_children(vm, &wait.children, stream).await,
@@ -136,12 +123,19 @@ impl GuestRequests {
         }
     }
 
+    /// Ends a guest's VM, and returns the error for the guest. On success, no guest is left to receive it.
+    async fn exit(&self, vm: VmId, exit: message::Exit) -> String {
+        let code = exit.code;
+        if let Some(handle) = self.vms.get(vm)
+            && let Err(gone) = handle.ask(|done| VmCommand::Exit { code, done }).await
+        {
+            return gone.to_string();
+        }
+        "the VM's process did not end".to_owned()
+    }
+
     async fn fork_for(&self, vm: VmId, fork: message::Fork) -> Result<ForkResponse, ForkError> {
-        let is_name = |text: &str| {
-            (1..=MAX_REQUEST).contains(&text.len())
-                && text.bytes().all(|byte| byte.is_ascii_hexdigit())
-        };
-        if !is_name(&fork.request) {
+        if !is_request_name(&fork.request) {
             return Err(ForkError::RequestName);
         }
         let request = ForkRequest {
@@ -151,11 +145,15 @@ impl GuestRequests {
             request_id: format!("{}{}", identity::request_prefix(vm), fork.request),
             ..ForkRequest::default()
         };
+
         let now = Instant::now();
         let deadline = now + FORK_TIMEOUT;
-        let up = |state: &Arc<State>| is_known_to_be_up(state.vms.get(&vm)).then_some(());
+        let up = self.cluster.wait_for(deadline, |state| {
+            is_known_to_be_up(state.vms.get(&vm)).then_some(())
+        });
         // After a timeout, the fork below fails with the right reason.
-        let _in_time = self.cluster.wait_for(deadline, up).await;
+        let _in_time = up.await;
+
         // A guest acts on behalf of its VM's owner.
         let by = match self.cluster.state().vms.get(&vm) {
             Some(vm) => Actor::user(vm.ownership.owner.as_str()),
@@ -171,7 +169,7 @@ impl GuestRequests {
     async fn wait_for_children(
         &self,
         vm: VmId,
-        wanted: &[String],
+        names: &[String],
         stream: &Stream,
     ) -> Result<(), Broken> {
         let deadline = Instant::now() + FORK_TIMEOUT;
@@ -179,10 +177,11 @@ impl GuestRequests {
             Ok(state) => state,
             Err(error) => return refuse(stream, error.to_string()).await,
         };
-        let mut waiting = match children(&state, vm, wanted) {
+        let mut waiting = match children(&state, vm, names) {
             Ok(children) => children,
             Err(problem) => return refuse(stream, problem.to_string()).await,
         };
+
         let mut published = self.cluster.raft.published();
         loop {
             let state = Arc::clone(&published.borrow_and_update().view);
@@ -198,6 +197,7 @@ impl GuestRequests {
             if waiting.is_empty() {
                 return Ok(());
             }
+
             tokio::select! {
                 changed = published.changed() => if changed.is_err() {
                     return Err(Broken::Lost("the host's agent is being stopped".to_owned()));
@@ -209,15 +209,19 @@ impl GuestRequests {
     }
 }
 
+fn is_request_name(text: &str) -> bool {
+    (1..=MAX_REQUEST).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 fn forked(response: &ForkResponse) -> Forked {
-    let child = |child: &proto::v1::ForkedVm| Child {
+    let children = response.children.iter().map(|child| Child {
         name: child.name.clone(),
         id: child.id.clone(),
         error: child.error.clone(),
-    };
+    });
     Forked {
         error: String::new(),
-        children: response.children.iter().map(child).collect(),
+        children: children.collect(),
     }
 }
 
@@ -230,30 +234,29 @@ async fn refuse(stream: &Stream, error: String) -> Result<(), Broken> {
 }
 
 /// Returns the named children of a VM that the guest itself forked, or all of them if no name is given.
-fn children(
-    state: &State,
-    parent: VmId,
-    wanted: &[String],
-) -> Result<BTreeSet<VmId>, UnknownChild> {
-    let is_child = |vm: &Vm| {
+fn children(state: &State, parent: VmId, names: &[String]) -> Result<BTreeSet<VmId>, UnknownChild> {
+    let children = state.vms.values().filter(|vm| {
         vm.by_guest
             && vm
                 .parent
                 .as_ref()
                 .is_some_and(|captured| captured.vm == parent)
-    };
-    let all = state.vms.values().filter(|vm| is_child(vm));
-    if wanted.is_empty() {
-        return Ok(all.map(|vm| vm.id).collect());
+    });
+    if names.is_empty() {
+        return Ok(children.map(|vm| vm.id).collect());
     }
-    let all: Vec<_> = all.collect();
-    let find = |name: &String| {
-        all.iter()
-            .find(|vm| vm.name == *name || vm.id.to_string() == *name)
-            .map(|vm| vm.id)
-            .ok_or_else(|| UnknownChild(name.clone()))
-    };
-    wanted.iter().map(find).collect()
+
+    let children: Vec<_> = children.collect();
+    names
+        .iter()
+        .map(|name| {
+            children
+                .iter()
+                .find(|vm| vm.name == *name || vm.id.to_string() == *name)
+                .map(|vm| vm.id)
+                .ok_or_else(|| UnknownChild(name.clone()))
+        })
+        .collect()
 }
 
 /// Returns true if the state contains the VM's phase since its last start. A fork can run and send requests before

@@ -26,14 +26,18 @@ impl Drop for Barred {
     fn drop(&mut self) {
         let guests = &self.guests;
         let state = guests.cluster.state();
-        let is_valid = |user: &User| check_certificate(user, &state, guests.cluster.now()).is_ok();
+        let is_valid = self
+            .user
+            .as_ref()
+            .is_none_or(|user| check_certificate(user, &state, guests.cluster.now()).is_ok());
         let vm = state.vms.get(&self.found.vm);
-        if self.user.as_ref().is_none_or(is_valid)
-            && vm.is_none_or(|vm| vm.ownership.is_seen_by(&self.by))
-        {
+        if is_valid && vm.is_none_or(|vm| vm.ownership.is_seen_by(&self.by)) {
             return;
         }
-        let (api, found, key) = (self.guests.clone(), self.found.clone(), self.key.clone());
+
+        let api = self.guests.clone();
+        let found = self.found.clone();
+        let key = self.key.clone();
         guests.tasks.spawn(async move {
             if let Err(status) = abort(&api, &found, key).await {
                 tracing::debug!(vm = found.name, %status, "a program was not ended at once");
@@ -45,7 +49,8 @@ impl Drop for Barred {
 /// Wraps the answers of a program with a key. `user` is the caller's certificate, if there is one.
 pub(super) fn unless_barred(
     guests: &Guests,
-    (by, user): (&Actor, Option<User>),
+    by: &Actor,
+    user: Option<User>,
     found: &Found,
     key: Bytes,
     answers: Answers<ExecResponse>,
@@ -69,27 +74,28 @@ pub(super) fn unless_barred(
 /// Ends a program on any node.
 async fn abort(guests: &Guests, found: &Found, key: Bytes) -> Result<(), Status> {
     if found.node != guests.cluster.here() {
-        let asked = ExecContinue {
+        let continuation = ExecContinue {
             vm: found.vm.to_string(),
             key,
             received: None,
             abort: true,
         };
-        let part = Some(In::Continue(asked));
+        let part = Some(In::Continue(continuation));
         let mut client = guests.cluster.stream_client(found).await?;
         let called = client.exec(stream::iter([ExecRequest { part }])).await?;
         // The call fails, because the program has ended.
         let _ended = called.into_inner().message().await;
         return Ok(());
     }
+
     let guest = guest(guests, found, Instant::now() + CONTACT_TIMEOUT).await?;
-    let asked = message::Continue {
+    let continuation = message::Continue {
         key: key.to_vec(),
         abort: true,
         ..message::Continue::default()
     };
     let stream = guest
-        .open(request::What::Continue(asked))
+        .open(request::What::Continue(continuation))
         .map_err(|problem| found.unheard(problem))?;
     // The stream fails, because the program has ended.
     let _ended = stream.hear::<FromProgram>().await;

@@ -144,8 +144,8 @@ where
 type Answer<A> = mpsc::Sender<Result<A, Status>>;
 
 /// Checks a message before it is passed on: neither side may send the other invalid data.
-fn check_said(said: &SenderMessage) -> Result<(), Malformed> {
-    match said {
+fn check_message(message: &SenderMessage) -> Result<(), Malformed> {
+    match message {
         SenderMessage::Piece(piece) => check::piece(piece).map(drop),
         SenderMessage::Content(content) => check::content(content),
         SenderMessage::End(_) => Ok(()),
@@ -162,56 +162,64 @@ async fn copy_in(
     mut inputs: Streaming<CopyInRequest>,
     answers: &Answer<CopyInResponse>,
 ) -> Result<(), Broken> {
-    let inward = async {
-        let mut at_end = false;
-        loop {
-            let part = match inputs.message().await {
-                Ok(Some(CopyInRequest { part: Some(part) })) => part,
-                // The part is of a kind that only newer clients know.
-                Ok(Some(CopyInRequest { part: None })) => continue,
-                // The caller has sent everything: wait for the guest's replies.
-                Ok(None) if at_end => return std::future::pending::<Broken>().await,
-                Ok(None) | Err(_) => return Broken::Cancelled,
-            };
-            let said = match part {
-                In::Piece(piece) => SenderMessage::Piece(api::piece(piece)),
-                In::Content(content) => SenderMessage::Content(api::content(content)),
-                In::End(end) => SenderMessage::End(api::end(end)),
-                In::Failed(why) => {
-                    stream.fail(why.clone());
-                    return Broken::Failed(why);
-                }
-                In::Start(_) => return failed("a call can start only one copy"),
-            };
-            if let Err(malformed) = check_said(&said) {
-                return failed(malformed);
-            }
-            at_end |= matches!(said, SenderMessage::End(_));
-            if let Err(broken) = wire::say(stream, said).await {
-                return broken;
-            }
-        }
-    };
-    let outward = async {
-        loop {
-            let reply = wire::hear_answer(stream).await?;
-            let done = matches!(reply, Reply::Done(_));
-            let answer = CopyInResponse {
-                part: Some(api::copy_in_reply(reply)),
-            };
-            let sent = answers.send(Ok(answer)).await;
-            sent.map_err(|_| Broken::Cancelled)?;
-            if done {
-                return Ok(());
-            }
-        }
-    };
     tokio::select! {
-        outcome = outward => outcome?,
-        broken = inward => return Err(broken),
+        outcome = replies_to_caller(stream, answers) => outcome?,
+        broken = files_to_guest(stream, &mut inputs) => return Err(broken),
     }
     stream.close();
     Ok(())
+}
+
+/// Returns only if the copy fails.
+async fn files_to_guest(stream: &Stream, inputs: &mut Streaming<CopyInRequest>) -> Broken {
+    let mut at_end = false;
+    loop {
+        let part = match inputs.message().await {
+            Ok(Some(CopyInRequest { part: Some(part) })) => part,
+            // The part is of a kind that only newer clients know.
+            Ok(Some(CopyInRequest { part: None })) => continue,
+            // The caller has sent everything: wait for the guest's replies.
+            Ok(None) if at_end => return std::future::pending().await,
+            Ok(None) | Err(_) => return Broken::Cancelled,
+        };
+
+        let message = match part {
+            In::Piece(piece) => SenderMessage::Piece(api::piece(piece)),
+            In::Content(content) => SenderMessage::Content(api::content(content)),
+            In::End(end) => SenderMessage::End(api::end(end)),
+            In::Failed(why) => {
+                stream.fail(why.clone());
+                return Broken::Failed(why);
+            }
+            In::Start(_) => return failed("a call can start only one copy"),
+        };
+        if let Err(malformed) = check_message(&message) {
+            return failed(malformed);
+        }
+
+        at_end |= matches!(message, SenderMessage::End(_));
+        if let Err(broken) = wire::say(stream, message).await {
+            return broken;
+        }
+    }
+}
+
+async fn replies_to_caller(
+    stream: &Stream,
+    answers: &Answer<CopyInResponse>,
+) -> Result<(), Broken> {
+    loop {
+        let reply = wire::hear_answer(stream).await?;
+        let done = matches!(reply, Reply::Done(_));
+        let answer = CopyInResponse {
+            part: Some(api::copy_in_reply(reply)),
+        };
+        let sent = answers.send(Ok(answer)).await;
+        sent.map_err(|_| Broken::Cancelled)?;
+        if done {
+            return Ok(());
+        }
+    }
 }
 
 /// Passes the guest's files to the caller, and the caller's replies back, until the caller has everything.
@@ -220,50 +228,57 @@ async fn copy_out(
     mut inputs: Streaming<CopyOutRequest>,
     answers: &Answer<CopyOutResponse>,
 ) -> Result<(), Broken> {
-    let inward = async {
-        loop {
-            let part = match inputs.message().await {
-                Ok(Some(CopyOutRequest { part: Some(part) })) => part,
-                // The part is of a kind that only newer clients know.
-                Ok(Some(CopyOutRequest { part: None })) => continue,
-                Ok(None) | Err(_) => return Err(Broken::Cancelled),
-            };
-            match part {
-                Back::Wanted(wanted) => {
-                    let reply = Reply::Wanted(api::wanted(wanted));
-                    wire::answer(stream, reply).await?;
-                }
-                Back::Done(done) => {
-                    return wire::answer(stream, Reply::Done(api::done(done))).await;
-                }
-                Back::Start(_) => return Err(failed("a call can start only one copy")),
-            }
-        }
-    };
-    let outward = async {
-        let mut hearing = wire::MessageAssembler::default();
-        loop {
-            let said = match hearing.next(stream).await {
-                Ok(said) => said,
-                Err(broken) => return broken,
-            };
-            if let Err(malformed) = check_said(&said) {
-                return failed(format!("the guest's agent sent invalid data: {malformed}"));
-            }
-            let answer = CopyOutResponse {
-                part: Some(api::copy_out(said)),
-            };
-            if answers.send(Ok(answer)).await.is_err() {
-                return Broken::Cancelled;
-            }
-        }
-    };
     tokio::select! {
-        outcome = inward => outcome?,
-        broken = outward => return Err(broken),
+        outcome = replies_to_guest(stream, &mut inputs) => outcome?,
+        broken = files_to_caller(stream, answers) => return Err(broken),
     }
     stream.close();
     Ok(())
+}
+
+async fn replies_to_guest(
+    stream: &Stream,
+    inputs: &mut Streaming<CopyOutRequest>,
+) -> Result<(), Broken> {
+    loop {
+        let part = match inputs.message().await {
+            Ok(Some(CopyOutRequest { part: Some(part) })) => part,
+            // The part is of a kind that only newer clients know.
+            Ok(Some(CopyOutRequest { part: None })) => continue,
+            Ok(None) | Err(_) => return Err(Broken::Cancelled),
+        };
+        match part {
+            Back::Wanted(wanted) => {
+                let reply = Reply::Wanted(api::wanted(wanted));
+                wire::answer(stream, reply).await?;
+            }
+            Back::Done(done) => {
+                return wire::answer(stream, Reply::Done(api::done(done))).await;
+            }
+            Back::Start(_) => return Err(failed("a call can start only one copy")),
+        }
+    }
+}
+
+/// Returns only if the copy fails.
+async fn files_to_caller(stream: &Stream, answers: &Answer<CopyOutResponse>) -> Broken {
+    let mut assembler = wire::MessageAssembler::default();
+    loop {
+        let message = match assembler.next(stream).await {
+            Ok(message) => message,
+            Err(broken) => return broken,
+        };
+        if let Err(malformed) = check_message(&message) {
+            return failed(format!("the guest's agent sent invalid data: {malformed}"));
+        }
+
+        let answer = CopyOutResponse {
+            part: Some(api::copy_out(message)),
+        };
+        if answers.send(Ok(answer)).await.is_err() {
+            return Broken::Cancelled;
+        }
+    }
 }
 
 #[cfg(test)]

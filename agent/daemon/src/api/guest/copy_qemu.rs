@@ -21,7 +21,7 @@ use proto::v1::{
 use rustix::fs::FileType;
 use tonic::Streaming;
 
-use super::access::Guests;
+use super::access::{Answer, Guests};
 use crate::{
     api::{carry::Answers, cluster_access::Found},
     vms::guest::{GuestUnreachable, Qemu, shown},
@@ -31,6 +31,7 @@ use crate::{
 const MAX_SHOWN: usize = 300;
 /// Exit code of `test` for "false".
 const NO: i32 = 1;
+
 /// Copies a file into a VM.
 pub(super) fn open_in(
     guests: &Guests,
@@ -43,25 +44,12 @@ pub(super) fn open_in(
         let mut inputs = Inputs(inputs);
         let piece = inputs.only_file().await?;
         let target = target(&qemu, &start).await?;
-        let say = async |reply| {
-            let part = Some(api::copy_in_reply(reply));
-            let sent = answers.send(Ok(CopyInResponse { part })).await;
-            sent.map_err(|_| GuestUnreachable::from(Broken::Cancelled))
-        };
-        say(Reply::Wanted(Wanted::default())).await?;
+        send_reply(&answers, Reply::Wanted(Wanted::default())).await?;
+
         // Write to a temporary file next to the target, and rename it when it is complete.
         let part = format!("{target}{}", guest::files::PART_ENDING);
         let placed = async {
-            let file = qemu.open(&part, "w").await?;
-            loop {
-                let content = inputs.content().await?;
-                file.write(&content.bytes).await?;
-                if content.last {
-                    break;
-                }
-            }
-            inputs.end().await?;
-            file.close().await?;
+            write_file(&qemu, &part, &mut inputs).await?;
             let mode = format!("{:o}", piece.mode);
             run(&qemu, &["chmod", &mode, "--", &part]).await?;
             run(&qemu, &["mv", "-f", "-T", "--", &part, &target]).await
@@ -71,8 +59,31 @@ pub(super) fn open_in(
             let _left = run(&qemu, &["rm", "-f", "--", &part]).await;
             return Err(problem);
         }
-        say(Reply::Done(Done::default())).await
+
+        send_reply(&answers, Reply::Done(Done::default())).await
     })
+}
+
+async fn write_file(qemu: &Qemu, path: &str, inputs: &mut Inputs) -> Result<(), GuestUnreachable> {
+    let file = qemu.open(path, "w").await?;
+    loop {
+        let content = inputs.content().await?;
+        file.write(&content.bytes).await?;
+        if content.last {
+            break;
+        }
+    }
+    inputs.end().await?;
+    file.close().await
+}
+
+async fn send_reply(
+    answers: &Answer<CopyInResponse>,
+    reply: Reply,
+) -> Result<(), GuestUnreachable> {
+    let part = Some(api::copy_in_reply(reply));
+    let sent = answers.send(Ok(CopyInResponse { part })).await;
+    sent.map_err(|_| Broken::Cancelled.into())
 }
 
 /// Copies a file out of a VM.
@@ -86,52 +97,66 @@ pub(super) fn open_out(
     super::access::attended(guests, found, |answers| async move {
         let path = text(&start.path)?;
         let (piece, bytes) = stat(&qemu, &path).await?;
-        let say = async |said| {
-            let part = Some(api::copy_out(said));
-            let sent = answers.send(Ok(CopyOutResponse { part })).await;
-            sent.map_err(|_| GuestUnreachable::from(Broken::Cancelled))
+        send_message(&answers, SenderMessage::Piece(piece)).await?;
+
+        let Back::Wanted(reply) = back(&mut inputs).await? else {
+            return Err(failed("the client ended the copy too early"));
         };
-        say(SenderMessage::Piece(piece)).await?;
-        let wanted = match back(&mut inputs).await? {
-            Back::Wanted(wanted) => api::wanted(wanted),
-            _ => return Err(failed("the client ended the copy too early")),
-        };
-        if !wanted.same {
-            let file = qemu.open(&path, "r").await?;
-            let mut offset = 0;
-            loop {
-                let left = bytes - offset;
-                let most = left.min(CHUNK as u64) as usize;
-                let read = match most {
-                    0 => Vec::new(),
-                    most => file.read(most).await?,
-                };
-                if read.is_empty() && left > 0 {
-                    return Err(failed(format!(
-                        "{path}: it became shorter while it was read"
-                    )));
-                }
-                let last = read.len() as u64 == left;
-                let content = Content {
-                    offset,
-                    last,
-                    bytes: read.into(),
-                    gone: false,
-                };
-                offset += content.bytes.len() as u64;
-                say(SenderMessage::Content(content)).await?;
-                if last {
-                    break;
-                }
-            }
-            file.close().await?;
+        if !api::wanted(reply).same {
+            send_content(&qemu, &path, bytes, &answers).await?;
         }
-        say(SenderMessage::End(TreeEnd::default())).await?;
+
+        send_message(&answers, SenderMessage::End(TreeEnd::default())).await?;
         match back(&mut inputs).await? {
             Back::Done(_) => Ok(()),
             _ => Err(failed("the client asked for more after the last file")),
         }
     })
+}
+
+/// Sends the first `bytes` bytes of a guest's file to the caller.
+async fn send_content(
+    qemu: &Qemu,
+    path: &str,
+    bytes: u64,
+    answers: &Answer<CopyOutResponse>,
+) -> Result<(), GuestUnreachable> {
+    let file = qemu.open(path, "r").await?;
+    let mut offset = 0;
+    loop {
+        let left = bytes - offset;
+        let chunk = match left.min(CHUNK as u64) as usize {
+            0 => Vec::new(),
+            length => file.read(length).await?,
+        };
+        if chunk.is_empty() && left > 0 {
+            return Err(failed(format!(
+                "{path}: it became shorter while it was read"
+            )));
+        }
+
+        let last = chunk.len() as u64 == left;
+        let content = Content {
+            offset,
+            last,
+            bytes: chunk.into(),
+            gone: false,
+        };
+        offset += content.bytes.len() as u64;
+        send_message(answers, SenderMessage::Content(content)).await?;
+        if last {
+            return file.close().await;
+        }
+    }
+}
+
+async fn send_message(
+    answers: &Answer<CopyOutResponse>,
+    message: SenderMessage,
+) -> Result<(), GuestUnreachable> {
+    let part = Some(api::copy_out(message));
+    let sent = answers.send(Ok(CopyOutResponse { part })).await;
+    sent.map_err(|_| Broken::Cancelled.into())
 }
 
 fn failed(why: impl Display) -> GuestUnreachable {
@@ -155,18 +180,18 @@ async fn try_run(
     argv: &[&str],
 ) -> Result<Result<String, (Option<i32>, String)>, GuestUnreachable> {
     let words: Vec<String> = argv.iter().map(|word| (*word).to_owned()).collect();
-    let ran = qemu.exec(&words, &[], &[]).await?;
-    if ran.code == Some(0) {
-        return Ok(Ok(String::from_utf8_lossy(&ran.out).into_owned()));
+    let outcome = qemu.exec(&words, &[], &[]).await?;
+    if outcome.code == Some(0) {
+        return Ok(Ok(String::from_utf8_lossy(&outcome.out).into_owned()));
     }
-    let said = shown(String::from_utf8_lossy(&ran.err).trim(), MAX_SHOWN);
-    Ok(Err((ran.code, said)))
+    let stderr = shown(String::from_utf8_lossy(&outcome.err).trim(), MAX_SHOWN);
+    Ok(Err((outcome.code, stderr)))
 }
 
 /// Like [`try_run`], but any exit code other than 0 is an error.
 async fn run(qemu: &Qemu, argv: &[&str]) -> Result<String, GuestUnreachable> {
-    let ran = try_run(qemu, argv).await?;
-    ran.map_err(|(_, said)| failed(said))
+    let outcome = try_run(qemu, argv).await?;
+    outcome.map_err(|(_, stderr)| failed(stderr))
 }
 
 /// Returns the path of the new file: inside `path` if that is a folder, else `path` itself.
@@ -181,29 +206,31 @@ async fn target(qemu: &Qemu, start: &CopyInStart) -> Result<String, GuestUnreach
         Ok(_) => Err(failed(format!("{path}: it is a folder"))),
         Err((Some(NO), _)) if !path.ends_with('/') => Ok(path),
         Err((Some(NO), _)) => Err(failed(format!("{path}: there is no such folder"))),
-        Err((_, said)) => Err(failed(said)),
+        Err((_, stderr)) => Err(failed(stderr)),
     }
 }
 
 /// Returns a file's metadata and its size in bytes.
 async fn stat(qemu: &Qemu, path: &str) -> Result<(Piece, u64), GuestUnreachable> {
     // Follows links (`-L`). Prints the mode in hexadecimal, the size and the time in decimal.
-    let said = run(qemu, &["stat", "-L", "-c", "%f %s %Y", "--", path]).await?;
-    let mut numbers = said.split_whitespace();
+    let stdout = run(qemu, &["stat", "-L", "-c", "%f %s %Y", "--", path]).await?;
+    let mut numbers = stdout.split_whitespace();
     let mode = numbers
         .next()
         .and_then(|mode| u32::from_str_radix(mode, 16).ok());
-    let mut number = || numbers.next()?.parse::<i64>().ok();
-    let (bytes, seconds) = (
-        number().and_then(|bytes| u64::try_from(bytes).ok()),
-        number(),
-    );
+    let mut decimals = numbers.map(|number| number.parse::<i64>().ok());
+    let bytes = decimals
+        .next()
+        .flatten()
+        .and_then(|bytes| u64::try_from(bytes).ok());
+    let seconds = decimals.next().flatten();
     let (Some(mode), Some(bytes), Some(seconds)) = (mode, bytes, seconds) else {
-        let said = shown(&said, MAX_SHOWN);
+        let stdout = shown(&stdout, MAX_SHOWN);
         return Err(GuestUnreachable::Unsound(format!(
-            "its stat printed {said:?} for a file"
+            "its stat printed {stdout:?} for a file"
         )));
     };
+
     if FileType::from_raw_mode(mode) != FileType::RegularFile {
         return Err(GuestUnreachable::Unable(
             "it copies files one at a time, no folders or devices",
@@ -271,10 +298,10 @@ impl Inputs {
             return Err(failed("the file's content is incomplete"));
         };
         check::content(&content).map_err(failed)?;
-        match content.gone {
-            false => Ok(content),
-            true => Err(failed("the file was deleted before it was read")),
+        if content.gone {
+            return Err(failed("the file was deleted before it was read"));
         }
+        Ok(content)
     }
 
     async fn end(&mut self) -> Result<(), GuestUnreachable> {

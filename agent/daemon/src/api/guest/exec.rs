@@ -1,7 +1,7 @@
 //! Runs programs in guests.
 //!
-//! A program with a key continues when the connection to its caller breaks, so that the caller can continue the call, also
-//! through another agent.
+//! A program with a key continues when the connection to its caller breaks, so that the caller can continue the call,
+//! also through another agent.
 
 use bytes::{Bytes, BytesMut};
 use guest::channel::{
@@ -19,7 +19,7 @@ use tonic::Streaming;
 use super::{access::Guests, exec_qemu};
 use crate::{
     api::{carry::Answers, cluster_access::Found},
-    errors::ApiError,
+    errors::{ApiError, invalid},
     vms::guest::{AtRest, Contact, Guest, GuestUnreachable},
 };
 
@@ -29,7 +29,8 @@ const GONE: &str = "the connection to the caller broke";
 const MAX_INPUT: usize = 64 << 10;
 /// Extra time for a guest to report that a program reached its time limit.
 const LATE: Duration = Duration::from_secs(5);
-/// Input that is read ahead of the program, bytes. Callers with a key send at most 1 MiB that was not reported as taken.
+/// Input that is read ahead of the program, bytes.
+/// Callers with a key send at most 1 MiB that was not reported as taken.
 const AHEAD: usize = 1 << 20;
 /// Minimum length of a program's key, bytes. Whoever knows the key can continue the call.
 const SHORTEST_KEY: usize = 16;
@@ -50,33 +51,26 @@ pub(super) enum First {
 impl First {
     /// Checks the first message.
     pub fn new(first: ExecRequest) -> Result<Self, ApiError> {
-        let invalid = |field, problem: &str| {
-            let problem = problem.to_owned();
-            Err(ApiError::InvalidField { field, problem })
-        };
-        let (first, key) = match first.part {
+        let first = match first.part {
             Some(In::Start(start)) => {
                 check(&start)?;
-                let key = start.key.clone();
-                (Self::Start(start), key)
+                Self::Start(start)
             }
-            Some(In::Continue(asked)) if asked.key.is_empty() => {
-                return invalid("key", "is missing");
+            Some(In::Continue(continuation)) if continuation.key.is_empty() => {
+                return Err(invalid("key", "is missing"));
             }
-            Some(In::Continue(asked)) => {
-                let key = asked.key.clone();
-                (Self::Continue(asked), key)
-            }
+            Some(In::Continue(continuation)) => Self::Continue(continuation),
             _ => {
-                return invalid(
+                return Err(invalid(
                     "start",
                     "the first message must name the VM and the program",
-                );
+                ));
             }
         };
-        match key.len() {
+
+        match first.key().len() {
             0 | SHORTEST_KEY..=MAX_KEY => Ok(first),
-            _ => invalid("key", "must have 16 to 64 bytes"),
+            _ => Err(invalid("key", "must have 16 to 64 bytes")),
         }
     }
 
@@ -84,7 +78,7 @@ impl First {
     pub fn vm(&self) -> &str {
         match self {
             Self::Start(start) => &start.vm,
-            Self::Continue(asked) => &asked.vm,
+            Self::Continue(continuation) => &continuation.vm,
         }
     }
 
@@ -92,7 +86,7 @@ impl First {
     pub fn key(&self) -> Bytes {
         match self {
             Self::Start(start) => start.key.clone(),
-            Self::Continue(asked) => asked.key.clone(),
+            Self::Continue(continuation) => continuation.key.clone(),
         }
     }
 
@@ -100,19 +94,15 @@ impl First {
     pub fn for_node(self, vm: String) -> ExecRequest {
         let part = match self {
             Self::Start(start) => In::Start(ExecStart { vm, ..start }),
-            Self::Continue(asked) => In::Continue(ExecContinue { vm, ..asked }),
+            Self::Continue(continuation) => In::Continue(ExecContinue { vm, ..continuation }),
         };
         ExecRequest { part: Some(part) }
     }
 }
 
 fn check(start: &ExecStart) -> Result<(), ApiError> {
-    let invalid = |field, problem: &str| {
-        let problem = problem.to_owned();
-        Err(ApiError::InvalidField { field, problem })
-    };
     if start.argv.first().is_none_or(|name| name.is_empty()) {
-        return invalid("argv", "must begin with the name of a program");
+        return Err(invalid("argv", "must begin with the name of a program"));
     }
     if start
         .argv
@@ -120,10 +110,10 @@ fn check(start: &ExecStart) -> Result<(), ApiError> {
         .chain(&start.env)
         .any(|text| text.contains(&0))
     {
-        return invalid("argv", "must not contain a zero byte");
+        return Err(invalid("argv", "must not contain a zero byte"));
     }
     if start.user.len() > MAX_USER || start.user.chars().any(char::is_control) {
-        return invalid("user", "is not a valid user name");
+        return Err(invalid("user", "is not a valid user name"));
     }
     Ok(())
 }
@@ -148,25 +138,28 @@ pub(super) async fn open(
         ) => found.unheard(GuestUnreachable::NotYet),
         (_, error) => error,
     });
-    let (what, has_key, limit) = match first {
+
+    let has_key = !first.key().is_empty();
+    let (what, limit) = match first {
         First::Start(start) => {
             let guest = guest.as_ref().map(Guest::contact);
             if let Ok(Contact::Qemu(qemu)) = guest {
                 return Ok(exec_qemu::open(guests, found, qemu, start, inputs));
             }
-            let (has_key, limit) = (!start.key.is_empty(), start.timeout_ms);
-            (request::What::Exec(exec(start)), has_key, limit)
+            let limit = start.timeout_ms;
+            (request::What::Exec(exec(start)), limit)
         }
-        First::Continue(asked) => {
-            let asked = message::Continue {
-                key: asked.key.to_vec(),
-                received: received(asked.received.unwrap_or_default()),
-                abort: asked.abort,
+        First::Continue(continuation) => {
+            let continuation = message::Continue {
+                key: continuation.key.to_vec(),
+                received: received(continuation.received.unwrap_or_default()),
+                abort: continuation.abort,
             };
             // The guest enforces the time limit that the program was started with.
-            (request::What::Continue(asked), true, 0)
+            (request::What::Continue(continuation), 0)
         }
     };
+
     let stream = guest?
         .open(what)
         .map_err(|problem| found.unheard(problem))?;
@@ -180,7 +173,7 @@ pub(super) async fn open(
                 () = overdue(limit) => return Err(GuestUnreachable::Late),
             };
             if !matches!(attended, Err(Broken::Lost(_))) {
-                call.is_over();
+                call.finish();
             }
             Ok(attended?)
         },
@@ -195,7 +188,7 @@ struct Call {
 
 impl Call {
     /// The program has ended, or is to be ended.
-    fn is_over(&mut self) {
+    fn finish(&mut self) {
         self.has_key = false;
     }
 }
@@ -265,6 +258,7 @@ async fn attend(
         // `input` returns only if the caller is gone or sent invalid data.
         broken = input(stream, inputs) => return broken,
     };
+
     let end = ExecEnd {
         took_us: reported.took_us,
         how: reported.end.map(|end| match end {
@@ -320,32 +314,34 @@ async fn output(
 
 /// Forwards the caller's input to the program. Returns when the caller disconnects, or sends invalid data.
 ///
-/// Reads ahead of the program, because other messages follow the input: a program may wait until its caller has reported
-/// the output.
+/// Reads ahead of the program, because other messages follow the input: a program may wait until its caller has
+/// reported the output.
 async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<(), Broken> {
-    let wrong = |what: &str| Broken::Failed(what.to_owned());
-    let (mut ahead, mut next, mut ended) = (BytesMut::new(), None, false);
+    let mut buffer = BytesMut::new();
+    let mut next = None;
+    let mut ended = false;
     loop {
-        if next.is_none() && !ahead.is_empty() {
-            let piece = ahead.len().min(MAX_INPUT);
-            next = Some(ahead.split_to(piece).freeze());
+        if next.is_none() && !buffer.is_empty() {
+            let piece = buffer.len().min(MAX_INPUT);
+            next = Some(buffer.split_to(piece).freeze());
         }
         if ended && next.is_none() {
             stream.end(0);
         }
-        let asked = tokio::select! {
-            asked = inputs.message(), if ahead.len() < AHEAD => asked,
+
+        let request = tokio::select! {
+            request = inputs.message(), if buffer.len() < AHEAD => request,
             // Ignore an error: a program may close its input and continue to run.
             _sent = stream.send(0, next.clone().unwrap_or_default()), if next.is_some() => {
                 next = None;
                 continue;
             }
         };
-        let part = match asked {
-            Ok(Some(asked)) => asked.part,
+        let part = match request {
+            Ok(Some(request)) => request.part,
             // The end of the requests does not end the call: the program's output must still arrive.
             Ok(None) => {
-                for bytes in [next.take(), Some(ahead.freeze())].into_iter().flatten() {
+                for bytes in [next.take(), Some(buffer.freeze())].into_iter().flatten() {
                     drop(stream.send(0, bytes).await);
                 }
                 stream.end(0);
@@ -353,12 +349,15 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
             }
             Err(_) => return Err(Broken::Lost(GONE.to_owned())),
         };
-        let reported = match part {
+
+        let control = match part {
             Some(In::Input(bytes)) if bytes.len() > MAX_INPUT => {
-                return Err(wrong("an input message is larger than 64 KiB"));
+                return Err(Broken::Failed(
+                    "an input message is larger than 64 KiB".to_owned(),
+                ));
             }
             Some(In::Input(bytes)) => {
-                ahead.extend_from_slice(&bytes);
+                buffer.extend_from_slice(&bytes);
                 continue;
             }
             Some(In::InputEnd(_)) => {
@@ -373,16 +372,18 @@ async fn input(stream: &Stream, mut inputs: Streaming<ExecRequest>) -> Result<()
                 signal,
                 ..ToProgram::default()
             },
-            Some(In::Received(now)) => ToProgram {
-                received: Some(received(now)),
+            Some(In::Received(counts)) => ToProgram {
+                received: Some(received(counts)),
                 ..ToProgram::default()
             },
             Some(In::Start(_) | In::Continue(_)) => {
-                return Err(wrong("a call can start only one program"));
+                return Err(Broken::Failed(
+                    "a call can start only one program".to_owned(),
+                ));
             }
             // The part is of a kind that only newer clients know.
             None => continue,
         };
-        drop(stream.tell(&reported).await);
+        drop(stream.tell(&control).await);
     }
 }

@@ -30,8 +30,8 @@ pub(super) fn open(
     inputs: Streaming<ExecRequest>,
 ) -> Answers<ExecResponse> {
     super::access::attended(guests, found, |answers| async move {
-        let (ran, took_us) = run(&qemu, &start, inputs).await?;
-        for part in parts(&ran, took_us) {
+        let (outcome, took_us) = run(&qemu, &start, inputs).await?;
+        for part in parts(&outcome, took_us) {
             let answer = ExecResponse { part: Some(part) };
             if answers.send(Ok(answer)).await.is_err() {
                 break;
@@ -42,22 +42,34 @@ pub(super) fn open(
 }
 
 /// Converts a program's output and end to answers.
-fn parts(ran: &ProgramOutcome, took_us: u64) -> Vec<Out> {
-    let how = match (ran.code, ran.signal) {
+fn parts(outcome: &ProgramOutcome, took_us: u64) -> Vec<Out> {
+    let how = match (outcome.code, outcome.signal) {
         (None, Some(signal)) => exec_end::How::Signal(signal),
         (code, _) => exec_end::How::Code(code.unwrap_or_default()),
     };
-    let pieces = |bytes: &[u8], part: fn(Bytes) -> Out| {
-        let piece = |piece: &[u8]| part(Bytes::copy_from_slice(piece));
-        bytes.chunks(PIECE).map(piece).collect::<Vec<_>>()
-    };
-    let mut parts = pieces(&ran.out, Out::Output);
-    parts.extend(pieces(&ran.err, Out::Errors));
+    let mut parts = pieces(&outcome.out, Out::Output);
+    parts.extend(pieces(&outcome.err, Out::Errors));
     parts.push(Out::End(ExecEnd {
         took_us,
         how: Some(how),
     }));
     parts
+}
+
+fn pieces(output: &[u8], part: fn(Bytes) -> Out) -> Vec<Out> {
+    output
+        .chunks(PIECE)
+        .map(Bytes::copy_from_slice)
+        .map(part)
+        .collect()
+}
+
+fn words(texts: &[Bytes]) -> Result<Vec<String>, GuestUnreachable> {
+    let words: Result<_, _> = texts
+        .iter()
+        .map(|text| String::from_utf8(text.to_vec()))
+        .collect();
+    words.map_err(|_| GuestUnreachable::Unable("it accepts only arguments and variables in UTF-8"))
 }
 
 async fn run(
@@ -73,24 +85,21 @@ async fn run(
             "it runs programs only as root and in its own folder",
         ));
     }
-    let words = |all: &[Bytes]| {
-        let word = |word: &Bytes| String::from_utf8(word.to_vec());
-        let words: Result<Vec<String>, _> = all.iter().map(word).collect();
-        words.map_err(|_| {
-            GuestUnreachable::Unable("it accepts only arguments and variables in UTF-8")
-        })
+
+    let argv = words(&start.argv)?;
+    let env = words(&start.env)?;
+    let input = if start.input {
+        whole_input(&mut inputs).await?
+    } else {
+        Vec::new()
     };
-    let (argv, env) = (words(&start.argv)?, words(&start.env)?);
-    let input = match start.input {
-        true => whole_input(&mut inputs).await?,
-        false => Vec::new(),
-    };
+
     let begun = Instant::now();
     let running = qemu.exec(&argv, &env, &input);
-    let ran = match start.timeout_ms {
+    let outcome = match start.timeout_ms {
         0 => running.await?,
         ms => match timeout(Duration::from_millis(ms), running).await {
-            Ok(ran) => ran?,
+            Ok(outcome) => outcome?,
             Err(_) => {
                 return Err(GuestUnreachable::Unable(
                     "the time limit has passed, but it cannot end the program, which continues to run",
@@ -98,7 +107,7 @@ async fn run(
             }
         },
     };
-    Ok((ran, begun.elapsed().as_micros() as u64))
+    Ok((outcome, begun.elapsed().as_micros() as u64))
 }
 
 /// Reads all the input that the caller sends for a program.

@@ -15,7 +15,7 @@ use tonic::Streaming;
 use super::access::Guests;
 use crate::{
     api::{carry::Answers, cluster_access::Found},
-    errors::ApiError,
+    errors::{ApiError, invalid},
     vms::guest::connect,
 };
 
@@ -24,10 +24,6 @@ const MAX_DATA: usize = 64 << 10;
 
 /// Returns the start message, after checking it.
 pub(super) fn start(first: ForwardRequest) -> Result<ForwardStart, ApiError> {
-    let invalid = |field, problem: &str| ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
-    };
     let Some(In::Start(start)) = first.part else {
         return Err(invalid(
             "start",
@@ -55,9 +51,10 @@ pub(super) async fn open(
     deadline: Instant,
 ) -> Result<Answers<ForwardResponse>, ApiError> {
     let guest = super::access::guest(guests, found, deadline).await?;
-    let opened = match start.sandbox {
-        true => guest.open(What::Sandbox(Sandbox {})),
-        false => connect(&guest, &start.host, start.port).await,
+    let opened = if start.sandbox {
+        guest.open(What::Sandbox(Sandbox {}))
+    } else {
+        connect(&guest, &start.host, start.port).await
     };
     let stream = opened.map_err(|problem| found.unheard(problem))?;
     Ok(super::access::attended(
@@ -75,44 +72,49 @@ async fn attend(
     mut inputs: Streaming<ForwardRequest>,
     answers: &Answer,
 ) -> Result<(), Broken> {
-    let say = async |part| {
-        let answer = ForwardResponse { part: Some(part) };
-        let said = answers.send(Ok(answer)).await;
-        said.map_err(|_| Broken::Cancelled)
-    };
-    say(Out::Connected(true)).await?;
-    let inward = async {
-        loop {
-            let next = inputs.message().await.map_err(|_| Broken::Cancelled)?;
-            let Some(next) = next else {
-                return Err(Broken::Cancelled);
-            };
-            match next.part {
-                Some(In::Data(bytes)) if bytes.len() > MAX_DATA => {
-                    return Err(Broken::Failed("a message is larger than 64 KiB".to_owned()));
-                }
-                Some(In::Data(bytes)) => stream.send(0, bytes).await?,
-                Some(In::End(_)) => {
-                    stream.end(0);
-                    return Ok(());
-                }
-                Some(In::Start(_)) => {
-                    return Err(Broken::Failed(
-                        "a call can open only one connection".to_owned(),
-                    ));
-                }
-                // The part is of a kind that only newer clients know.
-                None => {}
-            }
-        }
-    };
-    let outward = async {
-        while let Some(bytes) = stream.take(0).await? {
-            say(Out::Data(bytes)).await?;
-        }
-        say(Out::End(true)).await
-    };
-    tokio::try_join!(inward, outward)?;
+    send(answers, Out::Connected(true)).await?;
+    tokio::try_join!(to_guest(stream, &mut inputs), to_caller(stream, answers))?;
     stream.close();
     Ok(())
+}
+
+async fn to_guest(stream: &Stream, inputs: &mut Streaming<ForwardRequest>) -> Result<(), Broken> {
+    loop {
+        let next = inputs.message().await.map_err(|_| Broken::Cancelled)?;
+        let Some(next) = next else {
+            return Err(Broken::Cancelled);
+        };
+        match next.part {
+            Some(In::Data(bytes)) if bytes.len() > MAX_DATA => {
+                return Err(Broken::Failed("a message is larger than 64 KiB".to_owned()));
+            }
+            Some(In::Data(bytes)) => stream.send(0, bytes).await?,
+            Some(In::End(_)) => {
+                stream.end(0);
+                return Ok(());
+            }
+            Some(In::Start(_)) => {
+                return Err(Broken::Failed(
+                    "a call can open only one connection".to_owned(),
+                ));
+            }
+            // The part is of a kind that only newer clients know.
+            None => {}
+        }
+    }
+}
+
+async fn to_caller(stream: &Stream, answers: &Answer) -> Result<(), Broken> {
+    while let Some(bytes) = stream.take(0).await? {
+        send(answers, Out::Data(bytes)).await?;
+    }
+    send(answers, Out::End(true)).await
+}
+
+async fn send(answers: &Answer, part: Out) -> Result<(), Broken> {
+    let answer = ForwardResponse { part: Some(part) };
+    answers
+        .send(Ok(answer))
+        .await
+        .map_err(|_| Broken::Cancelled)
 }

@@ -58,6 +58,7 @@ impl Resizer {
             Outcome::Vm(id) => id,
             other => return Err(unexpected(other).into()),
         };
+
         let state = self.cluster.read(deadline).await?;
         let grown = match state.vms.get(&id).filter(|vm| is_running(vm)) {
             None => GrowDiskResponse::default(),
@@ -68,10 +69,12 @@ impl Resizer {
                 let mut client = self.cluster.client(&state, vm.node).await?;
                 let mut request = Request::new(GrowDiskRequest { vm: id.to_string() });
                 request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-                let (grown, node) = (client.grow_disk(request).await, state.node_name(vm.node));
+                let grown = client.grow_disk(request).await;
+                let node = state.node_name(vm.node);
                 grown.map_err(|status| cut(status, &node))?.into_inner()
             }
         };
+
         Ok(ResizeVmResponse {
             vm: Some(self.observer.vm_message(by, id).await?),
             file_system_problem: grown.file_system_problem,
@@ -94,6 +97,7 @@ impl Resizer {
             // Fails before anything changes if the VM's node is offline.
             self.cluster.client(&state, vm.node).await?;
         }
+
         let key = request_key(&request, |request| &mut request.request_id);
         let change = ResizeVm {
             vm: request.vm,
@@ -126,29 +130,31 @@ impl Resizer {
 
     /// Grows the disk of a VM's process to the size in the latest state. Returns that size.
     async fn grow_in_qemu(&self, found: &Found, deadline: Instant) -> Result<u64, ApiError> {
-        let failed = |why: &str| {
-            ApiError::WorkFailed(format!(
-                "the new size of VM {:?} is recorded, but its disk has not grown yet: {why}",
-                found.name
-            ))
-        };
         // Get the handle before the state: a reset replaces the handle, and its process must not get an earlier size.
         let handle = self.vms.get(found.vm);
-        let handle = handle.ok_or_else(|| failed("it has no process"))?;
+        let handle = handle.ok_or_else(|| not_grown(found, "it has no process"))?;
         let state = self.cluster.read(deadline).await?;
         let vm = state.vms.get(&found.vm);
         let vm = vm.filter(|vm| vm.node == found.node && !vm.is_going_back);
-        let vm = vm.ok_or_else(|| failed("it was reset, moved or deleted meanwhile"))?;
+        let vm = vm.ok_or_else(|| not_grown(found, "it was reset, moved or deleted meanwhile"))?;
+
         let disk_bytes = vm.spec.disk_bytes;
         match handle
             .ask(|done| VmCommand::GrowDisk { disk_bytes, done })
             .await
         {
             Ok(Ok(())) => Ok(disk_bytes),
-            Ok(Err(error)) => Err(failed(&chain(&error))),
-            Err(gone) => Err(failed(&gone.to_string())),
+            Ok(Err(error)) => Err(not_grown(found, &chain(&error))),
+            Err(gone) => Err(not_grown(found, &gone.to_string())),
         }
     }
+}
+
+fn not_grown(found: &Found, why: &str) -> ApiError {
+    ApiError::WorkFailed(format!(
+        "the new size of VM {:?} is recorded, but its disk has not grown yet: {why}",
+        found.name
+    ))
 }
 
 /// False if the VM's disk grows at its next boot.

@@ -55,62 +55,72 @@ impl Committer {
         audit::about(|| made(by, format!("image {name} of snapshot {snapshot}")));
         names::check_name("name", name)?;
         let key = request_key(request, |request| &mut request.request_id);
+
         // Also protects the kernel and initrd, whose image may be deleted before the new image refers to them.
         let importing = self.storage.begin_import();
         let state = self.cluster.read(deadline).await?;
         // A repeated request gets the first answer, even if its snapshot was deleted since.
         if let Some(known) = state.requests.get(&by.owner, &key.id) {
-            return match known.body == key.body {
-                true => Ok(known.outcome.clone()?),
-                false => Err(Rejection::RequestIdReused { id: key.id }.into()),
-            };
+            if known.body != key.body {
+                return Err(Rejection::RequestIdReused { id: key.id }.into());
+            }
+            return Ok(known.outcome.clone()?);
         }
+
         let snapshot = names::snapshot(&state, by, snapshot)?;
         let content = content_of(snapshot)?;
         let image = state.images.get(&snapshot.spec.image);
         let image =
             image.ok_or_else(|| failed(&StorageError::UnknownImage(snapshot.spec.image)))?;
-        let import = |blob| {
-            ImportImage {
-                is_layer: false,
-                id: ImageId(Ulid::new().0),
-                name: name.clone(),
-                kernel: image.kernel.clone(),
-                initrd: image.initrd.clone(),
-                disk: Some(DiskBlob {
-                    blob,
-                    virtual_bytes: snapshot.spec.disk_bytes,
-                }),
-                cmdline: image.cmdline.clone(),
-                ready_line: image.ready_line.clone(),
-                boot_timeout_ms: image.boot_timeout_ms,
-                guest_agent: image.guest_agent,
-                firmware: image.firmware,
-                node: self.cluster.here(),
-            }
-            .into()
+        let stand_in = Blob {
+            sha256: [0; 32],
+            size_bytes: 0,
         };
-        self.cluster.try_out(
-            by,
-            Some(key.clone()),
-            import(Blob {
-                sha256: [0; 32],
-                size_bytes: 0,
-            }),
-        )?;
+        let trial = self.import_command(name, snapshot, image, stand_in);
+        self.cluster.try_out(by, Some(key.clone()), trial.into())?;
 
         let disk = self.flatten(snapshot, content, image).await?;
         // The snapshot may have been deleted, or may not be shared with the caller any more.
         names::snapshot(&self.cluster.state(), by, &snapshot.id.to_string())?;
-        let command = import(self.uploads.keep(disk).await?);
+        let blob = self.uploads.keep(disk).await?;
+
+        let command = self.import_command(name, snapshot, image, blob).into();
         // The copy may have taken longer than a request usually may.
         let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
         let proposed = self.cluster.propose_for(by, Some(key), command, deadline);
         let outcome = proposed.await?;
+
         // Removes the disk of a refused image, and the files of images that were deleted meanwhile.
         drop(importing);
         self.storage.left_over.notify_one();
         Ok(outcome?)
+    }
+
+    /// The command for an image that boots like `image`, and has the snapshot's disk in `blob`.
+    fn import_command(
+        &self,
+        name: &str,
+        snapshot: &Snapshot,
+        image: &Image,
+        blob: Blob,
+    ) -> ImportImage {
+        ImportImage {
+            is_layer: false,
+            id: ImageId(Ulid::new().0),
+            name: name.to_owned(),
+            kernel: image.kernel.clone(),
+            initrd: image.initrd.clone(),
+            disk: Some(DiskBlob {
+                blob,
+                virtual_bytes: snapshot.spec.disk_bytes,
+            }),
+            cmdline: image.cmdline.clone(),
+            ready_line: image.ready_line.clone(),
+            boot_timeout_ms: image.boot_timeout_ms,
+            guest_agent: image.guest_agent,
+            firmware: image.firmware,
+            node: self.cluster.here(),
+        }
     }
 
     /// Fetches a snapshot's layers and its image, and writes the snapshot's disk into one new file.
@@ -150,7 +160,8 @@ impl Committer {
 
     /// Writes a chain of qcow2 files, topmost first, into one new file.
     pub async fn merge(&self, files: Vec<File>, bytes: u64) -> Result<Incoming, ApiError> {
-        let (scratch, mut disk) = (self.uploads.new_file()?, self.uploads.new_file()?);
+        let scratch = self.uploads.new_file()?;
+        let mut disk = self.uploads.new_file()?;
         disk.is_written_by_others();
         let importer = self.uploads.importer();
         let conversion = importer.flatten(files, bytes, scratch.path(), disk.path());

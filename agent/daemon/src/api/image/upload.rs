@@ -46,6 +46,13 @@ pub struct UploadedFiles {
     pub is_layer: bool,
 }
 
+impl UploadedFiles {
+    /// The firmware that starts the image. An image with a kernel needs none.
+    pub fn boot_firmware(&self) -> Option<Firmware> {
+        self.firmware.filter(|_| self.kernel.is_none())
+    }
+}
+
 pub fn write_failed(error: io::Error) -> ApiError {
     let cause = error
         .raw_os_error()
@@ -85,6 +92,7 @@ impl Uploads {
         let mut files = UploadedFiles::default();
         let mut current: Option<(ImageFileKind, Incoming)> = None;
         let mut since_check = 0;
+
         loop {
             let part = parts.message().await.map_err(|status| {
                 ApiError::BadImage(format!("the import was interrupted: {}", status.message()))
@@ -151,21 +159,13 @@ impl Uploads {
         if !is_first && (files.is_layer || kind == ImageFileKind::Layer) {
             return Err(invalid("beginFile", "a layer must be the only file"));
         }
+
         match kind {
             ImageFileKind::Layer => {
-                let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
-                if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
-                    let most = units::show_size(MAX_LAYER_BYTES);
-                    return Err(ApiError::BadImage(format!(
-                        "a layer must be an EROFS file system of at most {most}"
-                    )));
-                }
-                let blob = self.keep(incoming).await?;
-                (files.is_layer, files.received_disk) = (true, Some(blob.sha256));
-                files.disk = Some(DiskBlob {
-                    blob,
-                    virtual_bytes,
-                });
+                let layer = self.keep_layer(incoming).await?;
+                files.is_layer = true;
+                files.received_disk = Some(layer.blob.sha256);
+                files.disk = Some(layer);
             }
             ImageFileKind::Kernel => {
                 if !incoming.is_kernel().map_err(write_failed)? {
@@ -186,7 +186,8 @@ impl Uploads {
             ImageFileKind::Disk => {
                 files.received_disk = Some(incoming.received());
                 let (disk, firmware) = self.keep_disk(incoming).await?;
-                (files.disk, files.firmware) = (Some(disk), firmware);
+                files.disk = Some(disk);
+                files.firmware = firmware;
             }
             ImageFileKind::Unspecified => {
                 return Err(invalid(
@@ -196,6 +197,20 @@ impl Uploads {
             }
         }
         Ok(())
+    }
+
+    async fn keep_layer(&self, mut incoming: Incoming) -> Result<DiskBlob, ApiError> {
+        let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
+        if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
+            let limit = units::show_size(MAX_LAYER_BYTES);
+            return Err(ApiError::BadImage(format!(
+                "a layer must be an EROFS file system of at most {limit}"
+            )));
+        }
+        Ok(DiskBlob {
+            blob: self.keep(incoming).await?,
+            virtual_bytes,
+        })
     }
 
     /// Checks a disk, converts it to qcow2 if necessary, and keeps it. Also returns the firmware that can start it.
@@ -221,11 +236,13 @@ impl Uploads {
                 converted
             }
         };
+
         let virtual_bytes = importer.virtual_bytes(disk.path()).await;
         let virtual_bytes = virtual_bytes.map_err(disk_failed)?;
         let scratch = self.new_file()?;
         let beginning = importer.beginning(disk.path(), BEGINNING, scratch.path());
         let firmware = partitions::firmware(&beginning.await.map_err(disk_failed)?);
+
         let blob = DiskBlob {
             blob: self.keep(disk).await?,
             virtual_bytes,
@@ -251,11 +268,11 @@ impl Uploads {
                 done = &mut work => {
                     if done.is_err() {
                         // `qemu-img` fails in any way when the disk is full.
-                        has_room(&self.host, )?;
+                        has_room(&self.host)?;
                     }
                     return Ok(done);
                 }
-                _ = check.tick() => has_room(&self.host, )?,
+                _ = check.tick() => has_room(&self.host)?,
             }
         }
     }
