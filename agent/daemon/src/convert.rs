@@ -127,36 +127,18 @@ pub fn sharing(ownership: &Ownership, by: &Actor) -> Option<v1::Sharing> {
 /// Returns an image's name as `by` sees it. Empty if `by` may not see the image.
 fn image_name(state: &State, by: &Actor, image: ImageId) -> String {
     let image = state.images.get(&image);
-    let seen = image.filter(|image| image.ownership.is_seen_by(by));
-    seen.map_or_else(String::new, |image| image.name_for(by))
+    let visible = image.filter(|image| image.ownership.is_seen_by(by));
+    visible.map_or_else(String::new, |image| image.name_for(by))
 }
 
 /// Converts an image to a message for `by`.
 pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
-    let file = |kind: v1::ImageFileKind, blob: &domain::Blob, virtual_bytes| v1::ImageFile {
-        kind: kind.into(),
-        sha256: hex(&blob.sha256),
-        size_bytes: blob.size_bytes,
-        virtual_bytes,
-    };
-    let kernel = image
-        .kernel
-        .iter()
-        .map(|blob| file(v1::ImageFileKind::Kernel, blob, 0));
-    let initrd = image
-        .initrd
-        .iter()
-        .map(|blob| file(v1::ImageFileKind::Initrd, blob, 0));
-    let disk = image.disk.iter().map(|disk| match image.is_layer {
-        true => file(v1::ImageFileKind::Layer, &disk.blob, 0),
-        false => file(v1::ImageFileKind::Disk, &disk.blob, disk.virtual_bytes),
-    });
     v1::Image {
         id: image.id.to_string(),
         owner: image.ownership.owner.clone(),
         sharing: sharing(&image.ownership, by),
         name: image.name.clone(),
-        files: kernel.chain(initrd).chain(disk).collect(),
+        files: image_files(image),
         cmdline: image.cmdline.clone(),
         ready_line: image.ready_line.clone().unwrap_or_default(),
         boot_timeout_ms: image.boot_timeout_ms,
@@ -173,5 +155,29 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
             Some(Firmware::Uefi) => v1::Firmware::Uefi,
         }
         .into(),
+    }
+}
+
+fn image_files(image: &Image) -> Vec<v1::ImageFile> {
+    use v1::ImageFileKind::{Disk, Initrd, Kernel, Layer};
+
+    let kernel = image.kernel.iter().map(|blob| image_file(Kernel, blob, 0));
+    let initrd = image.initrd.iter().map(|blob| image_file(Initrd, blob, 0));
+    let disk = image.disk.iter().map(|disk| {
+        if image.is_layer {
+            image_file(Layer, &disk.blob, 0)
+        } else {
+            image_file(Disk, &disk.blob, disk.virtual_bytes)
+        }
+    });
+    kernel.chain(initrd).chain(disk).collect()
+}
+
+fn image_file(kind: v1::ImageFileKind, blob: &domain::Blob, virtual_bytes: u64) -> v1::ImageFile {
+    v1::ImageFile {
+        kind: kind.into(),
+        sha256: hex(&blob.sha256),
+        size_bytes: blob.size_bytes,
+        virtual_bytes,
     }
 }

@@ -41,13 +41,12 @@ impl BuildLog {
     /// Adds a line.
     pub fn say(&self, text: &str) {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
-        let (line, mut writer) = (
-            format!("{now} {}\n", text.trim_end().replace('\n', " ")),
-            self.0.lock(),
-        );
+        let line = format!("{now} {}\n", text.trim_end().replace('\n', " "));
+        let mut writer = self.0.lock();
         if writer.bytes < MAX_BYTES {
             return writer.write(&line);
         }
+
         match writer.tail.len() {
             0 => writer.write(&format!(
                 "{now} the log is full; its last {TAIL} lines follow when the build has ended\n"
@@ -60,7 +59,8 @@ impl BuildLog {
 
     /// Adds the lines of `output` until it ends.
     pub async fn follow(&self, output: impl AsyncRead + Unpin) -> io::Result<()> {
-        let (mut output, mut line) = (tokio::io::BufReader::new(output), Vec::new());
+        let mut output = tokio::io::BufReader::new(output);
+        let mut line = Vec::new();
         while (&mut output)
             .take(MAX_LINE)
             .read_until(b'\n', &mut line)
@@ -98,10 +98,14 @@ pub fn read(path: &Path, offset: u32, limit: usize) -> io::Result<Vec<BuildLogLi
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         file => BufReader::new(file?),
     };
-    let (mut skipped, mut lines, mut line) = (0, Vec::new(), Vec::new());
+
+    let mut skipped = 0;
     while skipped < offset && file.skip_until(b'\n')? > 0 {
         skipped += 1;
     }
+
+    let mut lines = Vec::new();
+    let mut line = Vec::new();
     while skipped == offset
         && lines.len() < limit
         && file.read_until(b'\n', &mut line)? > 0

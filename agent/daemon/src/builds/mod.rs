@@ -11,7 +11,7 @@ use std::{
     collections::BTreeSet, convert::Infallible, io, path::PathBuf, sync::Arc, time::Duration,
 };
 
-use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, RenewLease};
+use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, RenewLease};
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use proto::{
@@ -52,6 +52,7 @@ impl Builds {
         if !self.running.lock().insert(build.id) {
             return;
         }
+
         let ended = tokio::select! {
             ended = self.work(&build, recipe, archives) => ended,
             never = self.keep_lease(&build) => match never {},
@@ -60,17 +61,11 @@ impl Builds {
         let end = ended.unwrap_or_else(|error| {
             failed(format!("node {node} cannot finish the build: {error}"))
         });
-        let advance = |to| {
-            AdvanceBuild {
-                build: build.id.to_string(),
-                to,
-            }
-            .into()
-        };
+
         // If no report arrives, the build ends with its lease.
-        if let Some(Err(refusal)) = self.cluster.report(advance(end)).await {
+        if let Some(Err(refusal)) = self.cluster.report(advance(&build, end)).await {
             self.cluster
-                .report(advance(failed(refusal.to_string())))
+                .report(advance(&build, failed(refusal.to_string())))
                 .await;
         }
         self.running.lock().remove(&build.id);
@@ -83,8 +78,30 @@ impl Builds {
         archives: Vec<PathBuf>,
     ) -> io::Result<BuildState> {
         let log = BuildLog::create(&self.workers.store.log(build.id)?)?;
+        let job = self.job(build, recipe);
+
+        let mut published = self.cluster.raft.published();
+        let ended = published
+            .wait_for(|now| !now.view.leases.contains_key(&build.lease()))
+            .map(drop);
+        let user = user_for(&build.owner, build.spec.requester.as_ref());
+        let result = self
+            .workers
+            .run(&user, Work::Build(job), archives, &log, ended)
+            .await?;
+
+        Ok(match result.snapshot.parse() {
+            Ok(snapshot) => BuildState::Ready(snapshot),
+            Err(_) => BuildState::Failed {
+                step: result.failed_step,
+                message: result.error,
+            },
+        })
+    }
+
+    fn job(&self, build: &Build, recipe: StartBuildRequest) -> BuildJob {
         let state = self.cluster.state();
-        let job = BuildJob {
+        BuildJob {
             build: Some(convert::build(&state, build)),
             recipe: Some(recipe),
             cpus: build.spec.cpus,
@@ -97,24 +114,7 @@ impl Builds {
             mirrors: self.mirrors.clone(),
             guest: inside(""),
             archives: inside("archives"),
-        };
-        drop(state);
-        let mut published = self.cluster.raft.published();
-        let ended = published
-            .wait_for(|now| !now.view.leases.contains_key(&build.lease()))
-            .map(drop);
-        let user = user_for(&build.owner, build.spec.requester.as_ref());
-        let result = self
-            .workers
-            .run(&user, Work::Build(job), archives, &log, ended)
-            .await?;
-        Ok(match result.snapshot.parse() {
-            Ok(snapshot) => BuildState::Ready(snapshot),
-            Err(_) => BuildState::Failed {
-                step: result.failed_step,
-                message: result.error,
-            },
-        })
+        }
     }
 
     async fn keep_lease(&self, build: &Build) -> Infallible {
@@ -133,6 +133,11 @@ impl Builds {
             }
         }
     }
+}
+
+fn advance(build: &Build, to: BuildState) -> Command {
+    let build = build.id.to_string();
+    AdvanceBuild { build, to }.into()
 }
 
 fn failed(message: String) -> BuildState {

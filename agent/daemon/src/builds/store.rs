@@ -81,25 +81,31 @@ impl BuildStore {
     /// The size of an owner's archives, including uploads in progress.
     pub fn archive_bytes(&self, owner: &str) -> u64 {
         let files = entries(&self.0.join("archives").join(owner));
-        files.flat_map(fs::metadata).map(|about| about.len()).sum()
+        files
+            .flat_map(fs::metadata)
+            .map(|metadata| metadata.len())
+            .sum()
     }
 
     /// Deletes unused archives, and the logs of builds that the state has forgotten.
     pub fn sweep(&self, state: &State) -> io::Result<()> {
-        let is_forgotten = |log: &PathBuf| {
-            name_of(log)
-                .parse()
-                .is_ok_and(|id: BuildId| !state.builds.contains_key(&id))
-        };
-        let is_old = |file: &PathBuf| {
-            let used = fs::metadata(file).and_then(|about| about.modified());
-            used.is_ok_and(|used| used.elapsed().is_ok_and(|age| age > KEPT))
-        };
-        let logs = entries(&self.0.join("logs")).filter(is_forgotten);
-        logs.chain(self.archives())
-            .filter(is_old)
+        entries(&self.0.join("logs"))
+            .filter(|log| is_forgotten(state, log))
+            .chain(self.archives())
+            .filter(|file| is_old(file))
             .try_for_each(fs::remove_file)
     }
+}
+
+fn is_forgotten(state: &State, log: &Path) -> bool {
+    name_of(log)
+        .parse()
+        .is_ok_and(|id: BuildId| !state.builds.contains_key(&id))
+}
+
+fn is_old(file: &Path) -> bool {
+    let used = fs::metadata(file).and_then(|metadata| metadata.modified());
+    used.is_ok_and(|used| used.elapsed().is_ok_and(|age| age > KEPT))
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {

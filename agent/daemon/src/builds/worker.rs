@@ -71,48 +71,27 @@ impl WorkerSetup {
         let folder = File::open(&self.folder)?;
         let api = UnixListener::bind(format!("/proc/self/fd/{}/api.sock", folder.as_raw_fd()))?;
         self.fill_folder()?;
-        let (control, its_control) = std::os::unix::net::UnixStream::pair()?;
-        let (output, its_output) = io::pipe()?;
+
+        let (control, child_control) = std::os::unix::net::UnixStream::pair()?;
+        let (output, child_output) = io::pipe()?;
         control.set_nonblocking(true)?;
-        let (control, output) = (
-            UnixStream::from_std(control)?,
-            pipe::Receiver::from_owned_fd(output.into())?,
-        );
-        let (password, runtime) = (Ulid::new().to_string(), Handle::current());
-        let start = || {
-            let _in_runtime = runtime.enter();
-            let proxy = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-            proxy.set_nonblocking(true)?;
-            let proxy = TcpListener::from_std(proxy)?;
-            let mut variables = vec![
-                (
-                    "ALL_PROXY",
-                    format!("socks5h://build:{password}@{}", proxy.local_addr()?).into(),
-                ),
-                ("HOME", inside("").into()),
-                ("TMPDIR", inside("").into()),
-            ];
-            let inherited = ["PATH", "SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter();
-            variables.extend(inherited.filter_map(|name| Some((name, env::var_os(name)?))));
-            let process = Process::start(Spawn {
-                env: variables,
-                fds: vec![its_control.into(), folder.into()],
-                user: Some((self.user, self.user)),
-                nice: os::sys::spawn::GUEST_NICE,
-                oom_score: Some(1000),
-                ..Spawn::new(
-                    "/proc/self/exe",
-                    &["build-worker"],
-                    OwnedFd::from(its_output).into(),
-                )
-            })?;
-            Ok((process, proxy))
+        let control = UnixStream::from_std(control)?;
+        let output = pipe::Receiver::from_owned_fd(output.into())?;
+
+        let password = Ulid::new().to_string();
+        let launch = Launch {
+            user: self.user,
+            password: &password,
+            runtime: Handle::current(),
+            fds: vec![child_control.into(), folder.into()],
+            output: child_output.into(),
         };
         let (process, proxy) = if self.is_isolated {
-            jail::start_isolated(start)?
+            jail::start_isolated(|| launch.start())?
         } else {
-            start()?
+            launch.start()?
         };
+
         Ok((
             Worker {
                 process,
@@ -128,7 +107,6 @@ impl WorkerSetup {
     }
 
     fn fill_folder(&self) -> io::Result<()> {
-        let give = |path: &Path| chown(path, Some(self.user), Some(self.user));
         for (from, to) in self
             .guest
             .iter()
@@ -140,8 +118,9 @@ impl WorkerSetup {
                     from.display()
                 ))
             })?;
-            give(&to)?;
+            self.chown(&to)?;
         }
+
         let archives = self.folder.join("archives");
         fs::create_dir(&archives)?;
         for archive in &self.archives {
@@ -150,9 +129,52 @@ impl WorkerSetup {
                 archives.join(archive.file_name().unwrap_or_default()),
             )?;
         }
+
         [&archives, &self.folder.join("api.sock"), &self.folder]
             .into_iter()
-            .try_for_each(|path| give(path))
+            .try_for_each(|path| self.chown(path))
+    }
+
+    fn chown(&self, path: &Path) -> io::Result<()> {
+        chown(path, Some(self.user), Some(self.user))
+    }
+}
+
+/// The part of a worker's start that runs in the worker's network namespace, if it has one.
+struct Launch<'a> {
+    user: u32,
+    password: &'a str,
+    runtime: Handle,
+    fds: Vec<OwnedFd>,
+    output: OwnedFd,
+}
+
+impl Launch<'_> {
+    /// Returns the process, and the socket of its proxy.
+    fn start(self) -> io::Result<(Process, TcpListener)> {
+        let _in_runtime = self.runtime.enter();
+        let proxy = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+        proxy.set_nonblocking(true)?;
+        let proxy = TcpListener::from_std(proxy)?;
+
+        let proxy_url = format!("socks5h://build:{}@{}", self.password, proxy.local_addr()?);
+        let mut variables = vec![
+            ("ALL_PROXY", proxy_url.into()),
+            ("HOME", inside("").into()),
+            ("TMPDIR", inside("").into()),
+        ];
+        let inherited = ["PATH", "SSL_CERT_FILE", "SSL_CERT_DIR"].into_iter();
+        variables.extend(inherited.filter_map(|name| Some((name, env::var_os(name)?))));
+
+        let process = Process::start(Spawn {
+            env: variables,
+            fds: self.fds,
+            user: Some((self.user, self.user)),
+            nice: os::sys::spawn::GUEST_NICE,
+            oom_score: Some(1000),
+            ..Spawn::new("/proc/self/exe", &["build-worker"], self.output.into())
+        })?;
+        Ok((process, proxy))
     }
 }
 
@@ -174,6 +196,7 @@ impl Worker {
                 .await
         };
         tokio::try_join!(exchange, log.follow(&mut self.output))?;
+
         if answer.is_empty() {
             return Err(io::Error::other(format!(
                 "its process has ended: {}",

@@ -72,6 +72,7 @@ impl Workers {
                 }
             }
         };
+
         let folder = self.store.new_work_folder()?;
         let is_build = matches!(work, Work::Build(_));
         let setup = WorkerSetup {
@@ -82,12 +83,14 @@ impl Workers {
             is_isolated: self.can_isolate,
         };
         let (mut worker, sockets) = blocking(|| setup.start()).await?;
+
         let result = tokio::select! {
             result = worker.run(work, log) => result,
             Err(error) = self.serve(user, &sockets, log) => Err(error),
             why = interruption => Err(why),
             () = sleep(TIME_LIMIT), if is_build => Err(io::Error::other("it has taken more than four hours")),
         };
+
         worker.process.kill()?;
         worker.process.wait().await?;
         blocking(|| folder.close()).await?;
@@ -155,10 +158,10 @@ impl Workers {
 /// The user as whom a worker calls the API. It is never an administrator, and ends with the requester's key.
 pub fn user_for(owner: &str, requester: Option<&Requester>) -> User {
     User {
-        name: requester.map_or("(worker)", |one| &one.name).to_owned(),
+        name: requester.map_or("(worker)", |user| &user.name).to_owned(),
         owner: owner.to_owned(),
         role: Role::Operator,
-        certificate: requester.map_or(CertificateId(Ulid::new().0), |one| one.certificate),
-        expires_at: requester.map_or(Millis::MAX, |one| one.expires_at),
+        certificate: requester.map_or(CertificateId(Ulid::new().0), |user| user.certificate),
+        expires_at: requester.map_or(Millis::MAX, |user| user.expires_at),
     }
 }

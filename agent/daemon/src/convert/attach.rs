@@ -47,13 +47,15 @@ pub fn device(state: &State, by: &Actor, node: NodeId, device: &HostDevice) -> v
         .get(&node)
         .and_then(|node| node.released.get(&device.address));
     let vm = released.and_then(|released| state.vms.get(&released.vm?));
-    let is = match (released, vm) {
+    let device_state = match (released, vm) {
         (None, _) => v1::DeviceState::Host,
         (_, Some(_)) => v1::DeviceState::Used,
         _ if device.is_ready => v1::DeviceState::Free,
         _ => v1::DeviceState::Unready,
     };
-    let (kind, device) = (device.kind().to_owned(), device.clone());
+
+    let kind = device.kind().to_owned();
+    let device = device.clone();
     v1::Device {
         node: state.node_name(node),
         address: device.address,
@@ -65,7 +67,7 @@ pub fn device(state: &State, by: &Actor, node: NodeId, device: &HostDevice) -> v
         iommu_group: device.group,
         parent: device.parent,
         mediated_type: device.mediated_type,
-        state: is.into(),
+        state: device_state.into(),
         name: released
             .map(|released| released.name.clone())
             .unwrap_or_default(),

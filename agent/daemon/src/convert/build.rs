@@ -6,7 +6,7 @@ use proto::v1;
 use super::time::timestamp;
 
 pub fn build(state: &State, build: &Build) -> v1::Build {
-    let mut shown = v1::Build {
+    let mut message = v1::Build {
         id: build.id.to_string(),
         owner: build.owner.clone(),
         template: build.spec.template.clone(),
@@ -17,29 +17,34 @@ pub fn build(state: &State, build: &Build) -> v1::Build {
         state: v1::BuildState::Failed.into(),
         ..v1::Build::default()
     };
+
     match &build.state {
-        BuildState::Waiting => shown.set_state(v1::BuildState::Waiting),
-        BuildState::Running => shown.set_state(v1::BuildState::Running),
+        BuildState::Waiting => message.set_state(v1::BuildState::Waiting),
+        BuildState::Running => message.set_state(v1::BuildState::Running),
         BuildState::Ready(snapshot) => {
-            shown.set_state(v1::BuildState::Ready);
-            shown.snapshot = snapshot.to_string();
+            message.set_state(v1::BuildState::Ready);
+            message.snapshot = snapshot.to_string();
         }
         BuildState::Cancelled => {
-            shown.set_state(v1::BuildState::Cancelled);
-            shown.error = "the build was cancelled".to_owned();
+            message.set_state(v1::BuildState::Cancelled);
+            message.error = "the build was cancelled".to_owned();
         }
-        BuildState::Failed { step, message } => {
-            (shown.failed_step, shown.error) = (step.clone(), message.clone())
+        BuildState::Failed {
+            step,
+            message: error,
+        } => {
+            message.failed_step.clone_from(step);
+            message.error.clone_from(error);
         }
         BuildState::Expired { has_started: false } => {
-            shown.error = "the client did not start the build within two hours".to_owned()
+            message.error = "the client did not start the build within two hours".to_owned()
         }
         BuildState::Expired { has_started: true } => {
-            shown.error = format!(
+            message.error = format!(
                 "node {} was lost or restarted during the build; build the template again",
-                shown.node
+                message.node
             );
         }
     }
-    shown
+    message
 }

@@ -18,6 +18,7 @@ pub fn change(policy: Option<&v1::EgressPolicy>) -> Result<Option<PolicyChange>,
     let Some(policy) = policy.filter(|policy| **policy != v1::EgressPolicy::default()) else {
         return Ok(None);
     };
+
     let scope = match EgressScope::try_from(policy.scope) {
         Ok(EgressScope::Unspecified) => None,
         Ok(EgressScope::None) => Some(Scope::None),
@@ -30,19 +31,6 @@ pub fn change(policy: Option<&v1::EgressPolicy>) -> Result<Option<PolicyChange>,
             });
         }
     };
-    let rules = |field, texts: &[String]| {
-        texts
-            .iter()
-            .map(|text| rule(field, text))
-            .collect::<Result<_, _>>()
-    };
-    let header = |header: &v1::HeaderRule| {
-        Ok(HeaderRule {
-            hosts: rule("inject", &header.hosts)?,
-            name: header.name.clone(),
-            value: header.value.clone(),
-        })
-    };
     Ok(Some(PolicyChange {
         scope,
         allow: rules("allow", &policy.allow)?,
@@ -50,9 +38,21 @@ pub fn change(policy: Option<&v1::EgressPolicy>) -> Result<Option<PolicyChange>,
         headers: policy
             .headers
             .iter()
-            .map(header)
-            .collect::<Result<_, ApiError>>()?,
+            .map(header_rule)
+            .collect::<Result<_, _>>()?,
     }))
+}
+
+fn header_rule(header: &v1::HeaderRule) -> Result<HeaderRule, ApiError> {
+    Ok(HeaderRule {
+        hosts: rule("inject", &header.hosts)?,
+        name: header.name.clone(),
+        value: header.value.clone(),
+    })
+}
+
+fn rules(field: &'static str, texts: &[String]) -> Result<Vec<Rule>, ApiError> {
+    texts.iter().map(|text| rule(field, text)).collect()
 }
 
 fn rule(field: &'static str, text: &str) -> Result<Rule, ApiError> {
@@ -85,16 +85,16 @@ pub fn change_message(change: &PolicyChange) -> v1::EgressPolicy {
         Some(Scope::Public) => EgressScope::Public,
         Some(Scope::All) => EgressScope::All,
     };
-    let header = |rule: &HeaderRule| v1::HeaderRule {
+    let headers = change.headers.iter().map(|rule| v1::HeaderRule {
         hosts: rule.hosts.to_string(),
         name: rule.name.clone(),
         value: rule.value.clone(),
-    };
+    });
     v1::EgressPolicy {
         scope: scope.into(),
         allow: change.allow.iter().map(Rule::to_string).collect(),
         deny: change.deny.iter().map(Rule::to_string).collect(),
-        headers: change.headers.iter().map(header).collect(),
+        headers: headers.collect(),
     }
 }
 

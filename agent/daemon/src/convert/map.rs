@@ -7,19 +7,24 @@ use super::timestamp;
 
 /// Converts a map to a message.
 pub fn map(state: &State, map: &Map) -> v1::Map {
-    let (how, reason) = match &map.state {
+    let (map_state, reason) = match &map.state {
         MapState::Running => (v1::MapState::Running, String::new()),
         MapState::Finished => (v1::MapState::Finished, String::new()),
         MapState::Cancelled => (v1::MapState::Cancelled, String::new()),
         MapState::Failed { reason } => (v1::MapState::Failed, reason.clone()),
     };
-    let first = map.failures().min_by_key(|one| one.index);
-    let repeated = map.results.values().filter(|one| one.attempts > 1).count();
+    let first_failure = map.failures().min_by_key(|result| result.index);
+    let repeated = map
+        .results
+        .values()
+        .filter(|result| result.attempts > 1)
+        .count();
+
     v1::Map {
         id: map.id.to_string(),
         name: map.name.clone().unwrap_or_default(),
         owner: map.ownership.owner.clone(),
-        state: how.into(),
+        state: map_state.into(),
         reason,
         source: map.job.source.clone(),
         snapshot: map.snapshot.to_string(),
@@ -27,8 +32,8 @@ pub fn map(state: &State, map: &Map) -> v1::Map {
         count: map.job.count,
         done: map.results.len() as u32,
         failed: map.failures().count() as u32,
-        first_failure: first
-            .map(|one| format!("{}: {}", one.index, why(one)))
+        first_failure: first_failure
+            .map(|result| format!("{}: {}", result.index, why(result)))
             .unwrap_or_default(),
         repeated: repeated as u32,
         driver: map

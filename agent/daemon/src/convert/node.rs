@@ -42,11 +42,13 @@ pub fn certificate(id: CertificateId, certificate: &domain::Certificate) -> v1::
 }
 
 /// Converts an authority's certificate to a message.
-pub fn authority_certificate(one: &domain::AuthorityCertificate) -> v1::AuthorityCertificate {
+pub fn authority_certificate(
+    certificate: &domain::AuthorityCertificate,
+) -> v1::AuthorityCertificate {
     v1::AuthorityCertificate {
-        fingerprint: hex(&one.fingerprint),
-        expires_at: Some(timestamp(one.expires_at)),
-        der: one.der.clone().into(),
+        fingerprint: hex(&certificate.fingerprint),
+        expires_at: Some(timestamp(certificate.expires_at)),
+        der: certificate.der.clone().into(),
     }
 }
 
@@ -66,27 +68,12 @@ pub fn node(
     } else {
         v1::NodeRole::Unspecified
     };
-    let is = match online {
-        None => v1::NodeState::Unspecified,
-        Some(online) if online.contains(&node.id) => match &node.drain {
-            None => v1::NodeState::Online,
-            Some(drain) => {
-                // Suspended VMs stay on a node that suspends.
-                let suspends = drain.how != domain::DrainHow::Move;
-                let mut here = state.vms.of(node.id);
-                match here.any(|vm| !suspends || vm.may_run()) {
-                    true => v1::NodeState::Draining,
-                    false => v1::NodeState::Drained,
-                }
-            }
-        },
-        Some(_) => v1::NodeState::Offline,
-    };
+
     v1::Node {
         id: node.id,
         name: node.name.clone(),
         address: node.address.clone(),
-        state: is.into(),
+        state: node_state(state, node, online).into(),
         schedulable: node.schedulable,
         role: role.into(),
         leader: status.leader == Some(node.id),
@@ -99,7 +86,7 @@ pub fn node(
             accelerators: capacity
                 .accelerators
                 .iter()
-                .map(|one| accelerator_name(*one).to_owned())
+                .map(|accelerator| accelerator_name(*accelerator).to_owned())
                 .collect(),
             agent_version: capacity.agent_version.clone(),
             newest_version: capacity.newest_version,
@@ -107,17 +94,38 @@ pub fn node(
             problems: capacity.problems.clone(),
             features: capacity.features.iter().cloned().collect(),
         }),
-        vms: match by.is_admin {
-            true => state.vms.count_of(node.id) as u32,
-            false => {
-                let seen = state.vms.of(node.id);
-                seen.filter(|vm| vm.ownership.is_seen_by(by)).count() as u32
-            }
+        vms: if by.is_admin {
+            state.vms.count_of(node.id) as u32
+        } else {
+            let vms = state.vms.of(node.id);
+            vms.filter(|vm| vm.ownership.is_seen_by(by)).count() as u32
         },
         room: None,
         queued_requests: 0,
         drain: node.drain.as_ref().map(|of| drain(state, by, node, of)),
     }
+}
+
+fn node_state(state: &State, node: &Node, online: Option<&BTreeSet<NodeId>>) -> v1::NodeState {
+    match (online, &node.drain) {
+        (None, _) => v1::NodeState::Unspecified,
+        (Some(online), _) if !online.contains(&node.id) => v1::NodeState::Offline,
+        (_, None) => v1::NodeState::Online,
+        (_, Some(drain)) if state.vms.of(node.id).any(|vm| is_affected(drain, vm)) => {
+            v1::NodeState::Draining
+        }
+        (_, Some(_)) => v1::NodeState::Drained,
+    }
+}
+
+/// True if a drain should move or suspend a VM of its node. Suspended VMs stay on a node that suspends.
+fn is_affected(drain: &domain::Drain, vm: &Vm) -> bool {
+    drain.how == domain::DrainHow::Move || vm.may_run()
+}
+
+/// True if a drain still works on a VM of its node.
+fn is_pending(drain: &domain::Drain, vm: &Vm) -> bool {
+    !drain.stays.contains_key(&vm.id) && is_affected(drain, vm)
 }
 
 /// Reports the progress of a drain, with the VMs, snapshots and images that `by` may see.
@@ -127,17 +135,19 @@ pub(super) fn drain(
     node: &Node,
     drain: &domain::Drain,
 ) -> v1::NodeDrain {
-    let here = || state.vms.of(node.id);
-    let seen = || here().filter(|vm| vm.ownership.is_seen_by(by));
-    let suspends = drain.how != domain::DrainHow::Move;
-    let is_left = |vm: &Vm| !drain.stays.contains_key(&vm.id) && (!suspends || vm.may_run());
-    let moving = seen().filter(|vm| is_left(vm));
-    let stays = seen().filter_map(|vm| {
+    let visible: Vec<_> = state
+        .vms
+        .of(node.id)
+        .filter(|vm| vm.ownership.is_seen_by(by))
+        .collect();
+    let moving = visible.iter().filter(|vm| is_pending(drain, vm));
+    let stays = visible.iter().filter_map(|vm| {
         Some(v1::StayingVm {
             vm: vm.name_for(by),
             reason: drain.stays.get(&vm.id)?.clone(),
         })
     });
+
     let only_here = state.snapshots.values().filter(|snapshot| {
         snapshot.nodes.len() == 1
             && snapshot.nodes.contains(&node.id)
@@ -146,13 +156,14 @@ pub(super) fn drain(
     let images = state.images.values().filter(|image| {
         image.nodes.len() == 1 && image.nodes.contains(&node.id) && image.ownership.is_seen_by(by)
     });
+
     v1::NodeDrain {
-        images: images.map(|one| one.name_for(by)).collect(),
+        images: images.map(|image| image.name_for(by)).collect(),
         since: Some(timestamp(drain.since)),
         moving: moving.map(|vm| vm.name_for(by)).collect(),
         stays: stays.collect(),
-        snapshots: only_here.map(|one| one.name_for(by)).collect(),
-        done: !here().any(|vm| is_left(vm)),
-        suspends,
+        snapshots: only_here.map(|snapshot| snapshot.name_for(by)).collect(),
+        done: !state.vms.of(node.id).any(|vm| is_pending(drain, vm)),
+        suspends: drain.how != domain::DrainHow::Move,
     }
 }

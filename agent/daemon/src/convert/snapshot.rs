@@ -2,7 +2,7 @@
 
 use domain::{
     self, Actor, CaptureMode, CaptureReport, Operation, OperationKind, OperationState, Safety,
-    Snapshot, SnapshotId, SnapshotSpace, State,
+    Snapshot, SnapshotId, SnapshotSpace, State, VmId,
 };
 use proto::v1;
 
@@ -47,7 +47,18 @@ pub fn capture_mode(mode: v1::CaptureMode) -> CaptureMode {
 /// Returns a snapshot's id. Empty if `by` may not see the snapshot.
 pub(super) fn snapshot_id(state: &State, by: &Actor, id: SnapshotId) -> String {
     let snapshot = state.snapshots.get(&id);
-    let hidden = snapshot.is_some_and(|one| !one.ownership.is_seen_by(by));
+    let hidden = snapshot.is_some_and(|snapshot| !snapshot.ownership.is_seen_by(by));
+    if hidden {
+        String::new()
+    } else {
+        id.to_string()
+    }
+}
+
+/// Returns a VM's id. Empty if `by` may not see the VM.
+fn vm_id(state: &State, by: &Actor, id: VmId) -> String {
+    let vm = state.vms.get(&id);
+    let hidden = vm.is_some_and(|vm| !vm.ownership.is_seen_by(by));
     if hidden {
         String::new()
     } else {
@@ -63,22 +74,23 @@ pub fn snapshot(
     snapshot: &Snapshot,
 ) -> v1::Snapshot {
     let content = snapshot.content.as_ref();
-    let is = match content {
+    let snapshot_state = match content {
         None => v1::SnapshotState::Capturing,
         Some(_) if snapshot.nodes.is_empty() => v1::SnapshotState::Failed,
         Some(_) => v1::SnapshotState::Ready,
     };
     let vm_hidden = !snapshot.vm.is_seen_by(state, by);
     // An imported snapshot has no VM in this cluster.
-    let seen_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
+    let visible_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
+
     v1::Snapshot {
         id: snapshot.id.to_string(),
         owner: snapshot.ownership.owner.clone(),
         sharing: sharing(&snapshot.ownership, by),
         vm_hidden,
         name: snapshot.name.clone().unwrap_or_default(),
-        vm: seen_vm.map_or_else(String::new, |one| one.vm.to_string()),
-        vm_name: seen_vm.map_or_else(String::new, |one| one.name.clone()),
+        vm: visible_vm.map_or_else(String::new, |source| source.vm.to_string()),
+        vm_name: visible_vm.map_or_else(String::new, |source| source.name.clone()),
         parent: snapshot
             .parent
             .map_or_else(String::new, |parent| snapshot_id(state, by, parent)),
@@ -87,7 +99,7 @@ pub fn snapshot(
             .iter()
             .map(|node| state.node_name(*node))
             .collect(),
-        state: is.into(),
+        state: snapshot_state.into(),
         safety: match content.map(|content| &content.safety) {
             None => v1::SnapshotSafety::Unspecified,
             Some(_) if snapshot.is_replicated() => v1::SnapshotSafety::Replicated,
@@ -133,15 +145,16 @@ pub fn snapshot(
 
 /// Converts an operation to a message for `by`.
 pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operation {
-    let captured = state
+    let is_captured = state
         .snapshots
         .get(&operation.snapshot)
         .is_some_and(|snapshot| snapshot.content.is_some());
-    let capture = match operation.kind {
+    let has_capture = match operation.kind {
         OperationKind::Snapshot | OperationKind::Fork => operation.vm.is_some(),
         OperationKind::Suspend => true,
         OperationKind::Reset | OperationKind::Move => false,
     };
+
     let vms = match (operation.kind, operation.vm) {
         (OperationKind::Reset | OperationKind::Suspend | OperationKind::Move, Some(vm)) => {
             vec![vm.to_string()]
@@ -150,11 +163,12 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
             .map(|number| operation.id.child(number).to_string())
             .collect(),
     };
-    let (is, error) = match &operation.state {
+    let (operation_state, error) = match &operation.state {
         OperationState::Open => (v1::OperationState::Open, String::new()),
         OperationState::Complete => (v1::OperationState::Complete, String::new()),
         OperationState::Failed { reason, .. } => (v1::OperationState::Failed, reason.clone()),
     };
+
     v1::Operation {
         id: operation.id.to_string(),
         kind: match operation.kind {
@@ -165,19 +179,11 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
             OperationKind::Move => v1::OperationKind::Move,
         }
         .into(),
-        state: is.into(),
+        state: operation_state.into(),
         owner: operation.owner.clone(),
         source: match operation.vm {
             None => snapshot_id(state, by, operation.snapshot),
-            Some(vm) => {
-                let there = state.vms.get(&vm);
-                let hidden = there.is_some_and(|vm| !vm.ownership.is_seen_by(by));
-                if hidden {
-                    String::new()
-                } else {
-                    vm.to_string()
-                }
-            }
+            Some(vm) => vm_id(state, by, vm),
         },
         snapshot: snapshot_id(state, by, operation.snapshot),
         vms,
@@ -186,8 +192,8 @@ pub fn operation(state: &State, by: &Actor, operation: &Operation) -> v1::Operat
         ended_at: operation.ended_at.map(timestamp),
         error,
         cancel_requested: operation.cancel_requested,
-        done: operation.results.len() as u32 + u32::from(capture && captured),
-        total: operation.count + u32::from(capture),
+        done: operation.results.len() as u32 + u32::from(has_capture && is_captured),
+        total: operation.count + u32::from(has_capture),
         transfers: Vec::new(),
         phases: Vec::new(),
         to: operation
@@ -210,13 +216,16 @@ fn unsuitable_nodes(state: &State, snapshot: &Snapshot) -> Vec<String> {
     let Some(content) = &snapshot.content else {
         return Vec::new();
     };
-    let suits = |host| domain::compatible::suits(host, content, snapshot.spec.accelerator);
 
     snapshot
         .nodes
         .iter()
         .filter_map(|id| state.nodes.get(id))
-        .filter(|node| !node.capacity.as_ref().is_none_or(suits))
+        .filter(|node| {
+            !node.capacity.as_ref().is_none_or(|host| {
+                domain::compatible::suits(host, content, snapshot.spec.accelerator)
+            })
+        })
         .map(|node| node.name.clone())
         .collect()
 }

@@ -8,7 +8,7 @@ use domain::{
 };
 use proto::v1;
 
-use crate::errors::ApiError;
+use crate::errors::{ApiError, invalid};
 
 /// Default memory of a VM that boots a distribution from its disk, bytes.
 const DISTRIBUTION_MEMORY: u64 = 1 << 30;
@@ -19,19 +19,13 @@ pub fn of_request(
     boots_from_disk: bool,
     attach: &Attach,
 ) -> Result<VmSpec, ApiError> {
-    let is_contradictory = |network: &v1::Network| {
-        network.no_egress
-            && network
-                .egress
-                .as_ref()
-                .is_some_and(|policy| policy.scope() > v1::EgressScope::None)
-    };
     if request.network.as_ref().is_some_and(is_contradictory) {
-        return Err(refuse(
+        return Err(invalid(
             "noEgress",
             "contradicts the scope of egress: leave out one of them",
         ));
     }
+
     let mut default = VmSpec::default();
     if boots_from_disk {
         default.memory_bytes = DISTRIBUTION_MEMORY;
@@ -39,10 +33,9 @@ pub fn of_request(
     if boots_from_disk || attach.devices.as_ref().is_some_and(|all| !all.is_empty()) {
         default.machine = MachineModel::Q35;
     }
+
     Ok(VmSpec {
-        cpus: Some(request.cpus)
-            .filter(|cpus| *cpus != 0)
-            .unwrap_or(default.cpus),
+        cpus: unless_zero(request.cpus).unwrap_or(default.cpus),
         memory_bytes: Some(request.memory_bytes)
             .filter(|bytes| *bytes != 0)
             .unwrap_or(default.memory_bytes),
@@ -66,6 +59,15 @@ pub fn of_request(
         attachments: default.attachments,
         egress: default.egress,
     })
+}
+
+fn is_contradictory(network: &v1::Network) -> bool {
+    let policy = network.egress.as_ref();
+    network.no_egress && policy.is_some_and(|policy| policy.scope() > v1::EgressScope::None)
+}
+
+fn unless_zero(number: u32) -> Option<u32> {
+    (number != 0).then_some(number)
 }
 
 /// Returns a VM's message with only the fields that need nothing but the specification.
@@ -121,11 +123,10 @@ pub fn first_boot(first: v1::FirstBoot, agent: GuestAgent) -> FirstBoot {
 
 /// Converts a request's resource limits. 0 means no limit.
 fn limits(limits: v1::Limits) -> Limits {
-    let some = |number: u32| Some(number).filter(|number| *number != 0);
     Limits {
-        cpu_percent: some(limits.cpu_percent),
+        cpu_percent: unless_zero(limits.cpu_percent),
         memory_bytes: Some(limits.memory_bytes).filter(|bytes| *bytes != 0),
-        pids: some(limits.pids),
+        pids: unless_zero(limits.pids),
     }
 }
 
@@ -142,14 +143,10 @@ const KEPT: u32 = 3;
 
 /// Converts a request's schedule for snapshots.
 pub fn schedule(schedule: v1::SnapshotSchedule) -> Schedule {
-    let or = |number, default| match number {
-        0 => default,
-        number => number,
-    };
     Schedule {
         every: schedule.every_ms,
-        keep: or(schedule.keep, KEPT),
-        replicas: or(schedule.replicas, 1),
+        keep: unless_zero(schedule.keep).unwrap_or(KEPT),
+        replicas: unless_zero(schedule.replicas).unwrap_or(1),
     }
 }
 
@@ -162,20 +159,13 @@ pub(super) fn schedule_message(vm: &Vm) -> Option<v1::SnapshotSchedule> {
     })
 }
 
-fn refuse(field: &'static str, problem: &str) -> ApiError {
-    ApiError::InvalidField {
-        field,
-        problem: problem.to_owned(),
-    }
-}
-
 /// Returns whether a request asks to restore the VM after its host is lost. `None` if the request does not say.
-pub fn ha(wanted: v1::OnHostLoss) -> Result<Option<bool>, ApiError> {
-    match wanted {
+pub fn ha(policy: v1::OnHostLoss) -> Result<Option<bool>, ApiError> {
+    match policy {
         v1::OnHostLoss::Unspecified => Ok(None),
         v1::OnHostLoss::Stay => Ok(Some(false)),
         v1::OnHostLoss::Restore => Ok(Some(true)),
-        v1::OnHostLoss::Arming => Err(refuse(
+        v1::OnHostLoss::Arming => Err(invalid(
             "onHostLoss",
             "must be stay or restore: arming is a state that only answers contain",
         )),
@@ -188,7 +178,10 @@ pub fn schedule_change(
     stop: bool,
 ) -> Result<Option<ScheduleChange>, ApiError> {
     match (snapshots.map(schedule), stop) {
-        (Some(_), true) => Err(refuse("stopSnapshots", "cannot be combined with snapshots")),
+        (Some(_), true) => Err(invalid(
+            "stopSnapshots",
+            "cannot be combined with snapshots",
+        )),
         (Some(schedule), false) => Ok(Some(ScheduleChange::Follow(schedule))),
         (None, true) => Ok(Some(ScheduleChange::Stop)),
         (None, false) => Ok(None),
@@ -272,19 +265,22 @@ fn network_message(network: Network) -> v1::Network {
 
 /// Converts the ports that a VM publishes.
 fn publish(ports: &[u32]) -> Result<Vec<u16>, ApiError> {
-    let port = |port: &u32| {
-        u16::try_from(*port).map_err(|_| ApiError::InvalidField {
-            field: "publish",
-            problem: format!("{port} is not a port: ports are 1 to 65535"),
-        })
-    };
-    ports.iter().map(port).collect()
+    ports.iter().copied().map(port).collect()
+}
+
+fn port(number: u32) -> Result<u16, ApiError> {
+    u16::try_from(number).map_err(|_| ApiError::InvalidField {
+        field: "publish",
+        problem: format!("{number} is not a port: ports are 1 to 65535"),
+    })
 }
 
 /// Converts a request's map from published ports to ports of the node.
 pub fn node_ports(ports: &BTreeMap<u32, u32>) -> Result<BTreeMap<u16, u16>, ApiError> {
-    let one = |(guest, node): (&u32, &u32)| Ok((publish(&[*guest])?[0], publish(&[*node])?[0]));
-    ports.iter().map(one).collect()
+    ports
+        .iter()
+        .map(|(guest, node)| Ok((port(*guest)?, port(*node)?)))
+        .collect()
 }
 
 /// Converts a request's policy for forks that did not fully take their new identity.

@@ -14,7 +14,8 @@ fn fork_ms(state: &State, vm: &Vm) -> Option<f64> {
     Some(super::ms(fork.results.get(&index)?.running_us))
 }
 
-/// Converts a VM to a message for `by`. `observed` is its node's current report. `online` is true if the node is online.
+/// Converts a VM to a message for `by`. `observed` is its node's current report.
+/// `online` is true if the node is online.
 pub fn vm(
     state: &State,
     by: &Actor,
@@ -22,22 +23,10 @@ pub fn vm(
     observed: Option<&ObservedVm>,
     online: bool,
 ) -> v1::Vm {
-    let settled = vm.reported_boot == vm.boot;
-    let is = match (online, vm.phase) {
-        (false, _) => v1::VmState::Unknown,
-        (true, Phase::Pending) => observed
-            .map(ObservedVm::state)
-            .filter(|state| *state == v1::VmState::Starting)
-            .unwrap_or(v1::VmState::Pending),
-        (true, _) if !settled => v1::VmState::Starting,
-        (true, Phase::Running) => v1::VmState::Running,
-        (true, Phase::Paused) => v1::VmState::Paused,
-        (true, Phase::Stopped) => v1::VmState::Stopped,
-        (true, Phase::Failed) => v1::VmState::Failed,
-        (true, Phase::Suspended) => v1::VmState::Suspended,
-        (true, Phase::Restarting) => v1::VmState::Starting,
-    };
-    let seen_parent = vm.parent.as_ref().filter(|one| one.is_seen_by(state, by));
+    let visible_parent = vm
+        .parent
+        .as_ref()
+        .filter(|parent| parent.is_seen_by(state, by));
     let point = match vm.ha {
         Ha::Off => None,
         Ha::Arming | Ha::Restore => state.restore_point(vm),
@@ -47,17 +36,11 @@ pub fn vm(
         id: vm.id.to_string(),
         owner: vm.ownership.owner.clone(),
         sharing: sharing(&vm.ownership, by),
-        parent_hidden: vm.parent.is_some() && seen_parent.is_none(),
+        parent_hidden: vm.parent.is_some() && visible_parent.is_none(),
         name: vm.name.clone(),
         node: state.node_name(vm.node),
-        state: is.into(),
-        reason: match online {
-            true if vm.reason.is_empty() && state.lacks_devices(vm) => {
-                "waits for free devices".to_owned()
-            }
-            true => vm.reason.clone(),
-            false => "its node does not answer".to_owned(),
-        },
+        state: vm_state(vm, observed, online).into(),
+        reason: reason(state, vm, online),
         layers: attach::layers(state, by, &vm.spec.attachments.layers),
 
         devices: state
@@ -66,8 +49,8 @@ pub fn vm(
             .map(|device| device.address)
             .collect(),
         image: image_name(state, by, vm.spec.image),
-        parent: seen_parent.map_or_else(String::new, |one| one.vm.to_string()),
-        parent_name: seen_parent.map_or_else(String::new, |one| one.name.clone()),
+        parent: visible_parent.map_or_else(String::new, |parent| parent.vm.to_string()),
+        parent_name: visible_parent.map_or_else(String::new, |parent| parent.name.clone()),
         snapshot: match vm.source {
             VmSource::Image => String::new(),
             VmSource::Snapshot(snapshot) => snapshot_id(state, by, snapshot),
@@ -82,14 +65,7 @@ pub fn vm(
         on_host_loss: spec::ha_message(vm.ha).into(),
         restore_point: point.map_or_else(String::new, |point| point.id.to_string()),
         restore_point_at: point.map(|point| timestamp(point.created_at)),
-        restored: vm.restored.as_ref().map(|restored| v1::Restored {
-            from: state.node_name(restored.from),
-            snapshot: snapshot_id(state, by, restored.snapshot),
-            captured_at: Some(timestamp(restored.captured_at)),
-            heard_at: Some(timestamp(restored.heard_at)),
-            restored_at: Some(timestamp(restored.at)),
-            lost_ms: restored.lost(),
-        }),
+        restored: restored(state, by, vm),
         group: vm
             .group
             .as_ref()
@@ -123,18 +99,7 @@ pub fn vm(
         failed_steps: vm.failed_steps.clone(),
         guest: observed.and_then(|observed| observed.guest.clone()),
         ports: observed.map_or_else(Vec::new, |observed| observed.ports.clone()),
-        family: vm.family.map_or_else(String::new, |founder| {
-            let is_seen = match state.vms.get(&founder) {
-                Some(founder) => founder.ownership.is_seen_by(by),
-                // All VMs of a family have the same owner.
-                None => by.sees(&vm.ownership.owner),
-            };
-            if is_seen {
-                founder.to_string()
-            } else {
-                String::new()
-            }
-        }),
+        family: family(state, by, vm),
         by_guest: vm.by_guest,
         sleep_after_ms: vm.serving.sleep_after.unwrap_or(0),
         exposed: vm.serving.exposed.iter().copied().map(u32::from).collect(),
@@ -148,9 +113,59 @@ pub fn vm(
     }
 }
 
+fn vm_state(vm: &Vm, observed: Option<&ObservedVm>, online: bool) -> v1::VmState {
+    if !online {
+        return v1::VmState::Unknown;
+    }
+    match vm.phase {
+        Phase::Pending => observed
+            .map(ObservedVm::state)
+            .filter(|state| *state == v1::VmState::Starting)
+            .unwrap_or(v1::VmState::Pending),
+        _ if vm.reported_boot != vm.boot => v1::VmState::Starting,
+        Phase::Running => v1::VmState::Running,
+        Phase::Paused => v1::VmState::Paused,
+        Phase::Stopped => v1::VmState::Stopped,
+        Phase::Failed => v1::VmState::Failed,
+        Phase::Suspended => v1::VmState::Suspended,
+        Phase::Restarting => v1::VmState::Starting,
+    }
+}
+
+fn reason(state: &State, vm: &Vm, online: bool) -> String {
+    if !online {
+        "its node does not answer".to_owned()
+    } else if vm.reason.is_empty() && state.lacks_devices(vm) {
+        "waits for free devices".to_owned()
+    } else {
+        vm.reason.clone()
+    }
+}
+
+fn restored(state: &State, by: &Actor, vm: &Vm) -> Option<v1::Restored> {
+    vm.restored.as_ref().map(|restored| v1::Restored {
+        from: state.node_name(restored.from),
+        snapshot: snapshot_id(state, by, restored.snapshot),
+        captured_at: Some(timestamp(restored.captured_at)),
+        heard_at: Some(timestamp(restored.heard_at)),
+        restored_at: Some(timestamp(restored.at)),
+        lost_ms: restored.lost(),
+    })
+}
+
+/// Returns the id of the founder of a VM's family. Empty if there is none, or if `by` may not see the founder.
+fn family(state: &State, by: &Actor, vm: &Vm) -> String {
+    let visible = vm.family.filter(|founder| match state.vms.get(founder) {
+        Some(founder) => founder.ownership.is_seen_by(by),
+        // All VMs of a family have the same owner.
+        None => by.sees(&vm.ownership.owner),
+    });
+    visible.map_or_else(String::new, |founder| founder.to_string())
+}
+
 /// Converts the state in which a VM's own node sees the VM.
-pub fn seen_state(is: &VmPhase) -> v1::VmState {
-    match is {
+pub fn seen_state(phase: &VmPhase) -> v1::VmState {
+    match phase {
         VmPhase::Unknown => v1::VmState::Unknown,
         VmPhase::Absent => v1::VmState::Pending,
         VmPhase::Booting { .. } => v1::VmState::Starting,

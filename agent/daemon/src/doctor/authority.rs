@@ -1,6 +1,6 @@
 //! Problems of the cluster's certificate authority.
 
-use std::{sync::Arc, time::SystemTime};
+use std::time::SystemTime;
 
 use domain::{ReplacementPhase, State};
 use trust::replacement;
@@ -22,8 +22,9 @@ pub fn problems(cluster: &Cluster, state: &State) -> Vec<String> {
             cluster.identity.name
         ));
     }
+
     let known = state.replacement.as_deref();
-    let signing = known.map(|one| one.signing().expires_at);
+    let signing = known.map(|replacement| replacement.signing().expires_at);
     let own = replacement::certificate(cluster.authority().certificate().to_vec());
     let ends = signing.or(own.ok().map(|own| own.expires_at));
     let is_open = known.is_some_and(domain::Replacement::is_open);
@@ -31,8 +32,8 @@ pub fn problems(cluster: &Cluster, state: &State) -> Vec<String> {
         ends.filter(|_| !is_open)
             .and_then(|ends| end_nears(ends, cluster.now())),
     );
-    if let Some(one) = known.filter(|one| one.is_open()) {
-        problems.push(under_way(one, state));
+    if let Some(replacement) = known.filter(|replacement| replacement.is_open()) {
+        problems.push(under_way(replacement, state));
     }
     problems
 }
@@ -55,15 +56,15 @@ fn end_nears(ends_at: u64, now: u64) -> Option<String> {
     }
 }
 
-fn under_way(one: &domain::Replacement, state: &State) -> String {
-    let new = one.new.fingerprint;
-    let is_behind = |node: &&Arc<domain::Node>| match one.phase {
+fn under_way(replacement: &domain::Replacement, state: &State) -> String {
+    let new = replacement.new.fingerprint;
+    let behind = state.nodes.values().filter(|node| match replacement.phase {
         ReplacementPhase::Spreading => node.trust.as_ref().map(|trust| trust.holds) != Some(new),
         _ => node.trust.as_ref().map(|trust| trust.authority) != Some(new),
-    };
-    let behind = state.nodes.values().filter(is_behind);
+    });
     let behind: Vec<&str> = behind.map(|node| node.name.as_str()).collect();
-    match (one.phase, behind.is_empty()) {
+
+    match (replacement.phase, behind.is_empty()) {
         (ReplacementPhase::Spreading, true) => {
             "the cluster's authority is being replaced: every node has the new one, which signs soon".to_owned()
         }

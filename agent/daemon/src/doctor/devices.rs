@@ -21,7 +21,7 @@ pub fn check(node: &Node) -> HostCheck {
     let state = node.cluster.state();
     let released: Vec<_> = state
         .released_on(node.cluster.here())
-        .map(|one| &one.device)
+        .map(|release| &release.device)
         .collect();
     let all = match inventory::list(Path::new(inventory::BUSES)) {
         Ok(all) => all,
@@ -34,37 +34,38 @@ pub fn check(node: &Node) -> HostCheck {
             );
         }
     };
-    let mut found = vec![format!(
+
+    let found = describe(&all, &released);
+    if released.iter().all(|device| device.problem.is_empty()) {
+        result("devices", HostCheckResult::Ok, found, "")
+    } else {
+        result(
+            "devices",
+            HostCheckResult::Warning,
+            found,
+            "remove the cause, or return the device with `fpagent device reclaim`",
+        )
+    }
+}
+
+/// Says how many devices are released, and what keeps VMs from using these and other likely devices.
+fn describe(all: &[HostDevice], released: &[&HostDevice]) -> String {
+    if all.iter().all(|device| device.group.is_none()) {
+        return format!("the IOMMU is disabled; for `vm create --device`, {IOMMU}");
+    }
+
+    let candidates = all.iter().filter(|device| {
+        matches!(device.kind(), "gpu" | "accelerator" | "nvme")
+            && !released.iter().any(|other| other.is_same(device))
+    });
+    let examined = released.iter().copied().chain(candidates);
+    let mut findings = vec![format!(
         "{} of {} are released for VMs",
         released.len(),
         all.len()
     )];
-    if all.iter().all(|device| device.group.is_none()) {
-        found = vec![format!(
-            "the IOMMU is disabled; for `vm create --device`, {IOMMU}"
-        )];
-    } else {
-        let is_candidate = |device: &&HostDevice| {
-            matches!(device.kind(), "gpu" | "accelerator" | "nvme")
-                && !released.iter().any(|one| one.is_same(device))
-        };
-        found.extend(
-            released
-                .iter()
-                .copied()
-                .chain(all.iter().filter(is_candidate))
-                .filter_map(problem),
-        );
-    }
-    match released.iter().all(|device| device.problem.is_empty()) {
-        true => result("devices", HostCheckResult::Ok, found.join("; "), ""),
-        false => result(
-            "devices",
-            HostCheckResult::Warning,
-            found.join("; "),
-            "remove the cause, or return the device with `fpagent device reclaim`",
-        ),
-    }
+    findings.extend(examined.filter_map(problem));
+    findings.join("; ")
 }
 
 fn problem(device: &HostDevice) -> Option<String> {

@@ -18,10 +18,10 @@ fn unlimited_owners(cluster: &Cluster, state: &State) -> Option<String> {
     let valid = state
         .certificates
         .values()
-        .filter(|one| one.revoked_at.is_none() && one.expires_at > now);
+        .filter(|certificate| certificate.revoked_at.is_none() && certificate.expires_at > now);
     let mut operators = valid
-        .filter(|one| one.role == Role::Operator)
-        .map(|one| one.owner.as_str());
+        .filter(|certificate| certificate.role == Role::Operator)
+        .map(|certificate| certificate.owner.as_str());
     let owner = operators.find(|owner| state.egress_limit(owner).is_none())?;
     let close = match owner {
         LOCAL_OWNER => CLOSE.replace("everyone", owner),
@@ -56,7 +56,7 @@ pub(super) fn check(node: &Node) -> HostCheck {
         .iter()
         .filter(|(_, handle)| handle.bypasses_proxy())
         .count();
-    let warning = |found: String, hint| result("egress", HostCheckResult::Warning, found, hint);
+
     if let Some(problem) = node.egress.problem() {
         return result(
             "egress",
@@ -67,7 +67,9 @@ pub(super) fn check(node: &Node) -> HostCheck {
     }
     if node.vms.engine().jail.is_none() {
         return warning(
-            "the agent cannot create a network namespace: policies hold for guests, but not for a compromised QEMU".to_owned(),
+            "the agent cannot create a network namespace: policies hold for guests, but \
+             not for a compromised QEMU"
+                .to_owned(),
             "give the agent CAP_SYS_ADMIN",
         );
     }
@@ -79,6 +81,7 @@ pub(super) fn check(node: &Node) -> HostCheck {
             "`fpagent vm show` names them; suspend and resume them",
         );
     }
+
     match warnings(&node.cluster, &node.cluster.state())
         .first()
         .and_then(|text| text.split_once(": "))
@@ -91,4 +94,8 @@ pub(super) fn check(node: &Node) -> HostCheck {
             "",
         ),
     }
+}
+
+fn warning(found: String, hint: &str) -> HostCheck {
+    result("egress", HostCheckResult::Warning, found, hint)
 }

@@ -90,10 +90,10 @@ fn limits(node: &Node) -> HostCheck {
 }
 
 fn merging(node: &Node) -> HostCheck {
-    let density = &node.host.density;
-    let (setting, can_merge) = density.setting();
+    let (setting, can_merge) = node.host.density.setting();
     let name = "memory-merging";
     let aslr = node.host.engine.aslr;
+
     match (setting, can_merge) {
         (MergeMemory::Off, _) if !aslr => warning(
             name,
@@ -109,33 +109,29 @@ fn merging(node: &Node) -> HostCheck {
                 None => "off, and this kernel does not support it".to_owned(),
             },
         ),
-        (_, Ok(())) => {
-            let merging = density.merging();
-            let runs = if merging.running {
-                "runs"
-            } else {
-                "is paused"
-            };
-            let alike = if aslr {
-                ""
-            } else {
-                "; QEMU processes are laid out alike in memory"
-            };
-            ok(
-                name,
-                format!(
-                    "{}: it {runs}: {}{alike}",
-                    density.setting_name(),
-                    merging.reason
-                ),
-            )
-        }
+        (_, Ok(())) => ok(name, describe_merging(node)),
         (_, Err(why)) => warning(
             name,
             format!("{}: nothing is merged", chain(why)),
             "use Linux 6.7 or newer, built with CONFIG_KSM, or --merge-memory off",
         ),
     }
+}
+
+fn describe_merging(node: &Node) -> String {
+    let density = &node.host.density;
+    let merging = density.merging();
+    let runs = if merging.running { "runs" } else { "is paused" };
+    let alike = if node.host.engine.aslr {
+        ""
+    } else {
+        "; QEMU processes are laid out alike in memory"
+    };
+    format!(
+        "{}: it {runs}: {}{alike}",
+        density.setting_name(),
+        merging.reason
+    )
 }
 
 fn short(node: &Node) -> HostCheck {

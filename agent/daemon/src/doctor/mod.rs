@@ -33,10 +33,9 @@ pub fn check(node: &Node) -> Vec<HostCheck> {
 
 /// Returns the failed checks as sentences. They are replicated for the whole cluster to see.
 pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
-    let failed = |check: &&HostCheck| check.result() == HostCheckResult::Failed;
     node_checks
         .iter()
-        .filter(failed)
+        .filter(|check| check.result() == HostCheckResult::Failed)
         .map(|check| format!("{}: {}; {}", check.name, check.found, check.hint))
         .collect()
 }
@@ -45,25 +44,26 @@ pub fn problems(node_checks: &[HostCheck]) -> Vec<String> {
 /// restored.
 fn strangers(node: &Node) -> HostCheck {
     let state = node.cluster.state();
-    let is_known =
-        |vm| state.vms.contains_key(&vm) || state.tombstones.contains_key(&ObjectId::Vm(vm));
-    let seen = node.vms.observe();
-    let unknown: Vec<String> = seen
+    let statuses = node.vms.observe();
+    let unknown: Vec<String> = statuses
         .iter()
-        .filter(|(vm, seen)| seen.has_run && !is_known(**vm))
+        .filter(|(vm, status)| status.has_run && !state.vms.contains_key(*vm))
+        .filter(|(vm, _)| !state.tombstones.contains_key(&ObjectId::Vm(**vm)))
         .map(|(vm, _)| match node.vms.pid_of(*vm) {
             0 => vm.to_string(),
             pid => format!("{vm} (process {pid})"),
         })
         .collect();
-    match unknown.is_empty() || state.cluster.is_none() {
-        true => result(
+
+    if unknown.is_empty() || state.cluster.is_none() {
+        result(
             "unknown-vms",
             HostCheckResult::Ok,
             "the cluster knows every VM on this host",
             "",
-        ),
-        false => result(
+        )
+    } else {
+        result(
             "unknown-vms",
             HostCheckResult::Warning,
             format!(
@@ -72,7 +72,7 @@ fn strangers(node: &Node) -> HostCheck {
             ),
             "the agent leaves them unchanged. Restore a newer backup, or end their processes and delete their folders \
              in DATA/vms",
-        ),
+        )
     }
 }
 
@@ -105,8 +105,10 @@ fn qemu(node: &Node) -> HostCheck {
 /// Counts the VMs whose state the installed QEMU cannot load.
 fn outdated(node: &Node) -> usize {
     let fitness = node.host.fitness.now();
-    let seen = node.vms.observe();
-    let runs_on = seen.values().filter_map(|seen| seen.runs_on.as_ref());
+    let statuses = node.vms.observe();
+    let runs_on = statuses
+        .values()
+        .filter_map(|status| status.runs_on.as_ref());
     runs_on
         .filter(|runs_on| fitness.cannot_load_again(runs_on).is_some())
         .count()

@@ -41,6 +41,7 @@ impl ApiError {
     /// Chooses the parts of the gRPC status for this error.
     pub(super) fn answer(&self) -> Answer {
         use Code::*;
+
         match self {
             Self::Rejected(rejection) => for_rejection(rejection),
             Self::InvalidField { field, .. } => Answer {
@@ -62,6 +63,7 @@ impl ApiError {
                 Reason::NodeOffline,
                 "start its agent, or choose another node",
             ),
+
             Self::Pending { operation, .. } => Answer {
                 operation: *operation,
                 ..Answer::new(
@@ -87,6 +89,7 @@ impl ApiError {
                  --boot-timeout",
             ),
             Self::Cancelled => Answer::new(Aborted, Reason::Cancelled, "nothing of it is left"),
+
             Self::DiskFull(_) => Answer::new(
                 ResourceExhausted,
                 Reason::DiskFull,
@@ -102,6 +105,7 @@ impl ApiError {
                 Reason::NoCapacity,
                 "try again later, stop or delete VMs, or add a node; see `fpagent top`",
             ),
+
             Self::HostIncompatible { hint, .. } => {
                 Answer::new(FailedPrecondition, Reason::HostUnfit, *hint)
             }
@@ -120,51 +124,8 @@ impl ApiError {
                 Reason::BadImage,
                 "import a valid file of the kind that you named",
             ),
-            Self::Guest { vm, problem } => match problem {
-                GuestUnreachable::AtRest(rest) => Answer::new(
-                    FailedPrecondition,
-                    Reason::GuestUnheard,
-                    wake_hint(vm, *rest),
-                ),
-                GuestUnreachable::Late => Answer::new(
-                    DeadlineExceeded,
-                    Reason::GuestUnheard,
-                    "the program is ended when the guest runs again; see `fpagent vm show`",
-                ),
-                GuestUnreachable::Silent => Answer::new(
-                    FailedPrecondition,
-                    Reason::GuestUnheard,
-                    "check that the VM runs and that its image contains fpguest: see `fpagent vm show` and `fpagent \
-                     logs`",
-                ),
-                GuestUnreachable::Absent => Answer::new(
-                    FailedPrecondition,
-                    Reason::GuestUnheard,
-                    "copy /usr/share/fpagent/fpguest into the guest, for example with scp, and run `fpguest agent` there \
-                     as root; see docs/guides/images.md",
-                ),
-                GuestUnreachable::NotYet => {
-                    Answer::new(Unavailable, Reason::GuestUnheard, "try again")
-                }
-                GuestUnreachable::Unable(_) => Answer::new(
-                    Unimplemented,
-                    Reason::NotSupported,
-                    "use an image with fpguest",
-                ),
-                GuestUnreachable::Unsound(_) => Answer::new(
-                    FailedPrecondition,
-                    Reason::GuestUnheard,
-                    "use an image with the fpguest of this version",
-                ),
-                GuestUnreachable::Broken(Broken::Failed(_)) => {
-                    Answer::new(FailedPrecondition, Reason::GuestUnheard, "")
-                }
-                GuestUnreachable::Broken(_) => Answer::new(
-                    Aborted,
-                    Reason::GuestUnheard,
-                    "the request has ended; try again",
-                ),
-            },
+            Self::Guest { vm, problem } => for_guest(vm, problem),
+
             Self::NotAllowed(_) => Answer::new(
                 PermissionDenied,
                 Reason::NotAllowed,
@@ -179,6 +140,7 @@ impl ApiError {
             Self::AuthorityReplaced { hint, .. } => {
                 Answer::new(Unauthenticated, Reason::AuthorityReplaced, hint)
             }
+
             Self::BadPosition(_) => Answer {
                 field: Some("since".to_owned()),
                 ..Answer::new(InvalidArgument, Reason::BadPosition, FROM_THE_OLDEST)
@@ -189,6 +151,54 @@ impl ApiError {
             },
             Self::Internal(_) => Answer::new(Internal, Reason::WorkFailed, "see the agent's log"),
         }
+    }
+}
+
+fn for_guest(vm: &str, problem: &GuestUnreachable) -> Answer {
+    use Code::*;
+
+    match problem {
+        GuestUnreachable::AtRest(rest) => Answer::new(
+            FailedPrecondition,
+            Reason::GuestUnheard,
+            wake_hint(vm, *rest),
+        ),
+        GuestUnreachable::Late => Answer::new(
+            DeadlineExceeded,
+            Reason::GuestUnheard,
+            "the program is ended when the guest runs again; see `fpagent vm show`",
+        ),
+        GuestUnreachable::Silent => Answer::new(
+            FailedPrecondition,
+            Reason::GuestUnheard,
+            "check that the VM runs and that its image contains fpguest: see `fpagent vm show` and `fpagent \
+             logs`",
+        ),
+        GuestUnreachable::Absent => Answer::new(
+            FailedPrecondition,
+            Reason::GuestUnheard,
+            "copy /usr/share/fpagent/fpguest into the guest, for example with scp, and run `fpguest agent` there \
+             as root; see docs/guides/images.md",
+        ),
+        GuestUnreachable::NotYet => Answer::new(Unavailable, Reason::GuestUnheard, "try again"),
+        GuestUnreachable::Unable(_) => Answer::new(
+            Unimplemented,
+            Reason::NotSupported,
+            "use an image with fpguest",
+        ),
+        GuestUnreachable::Unsound(_) => Answer::new(
+            FailedPrecondition,
+            Reason::GuestUnheard,
+            "use an image with the fpguest of this version",
+        ),
+        GuestUnreachable::Broken(Broken::Failed(_)) => {
+            Answer::new(FailedPrecondition, Reason::GuestUnheard, "")
+        }
+        GuestUnreachable::Broken(_) => Answer::new(
+            Aborted,
+            Reason::GuestUnheard,
+            "the request has ended; try again",
+        ),
     }
 }
 
@@ -209,6 +219,7 @@ fn wake_hint(vm: &str, rest: AtRest) -> String {
 
 fn for_rejection(rejection: &Rejection) -> Answer {
     use Code::*;
+
     match rejection {
         Rejection::InvalidField { field, .. } => Answer {
             field: Some(field.clone()),
@@ -253,6 +264,7 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             Reason::NotFound,
             "the cluster cannot restore it; its disk may still be on that node's host",
         ),
+
         Rejection::InUse {
             kind: ObjectKind::Node,
             ..
@@ -277,6 +289,7 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             Reason::WrongState,
             format!("see its state with `fpagent {}`", list_command(*kind)),
         ),
+
         Rejection::NoCapacity { .. } => Answer::new(
             ResourceExhausted,
             Reason::NoCapacity,
@@ -288,6 +301,7 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             Reason::NoCapacity,
             "ask for fewer copies, uncordon nodes, start their agents, or add a node; see `fpagent node ls`",
         ),
+
         Rejection::RequestIdReused { .. } => Answer {
             field: Some("requestId".to_owned()),
             ..Answer::new(

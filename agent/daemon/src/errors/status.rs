@@ -20,6 +20,7 @@ impl From<ApiError> for Status {
             hint,
             operation,
         } = error.answer();
+
         let mut metadata = HashMap::new();
         metadata.insert("hint".to_owned(), hint);
         if let Some(field) = &field {
@@ -28,6 +29,7 @@ impl From<ApiError> for Status {
         if let Some(operation) = operation {
             metadata.insert("operation".to_owned(), operation.to_string());
         }
+
         let message = chain(&error);
         let name = reason.as_str_name().trim_start_matches("REASON_");
         let mut details = ErrorDetails::with_error_info(name, DOMAIN, metadata);

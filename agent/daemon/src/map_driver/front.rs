@@ -46,20 +46,24 @@ impl<'a> Driver<'a> {
     /// Returns what must happen before the map's snapshot can be forked. `None` if it can be forked now.
     fn waits_for(&self) -> Result<Option<String>, Failure> {
         let state = self.node.cluster.state();
-        let why = |reason| Failure::refused(reason, "");
-        if !state.snapshot_for(self.map).map_err(why)? {
+        let is_captured = state.snapshot_for(self.map);
+        if !is_captured.map_err(|reason| Failure::refused(reason, ""))? {
             return Ok(Some("its VM is being captured".to_owned()));
         }
-        let Some(moment) = state.snapshots.get(&self.map.snapshot) else {
+        let Some(snapshot) = state.snapshots.get(&self.map.snapshot) else {
             return Ok(None);
         };
+
         // Without information about the other nodes, assume that they are online.
         let online = self.node.cluster.heartbeats.online();
-        let is_there = |node| online.as_ref().is_none_or(|online| online.contains(node));
-        if moment.nodes.iter().any(is_there) {
+        let is_reachable = snapshot
+            .nodes
+            .iter()
+            .any(|node| online.as_ref().is_none_or(|online| online.contains(node)));
+        if is_reachable {
             return Ok(None);
         }
-        let names = moment.nodes.iter().map(|node| state.node_name(*node));
+        let names = snapshot.nodes.iter().map(|node| state.node_name(*node));
         let names: Vec<String> = names.collect();
         Ok(Some(format!(
             "the snapshot that it forks is only on {}, which is offline",

@@ -66,11 +66,11 @@ async fn follow(node: Arc<Node>, calls: Within) {
         if has_caught_up {
             for map in driven_by(&state, node.cluster.here()) {
                 drives.entry(map.id).or_insert_with(|| {
-                    let (node, calls) = (Arc::clone(&node), calls.clone());
-                    spawn_local(drive(node, calls, map.id))
+                    spawn_local(drive(Arc::clone(&node), calls.clone(), map.id))
                 });
             }
         }
+
         tokio::select! {
             () = node.cancel.cancelled() => break,
             changed = published.changed() => if changed.is_err() { break },
@@ -78,6 +78,7 @@ async fn follow(node: Arc<Node>, calls: Within) {
         }
         sleep(PAUSE / 20).await;
     }
+
     for drive in drives.into_values() {
         drive.abort();
         // The task was aborted above.
@@ -121,12 +122,14 @@ async fn begin(node: &Node, id: MapId) -> Option<Arc<Map>> {
             return None;
         }
     }
-    let taken = |state: &Arc<State>| {
-        let map = state.maps.get(&id)?;
-        (map.lease == Some(lease)).then(|| Arc::clone(map))
-    };
+
     // Another driver may have claimed the map meanwhile.
-    node.cluster.wait_for(Instant::now() + TIMEOUT, taken).await
+    node.cluster
+        .wait_for(Instant::now() + TIMEOUT, |state| {
+            let map = state.maps.get(&id)?;
+            (map.lease == Some(lease)).then(|| Arc::clone(map))
+        })
+        .await
 }
 
 async fn resume(node: &Arc<Node>, calls: &Within, map: &Map) {
@@ -136,6 +139,7 @@ async fn resume(node: &Arc<Node>, calls: &Within, map: &Map) {
     let ttl = Duration::from_millis(map.job.lease_ttl);
     let lease = Lease::held(&reach, id.to_string(), map.ownership.owner.clone(), ttl);
     let reports = Reports::new(node, map);
+
     let ended = tokio::select! {
         ended = work(node, &reach, &lease, &reports, map) => ended,
         lost = lease.keep() => Err(lost),
@@ -151,6 +155,7 @@ async fn resume(node: &Arc<Node>, calls: &Within, map: &Map) {
         }
         Err(failure) => (Some(failure.message().to_owned()), None),
     };
+
     let command = EndMap {
         map: map.id,
         epoch: map.epoch,
@@ -189,12 +194,12 @@ async fn breaks_off(node: &Node, lease: LeaseId, failure: &Failure) -> bool {
 /// Returns when this node is no longer the map's driver.
 async fn is_over(node: &Node, map: &Map) {
     let mut published = node.cluster.raft.published();
-    let is_over = |state: &State| {
-        let found = state.maps.get(&map.id);
+    let ended = published.wait_for(|new| {
+        let found = new.view.maps.get(&map.id);
         !found.is_some_and(|found| found.is_driven_by(node.cluster.here(), map.epoch))
-    };
+    });
     // Fails only when the agent stops.
-    if published.wait_for(|new| is_over(&new.view)).await.is_err() {
+    if ended.await.is_err() {
         tracing::debug!("the agent is being stopped");
     }
 }
@@ -212,13 +217,15 @@ async fn work(
         [] => vec![None; map.job.count as usize],
         lines => lines.iter().cloned().map(Some).collect(),
     };
-    let is_done = |index: usize| map.done.contains_key(&(index as u32));
-    let items = Items::new(inputs, map.job.retries, is_done);
+    let items = Items::new(inputs, map.job.retries, |index: usize| {
+        map.done.contains_key(&(index as u32))
+    });
     let front = Driver::new(node, map, reports);
     let job = job(map, MAP_ITEM_OUTPUT);
     Engine::new(reach, lease, &job, &front, items)
         .carry_out()
         .await?;
+
     let results = results(node, map)?;
     let all_good = results.iter().all(ItemView::is_good);
     let Some(command) = map.job.reduce.as_ref().filter(|_| all_good) else {
@@ -227,45 +234,47 @@ async fn work(
     let none = Items::new(vec![None; results.len()], 0, |_| true);
     let job = self::job(map, MAP_REDUCED_OUTPUT);
     let engine = Engine::new(reach, lease, &job, &front, none);
-    let ran = engine.reduce(command, as_lines(results)?).await?;
-    Ok(Some(result_of_ran(0, 1, ran)))
+    let outcome = engine.reduce(command, as_lines(results)?).await?;
+    Ok(Some(result_of_ran(0, 1, outcome)))
 }
 
 /// Returns all results from the replicated state.
 fn results(node: &Node, map: &Map) -> Result<Vec<ItemView>, Failure> {
     let state = node.cluster.state();
-    let gone = || Failure::refused(format!("map {} is gone", map.id), "");
-    let map = state.maps.get(&map.id).ok_or_else(gone)?;
+    let map = state
+        .maps
+        .get(&map.id)
+        .ok_or_else(|| Failure::refused(format!("map {} is gone", map.id), ""))?;
     let results = map.results.values();
     Ok(results
-        .map(|one| ItemView::from(convert::map_result(one)))
+        .map(|result| ItemView::from(convert::map_result(result)))
         .collect())
 }
 
 fn job(map: &Map, most_output: usize) -> Job {
-    let asked = &map.job;
+    let spec = &map.job;
     Job {
         forks: ForkRequest {
             source: format!("@{}", map.snapshot),
-            node: asked.node.clone(),
-            spread: asked.spread,
+            node: spec.node.clone(),
+            spread: spec.spread,
             constraints: Some(v1::Constraints {
-                node_labels: asked.constraints.node_labels.clone(),
-                apart_from: asked.constraints.apart_from.clone(),
+                node_labels: spec.constraints.node_labels.clone(),
+                apart_from: spec.constraints.apart_from.clone(),
             }),
-            egress: asked.egress.as_ref().map(convert::egress::change_message),
+            egress: spec.egress.as_ref().map(convert::egress::change_message),
             labels: [("map".to_owned(), map.id.to_string())].into(),
             ..ForkRequest::default()
         },
-        argv: asked.argv.clone(),
-        env: asked.env.clone(),
-        user: match asked.user.as_str() {
+        argv: spec.argv.clone(),
+        env: spec.env.clone(),
+        user: match spec.user.as_str() {
             "" => "root".to_owned(),
             user => user.to_owned(),
         },
-        limit: asked.limit.map(Duration::from_millis),
-        retries: asked.retries,
-        parallel: Some(asked.parallel as usize).filter(|at_once| *at_once > 0),
+        limit: spec.limit.map(Duration::from_millis),
+        retries: spec.retries,
+        parallel: Some(spec.parallel as usize).filter(|at_once| *at_once > 0),
         most_output,
     }
 }
