@@ -1,5 +1,8 @@
 //! A member of the cluster: runs the consensus over the replicated [`State`]. The agent proposes, reads and follows
 //! changes through this module.
+//!
+//! The futures here are boxed. The body of an `async fn` is compiled in each crate that awaits it, and with it all of
+//! openraft's generic code that it reaches.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,9 +11,10 @@ use std::{
 };
 
 use domain::{
-    ClusterId, Node, NodeId, Outcome, Proposal, Published, State, apply,
+    ClusterId, NodeId, Outcome, Proposal, Published, State, apply,
     codec::{self, CodecError},
 };
+use futures::future::BoxFuture;
 use tokio::{
     sync::watch,
     time::{Instant, timeout_at},
@@ -71,12 +75,15 @@ impl App for Replicated {
     }
 
     fn members(&self) -> Members {
-        let member = |node: &Node| Member {
-            zone: node.zone().to_owned(),
-            is_expected: !node.has_started(),
-        };
-        let nodes = self.0.nodes.iter();
-        nodes.map(|(id, node)| (*id, member(node))).collect()
+        let mut members = Members::new();
+        for (id, node) in self.0.nodes.iter() {
+            let member = Member {
+                zone: node.zone().to_owned(),
+                is_expected: !node.has_started(),
+            };
+            members.insert(*id, member);
+        }
+        members
     }
 }
 
@@ -161,14 +168,14 @@ fn identity(node: NodeId, cluster: ClusterId) -> Identity {
 
 /// Reads the folder of a stopped member. See [`offline::inspect`].
 pub fn inspect(dir: &Path, node: NodeId, cluster: ClusterId) -> Result<StoredMember, StartError> {
-    let held = offline::inspect::<Replicated>(dir, &identity(node, cluster))?;
+    let stored = offline::inspect::<Replicated>(dir, &identity(node, cluster))?;
     Ok(StoredMember {
-        app: held.app.0,
-        last: held.last,
-        committed: held.committed,
-        term: held.term,
-        voters: held.voters,
-        learners: held.learners,
+        app: stored.app.0,
+        last: stored.last,
+        committed: stored.committed,
+        term: stored.term,
+        voters: stored.voters,
+        learners: stored.learners,
     })
 }
 
@@ -194,8 +201,11 @@ pub fn config(node: NodeId, cluster: ClusterId, dir: PathBuf, create: bool) -> C
 }
 
 /// Starts a member. The other members must be able to reach its service, and `dialer` must reach theirs.
-pub async fn start(config: Config, dialer: Arc<dyn Dialer>) -> Result<Handle, StartError> {
-    consensus::start(config, dialer).await.map(Handle)
+pub fn start(
+    config: Config,
+    dialer: Arc<dyn Dialer>,
+) -> BoxFuture<'static, Result<Handle, StartError>> {
+    Box::pin(async move { consensus::start(config, dialer).await.map(Handle) })
 }
 
 impl Handle {
@@ -206,38 +216,46 @@ impl Handle {
     /// therefore be applied twice, so a proposal without a request id must be idempotent.
     ///
     /// A proposal that uses a feature fails if a node holds the feature back.
-    pub async fn propose(
-        &self,
-        proposal: &Proposal,
+    pub fn propose<'a>(
+        &'a self,
+        proposal: &'a Proposal,
         deadline: Instant,
-    ) -> Result<Outcome, ProposeError> {
-        let mut record = encode(proposal, &self.state());
-        if let Err(ProposeError::Feature { feature, .. }) = record {
-            self.wait_for_feature(feature, deadline).await;
-            record = encode(proposal, &self.state());
-        }
-        let proposed = self.0.propose(record?, deadline).await?;
-        Ok(codec::decode_outcome(&proposed.outcome)?)
+    ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            let mut record = encode(proposal, &self.state());
+            if let Err(ProposeError::Feature { feature, .. }) = record {
+                self.wait_for_feature(feature, deadline).await;
+                record = encode(proposal, &self.state());
+            }
+
+            let proposed = self.0.propose(record?, deadline).await?;
+            Ok(codec::decode_outcome(&proposed.outcome)?)
+        })
     }
 
     /// Proposes a command once, if this node is the leader. If the leadership ends during the call, the outcome is
     /// unknown.
-    pub async fn propose_leading(&self, proposal: &Proposal) -> Result<Outcome, ProposeError> {
-        let record = encode(proposal, &self.state())?;
-        let proposed = self.0.propose_leading(record).await?;
-        Ok(codec::decode_outcome(&proposed.outcome)?)
+    pub fn propose_leading<'a>(
+        &'a self,
+        proposal: &'a Proposal,
+    ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
+        Box::pin(async move {
+            let record = encode(proposal, &self.state())?;
+            let proposed = self.0.propose_leading(record).await?;
+            Ok(codec::decode_outcome(&proposed.outcome)?)
+        })
     }
 
     /// Waits until a feature is enabled or a node is known to lack it. A new or just upgraded cluster enables its
     /// features within moments.
     async fn wait_for_feature(&self, feature: &str, deadline: Instant) {
         let mut published = self.published();
-        let is_decided = |now: &Published| {
+        let decided = published.wait_for(|now| {
             now.view.has_feature(feature) || now.view.lacking(feature).next().is_some()
-        };
+        });
         let deadline = deadline.min(Instant::now() + FEATURE_TIMEOUT);
         // The caller checks the state again, however the wait ends.
-        drop(timeout_at(deadline, published.wait_for(is_decided)).await);
+        drop(timeout_at(deadline, decided).await);
     }
 
     /// Returns the state as this node has applied it.
@@ -247,13 +265,13 @@ impl Handle {
 
     /// Confirms with a majority that this node is the leader. Returns `None` if it is not, or if the majority does not
     /// answer in time.
-    pub async fn confirm_leading(&self) -> Option<Leading> {
-        self.0.confirm_leading().await
+    pub fn confirm_leading(&self) -> BoxFuture<'_, Option<Leading>> {
+        Box::pin(self.0.confirm_leading())
     }
 
     /// Waits until this node's state includes everything that any node had acknowledged before the call.
-    pub async fn read_barrier(&self, deadline: Instant) -> Result<u64, ReadError> {
-        self.0.read_barrier(deadline).await
+    pub fn read_barrier(&self, deadline: Instant) -> BoxFuture<'_, Result<u64, ReadError>> {
+        Box::pin(self.0.read_barrier(deadline))
     }
 
     /// Watches the state, which is published after each applied batch.
@@ -267,19 +285,21 @@ impl Handle {
     }
 
     /// Makes this node the first member of a new cluster. Does nothing if the node already belongs to a cluster.
-    pub async fn initialize(&self) -> Result<(), InitializeError> {
-        self.0.initialize().await
+    pub fn initialize(&self) -> BoxFuture<'_, Result<(), InitializeError>> {
+        Box::pin(self.0.initialize())
     }
 
     /// Waits until this node (`node`) was removed from the cluster and can stop: the state no longer contains it, and
     /// the Raft membership no longer includes it.
-    pub async fn removed(&self, node: NodeId) {
-        let mut published = self.published();
-        let gone = published.wait_for(|now| now.view.was_removed(node));
-        if gone.await.is_err() {
-            return std::future::pending().await;
-        }
-        self.0.let_go().await;
+    pub fn removed(&self, node: NodeId) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut published = self.published();
+            let gone = published.wait_for(|now| now.view.was_removed(node));
+            if gone.await.is_err() {
+                return std::future::pending().await;
+            }
+            self.0.let_go().await;
+        })
     }
 
     /// Reconnects to all peers after this node's certificate changed.
@@ -293,16 +313,18 @@ impl Handle {
     }
 
     /// Waits until the consensus fails, and returns the reason. The process must then end.
-    pub async fn failed(&self) -> String {
-        let mut fatal = self.0.fatal();
-        match fatal.wait_for(Option::is_some).await {
-            Ok(reason) => reason.as_deref().unwrap_or("unknown").to_owned(),
-            Err(_) => "the consensus ended".to_owned(),
-        }
+    pub fn failed(&self) -> BoxFuture<'_, String> {
+        Box::pin(async move {
+            let mut fatal = self.0.fatal();
+            match fatal.wait_for(Option::is_some).await {
+                Ok(reason) => reason.as_deref().unwrap_or("unknown").to_owned(),
+                Err(_) => "the consensus ended".to_owned(),
+            }
+        })
     }
 
     /// Stops the member. Returns when its tasks have ended and the log is closed.
-    pub async fn shutdown(&self) {
-        self.0.shutdown().await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.0.shutdown())
     }
 }

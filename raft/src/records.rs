@@ -62,9 +62,10 @@ impl From<types::Vote> for Vote {
 
 impl From<Vote> for types::Vote {
     fn from(vote: Vote) -> Self {
-        match vote.committed {
-            true => types::Vote::new_committed(vote.term, vote.node),
-            false => types::Vote::new(vote.term, vote.node),
+        if vote.committed {
+            types::Vote::new_committed(vote.term, vote.node)
+        } else {
+            types::Vote::new(vote.term, vote.node)
         }
     }
 }

@@ -155,6 +155,7 @@ impl Core {
         if !(self.is_readable)(&proposal) {
             return Attempt::Done(Err(Unreadable));
         }
+
         let (done, outcome) = oneshot::channel();
         let work = async {
             self.proposals

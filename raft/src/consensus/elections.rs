@@ -48,10 +48,7 @@ impl Elections {
                 () = self.stop.cancelled() => return,
                 () = self.alone.pause(sleep(pause)) => {}
             }
-            allowed = match self.health.hears_leader() {
-                true => false,
-                false => allowed || self.none_is_heard().await,
-            };
+            allowed = !self.health.hears_leader() && (allowed || self.none_is_heard().await);
         }
     }
 
@@ -87,10 +84,10 @@ impl Elections {
     }
 }
 
-/// Returns true if `these` contains more than half of each set.
-fn is_majority(these: &BTreeSet<u64>, sets: &[BTreeSet<u64>]) -> bool {
+/// Returns true if `nodes` contains more than half of each set.
+fn is_majority(nodes: &BTreeSet<u64>, sets: &[BTreeSet<u64>]) -> bool {
     sets.iter()
-        .all(|set| set.intersection(these).count() > set.len() / 2)
+        .all(|set| set.intersection(nodes).count() > set.len() / 2)
 }
 
 #[cfg(test)]

@@ -17,12 +17,12 @@ pub enum StartError {
     Restore(#[source] AppError),
     /// The log begins after the snapshot ends.
     #[error(
-        "the state of this node is damaged: its log begins after {wait_until_purged}, but its snapshot ends at {snapshot}. Remove \
-         the node from the cluster, empty its data folder, and join again"
+        "the state of this node is damaged: its log begins after {purged}, but its snapshot ends at {snapshot}. \
+         Remove the node from the cluster, empty its data folder, and join again"
     )]
     Gap {
         /// The last purged log index.
-        wait_until_purged: u64,
+        purged: u64,
         /// The last index that the snapshot includes; 0 without a snapshot.
         snapshot: u64,
     },

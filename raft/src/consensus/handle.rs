@@ -66,6 +66,26 @@ enum GivenUp {
     Stopped,
 }
 
+impl GivenUp {
+    fn into_propose_error(self, maybe_applied: bool) -> ProposeError {
+        match self {
+            Self::NoLeader => ProposeError::NoLeader { maybe_applied },
+            Self::Deadline => ProposeError::Deadline { maybe_applied },
+            Self::Stopped => ProposeError::Stopped { maybe_applied },
+        }
+    }
+}
+
+impl From<GivenUp> for ReadError {
+    fn from(reason: GivenUp) -> Self {
+        match reason {
+            GivenUp::NoLeader => Self::NoLeader,
+            GivenUp::Deadline => Self::Deadline,
+            GivenUp::Stopped => Self::Stopped,
+        }
+    }
+}
+
 impl<A: App> Handle<A> {
     /// Proposes through the leader, on whichever node it is. Returns the outcome when this node has applied the
     /// proposal.
@@ -84,6 +104,7 @@ impl<A: App> Handle<A> {
                 limit,
             });
         }
+
         let proposal = Bytes::from(proposal);
         let mut maybe_applied = false;
         let applied = self
@@ -91,22 +112,13 @@ impl<A: App> Handle<A> {
                 self.core.propose(&proposal)
             })
             .await
-            .map_err(|why| match why {
-                GivenUp::NoLeader => ProposeError::NoLeader { maybe_applied },
-                GivenUp::Deadline => ProposeError::Deadline { maybe_applied },
-                GivenUp::Stopped => ProposeError::Stopped { maybe_applied },
-            })?
+            .map_err(|reason| reason.into_propose_error(maybe_applied))?
             .map_err(|Unreadable| ProposeError::Unreadable)?;
+
+        // The leader has applied the proposal, but the caller goes on to read this node's state.
         self.until_applied(applied.index, deadline)
             .await
-            .map_err(|why| match why {
-                GivenUp::Stopped => ProposeError::Stopped {
-                    maybe_applied: true,
-                },
-                _ => ProposeError::Deadline {
-                    maybe_applied: true,
-                },
-            })?;
+            .map_err(|reason| reason.into_propose_error(true))?;
         Ok(Proposed {
             index: applied.index,
             outcome: applied.outcome.into(),
@@ -153,16 +165,10 @@ impl<A: App> Handle<A> {
     /// Waits until this node's state includes every proposal that any node had acknowledged before the call. Returns
     /// the index that the state had to reach.
     pub async fn read_barrier(&self, deadline: Instant) -> Result<u64, ReadError> {
-        let failed = |why| match why {
-            GivenUp::NoLeader => ReadError::NoLeader,
-            GivenUp::Deadline => ReadError::Deadline,
-            GivenUp::Stopped => ReadError::Stopped,
-        };
         let index = self
             .repeat(deadline, &mut false, || self.core.read_index())
-            .await
-            .map_err(failed)?;
-        self.until_applied(index, deadline).await.map_err(failed)?;
+            .await?;
+        self.until_applied(index, deadline).await?;
         Ok(index)
     }
 
@@ -172,7 +178,7 @@ impl<A: App> Handle<A> {
         maybe_applied: &mut bool,
         attempt: impl Fn() -> Fut,
     ) -> Result<T, GivenUp> {
-        let mut wait = BACKOFF.0;
+        let mut backoff = BACKOFF.0;
         let mut status = self.core.status.clone();
         loop {
             let Ok(attempted) = timeout_at(deadline, attempt()).await else {
@@ -197,16 +203,18 @@ impl<A: App> Handle<A> {
                     return Err(GivenUp::Stopped);
                 }
             }
-            let news = async {
+
+            // A new leader ends the pause early.
+            let pause = async {
                 tokio::select! {
-                    () = sleep(wait) => {}
+                    () = sleep(backoff) => {}
                     _ = status.changed() => {}
                 }
             };
-            if timeout_at(deadline, news).await.is_err() {
+            if timeout_at(deadline, pause).await.is_err() {
                 return Err(GivenUp::Deadline);
             }
-            wait = (wait * 2).min(BACKOFF.1);
+            backoff = (backoff * 2).min(BACKOFF.1);
         }
     }
 

@@ -163,25 +163,30 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) async fn run(mut self) {
-        let mut seen = None;
-        let mut news = true;
-        let mut unwritten = None;
+        let mut published = None;
+        let mut is_fresh = true;
+        let mut log_failure = None;
         loop {
-            if let Some(reason) = unwritten.take().or_else(|| self.inspect(&mut seen, news)) {
+            if let Some(reason) = log_failure
+                .take()
+                .or_else(|| self.inspect(&mut published, is_fresh))
+            {
                 if !self.stop.is_cancelled() {
                     tracing::error!(reason = &*reason, "the consensus has failed");
                     self.fatal.send_replace(Some(reason));
                 }
                 return;
             }
-            let limit = match *self.alone.borrow() {
-                true => IDLE_TICK * 2,
-                false => POLL_INTERVAL,
+
+            let limit = if *self.alone.borrow() {
+                IDLE_TICK * 2
+            } else {
+                POLL_INTERVAL
             };
             let changed = tokio::select! {
                 () = self.stop.cancelled() => return,
                 reason = self.durable.failed() => {
-                    unwritten = Some(reason);
+                    log_failure = Some(reason);
                     continue;
                 }
                 changed = tokio::time::timeout(limit, self.metrics.changed()) => changed,
@@ -191,23 +196,25 @@ impl Observer {
                     .send_replace(Some("the consensus ended unexpectedly".into()));
                 return;
             }
-            news = changed.is_ok();
+            is_fresh = changed.is_ok();
         }
     }
 
-    /// Evaluates the metrics. `news` is true if they have just changed, so that the ages in them count from now.
+    /// Evaluates the metrics. `is_fresh` is true if they have just changed, so that the ages in them count from now.
     /// Returns the reason if openraft has failed.
-    fn inspect(&mut self, seen: &mut Option<Seen>, news: bool) -> Option<Arc<str>> {
+    fn inspect(&mut self, published: &mut Option<StatusKey>, is_fresh: bool) -> Option<Arc<str>> {
         let metrics = self.metrics.borrow_and_update();
         if let Err(fatal) = &metrics.running_state {
             return Some(fatal.to_string().into());
         }
+
         let is_alone = is_leader(&metrics) && metrics.membership_config.nodes().count() == 1;
         self.alone
             .send_if_modified(|was| std::mem::replace(was, is_alone) != is_alone);
+
         if is_leader(&metrics)
             && let Some(age) = metrics.millis_since_quorum_ack
-            && news
+            && is_fresh
         {
             let age = Duration::from_millis(age);
             if let Some(at) = Instant::now().checked_sub(age) {
@@ -216,13 +223,17 @@ impl Observer {
                     .good_at(if is_alone { at + IDLE_TICK } else { at });
             }
         }
-        let now = Seen {
+
+        let now = StatusKey {
             term: metrics.current_term,
             leader: metrics.current_leader,
             membership: *metrics.membership_config.log_id(),
             quorum_ok: self.health.is_fine(),
         };
-        if seen.as_ref().map(|before| (before.term, before.leader)) != Some((now.term, now.leader))
+        if published
+            .as_ref()
+            .map(|before| (before.term, before.leader))
+            != Some((now.term, now.leader))
         {
             tracing::info!(
                 term = now.term,
@@ -230,9 +241,9 @@ impl Observer {
                 "the leader has changed"
             );
         }
-        if seen.as_ref() != Some(&now) {
+        if published.as_ref() != Some(&now) {
             self.status.send_replace(status(&metrics, now.quorum_ok));
-            *seen = Some(now);
+            *published = Some(now);
         }
         None
     }
@@ -240,7 +251,7 @@ impl Observer {
 
 /// The parts of the status whose change is published.
 #[derive(PartialEq, Eq)]
-struct Seen {
+struct StatusKey {
     term: u64,
     leader: Option<u64>,
     membership: Option<LogId>,

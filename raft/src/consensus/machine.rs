@@ -64,6 +64,7 @@ impl<A: App> StateMachine<A> {
             Some((meta, state)) => (A::restore(&state)?, meta.last_log_id, meta.last_membership),
             None => (A::default(), None, StoredMembership::default()),
         };
+
         let index = last.map_or(0, |id| id.index);
         let (published, published_rx) = watch::channel(Published {
             index,
@@ -71,6 +72,7 @@ impl<A: App> StateMachine<A> {
         });
         let (applied, applied_rx) = watch::channel(index);
         let (members, members_rx) = watch::channel(app.members());
+
         let machine = Self {
             app,
             last,
@@ -243,10 +245,13 @@ async fn save(
     let signature = meta.signature();
     let mut reported = false;
     loop {
-        let (snapshots, meta, state) = (Arc::clone(snapshots), meta.clone(), state.clone());
+        let snapshots = Arc::clone(snapshots);
+        let meta = meta.clone();
+        let state = state.clone();
         let saved = spawn_blocking(move || snapshots.save(&meta, &state))
             .await
             .map_err(|e| AnyError::new(&e));
+
         let failed = match saved {
             Ok(Ok(())) => return Ok(()),
             // Retry, because an error would stop openraft. Waiting loses nothing: the log still has all entries.

@@ -56,20 +56,23 @@ fn next_step(now: &Situation) -> Option<Step> {
     if now.members.is_empty() {
         return None;
     }
-    let follows = |id: &&u64| now.voters.contains(id) || now.learners.contains(id);
-    if let Some(newcomer) = now.members.keys().find(|id| !follows(id)) {
+
+    let newcomer = now
+        .members
+        .keys()
+        .find(|id| !now.voters.contains(id) && !now.learners.contains(id));
+    if let Some(newcomer) = newcomer {
         return Some(Step::AddLearner(*newcomer));
     }
+
     let target = voters::choose(now);
     if !target.is_empty() && target != now.voters {
         return Some(Step::SetVoters(target));
     }
-    let is_gone = |id: &&u64| !now.members.contains_key(id) && !now.parting.contains(id);
-    let gone: Ids = now.learners.iter().filter(is_gone).copied().collect();
-    match gone.is_empty() {
-        true => None,
-        false => Some(Step::Remove(gone)),
-    }
+
+    let mut removed = now.learners.clone();
+    removed.retain(|id| !now.members.contains_key(id) && !now.parting.contains(id));
+    (!removed.is_empty()).then_some(Step::Remove(removed))
 }
 
 /// Returns true if a learner has almost all entries of the leader.
@@ -118,11 +121,11 @@ impl TermMemory {
                 )
             })
             .collect();
-        let untold = self
+        let recent = self
             .parting
             .iter()
             .filter(|(_, since)| since.elapsed() < FAREWELL);
-        untold.map(|(id, _)| *id).collect()
+        recent.map(|(id, _)| *id).collect()
     }
 }
 
@@ -198,30 +201,33 @@ impl Membership {
         let members = self.members.borrow().clone();
         let learners: Ids = membership.learner_ids().collect();
         let leading_since = self.memory.leading_since(metrics.current_term);
-        let heard = |id: &u64| self.peers.answered_at(*id);
-        let is_live = |id: &u64| {
-            *id == metrics.id || heard(id).is_some_and(|answered| answered.elapsed() < LIVE)
-        };
-        let is_away = |id: &u64| {
-            let last = heard(id).unwrap_or(leading_since).max(leading_since);
-            *id != metrics.id && last.elapsed() > self.away
-        };
-        let all = || membership.nodes().map(|(id, _)| *id);
-        let is_ready = |id: &u64| is_live(id) && is_caught_up(metrics, *id);
+
+        let mut live = Ids::new();
+        let mut away = Ids::new();
+        for (&id, _) in membership.nodes() {
+            let answered = self.peers.answered_at(id);
+            if id == metrics.id || answered.is_some_and(|at| at.elapsed() < LIVE) {
+                live.insert(id);
+            }
+            let silent_since = answered.unwrap_or(leading_since).max(leading_since);
+            if id != metrics.id && silent_since.elapsed() > self.away {
+                away.insert(id);
+            }
+        }
+
+        let mut ready = &learners & &live;
+        ready.retain(|id| is_caught_up(metrics, *id));
+        // Nodes that do not answer cannot learn about their removal, so they need not be kept.
+        let parting = &self.memory.parting(&learners, &members) & &live;
+
         Situation {
             me: metrics.id,
             voters: configs.last().cloned().unwrap_or_default(),
             changing: configs.len() > 1,
-            ready: learners.iter().copied().filter(is_ready).collect(),
-            live: all().filter(is_live).collect(),
-            away: all().filter(is_away).collect(),
-            // Nodes that do not answer cannot learn about their removal, so they need not be kept.
-            parting: self
-                .memory
-                .parting(&learners, &members)
-                .into_iter()
-                .filter(is_live)
-                .collect(),
+            ready,
+            live,
+            away,
+            parting,
             learners,
             members,
         }

@@ -88,7 +88,6 @@ impl Config {
     }
 
     fn for_openraft(&self) -> Result<openraft::Config, StartError> {
-        let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: self.cluster_id.clone(),
             heartbeat_interval: millis(self.heartbeat),
@@ -104,6 +103,10 @@ impl Config {
         .validate()
         .map_err(|e| StartError::Config(Box::new(e)))
     }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// The opened files of a member.
@@ -125,9 +128,11 @@ fn open<A: App, B: LogBackend>(
     let logs = config.dir.join(LOG);
     let backend = engine(&logs, config.create)?;
     let (log, guard) = LogStore::open(backend, &identity)?;
+
     let (snapshots, newest) = open_snapshots(&config.dir.join(SNAPSHOTS), config.create)?;
     let included = newest.as_ref().and_then(|(meta, _)| meta.last_log_id);
-    check_gap(log.wait_until_purged(), included)?;
+    check_gap(log.purged(), included)?;
+
     let (machine, outlets) = StateMachine::new(Arc::new(snapshots), newest, log.durable())
         .map_err(StartError::Restore)?;
     Ok(Opened {
@@ -139,18 +144,12 @@ fn open<A: App, B: LogBackend>(
 }
 
 /// Returns an error if the log begins after the snapshot ends.
-pub(super) fn check_gap(
-    wait_until_purged: Option<LogId>,
-    included: Option<LogId>,
-) -> Result<(), StartError> {
-    let index = |id: Option<LogId>| id.map(|id| id.index);
-    match (index(wait_until_purged), index(included)) {
-        (Some(wait_until_purged), included) if included < Some(wait_until_purged) => {
-            Err(StartError::Gap {
-                wait_until_purged,
-                snapshot: included.unwrap_or(0),
-            })
-        }
+pub(super) fn check_gap(purged: Option<LogId>, included: Option<LogId>) -> Result<(), StartError> {
+    match (purged.map(|id| id.index), included.map(|id| id.index)) {
+        (Some(purged), included) if included < Some(purged) => Err(StartError::Gap {
+            purged,
+            snapshot: included.unwrap_or(0),
+        }),
         _ => Ok(()),
     }
 }
@@ -159,10 +158,10 @@ type NewestSnapshot = Option<(crate::types::SnapshotMeta, bytes::Bytes)>;
 
 fn open_snapshots(dir: &Path, create: bool) -> Result<(Snapshots, NewestSnapshot), StartError> {
     let (snapshots, newest) = Snapshots::open(dir)?;
-    match create && newest.is_some() {
-        true => Err(LogError::Exists(dir.to_owned()).into()),
-        false => Ok((snapshots, newest)),
+    if create && newest.is_some() {
+        return Err(LogError::Exists(dir.to_owned()).into());
     }
+    Ok((snapshots, newest))
 }
 
 /// Starts a member. The other members must be able to reach its service, and `dialer` must reach theirs.
@@ -185,6 +184,7 @@ pub async fn start_on<A: App, B: LogBackend>(
     let opened = spawn_blocking(move || open::<A, B>(&settings, engine))
         .await
         .map_err(StartError::Interrupted)??;
+
     let stop = CancellationToken::new();
     let tasks = TaskTracker::new();
     let peers = Arc::new(Peers::new(
@@ -193,6 +193,7 @@ pub async fn start_on<A: App, B: LogBackend>(
         tasks.clone(),
         stop.clone(),
     ));
+
     let durable = opened.log.durable();
     let (alone_tx, alone) = Alone::channel();
     let start = Raft::new(
@@ -204,6 +205,7 @@ pub async fn start_on<A: App, B: LogBackend>(
     );
     let raft = alone.clone().scope(start).await;
     let raft = raft.map_err(|e| StartError::Raft(Box::new(e)))?;
+
     Ok(assemble(
         &config,
         (raft, alone_tx, alone),
@@ -233,8 +235,6 @@ fn assemble<A: App>(
     ));
     let (status_tx, status_rx) = watch::channel(status(&raft.metrics().borrow(), false));
     let (fatal_tx, fatal_rx) = watch::channel(None);
-    let (proposals_tx, proposals_rx) = mpsc::channel(proposals::QUEUE);
-    let (reads_tx, reads_rx) = mpsc::channel(reads::QUEUE);
     let observer = Observer {
         metrics: raft.metrics(),
         health: Arc::clone(&health),
@@ -244,16 +244,21 @@ fn assemble<A: App>(
         durable: durable.clone(),
         stop: stop.clone(),
     };
+
+    let (proposals_tx, proposals_rx) = mpsc::channel(proposals::QUEUE);
     let batcher = Batcher {
         raft: raft.clone(),
         queue: proposals_rx,
         stop: stop.clone(),
     };
+
+    let (reads_tx, reads_rx) = mpsc::channel(reads::QUEUE);
     let rounds = Rounds {
         raft: raft.clone(),
         queue: reads_rx,
         stop: stop.clone(),
     };
+
     let Outlets {
         published,
         applied,
@@ -270,6 +275,7 @@ fn assemble<A: App>(
         away: config.away,
         memory: TermMemory::default(),
     };
+
     let elections = Elections {
         id: config.node_id,
         raft: raft.clone(),
@@ -278,11 +284,13 @@ fn assemble<A: App>(
         alone,
         stop: stop.clone(),
     };
+
     tasks.spawn(observer.run());
     tasks.spawn(elections.run());
     tasks.spawn(batcher.run());
     tasks.spawn(rounds.run());
     tasks.spawn(membership.run());
+
     let core = Core {
         id: config.node_id,
         is_readable: A::is_readable,

@@ -73,11 +73,13 @@ pub fn inspect<A: App>(dir: &Path, identity: &Identity) -> Result<StoredMember<A
             meta.last_membership.membership().clone(),
         ),
     };
-    check_gap(contents.wait_until_purged, included)?;
+
+    check_gap(contents.purged, included)?;
     let last = read_after(&log, included, |entry| {
         apply(&mut app, &mut members, entry).map_err(StartError::Restore)
     })?;
     let last = last.max(included).max(contents.last);
+
     Ok(StoredMember {
         app,
         last: last.map(Position::from).unwrap_or_default(),
@@ -142,6 +144,7 @@ pub fn begin_on<B: LogBackend>(
         last_membership: StoredMembership::new(Some(last), only_me),
         snapshot_id: last.to_string(),
     };
+
     let log = engine(&dir.join(LOG))?;
     let (snapshots, _) = Snapshots::open(&dir.join(SNAPSHOTS))?;
     snapshots.save(&meta, state)?;

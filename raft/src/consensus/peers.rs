@@ -66,7 +66,7 @@ pub(super) enum CallError {
     },
 }
 
-pub(super) type Client = RaftServiceClient<Channel>;
+pub(super) type Client = RaftServiceClient;
 
 /// A pending connection, shared by several calls. It continues when a call gives up.
 type Dial = Shared<BoxFuture<'static, Result<Channel, Arc<str>>>>;

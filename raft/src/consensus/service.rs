@@ -131,10 +131,11 @@ impl RaftService for Service {
         let header: wire::SnapshotHeader = codec::decode(&first.header, codec::NETWORK_LIMIT)
             .map_err(|e| Status::invalid_argument(e.to_string()))?;
         speaks_for(caller, header.vote.node())?;
+
         let vote = Vote::from(header.vote);
-        let mine = self.vote_now().await?;
-        let response = if vote < mine {
-            SnapshotResponse::new(mine)
+        let own_vote = self.vote_now().await?;
+        let response = if vote < own_vote {
+            SnapshotResponse::new(own_vote)
         } else {
             let state = receive(&mut chunks, first.data, &header).await?;
             let snapshot = Snapshot::<TypeConfig> {
@@ -144,6 +145,7 @@ impl RaftService for Service {
             let installed = self.0.raft.install_full_snapshot(vote, snapshot).await;
             installed.map_err(Self::ended)?
         };
+
         if response.vote <= vote {
             self.0.health.heard();
         }
@@ -216,18 +218,22 @@ async fn receive(
     if header.length > wire::SNAPSHOT_LIMIT {
         return Err(Status::invalid_argument("the snapshot is too large"));
     }
-    let wrong =
-        || Status::data_loss("the length or checksum of the snapshot differs from its header");
-    let length = usize::try_from(header.length).map_err(|_| wrong())?;
+
+    let length = usize::try_from(header.length).map_err(|_| damaged_snapshot())?;
     let mut state = BytesMut::from(&first[..]);
     while let Some(chunk) = chunks.message().await? {
         if chunk.data.len() > length.saturating_sub(state.len()) {
-            return Err(wrong());
+            return Err(damaged_snapshot());
         }
         state.extend_from_slice(&chunk.data);
     }
-    match state.len() == length && crc32fast::hash(&state) == header.crc {
-        true => Ok(state.freeze()),
-        false => Err(wrong()),
+
+    if state.len() != length || crc32fast::hash(&state) != header.crc {
+        return Err(damaged_snapshot());
     }
+    Ok(state.freeze())
+}
+
+fn damaged_snapshot() -> Status {
+    Status::data_loss("the length or checksum of the snapshot differs from its header")
 }

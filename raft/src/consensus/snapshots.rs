@@ -66,17 +66,14 @@ pub struct Snapshots {
 impl Snapshots {
     /// Opens the folder, and creates it if necessary. Also returns the newest snapshot. Blocks.
     pub fn open(dir: &Path) -> Result<(Self, Option<(SnapshotMeta, Bytes)>), SnapshotError> {
-        let failed = |source| SnapshotError::Io {
-            doing: "opened",
-            path: dir.to_owned(),
-            source,
-        };
+        let failed = io_error("opened", dir);
         fs::create_dir_all(dir).map_err(failed)?;
         if let Some(parent) = dir.parent() {
             File::open(parent)
                 .and_then(|parent| parent.sync_all())
                 .map_err(failed)?;
         }
+
         let mut found = Vec::new();
         for entry in fs::read_dir(dir).map_err(failed)? {
             let path = entry.map_err(failed)?.path();
@@ -85,6 +82,8 @@ impl Snapshots {
                 None => remove(&path)?,
             }
         }
+
+        // Older snapshots are removed only after the newest has proved readable.
         found.sort();
         let newest = match found.pop() {
             Some((_, path)) => {
@@ -96,6 +95,7 @@ impl Snapshots {
         for (_, path) in found {
             remove(&path)?;
         }
+
         let snapshots = Self {
             dir: dir.to_owned(),
             newest: Mutex::new(
@@ -115,13 +115,10 @@ impl Snapshots {
         {
             return Ok(());
         }
+
         let path = self.dir.join(name(meta.last_log_id));
         let temporary = path.with_extension("tmp");
-        let failed = |source| SnapshotError::Io {
-            doing: "written",
-            path: path.clone(),
-            source,
-        };
+        let failed = io_error("written", &path);
         if let Err(error) = write(&temporary, meta, state) {
             // Free the space, because the file may have filled the disk. The caller retries or reports the error.
             let _gone = fs::remove_file(&temporary);
@@ -131,6 +128,7 @@ impl Snapshots {
         File::open(&self.dir)
             .and_then(|dir| dir.sync_all())
             .map_err(failed)?;
+
         let before = newest.replace((meta.clone(), path.clone()));
         match before {
             Some((_, old)) if old != path => remove(&old),
@@ -167,11 +165,23 @@ fn position(path: &Path) -> Option<(u64, u64)> {
 }
 
 fn remove(path: &Path) -> Result<(), SnapshotError> {
-    fs::remove_file(path).map_err(|source| SnapshotError::Io {
-        doing: "removed",
+    fs::remove_file(path).map_err(io_error("removed", path))
+}
+
+/// Describes a failed operation on `path`. `doing` is a past participle.
+fn io_error(doing: &'static str, path: &Path) -> impl Fn(io::Error) -> SnapshotError + Copy {
+    move |source| SnapshotError::Io {
+        doing,
         path: path.to_owned(),
         source,
-    })
+    }
+}
+
+fn damaged(path: &Path, what: &str) -> SnapshotError {
+    SnapshotError::Damaged {
+        path: path.to_owned(),
+        what: what.into(),
+    }
 }
 
 fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
@@ -182,9 +192,11 @@ fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
     head.extend_from_slice(&header_length.to_be_bytes());
     head.extend_from_slice(&header);
     head.extend_from_slice(&state_length.to_be_bytes());
+
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&head);
     hasher.update(state);
+
     let mut file = File::create(path)?;
     file.write_all(&head)?;
     file.write_all(state)?;
@@ -193,37 +205,33 @@ fn write(path: &Path, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
 }
 
 fn read(path: &Path) -> Result<(SnapshotMeta, Bytes), SnapshotError> {
-    let damaged = |what: &str| SnapshotError::Damaged {
-        path: path.to_owned(),
-        what: what.into(),
-    };
-    let content = Bytes::from(fs::read(path).map_err(|source| SnapshotError::Io {
-        doing: "read",
-        path: path.to_owned(),
-        source,
-    })?);
+    let content = Bytes::from(fs::read(path).map_err(io_error("read", path))?);
     let (body, crc) = content
         .split_last_chunk::<4>()
-        .ok_or_else(|| damaged("it is truncated"))?;
+        .ok_or_else(|| damaged(path, "it is truncated"))?;
     if crc32fast::hash(body) != u32::from_be_bytes(*crc) {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged(path, "its checksum is wrong"));
     }
+
     // The checksum is correct, so the rest is what was written.
-    let short = || damaged("its lengths are inconsistent");
-    let (version, rest) = body.split_first().ok_or_else(short)?;
-    if *version != VERSION {
-        return Err(damaged("a newer agent wrote it"));
+    if body.first().is_some_and(|version| *version != VERSION) {
+        return Err(damaged(path, "a newer agent wrote it"));
     }
-    let (length, rest) = rest.split_first_chunk::<4>().ok_or_else(short)?;
-    let length = usize::try_from(u32::from_be_bytes(*length)).map_err(|_| short())?;
-    let (header, rest) = rest.split_at_checked(length).ok_or_else(short)?;
-    let (length, state) = rest.split_first_chunk::<8>().ok_or_else(short)?;
-    if u64::try_from(state.len()).ok() != Some(u64::from_be_bytes(*length)) {
-        return Err(short());
-    }
+    let (header, state) =
+        split_body(body).ok_or_else(|| damaged(path, "its lengths are inconsistent"))?;
     let meta: records::SnapshotMeta =
-        codec::decode(header, codec::NETWORK_LIMIT).map_err(|e| damaged(&e.to_string()))?;
+        codec::decode(header, codec::NETWORK_LIMIT).map_err(|e| damaged(path, &e.to_string()))?;
     Ok((meta.into(), content.slice_ref(state)))
+}
+
+/// Splits a file without its checksum into the header and the state. Returns `None` if the lengths do not fit.
+fn split_body(body: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (_version, rest) = body.split_first()?;
+    let (length, rest) = rest.split_first_chunk::<4>()?;
+    let length = usize::try_from(u32::from_be_bytes(*length)).ok()?;
+    let (header, rest) = rest.split_at_checked(length)?;
+    let (length, state) = rest.split_first_chunk::<8>()?;
+    (state.len() as u64 == u64::from_be_bytes(*length)).then_some((header, state))
 }
 
 #[cfg(test)]

@@ -51,15 +51,17 @@ pub(super) fn choose(now: &Situation) -> Ids {
     if now.voters.intersection(&now.live).count() * 2 <= now.voters.len() {
         return now.voters.clone();
     }
+
     let candidates = candidates(now);
     let wanted = wanted(&now.members);
     let most = candidates.len().min(wanted);
-    let somebody_goes =
+    let must_shrink =
         now.voters.iter().any(|id| !candidates.contains(id)) || now.voters.len() > wanted;
+
     let sizes = (1..=most).rev().filter(|size| !size.is_multiple_of(2));
     for size in sizes {
         // The number of voters decreases only if a voter must leave, never because nodes do not answer.
-        if size < now.voters.len() && !somebody_goes {
+        if size < now.voters.len() && !must_shrink {
             break;
         }
         if let Some(chosen) = pick(now, &candidates, size) {
@@ -70,11 +72,13 @@ pub(super) fn choose(now: &Situation) -> Ids {
 }
 
 fn candidates(now: &Situation) -> Ids {
-    let belongs = |id: &&u64| now.members.contains_key(*id);
-    let stay = now.voters.iter().filter(belongs);
-    let has_come = |id: &&u64| now.members.get(*id).is_some_and(|one| !one.is_expected);
-    let join = now.ready.iter().filter(has_come);
-    stay.chain(join).copied().collect()
+    let staying = now.voters.iter().filter(|id| now.members.contains_key(id));
+    let joining = now.ready.iter().filter(|id| {
+        now.members
+            .get(id)
+            .is_some_and(|member| !member.is_expected)
+    });
+    staying.chain(joining).copied().collect()
 }
 
 /// Selects `size` candidates, one after the other, each the best of the remaining ones. Returns `None` if there would
@@ -84,32 +88,39 @@ fn pick(now: &Situation, candidates: &Ids, size: usize) -> Option<Ids> {
     let mut in_zone: BTreeMap<&str, usize> = BTreeMap::new();
     let mut silent = 0;
     while chosen.len() < size {
-        let is_live = |id: u64| now.live.contains(&id);
-        let may = |id: &u64| {
-            let room = 2 * (silent + 1) < size;
-            !chosen.contains(id) && (is_live(*id) || room)
-        };
-        let zone = |id: u64| now.members.get(&id).map_or("", |one| one.zone.as_str());
-        let rank = |id: &u64| {
-            let crowd = in_zone.get(zone(*id)).copied().unwrap_or(0);
-            (
-                *id != now.me,
-                now.away.contains(id),
-                crowd,
-                !now.voters.contains(id),
-                !is_live(*id),
-                *id,
-            )
-        };
+        let may_be_silent = 2 * (silent + 1) < size;
         let best = *candidates
-            .iter()
-            .filter(|id| may(id))
-            .min_by_key(|id| rank(id))?;
-        *in_zone.entry(zone(best)).or_default() += 1;
-        silent += usize::from(!is_live(best));
+            .difference(&chosen)
+            .filter(|id| may_be_silent || now.live.contains(id))
+            .min_by_key(|id| Rank {
+                is_follower: **id != now.me,
+                is_away: now.away.contains(id),
+                chosen_in_zone: in_zone.get(zone(now, **id)).copied().unwrap_or(0),
+                is_learner: !now.voters.contains(id),
+                is_silent: !now.live.contains(id),
+                id: **id,
+            })?;
+
+        *in_zone.entry(zone(now, best)).or_default() += 1;
+        silent += usize::from(!now.live.contains(&best));
         chosen.insert(best);
     }
     Some(chosen)
+}
+
+/// Orders candidates: the smallest is the best. Earlier fields weigh more.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    is_follower: bool,
+    is_away: bool,
+    chosen_in_zone: usize,
+    is_learner: bool,
+    is_silent: bool,
+    id: u64,
+}
+
+fn zone(now: &Situation, id: u64) -> &str {
+    now.members.get(&id).map_or("", |member| &member.zone)
 }
 
 #[cfg(test)]

@@ -35,7 +35,7 @@ pub struct Contents {
     /// The last entry known to be committed.
     pub committed: Option<LogId>,
     /// The last purged entry. The state up to this entry must come from a snapshot.
-    pub wait_until_purged: Option<LogId>,
+    pub purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     pub last: Option<LogId>,
     /// True if nothing was ever written to the log.
@@ -57,54 +57,64 @@ impl Contents {
     fn read_checked(backend: &impl LogBackend, identity: &Identity) -> Result<Self, LogError> {
         let vote: Option<records::Vote> = get(backend, Key::Vote)?;
         let committed: Option<records::LogId> = get(backend, Key::Committed)?;
-        let wait_until_purged: Option<records::LogId> = get(backend, Key::Purged)?;
+        let purged: Option<records::LogId> = get(backend, Key::Purged)?;
         let mut found = Self {
             vote: vote.map(|vote| without_leadership(vote.into(), identity.node_id)),
             committed: committed.map(Into::into),
-            wait_until_purged: wait_until_purged.map(Into::into),
-            last: wait_until_purged.map(Into::into),
+            purged: purged.map(Into::into),
+            last: purged.map(Into::into),
             is_new: false,
         };
+
         let mark = Mark::read(backend)?;
         let mut at_mark = None;
-        let each = |entry: Entry| {
+        let last = read_after(backend, found.purged, |entry| {
             if mark.last.map(|id| id.index) == Some(entry.log_id.index) {
                 at_mark = Some(entry.log_id);
             }
-            Ok(())
-        };
-        found.last = read_after(backend, found.wait_until_purged, each)?.or(found.last);
-        match get::<Identity>(backend, Key::Identity)? {
-            Some(owner) if owner != *identity => {
-                return Err(LogError::Foreign {
-                    found: owner.to_string(),
-                    expected: identity.to_string(),
-                });
-            }
-            Some(_) => {}
-            None if found.vote.is_some() || found.last.is_some() => {
-                return Err(LogError::Damaged(
-                    "it contains no node and cluster id".into(),
-                ));
-            }
-            None => found.is_new = true,
+            Ok::<_, LogError>(())
+        })?;
+        found.last = last.or(found.last);
+
+        let owner: Option<Identity> = get(backend, Key::Identity)?;
+        found.is_new = owner.is_none();
+        found.check_owner(owner, identity)?;
+        found.check_consistent()?;
+        mark.check(&found.mark(), found.purged, at_mark)?;
+        Ok(found)
+    }
+
+    /// Checks that the log belongs to `identity`. Only an empty log may lack an `owner`.
+    fn check_owner(&self, owner: Option<Identity>, identity: &Identity) -> Result<(), LogError> {
+        match owner {
+            Some(owner) if owner != *identity => Err(LogError::Foreign {
+                found: owner.to_string(),
+                expected: identity.to_string(),
+            }),
+            None if self.vote.is_some() || self.last.is_some() => Err(LogError::Damaged(
+                "it contains no node and cluster id".into(),
+            )),
+            _ => Ok(()),
         }
+    }
+
+    /// Checks the vote and the committed index against the entries.
+    fn check_consistent(&self) -> Result<(), LogError> {
         // Only the entry that creates a cluster is written before the first vote.
-        if found.vote.is_none() && found.last.is_some_and(|id| id.index > 0) {
+        if self.vote.is_none() && self.last.is_some_and(|id| id.index > 0) {
             return Err(LogError::Damaged("its vote is missing".into()));
         }
+
         // The committed index is written after its entries are on disk, so it cannot exceed the last entry.
-        if found.committed.map(|id| id.index) > found.last.map(|id| id.index) {
+        if self.committed.map(|id| id.index) > self.last.map(|id| id.index) {
             return Err(LogError::Damaged(format!(
                 "entries up to {} were committed, those after {} are missing",
-                found.committed.map_or(0, |id| id.index),
-                found
-                    .last
+                self.committed.map_or(0, |id| id.index),
+                self.last
                     .map_or_else(|| "the start".into(), |id| id.index.to_string()),
             )));
         }
-        mark.check(&found.mark(), found.wait_until_purged, at_mark)?;
-        Ok(found)
+        Ok(())
     }
 
     /// Returns the point that the log has reached.
@@ -168,9 +178,10 @@ pub fn begin_after(
 ///
 /// This breaks no promise: no other node has a vote with the same term and node.
 fn without_leadership(vote: Vote, me: u64) -> Vote {
-    match vote.leader_id.node_id == me {
-        true => Vote::new(vote.leader_id.term, me),
-        false => vote,
+    if vote.leader_id.node_id == me {
+        Vote::new(vote.leader_id.term, me)
+    } else {
+        vote
     }
 }
 
@@ -196,11 +207,12 @@ pub(super) fn entry(index: u64, record: &[u8]) -> Result<Entry, LogError> {
     let entry: records::Entry = codec::decode(body, codec::NETWORK_LIMIT)
         .map_err(|e| LogError::Damaged(format!("record {index}: {e}")))?;
     let entry = Entry::from(entry);
-    match entry.log_id.index == index {
-        true => Ok(entry),
-        false => Err(LogError::Damaged(format!(
+    if entry.log_id.index == index {
+        Ok(entry)
+    } else {
+        Err(LogError::Damaged(format!(
             "record {index} holds entry {}",
             entry.log_id.index
-        ))),
+        )))
     }
 }

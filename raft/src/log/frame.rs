@@ -29,12 +29,14 @@ pub fn unframe(index: u64, record: &[u8]) -> Result<&[u8], LogError> {
     if header[0] != VERSION {
         return Err(damaged("was written by a newer agent, or overwritten"));
     }
+
     let mut number = [0; 8];
     number.copy_from_slice(&header[1..9]);
     let found = u64::from_be_bytes(number);
     if found != index {
         return Err(damaged(&format!("holds record {found}")));
     }
+
     let mut crc = [0; 4];
     crc.copy_from_slice(&header[9..]);
     if u32::from_be_bytes(crc) != checksum(index, body) {

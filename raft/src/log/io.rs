@@ -88,6 +88,7 @@ impl Writer {
         let tail = Arc::new(Mutex::new(Tail::new(first..end)));
         let (progress, durable) = Durable::new(Arc::clone(&tail));
         let closing = Arc::new(AtomicBool::new(false));
+
         let thread = Thread {
             closing: Arc::clone(&closing),
             backend,
@@ -97,12 +98,13 @@ impl Writer {
             marker,
             reached: mark,
             poison: None,
-            wait_until_purged: first.checked_sub(1),
+            remove_upto: first.checked_sub(1),
             dirty: false,
         };
         let thread = thread::Builder::new()
             .name("raft-log".into())
             .spawn(move || thread.run(&queue))?;
+
         let writer = Self {
             jobs,
             committed,
@@ -177,7 +179,7 @@ struct Thread {
     reached: Mark,
     poison: Option<String>,
     /// Records up to this index still have to be removed.
-    wait_until_purged: Option<u64>,
+    remove_upto: Option<u64>,
     /// True if there are writes that were not flushed.
     dirty: bool,
 }
@@ -202,6 +204,20 @@ type Waiting = oneshot::Sender<Result<(), LogError>>;
 enum Change {
     Append(Vec<(u64, Bytes)>),
     Other(Write),
+}
+
+impl PendingChange {
+    /// The records that this change appends.
+    fn records(&self) -> &[(u64, Bytes)] {
+        match &self.change {
+            Change::Append(records) => records,
+            Change::Other(_) => &[],
+        }
+    }
+
+    fn is_vote(&self) -> bool {
+        matches!(self.change, Change::Other(Write::Put(Key::Vote, _)))
+    }
 }
 
 impl Batch {
@@ -252,7 +268,7 @@ impl Thread {
 
     /// Returns the next job, or `None` if the queue is empty and background work is pending.
     fn next(&self, queue: &Receiver<Job>) -> Option<Job> {
-        if self.wait_until_purged.is_some() && self.poison.is_none() {
+        if self.remove_upto.is_some() && self.poison.is_none() {
             return match queue.try_recv() {
                 Ok(job) => Some(job),
                 Err(TryRecvError::Empty) => None,
@@ -270,12 +286,12 @@ impl Thread {
     }
 
     fn idle(&mut self) {
-        match self.wait_until_purged {
+        match self.remove_upto {
             Some(upto) => {
                 let left = self.guarded(|_, backend| backend.remove_upto(upto, REMOVE_STEP));
                 match left {
                     Ok(true) => {}
-                    Ok(false) => self.wait_until_purged = None,
+                    Ok(false) => self.remove_upto = None,
                     Err(error) => log_failure(&error),
                 }
                 self.dirty = true;
@@ -308,12 +324,13 @@ impl Thread {
     fn write_all(&mut self, changes: Vec<PendingChange>) {
         let mut end = self.progress.end();
         let room = self.until_room(&changes);
+
         let begun = Instant::now();
-        let mut result = self.guarded(|this, backend| {
+        let result = self.guarded(|this, backend| {
             room?;
             this.marker.check()?;
-            for asked in &changes {
-                end = this.write(backend, asked, end)?;
+            for pending in &changes {
+                end = this.write(backend, pending, end)?;
             }
             backend.sync()?;
             this.synced(backend, &changes)
@@ -322,15 +339,11 @@ impl Thread {
         if took > SLOW {
             tracing::warn!(?took, "the log's disk is slow: proposals wait for it");
         }
+
         match &result {
             Ok(()) => {
-                let appended = changes.iter().filter_map(|asked| match &asked.change {
-                    Change::Append(records) => Some(records),
-                    Change::Other(_) => None,
-                });
-                self.tail
-                    .lock()
-                    .stored(appended.flatten().map(|(index, _)| *index));
+                let appended = changes.iter().flat_map(PendingChange::records);
+                self.tail.lock().stored(appended.map(|(index, _)| *index));
                 self.dirty = false;
                 self.progress.reached(end);
             }
@@ -339,7 +352,13 @@ impl Thread {
                 self.progress.failed(&error.chain());
             }
         }
-        for done in changes.into_iter().filter_map(|asked| asked.done) {
+
+        self.answer(changes, result);
+    }
+
+    /// Sends the result of a write to the callers that wait for its changes.
+    fn answer(&self, changes: Vec<PendingChange>, mut result: Result<(), LogError>) {
+        for done in changes.into_iter().filter_map(|pending| pending.done) {
             let outcome = match &self.poison {
                 None => Ok(()),
                 // The first caller receives the actual error, the others that an earlier write failed.
@@ -356,34 +375,34 @@ impl Thread {
     /// Waits for disk space for new records, because sled cannot continue after a failed write and other processes may
     /// free space. While waiting, the disk counts as stalled, so that another node becomes leader.
     fn until_room(&self, changes: &[PendingChange]) -> Result<(), LogError> {
-        let appended = changes.iter().filter_map(|asked| match &asked.change {
-            Change::Append(records) => Some(records),
-            Change::Other(_) => None,
-        });
-        let bytes: usize = appended.flatten().map(|(_, record)| record.len()).sum();
-        let mut outcome = false;
+        let appended = changes.iter().flat_map(PendingChange::records);
+        let bytes: usize = appended.map(|(_, record)| record.len()).sum();
+
+        let mut was_full = false;
         while bytes > 0 && self.poison.is_none() {
             let guard = self.backend.read();
             if guard.as_deref().ok_or(LogError::Closed)?.has_room(bytes)? {
                 break;
             }
             drop(guard);
+
             if self.closing.load(Ordering::Relaxed) {
                 return Err(LogError::io(
                     "written",
                     io::Error::from(ErrorKind::StorageFull),
                 ));
             }
-            if !outcome {
+            if !was_full {
                 tracing::error!(
                     "the disk is full and the log's reserved space is used up: this node cannot \
                      accept changes until there is space"
                 );
-                outcome = true;
+                was_full = true;
             }
             thread::sleep(FULL_PAUSE);
         }
-        if outcome {
+
+        if was_full {
             tracing::info!("the disk has space for the log again");
         }
         Ok(())
@@ -393,16 +412,16 @@ impl Thread {
     fn write(
         &mut self,
         backend: &dyn LogBackend,
-        asked: &PendingChange,
+        pending: &PendingChange,
         end: u64,
     ) -> Result<u64, LogError> {
-        match &asked.change {
+        match &pending.change {
             Change::Append(records) => {
                 backend.append(records)?;
                 Ok(records.last().map_or(end, |(last, _)| last + 1))
             }
             Change::Other(Write::Truncate(from)) => {
-                self.give_up(backend, *from, asked.mark)?;
+                self.unmark_from(backend, *from, pending.mark)?;
                 backend.truncate(*from)?;
                 Ok(end.min(*from))
             }
@@ -412,7 +431,7 @@ impl Thread {
             }
             Change::Other(Write::Purge(upto, record)) => {
                 backend.put(Key::Purged, record)?;
-                self.wait_until_purged = Some(*upto);
+                self.remove_upto = Some(*upto);
                 Ok(end.max(upto + 1))
             }
         }
@@ -420,7 +439,7 @@ impl Thread {
 
     /// Updates the mark before a truncation, so that it no longer names records from index `from` on. `after` is the
     /// point that the log reaches without these records; some of them may not be on the device yet.
-    fn give_up(
+    fn unmark_from(
         &mut self,
         backend: &dyn LogBackend,
         from: u64,
@@ -444,14 +463,11 @@ impl Thread {
             return Ok(());
         };
         self.reached = last.mark;
-        let is_vote =
-            |asked: &PendingChange| matches!(asked.change, Change::Other(Write::Put(Key::Vote, _)));
-        match changes.iter().any(is_vote) {
-            true => self.marker.mark(backend, self.reached),
-            false => {
-                self.marker.reached(self.reached);
-                Ok(())
-            }
+        if changes.iter().any(PendingChange::is_vote) {
+            self.marker.mark(backend, self.reached)
+        } else {
+            self.marker.reached(self.reached);
+            Ok(())
         }
     }
 

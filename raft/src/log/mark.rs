@@ -68,7 +68,7 @@ impl Mark {
         backend.mark(&codec::encode(&records::Mark::from(self)))
     }
 
-    /// Compares the mark with the log after a start. `found` is what the log reaches now, `wait_until_purged` its last purged
+    /// Compares the mark with the log after a start. `found` is what the log reaches now, `purged` its last purged
     /// entry, and `named` the entry that the log has at the index in the mark.
     ///
     /// # Errors
@@ -77,46 +77,67 @@ impl Mark {
     pub(super) fn check(
         &self,
         found: &Self,
-        wait_until_purged: Option<LogId>,
+        purged: Option<LogId>,
         named: Option<LogId>,
     ) -> Result<(), LogError> {
-        let damaged = |what: String| Err(LogError::Damaged(what));
-        if let Some(id) = self.last
-            && wait_until_purged.map(|id| id.index) < Some(id.index)
-        {
-            let name = |id: Option<LogId>| match id {
-                Some(id) => format!("entry {} of term {}", id.index, id.leader_id.term),
-                None => "nothing".into(),
-            };
-            if found.last.map(|id| id.index) < Some(id.index) {
-                return damaged(format!(
-                    "its end is missing: it reached {}, and ends with {}",
-                    name(self.last),
-                    name(found.last)
-                ));
-            }
-            if named != Some(id) {
-                return damaged(format!(
-                    "it has fallen back: it held {}, and has {} there",
-                    name(self.last),
-                    name(named)
-                ));
-            }
-        }
-        // Only the candidate of the vote counts. The flag that says if this candidate won the election may be lost.
-        let promised = |vote: Option<Vote>| vote.map(|vote| vote.leader_id);
-        if promised(found.vote) >= promised(self.vote) {
+        self.check_entry(found.last, purged, named)?;
+        self.check_vote(found.vote)
+    }
+
+    fn check_entry(
+        &self,
+        last: Option<LogId>,
+        purged: Option<LogId>,
+        named: Option<LogId>,
+    ) -> Result<(), LogError> {
+        let Some(marked) = self.last else {
+            return Ok(());
+        };
+        if purged.is_some_and(|purged| purged.index >= marked.index) {
             return Ok(());
         }
-        let name = |vote: Option<Vote>| match vote.map(|vote| vote.leader_id) {
-            Some(id) => format!("node {} in term {}", id.node_id, id.term),
-            None => "nobody".into(),
-        };
-        damaged(format!(
+
+        if last.is_none_or(|last| last.index < marked.index) {
+            return Err(LogError::Damaged(format!(
+                "its end is missing: it reached {}, and ends with {}",
+                describe_entry(self.last),
+                describe_entry(last)
+            )));
+        }
+        if named != Some(marked) {
+            return Err(LogError::Damaged(format!(
+                "it has fallen back: it held {}, and has {} there",
+                describe_entry(self.last),
+                describe_entry(named)
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_vote(&self, found: Option<Vote>) -> Result<(), LogError> {
+        // Only the candidate of the vote counts. The flag that says if this candidate won the election may be lost.
+        if found.map(|vote| vote.leader_id) >= self.vote.map(|vote| vote.leader_id) {
+            return Ok(());
+        }
+        Err(LogError::Damaged(format!(
             "its vote is missing: it voted for {}, and has a vote for {}",
-            name(self.vote),
-            name(found.vote)
-        ))
+            describe_vote(self.vote),
+            describe_vote(found)
+        )))
+    }
+}
+
+fn describe_entry(id: Option<LogId>) -> String {
+    match id {
+        Some(id) => format!("entry {} of term {}", id.index, id.leader_id.term),
+        None => "nothing".into(),
+    }
+}
+
+fn describe_vote(vote: Option<Vote>) -> String {
+    match vote.map(|vote| vote.leader_id) {
+        Some(id) => format!("node {} in term {}", id.node_id, id.term),
+        None => "nobody".into(),
     }
 }
 
@@ -196,22 +217,23 @@ impl Drop for Marker {
 impl Shared {
     fn run(&self, backend: &SharedBackend) {
         loop {
-            let idle = |state: &mut State| state.next.is_none() && !state.stop;
             let mut state = self.state.lock();
-            self.changed.wait_while(&mut state, idle);
+            self.changed
+                .wait_while(&mut state, |state| state.next.is_none() && !state.stop);
             if state.next.is_none() {
                 return;
             }
             drop(state);
+
             if let Err(error) = self.write(backend) {
                 let reason = error.chain();
                 tracing::error!(error = reason, "the log's mark cannot be written");
                 self.state.lock().failed = Some(reason);
                 return;
             }
-            let running = |state: &mut State| !state.stop;
+
             self.changed
-                .wait_while_for(&mut self.state.lock(), running, REST);
+                .wait_while_for(&mut self.state.lock(), |state| !state.stop, REST);
         }
     }
 

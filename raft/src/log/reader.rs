@@ -84,13 +84,16 @@ impl LogReader {
         let mut view = self.0.writer.lock_tail().view(range);
         let Range { start, end } = view.range;
         let unstored = std::mem::take(&mut view.unstored);
+
         let guard = self.0.backend.read();
         let backend = guard.as_deref().ok_or(LogError::Closed)?;
         let stored = unstored.first().map_or(end, |(index, _)| *index);
-        let mut records = match start < stored {
-            true => backend.read(start..stored, max_bytes)?,
-            false => Vec::new(),
+        let mut records = if start < stored {
+            backend.read(start..stored, max_bytes)?
+        } else {
+            Vec::new()
         };
+
         let mut bytes: usize = records.iter().map(|(_, record)| record.len()).sum();
         let whole = records.last().map_or(start, |(last, _)| last + 1) == stored;
         for (index, record) in unstored
@@ -110,17 +113,20 @@ impl LogReader {
 /// Checks that `records` has no gap at the beginning of `range`, or, with `all`, in the whole range. This is necessary
 /// because sled can return only the first part of a damaged range, without an error.
 fn check_complete(range: &Range<u64>, records: &[(u64, Bytes)], all: bool) -> Result<(), LogError> {
-    let missing = |index: u64| Err(LogError::Damaged(format!("record {index} is missing")));
     for (expected, (index, _)) in (range.start..).zip(records) {
         if *index != expected {
-            return missing(expected);
+            return Err(missing(expected));
         }
     }
     let next = records.last().map_or(range.start, |(last, _)| last + 1);
-    match next < range.end && (all || records.is_empty()) {
-        true => missing(next),
-        false => Ok(()),
+    if next < range.end && (all || records.is_empty()) {
+        return Err(missing(next));
     }
+    Ok(())
+}
+
+fn missing(index: u64) -> LogError {
+    LogError::Damaged(format!("record {index} is missing"))
 }
 
 impl RaftLogReader<TypeConfig> for LogReader {

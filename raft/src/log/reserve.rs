@@ -49,11 +49,12 @@ impl Reserve {
         if left >= needed.max(RESERVE / 2) {
             return Ok(true);
         }
-        let wanted = needed.max(RESERVE);
-        match fallocate(file, FallocateFlags::KEEP_SIZE, end, wanted) {
+
+        let length = needed.max(RESERVE);
+        match fallocate(file, FallocateFlags::KEEP_SIZE, end, length) {
             Ok(()) => {
                 *owned = Owned {
-                    until: end + wanted,
+                    until: end + length,
                     space: measure(file)?.1,
                 };
                 Ok(true)
@@ -75,8 +76,8 @@ pub(super) fn release(file: &File) -> io::Result<()> {
 
 /// Returns the length of a file and its allocated size, in bytes.
 fn measure(file: &File) -> io::Result<(u64, u64)> {
-    let there = file.metadata()?;
-    Ok((there.len(), there.blocks() * 512))
+    let metadata = file.metadata()?;
+    Ok((metadata.len(), metadata.blocks() * 512))
 }
 
 #[cfg(test)]

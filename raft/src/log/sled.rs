@@ -55,29 +55,27 @@ pub struct SledBackend {
 impl SledBackend {
     /// Opens the database in a folder. With `create` the database must not exist; without `create` it must.
     pub fn open(dir: &Path, create: bool) -> Result<Self, LogError> {
-        let there = dir.join("db").exists();
-        match (there, create) {
+        let exists = dir.join("db").exists();
+        match (exists, create) {
             (false, false) => return Err(LogError::Missing(dir.to_owned())),
             (true, true) => return Err(LogError::Exists(dir.to_owned())),
             _ => {}
         }
-        let failed = |source: Box<dyn std::error::Error + Send + Sync>| LogError::Open {
-            path: dir.to_owned(),
-            source,
-        };
+
         if create {
             // The mark's file is created first: a database without a mark then always means that the mark was lost.
             fs::create_dir_all(dir)
                 .and_then(|()| Slots::create(&dir.join(MARK)))
                 .and_then(|()| File::open(dir)?.sync_all())
-                .map_err(|e| failed(e.into()))?;
+                .map_err(|e| open_failed(dir, e.into()))?;
         }
+
         let db = open_with_retries(dir)?;
         let mark = Mutex::new(Slots::open(&dir.join(MARK))?);
-        let file = open_file(dir).map_err(|e| failed(e.into()))?;
+        let file = open_file(dir).map_err(|e| open_failed(dir, e.into()))?;
         if create {
-            with_timer_slack(|| db.flush()).map_err(|e| failed(e.into()))?;
-            sync_new(dir).map_err(|e| failed(e.into()))?;
+            with_timer_slack(|| db.flush()).map_err(|e| open_failed(dir, e.into()))?;
+            sync_new(dir).map_err(|e| open_failed(dir, e.into()))?;
         }
         Ok(Self {
             db,
@@ -252,32 +250,42 @@ fn with_timer_slack<T>(io: impl FnOnce() -> T) -> T {
     let Ok(before) = current_timer_slack() else {
         return io();
     };
-    let set = |slack| {
-        if let Err(error) = set_current_timer_slack(NonZeroU64::new(slack)) {
-            tracing::debug!(%error, "cannot set the timer slack");
-        }
-    };
-    set(TIMER_SLACK);
+    set_timer_slack(TIMER_SLACK);
     let result = io();
-    set(before);
+    set_timer_slack(before);
     result
+}
+
+fn set_timer_slack(nanoseconds: u64) {
+    if let Err(error) = set_current_timer_slack(NonZeroU64::new(nanoseconds)) {
+        tracing::debug!(%error, "cannot set the timer slack");
+    }
+}
+
+fn open_failed(dir: &Path, source: Box<dyn std::error::Error + Send + Sync>) -> LogError {
+    LogError::Open {
+        path: dir.to_owned(),
+        source,
+    }
+}
+
+/// Makes one attempt to open the database. The outer error is a panic of sled, which some kinds of damage cause.
+fn open_once(dir: &Path) -> Result<sled::Result<sled::Db>, LogError> {
+    let config = sled::Config::new()
+        .path(dir)
+        .cache_capacity(CACHE)
+        .flush_every_ms(None);
+    with_timer_slack(|| catch_unwind(AssertUnwindSafe(|| config.open()))).map_err(|panic| {
+        let message = described(&*panic);
+        LogError::Damaged(format!("{} cannot be read ({message})", dir.display()))
+    })
 }
 
 fn open_with_retries(dir: &Path) -> Result<sled::Db, LogError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     let mut has_reserve = true;
     loop {
-        let config = sled::Config::new()
-            .path(dir)
-            .cache_capacity(CACHE)
-            .flush_every_ms(None);
-        // sled panics at some kinds of damage.
-        let open = || catch_unwind(AssertUnwindSafe(|| config.open()));
-        let opened = with_timer_slack(open).map_err(|panic| {
-            let message = described(&*panic);
-            LogError::Damaged(format!("{} cannot be read ({message})", dir.display()))
-        })?;
-        match opened {
+        match open_once(dir)? {
             Ok(db) => return Ok(db),
             Err(sled::Error::Corruption { .. }) if remove_half_written(dir)? => {}
             // sled writes its page table into another file when it opens, which needs space.
@@ -296,12 +304,7 @@ fn open_with_retries(dir: &Path) -> Result<sled::Db, LogError> {
                 }
                 thread::sleep(Duration::from_millis(20));
             }
-            Err(e) => {
-                return Err(LogError::Open {
-                    path: dir.to_owned(),
-                    source: e.into(),
-                });
-            }
+            Err(e) => return Err(open_failed(dir, e.into())),
         }
     }
 }

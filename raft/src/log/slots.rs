@@ -56,6 +56,7 @@ impl Slots {
             }
             Err(e) => return Err(LogError::io("opened", e)),
         };
+
         let content = fs::read(path).map_err(|e| LogError::io("read", e))?;
         let slots = content.chunks(APART).take(2);
         let newest = slots.filter_map(value).max_by_key(|(count, _)| *count);

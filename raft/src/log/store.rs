@@ -29,7 +29,7 @@ pub struct LogStore {
     reader: LogReader,
     vote: Option<Vote>,
     committed: Option<LogId>,
-    wait_until_purged: Option<LogId>,
+    purged: Option<LogId>,
     /// The last entry, or the last purged entry if the log is empty.
     last: Option<LogId>,
 }
@@ -44,19 +44,22 @@ impl LogStore {
         if found.is_new {
             backend.put(Key::Identity, &framed(identity))?;
         }
+
         // Syncs first: a killed agent may have left writes that are only in the page cache.
         backend.sync()?;
         let mark = found.mark();
         mark.write(&backend)?;
-        let first = found.wait_until_purged.map_or(0, |id| id.index + 1);
+
+        let first = found.purged.map_or(0, |id| id.index + 1);
         let backend: SharedBackend = Arc::new(RwLock::new(Some(Box::new(backend))));
         let (writer, thread) = Writer::start(Arc::clone(&backend), mark, first)
             .map_err(|e| LogError::io("opened", e))?;
+
         let store = Self {
             reader: LogReader::new(Arc::clone(&backend), writer.clone()),
             vote: found.vote,
             committed: found.committed,
-            wait_until_purged: found.wait_until_purged,
+            purged: found.purged,
             last: found.last,
         };
         let guard = LogGuard {
@@ -91,8 +94,8 @@ impl LogStore {
     }
 
     /// Returns the last purged entry. The state up to this entry must come from a snapshot.
-    pub fn wait_until_purged(&self) -> Option<LogId> {
-        self.wait_until_purged
+    pub fn purged(&self) -> Option<LogId> {
+        self.purged
     }
 }
 
@@ -143,7 +146,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, StorageError> {
         Ok(LogState {
-            last_purged_log_id: self.wait_until_purged,
+            last_purged_log_id: self.purged,
             last_log_id: self.last,
         })
     }
@@ -212,6 +215,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             records.push((id.index, Bytes::from(record)));
             last = Some(id);
         }
+
         let mark = Mark {
             last,
             ..self.mark()
@@ -240,7 +244,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             None => None,
         };
         let mark = Mark {
-            last: before.or(self.wait_until_purged),
+            last: before.or(self.purged),
             ..self.mark()
         };
         self.writer()
@@ -262,7 +266,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .write(Write::Purge(log_id.index, record), mark)
             .await
             .map_err(|e| write_failed(&e))?;
-        self.wait_until_purged = Some(log_id);
+        self.purged = Some(log_id);
         self.last = mark.last;
         Ok(())
     }

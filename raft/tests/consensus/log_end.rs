@@ -43,7 +43,7 @@ fn open(dir: &Path, create: bool) -> Result<(LogStore, LogGuard), LogError> {
 struct Held {
     vote: (u64, u64),
     last: (u64, u64),
-    wait_until_purged: u64,
+    purged: u64,
 }
 
 impl Held {
@@ -53,7 +53,7 @@ impl Held {
         Self {
             vote: (vote.leader_id.term, vote.leader_id.node_id),
             last: state.last_log_id.map_or((0, 0), position),
-            wait_until_purged: state.last_purged_log_id.map_or(0, |id| id.index),
+            purged: state.last_purged_log_id.map_or(0, |id| id.index),
         }
     }
 
@@ -63,13 +63,9 @@ impl Held {
     }
 
     fn line(&self, what: &str) -> String {
-        let Self {
-            vote,
-            last,
-            wait_until_purged,
-        } = self;
+        let Self { vote, last, purged } = self;
         format!(
-            "{what} {} {} {} {} {wait_until_purged}\n",
+            "{what} {} {} {} {} {purged}\n",
             vote.0, vote.1, last.0, last.1
         )
     }
@@ -81,7 +77,7 @@ impl Held {
         let held = Self {
             vote: (numbers[0], numbers[1]),
             last: (numbers[2], numbers[3]),
-            wait_until_purged: numbers[4],
+            purged: numbers[4],
         };
         (what, held)
     }
@@ -107,8 +103,8 @@ async fn is_recorded() {
         let what = match random(12) {
             _ if change % CLOSED == 0 => "close",
             0 => "vote",
-            1 if held.last.1 > held.wait_until_purged + 4 => "truncate",
-            2 if held.last.1 > held.wait_until_purged + 30 => "purge",
+            1 if held.last.1 > held.purged + 4 => "truncate",
+            2 if held.last.1 > held.purged + 30 => "purge",
             _ => "append",
         };
         reported.write_all(held.line(what).as_bytes()).unwrap();
@@ -127,9 +123,9 @@ async fn is_recorded() {
                 log.truncate(id(from)).await.unwrap();
             }
             "purge" => {
-                let entries = log.limited_get_log_entries(held.wait_until_purged + 20, u64::MAX);
-                let wait_until_purged = entries.await.unwrap()[0].log_id;
-                log.purge(wait_until_purged).await.unwrap();
+                let entries = log.limited_get_log_entries(held.purged + 20, u64::MAX);
+                let purged = entries.await.unwrap()[0].log_id;
+                log.purge(purged).await.unwrap();
             }
             "append" => {
                 let first = match held.last {
@@ -215,7 +211,7 @@ async fn wrong_after(recorded: &mut Recorded, cut: usize, luck: Luck) -> Option<
     };
     // The change in progress may have been completed.
     let has = found.vote >= reported.vote
-        && found.wait_until_purged >= reported.wait_until_purged
+        && found.purged >= reported.purged
         && (found.last.1 >= reported.last.1 || what == "truncate");
     (!has).then(|| format!("reported {reported:?}, then {what}; found {found:?}"))
 }
