@@ -1,6 +1,6 @@
 //! Blocking file operations.
 
-use std::{io, sync::Arc, thread};
+use std::{any::Any, io, sync::Arc, thread};
 
 use futures::{
     StreamExt as _,
@@ -12,6 +12,17 @@ use tokio::task::spawn_blocking;
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
+    let value = run(Box::new(move || Ok(Box::new(work()?)))).await?;
+    match value.downcast() {
+        Ok(value) => Ok(*value),
+        Err(_) => unreachable!("`run` returns the value of `work`"),
+    }
+}
+
+type AnyResult = io::Result<Box<dyn Any + Send>>;
+
+/// Not generic, so that Tokio's code for a blocking task is compiled once instead of for each caller.
+async fn run(work: Box<dyn FnOnce() -> AnyResult + Send>) -> AnyResult {
     spawn_blocking(work)
         .await
         .unwrap_or_else(|panic| Err(io::Error::other(panic)))

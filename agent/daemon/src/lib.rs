@@ -18,4 +18,5 @@ pub mod node;
 pub mod operations;
 pub mod reconcile;
 pub mod storage;
+pub mod tasks;
 pub mod vms;
