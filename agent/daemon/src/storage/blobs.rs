@@ -82,7 +82,8 @@ impl Incoming {
     pub fn replace_by(&mut self, file: &Path, hash: Option<Sha256>) -> io::Result<()> {
         fs::rename(file, &self.path)?;
         self.file = File::open(&self.path)?;
-        (self.is_hash_of_file, self.hash) = (hash.is_some(), hash.unwrap_or_default());
+        self.is_hash_of_file = hash.is_some();
+        self.hash = hash.unwrap_or_default();
         Ok(())
     }
 
@@ -154,9 +155,10 @@ impl Incoming {
     pub fn keep(mut self, layout: &Layout) -> io::Result<Taken> {
         self.file.sync_all()?;
         let taken = Taken {
-            sha256: match self.is_hash_of_file {
-                true => self.hash.value(),
-                false => Sha256::of_file(&self.file)?,
+            sha256: if self.is_hash_of_file {
+                self.hash.value()
+            } else {
+                Sha256::of_file(&self.file)?
             },
             bytes: self.file.metadata()?.len(),
         };
@@ -199,12 +201,13 @@ pub fn remove_parts(layout: &Layout) -> io::Result<()> {
             let is_part = path
                 .extension()
                 .is_some_and(|extension| extension == "part");
-            let whole = match is_part {
-                true => path.with_extension(""),
-                false => path.clone(),
+            let whole = if is_part {
+                path.with_extension("")
+            } else {
+                path.clone()
             };
-            let (is_link, leads_on) = (whole.is_symlink(), whole.exists());
-            let is_used = is_link && leads_on;
+            let is_link = whole.is_symlink();
+            let is_used = is_link && whole.exists();
             if (is_part || is_link) && !is_used {
                 fs::remove_file(path)?;
             }

@@ -23,7 +23,9 @@ impl Sha256 {
 
     /// Like [`Self::of_file`], but returns the state.
     pub fn read(file: &File) -> io::Result<Self> {
-        let (mut hash, mut buffer, mut at) = (Self::default(), vec![0; 256 << 10], 0);
+        let mut hash = Self::default();
+        let mut buffer = vec![0; 256 << 10];
+        let mut at = 0;
         loop {
             match file.read_at(&mut buffer, at) {
                 Ok(0) => return Ok(hash),

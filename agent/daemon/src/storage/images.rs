@@ -65,25 +65,27 @@ impl Storage {
         blob: Blob,
     ) -> Result<(), StorageError> {
         let usable = Arc::<Usable>::default();
-        let (storage, image, early) = (Arc::clone(self), Arc::clone(image), Arc::clone(&usable));
+        let storage = Arc::clone(self);
+        let image = Arc::clone(image);
+        let early = Arc::clone(&usable);
         let mut whole = self.tasks.spawn(async move {
             tokio::select! {
                 () = storage.cancel.cancelled() => Err(StorageError::AgentEnds),
-                had = storage.ensure_blob(&image, &blob, Some(early)) => had,
+                fetched = storage.ensure_blob(&image, &blob, Some(early)) => fetched,
                 () = storage.until_no_image(&image, &blob) => Err(StorageError::ImageGone(image.name.clone())),
             }
         });
+
         tokio::select! {
             biased;
-            had = &mut whole => had?,
+            fetched = &mut whole => fetched?,
             () = usable.until(1) => Ok(()),
         }
     }
 
     /// Fetches an image in the background, unless a fetch of the image is already running.
     pub fn begin_fetch(self: &Arc<Self>, id: ImageId) {
-        let fetching = || self.fetching.lock();
-        if !fetching().insert(id) {
+        if !self.fetching.lock().insert(id) {
             return;
         }
         let storage = Arc::clone(self);

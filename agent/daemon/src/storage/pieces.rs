@@ -30,13 +30,17 @@ impl Storage {
     /// Syncs a file to disk.
     pub(super) async fn sync_file(&self, path: &Path) -> io::Result<()> {
         let path = path.to_owned();
-        let step = |file: &mut WriteBack| Ok(file.step()?.then_some(()));
-        self.in_pieces(move || WriteBack::begin(&path), step).await
+        self.in_pieces(
+            move || WriteBack::begin(&path),
+            |file| Ok(file.step()?.then_some(())),
+        )
+        .await
     }
 
     /// Syncs a base or a memory layer to disk. Copies it there if it is in shared memory.
     pub(super) async fn sync_memory(&self, name: &BaseName) -> io::Result<()> {
-        let (bases, name) = (self.host.engine.bases.clone(), name.clone());
+        let bases = self.host.engine.bases.clone();
+        let name = name.clone();
         if !bases.is_in_memory(&name) {
             return self.sync_file(&self.layout.base(&name)).await;
         }
@@ -46,9 +50,11 @@ impl Storage {
         if !bases.is_in_memory(&name) {
             return Ok(());
         }
-        let step = |base: &mut Saving| Ok(base.step()?.then_some(()));
-        self.in_pieces(move || Saving::begin(&bases, &name), step)
-            .await
+        self.in_pieces(
+            move || Saving::begin(&bases, &name),
+            |base| Ok(base.step()?.then_some(())),
+        )
+        .await
     }
 
     /// Returns the checksum of a disk layer or a flat base.
@@ -77,20 +83,8 @@ impl Storage {
 
     async fn read_sums(&self, name: &BaseName) -> io::Result<PageSums> {
         let path = self.layout.base(name);
-        let begin = move || {
-            let file = File::open(path)?;
-            Ok((
-                PageSums::pieces(&file)?.into_iter(),
-                file,
-                PageSums::default(),
-            ))
-        };
-        self.in_pieces(begin, |(pieces, file, sums)| {
-            let next: Vec<_> = pieces.take(4).collect();
-            sums.add(file, &next)?;
-            Ok(next.is_empty().then(|| std::mem::take(sums)))
-        })
-        .await
+        self.in_pieces(move || SummingPages::begin(&path), SummingPages::step)
+            .await
     }
 
     /// Calls `step` on a blocking thread until it has a result.
@@ -101,7 +95,7 @@ impl Storage {
     ) -> io::Result<T> {
         let mut work = blocking(begin).await?;
         loop {
-            self.store.is_io_idle().await;
+            self.store.wait_for_io_turn().await;
             let yields_to_forks = self.store.yields_to_forks();
             let (result, rest);
             (work, result, rest) = blocking(move || {
@@ -118,6 +112,31 @@ impl Storage {
                 (None, None) => {}
             }
         }
+    }
+}
+
+/// Computes the checksums of a file's pages, a few pieces at a time.
+struct SummingPages {
+    file: File,
+    pieces: std::vec::IntoIter<Range<u32>>,
+    sums: PageSums,
+}
+
+impl SummingPages {
+    fn begin(path: &Path) -> io::Result<Self> {
+        let file = File::open(path)?;
+        Ok(Self {
+            pieces: PageSums::pieces(&file)?.into_iter(),
+            file,
+            sums: PageSums::default(),
+        })
+    }
+
+    /// Returns the checksums once all pieces are read.
+    fn step(&mut self) -> io::Result<Option<PageSums>> {
+        let next: Vec<_> = self.pieces.by_ref().take(4).collect();
+        self.sums.add(&self.file, &next)?;
+        Ok(next.is_empty().then(|| std::mem::take(&mut self.sums)))
     }
 }
 

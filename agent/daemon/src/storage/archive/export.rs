@@ -8,9 +8,7 @@ use archive::{
     record::Record,
 };
 use bytes::Bytes;
-use domain::{
-    Accelerator, Blob, Content, Firmware, GuestAgent, Image, ImageId, Snapshot, State, VmId,
-};
+use domain::{Accelerator, Blob, Content, Firmware, GuestAgent, Image, Snapshot, State, VmId};
 use futures::{TryStreamExt as _, stream::BoxStream};
 use os::PAGE;
 use qemu::{checksum, memory_map::MemoryMap, names::BaseName, stream::map_trailer};
@@ -56,92 +54,34 @@ impl Export {
         snapshot: &Snapshot,
         content: &Content,
     ) -> io::Result<Arc<Self>> {
-        let image = |id: ImageId| {
-            state
-                .images
-                .get(&id)
-                .ok_or_else(|| io::Error::other("an image of the snapshot is gone"))
-        };
-        let images = snapshot
+        let images: Option<Vec<_>> = snapshot
             .spec
             .images()
-            .map(image)
-            .collect::<io::Result<Vec<_>>>()?;
+            .map(|id| state.images.get(&id))
+            .collect();
+        let images = images.ok_or_else(|| io::Error::other("an image of the snapshot is gone"))?;
         let blobs = images
             .iter()
             .flat_map(|image| blobs_of(image))
             .map(|blob| FileName::Image(blob.sha256));
-        let map = storage
-            .host
-            .engine
-            .bases
-            .map_of(&stream_name(content.stream))?;
-        let (mut files, mut entries) = (BTreeMap::new(), BTreeMap::new());
+        let bases = &storage.host.engine.bases;
+        let map = bases.map_of(&stream_name(content.stream))?;
+
+        let mut files = BTreeMap::new();
+        let mut entries = BTreeMap::new();
         for name in files_of(content).chain(blobs) {
             let file = storage.open_file(name)?;
-            let mut entry = FileEntry {
-                size: file.metadata()?.len(),
-                ..FileEntry::default()
-            };
-            match name {
-                FileName::Stream(_)
-                    if checksum::of_open_file(&file)? != content.stream_checksum =>
-                {
-                    return Err(io::Error::other("the snapshot's stream is damaged"));
-                }
-                FileName::Stream(_) => {
-                    entry.size -= map.as_ref().map_or(0, |map| map_trailer(map).len() as u64)
-                }
-                FileName::Image(hash) => entry.sha256 = Some(hex(&hash)),
-                FileName::Base(_) | FileName::Layer(_) => {}
-            }
-            entries.insert(key_of(name), entry);
+            entries.insert(
+                key_of(name),
+                file_entry(name, &file, content, map.as_ref())?,
+            );
             files.insert(key_of(name), file);
         }
-        let map = map.unwrap_or_else(|| {
-            MemoryMap::of_base(
-                base_name(content.base),
-                (snapshot.spec.memory_bytes / PAGE as u64) as u32,
-            )
-        });
-        let layers = &snapshot.spec.attachments.layers;
-        let mount = |one: &domain::Mount| manifest::Mount {
-            slots: one
-                .layers
-                .iter()
-                .filter_map(|id| layers.slot_of(*id))
-                .collect(),
-            read_only: one.is_read_only,
-        };
-        let outline = Manifest {
-            name: snapshot.name.clone().unwrap_or_default(),
-            machine: machine(snapshot, content),
-            memory: map.renamed(|name| {
-                BaseName(
-                    key_of(FileName::Base(name.0.parse().map_or(0, |id: VmId| id.0))).to_string(),
-                )
-            }),
-            stream: key_of(FileName::Stream(content.stream)),
-            disk: content
-                .layers
-                .iter()
-                .map(|id| key_of(FileName::Layer(*id)))
-                .collect(),
-            image: describe(images[0]),
-            layers: layers
-                .slots
-                .keys()
-                .copied()
-                .zip(images[1..].iter().filter_map(|layer| describe(layer).disk))
-                .collect(),
-            mounts: layers
-                .mounts
-                .iter()
-                .map(|(path, one)| (path.clone(), mount(one)))
-                .collect(),
-            history: Vec::new(),
-            files: entries,
-        };
+
+        // A flat snapshot has no map.
+        let pages = (snapshot.spec.memory_bytes / PAGE as u64) as u32;
+        let map = map.unwrap_or_else(|| MemoryMap::of_base(base_name(content.base), pages));
+        let outline = outline(snapshot, content, &images, &map, entries);
         Ok(Arc::new(Self {
             used: outline.used_pages(),
             outline,
@@ -212,6 +152,69 @@ impl Export {
     }
 }
 
+/// Describes a file without its parts. Verifies a stream, and leaves out its memory `map`, which the manifest has.
+fn file_entry(
+    name: FileName,
+    file: &File,
+    content: &Content,
+    map: Option<&MemoryMap>,
+) -> io::Result<FileEntry> {
+    let mut entry = FileEntry {
+        size: file.metadata()?.len(),
+        ..FileEntry::default()
+    };
+    match name {
+        FileName::Stream(_) => {
+            if checksum::of_open_file(file)? != content.stream_checksum {
+                return Err(io::Error::other("the snapshot's stream is damaged"));
+            }
+            entry.size -= map.map_or(0, |map| map_trailer(map).len() as u64);
+        }
+        FileName::Image(hash) => entry.sha256 = Some(hex(&hash)),
+        FileName::Base(_) | FileName::Layer(_) => {}
+    }
+    Ok(entry)
+}
+
+/// The manifest without parts and history. `images` are the snapshot's image, and then its application layers.
+fn outline(
+    snapshot: &Snapshot,
+    content: &Content,
+    images: &[&Arc<Image>],
+    map: &MemoryMap,
+    files: BTreeMap<Key, FileEntry>,
+) -> Manifest {
+    let memory = map.renamed(|name| {
+        let id = name.0.parse().map_or(0, |id: VmId| id.0);
+        BaseName(key_of(FileName::Base(id)).to_string())
+    });
+    let disk = content.layers.iter().map(|id| key_of(FileName::Layer(*id)));
+
+    let layers = &snapshot.spec.attachments.layers;
+    let layer_disks = images[1..].iter().filter_map(|layer| describe(layer).disk);
+    let mounts = layers.mounts.iter().map(|(path, mount)| {
+        let slots = mount.layers.iter().filter_map(|id| layers.slot_of(*id));
+        let mount = manifest::Mount {
+            slots: slots.collect(),
+            read_only: mount.is_read_only,
+        };
+        (path.clone(), mount)
+    });
+
+    Manifest {
+        name: snapshot.name.clone().unwrap_or_default(),
+        machine: machine(snapshot, content),
+        memory,
+        stream: key_of(FileName::Stream(content.stream)),
+        disk: disk.collect(),
+        image: describe(images[0]),
+        layers: layers.slots.keys().copied().zip(layer_disks).collect(),
+        mounts: mounts.collect(),
+        history: Vec::new(),
+        files,
+    }
+}
+
 fn machine(snapshot: &Snapshot, content: &Content) -> Machine {
     Machine {
         cpus: snapshot.spec.cpus,
@@ -229,11 +232,10 @@ fn machine(snapshot: &Snapshot, content: &Content) -> Machine {
 }
 
 fn describe(image: &Image) -> manifest::Image {
-    let key = |blob: &Blob| key_of(FileName::Image(blob.sha256));
     manifest::Image {
-        kernel: image.kernel.as_ref().map(key),
-        initrd: image.initrd.as_ref().map(key),
-        disk: image.disk.as_ref().map(|disk| key(&disk.blob)),
+        kernel: image.kernel.as_ref().map(blob_key),
+        initrd: image.initrd.as_ref().map(blob_key),
+        disk: image.disk.as_ref().map(|disk| blob_key(&disk.blob)),
         cmdline: image.cmdline.clone(),
         ready_line: image.ready_line.clone(),
         boot_timeout_ms: image.boot_timeout_ms,
@@ -244,4 +246,8 @@ fn describe(image: &Image) -> manifest::Image {
         },
         uefi: image.firmware == Some(Firmware::Uefi),
     }
+}
+
+fn blob_key(blob: &Blob) -> Key {
+    key_of(FileName::Image(blob.sha256))
 }

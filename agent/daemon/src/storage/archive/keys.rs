@@ -1,5 +1,5 @@
-//! The keys of files in archives. A key is the last bits of a file's id or hash, and an imported file gets an id that ends
-//! with its key. So a file keeps its key without any record. Keys are only hints: contents are always compared.
+//! The keys of files in archives. A key is the last bits of a file's id or hash, and an imported file gets an id that
+//! ends with its key. So a file keeps its key without any record. Keys are only hints: contents are always compared.
 
 use archive::manifest::{KEY_BITS, Key};
 use domain::FileId;

@@ -1,5 +1,5 @@
-//! Collects the files of an import, in `imports/OWNER/HASH` of the data directory. The folder outlives an interrupted import,
-//! so that the next one with the same manifest continues.
+//! Collects the files of an import, in `imports/OWNER/HASH` of the data directory. The folder outlives an interrupted
+//! import, so that the next one with the same manifest continues.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,19 +57,20 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Opens the folder for the manifest with the text `json`, and creates the files `wanted`. Blocks.
+    /// Opens the folder for the manifest with the text `json`, and creates the files `keys`. Blocks.
     pub fn open(
         layout: &Layout,
         owner: &str,
         json: &[u8],
         manifest: Manifest,
-        wanted: &BTreeSet<Key>,
+        keys: &BTreeSet<Key>,
     ) -> io::Result<Self> {
         let of_owner = layout.root().join("imports").join(owner);
         let (folder, lock) = lock_folder(&of_owner.join(hex(&Sha256::of(json))))?;
         remove_unused(&of_owner)?;
+
         let mut files = BTreeMap::new();
-        for key in wanted {
+        for key in keys {
             let file = File::options()
                 .read(true)
                 .write(true)
@@ -79,6 +80,7 @@ impl Staging {
             file.set_len(manifest.files[key].size)?;
             files.insert(*key, file);
         }
+
         Ok(Self {
             used: manifest.used_pages(),
             unwritten: manifest
@@ -89,7 +91,7 @@ impl Staging {
             missing: Mutex::new(
                 manifest
                     .parts()
-                    .filter(|(file, _)| wanted.contains(file))
+                    .filter(|(file, _)| keys.contains(file))
                     .collect(),
             ),
             allowance: Mutex::new(
@@ -112,36 +114,33 @@ impl Staging {
 
     /// Takes the parts that an interrupted import has left, or that the `similar` files of a key have.
     pub async fn reuse(self: Arc<Self>, similar: BTreeMap<Key, Vec<File>>) -> io::Result<()> {
-        let has_data = |key: &Key| {
-            self.files[key]
-                .metadata()
-                .is_ok_and(|about| about.blocks() > 0)
-        };
-        let begun: BTreeSet<Key> = self.files.keys().copied().filter(has_data).collect();
+        let mut begun = BTreeSet::new();
+        for (key, file) in &self.files {
+            if file.metadata().is_ok_and(|metadata| metadata.blocks() > 0) {
+                begun.insert(*key);
+            }
+        }
         let mut parts: Vec<_> = self.missing.lock().iter().copied().collect();
         parts.retain(|(file, _)| begun.contains(file) || similar.contains_key(file));
+
         let reused = in_parallel(parts, move |(file, index)| {
-            let matching = |source| {
-                let part = Part::read(
-                    source,
-                    self.manifest.files[&file].size,
-                    index,
-                    &self.used.of(file, index),
-                )
-                .ok()?;
-                self.is_right(file, index, &part).then_some(part)
-            };
             let own = Some(&self.files[&file]).filter(|_| begun.contains(&file));
-            match own
+            let mut sources = own
                 .into_iter()
-                .chain(similar.get(&file).into_iter().flatten())
-                .find_map(matching)
-            {
+                .chain(similar.get(&file).into_iter().flatten());
+            match sources.find_map(|source| self.matching_part(source, file, index)) {
                 Some(part) => self.store(file, index, &part),
                 None => Ok(()),
             }
         });
         reused.try_collect().await
+    }
+
+    /// Reads a part of `file` from `source`. Returns `None` unless it matches the manifest.
+    fn matching_part(&self, source: &File, file: Key, index: u32) -> Option<Part> {
+        let size = self.manifest.files[&file].size;
+        let part = Part::read(source, size, index, &self.used.of(file, index)).ok()?;
+        self.is_right(file, index, &part).then_some(part)
     }
 
     /// Checks and stores a compressed part, unless it is not needed. Blocks.
@@ -150,9 +149,10 @@ impl Staging {
             return Ok(());
         }
         let part = Part::decompress(frame, &self.used.of(file, index))?;
-        match self.is_right(file, index, &part) {
-            true => self.store(file, index, &part),
-            false => Err(BadArchive::Damaged("a part does not match its checksum").into()),
+        if self.is_right(file, index, &part) {
+            self.store(file, index, &part)
+        } else {
+            Err(BadArchive::Damaged("a part does not match its checksum").into())
         }
     }
 
@@ -169,6 +169,7 @@ impl Staging {
                 "a file has more data than its manifest says",
             ))?;
         }
+
         part.write(&self.files[&file], self.manifest.files[&file].size, index)?;
         if self
             .unwritten
@@ -195,17 +196,20 @@ impl Staging {
 
     /// Checks the layers of the disk, makes them readable for `group`, and opens them, newest first.
     pub fn disk_layers(&self, group: Option<u32>) -> io::Result<Vec<File>> {
-        let open = |key: &Key| {
-            let mut file = File::open(self.path(*key))?;
+        let mut layers = Vec::new();
+        for key in &self.manifest.disk {
+            let path = self.path(*key);
+            let mut file = File::open(&path)?;
             check_layer(&mut file)
                 .map_err(|problem| io::Error::new(io::ErrorKind::InvalidData, problem))?;
-            layout::share(&self.path(*key), group).map(|()| file)
-        };
-        self.manifest.disk.iter().map(open).collect()
+            layout::share(&path, group)?;
+            layers.push(file);
+        }
+        Ok(layers)
     }
 
-    /// Moves the complete files to their names in `content`, for the lineage with `group`. Returns `content` with the size
-    /// and checksum of its stream. Blocks.
+    /// Moves the complete files to their names in `content`, for the lineage with `group`. Returns `content` with the
+    /// size and checksum of its stream. Blocks.
     pub fn install(
         &self,
         layout: &Layout,
@@ -213,6 +217,7 @@ impl Staging {
         group: Option<u32>,
     ) -> io::Result<Content> {
         self.disk_layers(group)?;
+
         let mut names = content.files.memory.iter().map(|used| base_name(used.file));
         // Only the last map of a stream counts, so the archive cannot name the files of others.
         let map = self
@@ -224,8 +229,9 @@ impl Staging {
             &map_trailer(&map),
             self.manifest.files[&self.manifest.stream].size,
         )?;
-        (content.stream_bytes, content.stream_checksum) =
-            (stream.metadata()?.len(), checksum::of_open_file(stream)?);
+        content.stream_bytes = stream.metadata()?.len();
+        content.stream_checksum = checksum::of_open_file(stream)?;
+
         for name in files_of(&content) {
             let staged = self.path(key_of(name));
             layout::share(&staged, group)?;
@@ -276,6 +282,7 @@ fn remove_unused(of_owner: &Path) -> io::Result<()> {
             ));
         }
     }
+
     unused.sort_by_key(|(age, ..)| *age);
     let mut old = unused
         .iter()

@@ -29,7 +29,7 @@ use tokio::{
 use super::{errors::Unusable, transfer::FileName};
 
 /// Name of the stored list in the data directory.
-const KEPT: &str = "unverified.json";
+const LIST_FILE: &str = "unverified.json";
 
 /// Content of the stored list.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -50,8 +50,8 @@ pub enum Integrity {
     Damaged(String),
 }
 
-/// Maximum time for which operations delay each piece of work on files. Otherwise a node that is always busy would never
-/// write its snapshots to disk.
+/// Maximum time for which operations delay each piece of work on files. Otherwise a node that is always busy would
+/// never write its snapshots to disk.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// How long forks count as new.
@@ -61,7 +61,7 @@ const NEW_FORKS: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Store {
     path: PathBuf,
-    kept: Mutex<StoredList>,
+    list: Mutex<StoredList>,
     damaged: Mutex<BTreeMap<String, String>>,
     /// True while a snapshot is being synced to disk or verified. Only one is processed at a time.
     busy: AtomicBool,
@@ -87,13 +87,14 @@ impl Store {
     /// Reads the list of unverified files. If the host was rebooted since the last start of the agent, all existing
     /// files become unverified.
     pub fn open(layout: &Layout, host_boot: &str) -> io::Result<Self> {
-        let path = layout.root().join(KEPT);
+        let path = layout.root().join(LIST_FILE);
         let found = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice::<StoredList>(&bytes).unwrap_or_default(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => StoredList::default(),
             Err(error) => return Err(error),
         };
-        let kept = if found.host_boot == host_boot {
+
+        let list = if found.host_boot == host_boot {
             found
         } else {
             let unverified = all_files(layout)?;
@@ -106,35 +107,37 @@ impl Store {
                 unverified,
             }
         };
+
         let store = Self {
             path,
-            kept: Mutex::new(kept),
+            list: Mutex::new(list),
             damaged: Mutex::default(),
             busy: AtomicBool::new(false),
             operations: watch::Sender::new(0),
             waiters: watch::Sender::new(0),
             forked_at: Mutex::default(),
         };
-        store.save(&store.kept.lock())?;
+        store.save(&store.list.lock())?;
         Ok(store)
     }
 
-    fn save(&self, kept: &StoredList) -> io::Result<()> {
-        write_whole(&self.path, &serde_json::to_vec_pretty(kept)?)
+    fn save(&self, list: &StoredList) -> io::Result<()> {
+        write_whole(&self.path, &serde_json::to_vec_pretty(list)?)
     }
 
     /// Returns the condition of a snapshot's files. Does not check whether the files exist.
     pub fn inspect(&self, content: &Content) -> Integrity {
-        let (damaged, kept) = (self.damaged.lock(), self.kept.lock());
+        let damaged = self.damaged.lock();
+        let list = self.list.lock();
         // The reconciler asks for every snapshot in every round, and a snapshot can have hundreds of files.
-        if damaged.is_empty() && kept.unverified.is_empty() {
+        if damaged.is_empty() && list.unverified.is_empty() {
             return Integrity::Good;
         }
         let files: Vec<_> = files_of(content).map(FileName::relative).collect();
         if let Some(reason) = files.iter().find_map(|file| damaged.get(file)) {
             return Integrity::Damaged(reason.clone());
         }
-        if files.iter().any(|file| kept.unverified.contains(file)) {
+        if files.iter().any(|file| list.unverified.contains(file)) {
             Integrity::Unverified
         } else {
             Integrity::Good
@@ -155,9 +158,10 @@ impl Store {
         if let Some(reason) = self.damaged.lock().get(file) {
             return Err(Unusable::Damaged(reason.clone()));
         }
-        match self.is_unverified(file) {
-            true => Err(Unusable::UnverifiedFile(file.to_owned())),
-            false => Ok(()),
+        if self.is_unverified(file) {
+            Err(Unusable::UnverifiedFile(file.to_owned()))
+        } else {
+            Ok(())
         }
     }
 
@@ -168,15 +172,16 @@ impl Store {
     }
 
     fn is_unverified(&self, file: &str) -> bool {
-        self.kept.lock().unverified.contains(file)
+        self.list.lock().unverified.contains(file)
     }
 
     /// Records that a file is intact.
     fn note_verified(&self, file: &str) -> io::Result<()> {
-        let mut kept = self.kept.lock();
-        match kept.unverified.remove(file) {
-            true => self.save(&kept),
-            false => Ok(()),
+        let mut list = self.list.lock();
+        if list.unverified.remove(file) {
+            self.save(&list)
+        } else {
+            Ok(())
         }
     }
 
@@ -222,7 +227,7 @@ impl Store {
     }
 
     /// Waits until no operation is running, a caller waits for work on files, or [`MAX_PAUSE`] is over.
-    pub async fn is_io_idle(&self) {
+    pub async fn wait_for_io_turn(&self) {
         // The channels cannot close: `self` owns the senders.
         let mut operations = self.operations.subscribe();
         let mut waiters = self.waiters.subscribe();
@@ -281,7 +286,7 @@ mod tests {
             .unwrap();
         assert!(!doubts("one", &file));
         assert!(doubts("two", &file) && doubts("two", &later));
-        fs::write(layout.root().join(KEPT), "not json").unwrap();
+        fs::write(layout.root().join(LIST_FILE), "not json").unwrap();
         assert!(doubts("two", &later));
     }
 
@@ -290,8 +295,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::create(dir.path(), None).unwrap();
         let store = Store::open(&layout, "one").unwrap();
-        let (one, other) = (store.pause_background_io(), store.pause_background_io());
-        let mut waits = Box::pin(store.is_io_idle());
+        let one = store.pause_background_io();
+        let other = store.pause_background_io();
+        let mut waits = Box::pin(store.wait_for_io_turn());
         assert!(futures::poll!(&mut waits).is_pending());
         drop(one);
         assert!(futures::poll!(&mut waits).is_pending());

@@ -65,29 +65,45 @@ pub fn begin(storage: &Arc<Storage>, state: &Arc<State>, work: Work, snapshot: S
     if storage.store.busy.swap(true, Ordering::AcqRel) {
         return;
     }
-    let (context, state) = (Arc::clone(storage), Arc::clone(state));
+
+    let context = Arc::clone(storage);
+    let state = Arc::clone(state);
     storage.tasks.spawn(async move {
         let _hurry = is_awaited(&state, work, snapshot).then(|| context.store.hurry());
-        let done = async {
-            let done = match work {
-                Work::Secure => secure(&context, &state, snapshot, &content).await,
-                Work::Verify => verify(&context, &content).await,
-            };
-            let Err(error) = done else { return };
-            if context.cluster.state().snapshots.contains_key(&snapshot) {
-                tracing::warn!(%snapshot, ?work, error = %chain(&error), "cannot sync or verify a snapshot's files; trying again");
-                sleep(RETRY_PAUSE).await;
-            } else {
-                tracing::debug!(%snapshot, "a snapshot was deleted while its files were being synced or verified");
-            }
-        };
         tokio::select! {
             () = context.cancel.cancelled() => {}
-            () = done => {}
+            () = attempt(&context, &state, work, snapshot, &content) => {}
         }
         context.store.busy.store(false, Ordering::Release);
         context.wake.notify_one();
     });
+}
+
+/// Does the work once. Pauses after a failure, because the next plan repeats the work.
+async fn attempt(
+    storage: &Arc<Storage>,
+    state: &State,
+    work: Work,
+    snapshot: SnapshotId,
+    content: &Content,
+) {
+    let result = match work {
+        Work::Secure => secure(storage, state, snapshot, content).await,
+        Work::Verify => verify(storage, content).await,
+    };
+    let Err(error) = result else { return };
+
+    if storage.cluster.state().snapshots.contains_key(&snapshot) {
+        tracing::warn!(
+            %snapshot,
+            ?work,
+            error = %chain(&error),
+            "cannot sync or verify a snapshot's files; trying again"
+        );
+        sleep(RETRY_PAUSE).await;
+    } else {
+        tracing::debug!(%snapshot, "a snapshot was deleted while its files were being synced or verified");
+    }
 }
 
 /// True if an operation waits for the work, or the copies of the snapshot on other nodes do.
@@ -131,37 +147,30 @@ async fn secure(
 ) -> Result<(), WorkError> {
     let layout = &storage.layout;
     let known = Known::of(state, snapshot, storage.cluster.here());
-    let (mut base, mut memory) = (0, Vec::new());
+
+    let mut base = 0;
     if content.is_flat() {
         base = match known.bases.get(&content.base) {
             Some(known) => *known,
-            None => keep(storage, &layout.base(&base_name(content.base))).await?,
+            None => sync_and_sum(storage, &layout.base(&base_name(content.base))).await?,
         };
     }
-    for (used, (name, pages)) in content
-        .files
-        .memory
-        .iter()
-        .zip(used_pages(storage, content).await?)
-    {
-        let path = layout.base(&name);
-        if !known.memory.contains(&used.file) {
-            storage.sync_memory(&name).await.map_err(at(&path))?;
-        }
-        memory.push(storage.sum_pages(&name, pages).await.map_err(at(&path))?);
-    }
+    let memory = secure_memory(storage, content, &known).await?;
     failpoint::reached("secure.base-kept");
+
     let mut layers = Vec::new();
     for layer in &content.layers {
         layers.push(match known.layers.get(layer) {
             Some(known) => *known,
-            None => keep(storage, &layout.layer(&layer_name(*layer))).await?,
+            None => sync_and_sum(storage, &layout.layer(&layer_name(*layer))).await?,
         });
         failpoint::reached("secure.layer-kept");
     }
+
     let stream = layout.stream(&stream_name(content.stream));
     storage.sync_file(&stream).await.map_err(at(&stream))?;
     failpoint::reached("secure.stream-kept");
+
     for folder in [layout.bases(), layout.layers(), layout.streams()] {
         let path = folder.clone();
         blocking(move || sync_folder(&path))
@@ -169,25 +178,39 @@ async fn secure(
             .map_err(at(&folder))?;
     }
     failpoint::reached("secure.folders-synced");
+
     let checksums = Checksums {
         base,
         memory,
         layers,
     };
-    storage
-        .cluster
-        .report(
-            SecureSnapshot {
-                snapshot,
-                node: storage.cluster.here(),
-                checksums,
-            }
-            .into(),
-        )
-        .await;
+    let report = SecureSnapshot {
+        snapshot,
+        node: storage.cluster.here(),
+        checksums,
+    };
+    storage.cluster.report(report.into()).await;
     failpoint::reached("secure.told");
     tracing::debug!(%snapshot, "a snapshot is on disk");
     Ok(())
+}
+
+/// Syncs the files of a snapshot's memory, and returns the checksums of the used pages. Empty for a flat snapshot.
+async fn secure_memory(
+    storage: &Storage,
+    content: &Content,
+    known: &Known,
+) -> Result<Vec<Checksum>, WorkError> {
+    let files = used_pages(storage, content).await?;
+    let mut sums = Vec::new();
+    for (used, (name, pages)) in content.files.memory.iter().zip(files) {
+        let path = storage.layout.base(&name);
+        if !known.memory.contains(&used.file) {
+            storage.sync_memory(&name).await.map_err(at(&path))?;
+        }
+        sums.push(storage.sum_pages(&name, pages).await.map_err(at(&path))?);
+    }
+    Ok(sums)
 }
 
 /// Checksums of files that are already on this node's disk as parts of other snapshots.
@@ -228,7 +251,7 @@ impl Known {
 }
 
 /// Syncs a file to disk, and returns its checksum.
-async fn keep(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
+async fn sync_and_sum(storage: &Storage, path: &Path) -> Result<Checksum, WorkError> {
     storage.sync_file(path).await.map_err(at(path))?;
     storage.sum_file(path).await.map_err(at(path))
 }
@@ -241,17 +264,14 @@ async fn used_pages(
     if content.is_flat() {
         return Ok(Vec::new());
     }
-    let (bases, stream) = (
-        storage.host.engine.bases.clone(),
-        stream_name(content.stream),
-    );
+    let bases = storage.host.engine.bases.clone();
+    let stream = stream_name(content.stream);
     let path = storage.layout.stream(&stream);
-    let read = move || {
-        bases
-            .map_of(&stream)?
-            .ok_or_else(|| io::Error::other("it has no memory map"))
-    };
-    let map = blocking(read).await.map_err(at(&path))?;
+    let map = blocking(move || {
+        let map = bases.map_of(&stream)?;
+        map.ok_or_else(|| io::Error::other("it has no memory map"))
+    });
+    let map = map.await.map_err(at(&path))?;
     Ok(map.files().iter().cloned().zip(map.used_pages()).collect())
 }
 
@@ -261,6 +281,7 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
     let Safety::Disk(sums) = &content.safety else {
         return Ok(());
     };
+
     let flat = content
         .is_flat()
         .then(|| (layout::base(&base_name(content.base)), sums.base));
@@ -269,7 +290,6 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
         .iter()
         .map(|layer| layout::layer(&layer_name(*layer)));
     let root = storage.layout.root();
-    let stream = layout::stream(&stream_name(content.stream));
     for (file, written) in flat
         .into_iter()
         .chain(layers.zip(sums.layers.iter().copied()))
@@ -280,11 +300,14 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
             compare(storage, file, written, found)?;
         }
     }
+
+    let stream = layout::stream(&stream_name(content.stream));
     let path = root.join(&stream);
     let read = path.clone();
     let found = blocking(move || checksum::of_file(&read))
         .await
         .map_err(at(&path))?;
+
     // Each snapshot uses other pages of the same files. So they are compared for each, and its stream counts as
     // unverified until then.
     if found == content.stream_checksum {

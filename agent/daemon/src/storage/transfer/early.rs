@@ -12,18 +12,18 @@ impl Storage {
     /// Waits until a snapshot is deleted from the state.
     pub(super) async fn until_gone(&self, id: SnapshotId) {
         let mut published = self.cluster.raft.published();
-        let is_gone = |published: &domain::Published| !published.view.snapshots.contains_key(&id);
+        let gone = published.wait_for(|now| !now.view.snapshots.contains_key(&id));
         // The channel cannot close while the node exists.
-        let _gone = published.wait_for(is_gone).await;
+        drop(gone.await);
     }
 
     /// Waits until an image is deleted from the state, then gives up the download of its disk.
     pub async fn until_no_image(self: &Arc<Self>, image: &Image, disk: &Blob) {
         let mut published = self.cluster.raft.published();
-        let is_gone =
-            |published: &domain::Published| !published.view.images.contains_key(&image.id);
+        let gone = published.wait_for(|now| !now.view.images.contains_key(&image.id));
         // The channel cannot close while the node exists.
-        drop(published.wait_for(is_gone).await);
+        drop(gone.await);
+
         let file = (FileName::Image(disk.sha256), Expected::Name);
         self.give_up(&[file], "the image was deleted").await;
     }
@@ -39,6 +39,7 @@ impl Storage {
             {
                 continue;
             }
+
             tracing::error!(
                 file = file.relative(),
                 problem,
@@ -62,6 +63,7 @@ impl Storage {
         if names.is_empty() {
             return Ok(());
         }
+
         tracing::info!(
             files = names.len(),
             "continuing the download of files that are already in use"
@@ -95,6 +97,7 @@ impl Storage {
             let disk = image.disk.as_ref();
             disk.is_some_and(|disk| Some(FileName::Image(disk.blob.sha256)) == file)
         });
+
         match (file, snapshot, image) {
             (_, Some(snapshot), _) => self.begin_obtaining(snapshot.id),
             (_, None, Some(image)) => self.begin_fetch(image.id),

@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use domain::{Blob, Image, NodeId};
+use domain::{Blob, Image};
 use os::write_back::sync_folder;
 use tokio::time::{Instant, sleep};
 
@@ -18,23 +18,22 @@ use super::{
     file::{Expected, FileName},
     file_error,
     receive::fetch,
-    wanted::{Progress, Readers, Usable, Wanted},
+    wanted::{Progress, Readers, Sources, Usable, Wanted},
 };
 use crate::storage::{Storage, errors::StorageError, names::base_name};
 
 /// How long to wait for the verification of local files after a reboot of the host.
-const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between two checks whether a file that another task fetches can be used.
 const SHOWN_PAUSE: Duration = Duration::from_millis(10);
 /// Interval between two checks whether a local file has been verified.
-const DOUBT_PAUSE: Duration = Duration::from_millis(100);
+const VERIFY_PAUSE: Duration = Duration::from_millis(100);
 
 impl Storage {
     /// Fetches a file if it is missing or incomplete.
     pub(super) async fn ensure_file(
         self: &Arc<Self>,
         wanted: &Wanted,
-        sources: impl Fn() -> Vec<NodeId>,
         progress: &Progress,
     ) -> Result<(), StorageError> {
         let path = wanted.file.path(&self.layout);
@@ -44,18 +43,10 @@ impl Storage {
             // While another task fetches the file, it may already be usable.
             never = shown_meanwhile(wanted, &path) => match never {},
         };
+
         let relative = wanted.file.relative();
-        let deadline = Instant::now() + DOUBT_TIMEOUT;
-        let base = match wanted.file {
-            FileName::Base(id) => Some(base_name(id)),
-            _ => None,
-        };
-        let is_in_memory = || {
-            base.as_ref()
-                .is_some_and(|base| self.host.engine.bases.is_in_memory(base))
-        };
-        // Any other link means that the file is incomplete.
-        while is_in_memory() || path.exists() && !path.is_symlink() {
+        let deadline = Instant::now() + VERIFY_TIMEOUT;
+        while self.is_complete(wanted.file, &path) {
             match self.store.check_file(&relative) {
                 Ok(()) => {
                     return give_to(&wanted.readers, &path)
@@ -63,16 +54,18 @@ impl Storage {
                 }
                 // The snapshot of an unverified file is soon either verified or deleted.
                 Err(problem) if Instant::now() > deadline => return Err(problem.into()),
-                Err(_) => sleep(DOUBT_PAUSE).await,
+                Err(_) => sleep(VERIFY_PAUSE).await,
             }
         }
-        if let Some(base) = base {
-            self.known_sums.forget(&base);
+
+        // What is known of an earlier file with this name does not apply to the new one.
+        if let FileName::Base(id) = wanted.file {
+            self.known_sums.forget(&base_name(id));
         }
         self.store
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;
-        Ok(fetch(self, wanted, sources, progress).await?)
+        Ok(fetch(self, wanted, progress).await?)
     }
 
     /// Fetches an image's file if it is missing, and syncs it to disk.
@@ -86,20 +79,13 @@ impl Storage {
             file: FileName::Image(blob.sha256),
             expected: Expected::Name,
             readers: Readers::All,
-            similar: None,
+            sources: Sources::HoldersOfImage(image.id),
             urgent: false,
             early,
         };
-        let sources = || {
-            let state = self.cluster.state();
-            let nodes = state.images.get(&image.id).map(|image| image.nodes.clone());
-            let mut nodes: Vec<NodeId> = nodes.unwrap_or_default().into_iter().collect();
-            self.best_first(&mut nodes);
-            nodes
-        };
+
         let ensured = async {
-            self.ensure_file(&wanted, sources, &Progress::default())
-                .await?;
+            self.ensure_file(&wanted, &Progress::default()).await?;
             let synced = sync_folder(&self.layout.images());
             synced.map_err(file_error("sync the images to disk"))
         };
@@ -111,11 +97,11 @@ impl Storage {
             })
     }
 
-    /// Removes this node, and sorts online nodes first.
-    pub(super) fn best_first(&self, nodes: &mut Vec<NodeId>) {
-        let online = self.cluster.heartbeats.online().unwrap_or_default();
-        nodes.retain(|node| *node != self.cluster.here());
-        nodes.sort_by_key(|node| !online.contains(node));
+    /// True if all of `file` is at `path`. A link means that it is incomplete, unless it leads to shared memory.
+    fn is_complete(&self, file: FileName, path: &Path) -> bool {
+        let bases = &self.host.engine.bases;
+        let is_in_memory = matches!(file, FileName::Base(id) if bases.is_in_memory(&base_name(id)));
+        is_in_memory || path.exists() && !path.is_symlink()
     }
 }
 

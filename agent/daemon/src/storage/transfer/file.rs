@@ -51,35 +51,31 @@ pub enum Expected {
 impl FileName {
     /// Parses the name in a message from another node. `None` if it is invalid.
     pub fn of(message: &HeldFile) -> Option<Self> {
-        let id = |text: &str| text.parse::<VmId>().ok().map(|id| id.0);
         Some(match message.file.as_ref()? {
-            held_file::File::Base(name) => Self::Base(id(name)?),
-            held_file::File::Layer(name) => Self::Layer(id(name)?),
-            held_file::File::Stream(name) => Self::Stream(id(name)?),
+            held_file::File::Base(name) => Self::Base(parse_id(name)?),
+            held_file::File::Layer(name) => Self::Layer(parse_id(name)?),
+            held_file::File::Stream(name) => Self::Stream(parse_id(name)?),
             held_file::File::Image(name) => Self::Image(unhex(name)?),
         })
     }
 
     /// The name in a message to another node.
     pub fn message(self) -> HeldFile {
-        let name = |id| VmId(id).to_string();
-        HeldFile {
-            file: Some(match self {
-                Self::Base(id) => held_file::File::Base(name(id)),
-                Self::Layer(id) => held_file::File::Layer(name(id)),
-                Self::Stream(id) => held_file::File::Stream(name(id)),
-                Self::Image(sha256) => held_file::File::Image(hex(&sha256)),
-            }),
-        }
+        let file = match self {
+            Self::Base(id) => held_file::File::Base(VmId(id).to_string()),
+            Self::Layer(id) => held_file::File::Layer(VmId(id).to_string()),
+            Self::Stream(id) => held_file::File::Stream(VmId(id).to_string()),
+            Self::Image(sha256) => held_file::File::Image(hex(&sha256)),
+        };
+        HeldFile { file: Some(file) }
     }
 
     /// The file's name in the page server's file system.
     pub fn shown(self) -> String {
-        let name = |id| VmId(id).to_string();
         match self {
-            Self::Base(id) => format!("base-{}", name(id)),
-            Self::Layer(id) => format!("layer-{}", name(id)),
-            Self::Stream(id) => format!("stream-{}", name(id)),
+            Self::Base(id) => format!("base-{}", VmId(id)),
+            Self::Layer(id) => format!("layer-{}", VmId(id)),
+            Self::Stream(id) => format!("stream-{}", VmId(id)),
             Self::Image(sha256) => format!("image-{}", hex(&sha256)),
         }
     }
@@ -87,11 +83,10 @@ impl FileName {
     /// Parses a name from the page server's file system.
     pub fn of_shown(shown: &str) -> Option<Self> {
         let (kind, name) = shown.split_once('-')?;
-        let id = || name.parse::<VmId>().ok().map(|id| id.0);
         match kind {
-            "base" => id().map(Self::Base),
-            "layer" => id().map(Self::Layer),
-            "stream" => id().map(Self::Stream),
+            "base" => parse_id(name).map(Self::Base),
+            "layer" => parse_id(name).map(Self::Layer),
+            "stream" => parse_id(name).map(Self::Stream),
             "image" => unhex(name).map(Self::Image),
             _ => None,
         }
@@ -156,10 +151,11 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
         Safety::Memory => None,
         Safety::Disk(sums) => Some(sums),
     };
-    let sum = |sum: Option<Checksum>| sum.map_or(Expected::Parts, Expected::Sparse);
+
     let layers = content.layers.iter().enumerate().map(|(place, layer)| {
         let known = sums.and_then(|sums| sums.layers.get(place).copied());
-        (FileName::Layer(*layer), sum(known))
+        let expected = known.map_or(Expected::Parts, Expected::Sparse);
+        (FileName::Layer(*layer), expected)
     });
     let memory = content.memory().enumerate().map(|(place, used)| {
         let expected = match sums.and_then(|sums| sums.memory.get(place)) {
@@ -167,7 +163,7 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
                 stream: content.stream,
                 sum: *sum,
             },
-            None => sum(sums.map(|sums| sums.base)),
+            None => sums.map_or(Expected::Parts, |sums| Expected::Sparse(sums.base)),
         };
         (FileName::Base(used.file), expected)
     });
@@ -180,12 +176,7 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
 
 /// Parses 32 bytes from lowercase hexadecimal.
 fn unhex(text: &str) -> Option<[u8; 32]> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
-    let digits: Vec<u8> = text.bytes().map(digit).collect::<Option<_>>()?;
+    let digits: Vec<u8> = text.bytes().map(hex_digit).collect::<Option<_>>()?;
     let bytes: Vec<u8> = digits
         .chunks_exact(2)
         .map(|pair| pair[0] << 4 | pair[1])
@@ -193,6 +184,18 @@ fn unhex(text: &str) -> Option<[u8; 32]> {
     (digits.len() == 64)
         .then(|| bytes.try_into().ok())
         .flatten()
+}
+
+fn hex_digit(byte: u8) -> Option<u8> {
+    match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    }
+}
+
+fn parse_id(text: &str) -> Option<FileId> {
+    text.parse::<VmId>().ok().map(|id| id.0)
 }
 
 #[cfg(test)]

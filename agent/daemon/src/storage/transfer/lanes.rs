@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    io,
+    fs::File,
     ops::Range,
     sync::{Arc, atomic::Ordering},
 };
@@ -13,11 +13,8 @@ use domain::NodeId;
 use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
 use os::failpoint;
 use parking_lot::Mutex;
-use proto::peer::{ByteRange, ReadFileRequest};
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use proto::peer::{ByteRange, ReadFileRequest, ReadFileResponse};
+use tokio::time::{sleep, timeout};
 
 use super::{
     errors::{FetchError, FetchFailure, SILENCE},
@@ -26,7 +23,7 @@ use super::{
     queue::{Queue, Segment},
     receive::{Fetch, PAUSE, next},
 };
-use crate::helpers::lazy_files::Served;
+use crate::{blocking::blocking, helpers::lazy_files::Served};
 
 /// Number of concurrent requests to one node: the next request starts while the last answer ends.
 const LANES: usize = 2;
@@ -35,16 +32,15 @@ const MAX_WANTED: usize = 16;
 /// Size in bytes of the blocks in which awaited pages are fetched, which is the capacity of one message.
 const BLOCK: u64 = pack::PART as u64;
 
-impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
+impl Fetch<'_> {
     /// Fetches all missing ranges, from all nodes that provide them.
     pub(super) async fn all_parts(
         &self,
         part: &Part,
         queue: &Mutex<Queue>,
     ) -> Result<(), FetchFailure> {
-        let is_empty = || queue.lock().is_empty();
-        while !is_empty() {
-            let sources = (self.sources)();
+        while !queue.lock().is_empty() {
+            let sources = self.sources();
             let lanes = sources
                 .iter()
                 .flat_map(|source| std::iter::repeat_n(*source, LANES));
@@ -53,8 +49,8 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
                 ended.err().map(|error| (source, error))
             });
             let problems: Vec<_> = join_all(lanes).await.into_iter().flatten().collect();
-            if !is_empty() {
-                self.again(&problems, part.served.as_ref()).await?;
+            if !queue.lock().is_empty() {
+                self.pause_or_fail(&problems, part.served.as_ref()).await?;
             }
         }
         Ok(())
@@ -92,9 +88,12 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
     /// Fetches awaited pages from any node that provides them. Retries until it succeeds.
     async fn wanted_part(&self, part: &Part, segment: Segment) {
         loop {
-            for source in (self.sources)() {
-                let mut got = 0;
-                match self.segment(source, part, &segment, true, &mut got).await {
+            for source in self.sources() {
+                let mut received_to = 0;
+                match self
+                    .segment(source, part, &segment, true, &mut received_to)
+                    .await
+                {
                     Ok(()) => return,
                     Err(error) => tracing::debug!(
                         file = self.wanted.file.relative(),
@@ -114,32 +113,33 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         part: &Part,
         queue: &Mutex<Queue>,
     ) -> Result<(), FetchError> {
-        let queue = || queue.lock();
         loop {
             if part.served.is_some() {
                 self.storage.transfers.quiet.begun(self.begun).await;
             }
-            let Some(segment) = queue().take() else {
+            let Some(segment) = queue.lock().take() else {
                 return Ok(());
             };
-            let mut got = 0;
+            let mut received_to = 0;
             let urgent = self.wanted.urgent;
-            let fetched = self.segment(source, part, &segment, urgent, &mut got).await;
+            let fetched = self
+                .segment(source, part, &segment, urgent, &mut received_to)
+                .await;
             if let Err(error) = fetched {
-                queue().give_back(&segment, got);
+                queue.lock().give_back(&segment, received_to);
                 return Err(error);
             }
         }
     }
 
-    /// Fetches one segment. Sets `got` to the offset up to which the segment has arrived, also on failure.
+    /// Fetches one segment. Sets `received_to` to the offset up to which the segment has arrived, also on failure.
     async fn segment(
         &self,
         source: NodeId,
         part: &Part,
         segment: &Segment,
         urgent: bool,
-        got: &mut u64,
+        received_to: &mut u64,
     ) -> Result<(), FetchError> {
         let request = ReadFileRequest {
             file: Some(self.wanted.file.message()),
@@ -155,37 +155,50 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
         let mut client = self.storage.cluster.peers.file_client(source)?;
         let answer = timeout(SILENCE, client.read_file(request)).await;
         let mut parts = answer.map_err(|_| FetchError::Silent)??.into_inner();
-        let wanted: Arc<[Range<u64>]> = segment.as_slice().into();
-        let bytes = |until: u64| -> u64 {
-            let before = |range: &Range<u64>| range.end.min(until).saturating_sub(range.start);
-            segment.iter().map(before).sum()
-        };
-        while *got != pack::ALL_SENT {
-            let one = next(&mut parts).await?;
+
+        let ranges: Arc<[Range<u64>]> = segment.as_slice().into();
+        while *received_to != pack::ALL_SENT {
+            let message = next(&mut parts).await?;
             self.note_heard();
-            self.note_moved(one.packed.len());
-            let (file, wanted) = (Arc::clone(&part.file), Arc::clone(&wanted));
-            let told_to = one.told_to;
-            let written = spawn_blocking(move || {
-                let bytes = pack::unpack(&one, &wanted)?;
-                pack::write(&file, &one.ranges, &bytes)?;
-                Ok::<_, FetchError>(())
-            });
-            written.await.map_err(io::Error::other)??;
+            self.note_moved(message.packed.len());
+            let told_to = message.told_to;
+            write_part(Arc::clone(&part.file), message, Arc::clone(&ranges)).await?;
             failpoint::reached("transfer.part-written");
-            if told_to <= *got {
+
+            if told_to <= *received_to {
                 return Err(FetchError::Cut);
             }
-            let more = bytes(told_to) - bytes(*got);
+            let more = bytes_before(segment, told_to) - bytes_before(segment, *received_to);
             self.progress.done.fetch_add(more, Ordering::Relaxed);
             for range in segment {
-                let came = range.start.max(*got)..range.end.min(told_to);
+                let came = range.start.max(*received_to)..range.end.min(told_to);
                 if !came.is_empty() {
                     part.came(came).await;
                 }
             }
-            *got = told_to;
+            *received_to = told_to;
         }
         Ok(())
     }
+}
+
+/// Checks a received part against the `requested` ranges, and writes it to `file`.
+async fn write_part(
+    file: Arc<File>,
+    part: ReadFileResponse,
+    requested: Arc<[Range<u64>]>,
+) -> Result<(), FetchError> {
+    blocking(move || match pack::unpack(&part, &requested) {
+        Ok(bytes) => pack::write(&file, &part.ranges, &bytes).map(Ok),
+        Err(bad) => Ok(Err(FetchError::Bad(bad))),
+    })
+    .await?
+}
+
+/// The number of bytes of a segment that lie before `offset`.
+fn bytes_before(segment: &Segment, offset: u64) -> u64 {
+    segment
+        .iter()
+        .map(|range| range.end.min(offset).saturating_sub(range.start))
+        .sum()
 }

@@ -1,12 +1,11 @@
 //! File transfers between nodes: the files of images and snapshots. These files never change, so they can be fetched
 //! from any node that has them, from several at once, and continued from another node after a failure.
 //!
-//! Holes and zeros are skipped, and data is compressed. For a memory base that is similar to a local one, only the
-//! pages that differ are sent. A file is written to a partial file, and gets its final name when it is complete. Forks
-//! can use files before that (`helpers::lazy_files`). The node is recorded as a holder of the snapshot once all files
-//! are synced to disk. Until then, the files are protected for the task that asked for them.
+//! Holes and zeros are skipped, and data is compressed. A file is written to a partial file, and gets its final name
+//! when it is complete. Forks can use files before that (`helpers::lazy_files`). The node is recorded as a holder of
+//! the snapshot once all files are synced to disk. Until then, the files are protected for the task that asked for
+//! them.
 
-mod difference;
 mod early;
 mod ensure;
 mod errors;
@@ -21,7 +20,6 @@ mod queue;
 mod quiet;
 mod receive;
 mod registry;
-mod reuse;
 mod send;
 mod wanted;
 
@@ -52,33 +50,33 @@ pub struct SnapshotPin {
     id: SnapshotId,
     progress: Arc<Progress>,
     /// Stops the download when this is dropped.
-    coming: Option<DropGuard>,
+    download: Option<DropGuard>,
 }
 
 impl SnapshotPin {
     /// Lets the download continue after this is dropped, because VMs use the files now.
     pub fn keep_downloading(mut self) {
-        if let Some(coming) = self.coming.take() {
-            coming.disarm();
+        if let Some(download) = self.download.take() {
+            download.disarm();
         }
     }
 
     fn begin(storage: &Arc<Storage>, id: SnapshotId, files: &FileSet) -> Self {
         let mut snapshots = storage.transfers.snapshots();
-        let coming = snapshots.entry(id).or_insert_with(|| Download {
+        let download = snapshots.entry(id).or_insert_with(|| Download {
             files: FileSet::default(),
             progress: Arc::default(),
             wanted_by: 0,
         });
-        coming.files.add(files);
-        coming.wanted_by += 1;
-        let progress = Arc::clone(&coming.progress);
+        download.files.add(files);
+        download.wanted_by += 1;
+        let progress = Arc::clone(&download.progress);
         drop(snapshots);
         Self {
             storage: Arc::clone(storage),
             id,
             progress,
-            coming: None,
+            download: None,
         }
     }
 }
@@ -86,9 +84,9 @@ impl SnapshotPin {
 impl Drop for SnapshotPin {
     fn drop(&mut self) {
         let mut snapshots = self.storage.transfers.snapshots();
-        if let Some(coming) = snapshots.get_mut(&self.id) {
-            coming.wanted_by -= 1;
-            if coming.wanted_by == 0 {
+        if let Some(download) = snapshots.get_mut(&self.id) {
+            download.wanted_by -= 1;
+            if download.wanted_by == 0 {
                 snapshots.remove(&self.id);
                 drop(snapshots);
                 self.storage.left_over.notify_one();

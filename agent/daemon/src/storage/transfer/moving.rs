@@ -2,7 +2,7 @@
 //! still runs there, and then the last changes. No other node has these files, and nothing in the state refers to them
 //! yet.
 
-use std::{fs::File, io, sync::Arc};
+use std::{fs::File, sync::Arc};
 
 use domain::{Content, FileId, NodeId, SnapshotId, VmId};
 use os::write_back::sync_folder;
@@ -11,8 +11,10 @@ use super::{
     SnapshotPin,
     file::{self, Expected, FileName},
     file_error,
+    wanted::Sources,
 };
 use crate::{
+    blocking::blocking,
     host::admission::Need,
     storage::{Storage, errors::StorageError, files::FileSet, lineages::Reserved},
 };
@@ -30,12 +32,12 @@ pub enum MovedFiles<'a> {
 
 impl MovedFiles<'_> {
     fn files(self) -> Vec<(FileName, Expected)> {
-        let is_stream = |file: &FileName| matches!(file, FileName::Stream(_));
         match self {
             Self::Moment(content) => file::of_snapshot(content),
             Self::Ahead(content) => {
-                let all = file::of_snapshot(content).into_iter();
-                all.filter(|(file, _)| !is_stream(file)).collect()
+                let mut files = file::of_snapshot(content);
+                files.retain(|(file, _)| !matches!(file, FileName::Stream(_)));
+                files
             }
             Self::Disk(layers) => {
                 let layers = layers.iter().copied().map(FileName::Layer);
@@ -62,7 +64,7 @@ impl MovedFiles<'_> {
 /// The received files of a VM. They stay on this node while this is held.
 #[derive(Debug, Default)]
 pub struct ReceivedFiles {
-    kept: Option<(SnapshotPin, Reserved)>,
+    pin: Option<(SnapshotPin, Reserved)>,
 }
 
 impl Storage {
@@ -80,31 +82,22 @@ impl Storage {
             Some(content) => files.add_content(content),
             None => files.add_layers(moved.layers()),
         }
-        let kept = SnapshotPin::begin(self, id, &files);
+        let pin = SnapshotPin::begin(self, id, &files);
         let state = self.cluster.state();
         let reserved = self.reserve_lineage(&state, lineage)?;
         self.until_collected().await;
-        let similar = match moved.content() {
-            Some(content) => {
-                self.host.admit(Need {
-                    memory: 0,
-                    disk: self.missing_memory(content) + content.layer_bytes,
-                })?;
-                self.similar_base(&state, lineage, content)
-            }
-            None => None,
-        };
-        self.ensure_files(
-            moved.files(),
-            &reserved,
-            similar,
-            || vec![from],
-            &kept,
-            None,
-        )
-        .await?;
+
+        if let Some(content) = moved.content() {
+            self.host.admit(Need {
+                memory: 0,
+                disk: self.missing_memory(content) + content.layer_bytes,
+            })?;
+        }
+        self.ensure_files(moved.files(), &reserved, Sources::Node(from), &pin, None)
+            .await?;
+
         // Replace the earlier files only now, so that they stay until the new ones are here.
-        received.kept = Some((kept, reserved));
+        received.pin = Some((pin, reserved));
         Ok(())
     }
 
@@ -113,16 +106,14 @@ impl Storage {
         let layout = self.layout.clone();
         let files = moved.layers().iter().copied().map(FileName::Layer);
         let files: Vec<_> = files.map(|file| file.path(&layout)).collect();
-        let sync = move || {
+        let synced = blocking(move || {
             for file in files {
                 File::open(file)?.sync_data()?;
             }
             sync_folder(&layout.layers())
-        };
-        let synced = tokio::task::spawn_blocking(sync).await;
+        });
         synced
-            .map_err(io::Error::other)
-            .flatten()
+            .await
             .map_err(file_error("sync its disk on this host"))
     }
 }

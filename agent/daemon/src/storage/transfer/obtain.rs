@@ -8,7 +8,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{Content, HoldSnapshot, NodeId, Snapshot, SnapshotId, State, VmId};
+use domain::{Content, HoldSnapshot, Snapshot, SnapshotId, State, VmId};
 use futures::future::try_join_all;
 use os::{failpoint, write_back::sync_folder};
 use tokio::{
@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::{
     SnapshotPin,
     file::{self, Expected, FileName},
-    wanted::{Readers, Usable, Wanted},
+    wanted::{Readers, Sources, Usable, Wanted},
 };
 use crate::{
     host::admission::Need,
@@ -41,11 +41,68 @@ pub enum Until {
     Usable,
 }
 
+/// The download of a snapshot. It has a task of its own, because it can outlive the call that started it.
+struct SnapshotDownload {
+    storage: Arc<Storage>,
+    pin: SnapshotPin,
+    files: Vec<(FileName, Expected)>,
+    reserved: Reserved,
+    /// Collects the files that can be used, if they may be used before they are complete.
+    early: Option<Arc<Usable>>,
+    /// Cancelled when nothing needs the files any more.
+    abandoned: CancellationToken,
+}
+
+impl SnapshotDownload {
+    /// Fetches the files and sends the result to `done`. Then makes this node a holder, or gives the files up.
+    async fn run(self, done: oneshot::Sender<Result<(), StorageError>>) {
+        let storage = self.storage;
+        let id = self.pin.id;
+        let begun = Instant::now();
+
+        let fetching = storage.ensure_files(
+            self.files.clone(),
+            &self.reserved,
+            Sources::HoldersOfSnapshot(id),
+            &self.pin,
+            self.early,
+        );
+        let fetched = tokio::select! {
+            fetched = fetching => fetched,
+            () = storage.cancel.cancelled() => return,
+            () = self.abandoned.cancelled() => Err(StorageError::NotNeeded),
+            () = storage.until_gone(id) => Err(StorageError::SnapshotGone),
+        };
+        let problem = fetched.as_ref().err().map(|error| chain(error));
+        // The caller may have stopped waiting, because the files became usable early.
+        let _unheard = done.send(fetched);
+
+        if let Some(problem) = problem {
+            drop(self.pin);
+            storage.until_unpinned(id).await;
+            storage.give_up(&self.files, &problem).await;
+            return;
+        }
+
+        failpoint::reached("transfer.snapshot-here");
+        tracing::info!(
+            snapshot = %id,
+            bytes = self.pin.progress.moved.load(Ordering::Relaxed),
+            ms = begun.elapsed().as_millis(),
+            "a snapshot was fetched"
+        );
+        tokio::select! {
+            () = storage.cancel.cancelled() => {}
+            () = storage.hold(self.pin, self.files, self.reserved) => {}
+        }
+    }
+}
+
 impl Storage {
     /// Fetches the missing files of a snapshot, and returns when the snapshot can be used. The files stay on this node
     /// while the result is held. Meanwhile, a task syncs them to disk and reports them to the cluster. With
-    /// [`Until::Usable`], the download continues only while the result is held, or after [`SnapshotPin::keep_downloading`].
-    /// Returns `None` if the node already holds the snapshot.
+    /// [`Until::Usable`], the download continues only while the result is held, or after
+    /// [`SnapshotPin::keep_downloading`]. Returns `None` if the node already holds the snapshot.
     pub async fn obtain(
         self: &Arc<Self>,
         id: SnapshotId,
@@ -53,76 +110,36 @@ impl Storage {
         until: Until,
     ) -> Result<Option<SnapshotPin>, StorageError> {
         let state = self.cluster.state();
-        let is_held = |state: &State| {
-            let snapshot = state.snapshots.get(&id);
-            snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&self.cluster.here()))
-        };
-        if is_held(&state) {
+        let snapshot = state.snapshots.get(&id);
+        if snapshot.is_some_and(|snapshot| snapshot.nodes.contains(&self.cluster.here())) {
             return Ok(self.store.check_usable(id, content).map(|()| None)?);
         }
+
         let mut files = FileSet::default();
         files.add_content(content);
-        let mut kept = SnapshotPin::begin(self, id, &files);
-        let lineage = state.snapshots.get(&id).map(|snapshot| snapshot.lineage);
-        let lineage = lineage.ok_or(StorageError::SnapshotGone)?;
+        let mut pin = SnapshotPin::begin(self, id, &files);
+        let lineage = snapshot.ok_or(StorageError::SnapshotGone)?.lineage;
         let reserved = self.reserve_lineage(&state, lineage)?;
         self.until_collected().await;
         self.host.admit(Need {
             memory: 0,
             disk: self.missing_memory(content),
         })?;
-        let similar = self.similar_base(&state, lineage, content);
-        let wanted = file::of_snapshot(content);
-        let (count, usable) = (wanted.len(), Arc::<Usable>::default());
-        let early = (until == Until::Usable).then(|| Arc::clone(&usable));
-        let (whole, outcome) = oneshot::channel();
-        let (given_up, fetching) = (
-            CancellationToken::new(),
-            SnapshotPin::begin(self, id, &files),
-        );
-        let (storage, cancelled) = (Arc::clone(self), given_up.clone());
-        self.tasks.spawn(async move {
-            let begun = Instant::now();
-            let sources = || storage.holders(id);
-            let all = storage.ensure_files(
-                wanted.clone(),
-                &reserved,
-                similar,
-                sources,
-                &fetching,
-                early,
-            );
-            let fetched = tokio::select! {
-                fetched = all => fetched,
-                () = storage.cancel.cancelled() => return,
-                () = cancelled.cancelled() => Err(StorageError::NotNeeded),
-                () = storage.until_gone(id) => Err(StorageError::SnapshotGone),
-            };
-            let failed = fetched.as_ref().err().map(|error| chain(error));
-            // The caller may have stopped waiting, because the files became usable early.
-            let _begun = whole.send(fetched);
-            match failed {
-                None => {
-                    failpoint::reached("transfer.snapshot-here");
-                    tracing::info!(
-                        snapshot = %id,
-                        bytes = fetching.progress.moved.load(Ordering::Relaxed),
-                        ms = begun.elapsed().as_millis(),
-                        "a snapshot was fetched"
-                    );
-                    tokio::select! {
-                        () = storage.cancel.cancelled() => {}
-                        () = storage.hold(fetching, wanted, reserved) => {}
-                    }
-                }
-                Some(problem) => {
-                    drop(fetching);
-                    storage.until_let_go(id).await;
-                    storage.give_up(&wanted, &problem).await;
-                }
-            }
-        });
-        kept.coming = Some(given_up.drop_guard());
+
+        let usable = Arc::<Usable>::default();
+        let download = SnapshotDownload {
+            storage: Arc::clone(self),
+            pin: SnapshotPin::begin(self, id, &files),
+            files: file::of_snapshot(content),
+            reserved,
+            early: (until == Until::Usable).then(|| Arc::clone(&usable)),
+            abandoned: CancellationToken::new(),
+        };
+        let count = download.files.len();
+        pin.download = Some(download.abandoned.clone().drop_guard());
+        let (done, outcome) = oneshot::channel();
+        self.tasks.spawn(download.run(done));
+
         let whole = async { outcome.await.unwrap_or(Err(StorageError::AgentEnds)) };
         match until {
             Until::Whole => whole.await?,
@@ -132,7 +149,7 @@ impl Storage {
                 () = usable.until(count) => {}
             },
         }
-        Ok(Some(kept))
+        Ok(Some(pin))
     }
 
     /// Fetches the missing disk layers of a snapshot, without its memory. The layers and their group stay while the
@@ -144,17 +161,18 @@ impl Storage {
     ) -> Result<(SnapshotPin, Reserved), StorageError> {
         let mut files = FileSet::default();
         files.add_layers(&content.layers);
-        let kept = SnapshotPin::begin(self, snapshot.id, &files);
+        let pin = SnapshotPin::begin(self, snapshot.id, &files);
         let reserved = self.reserve_lineage(&self.cluster.state(), snapshot.lineage)?;
         self.until_collected().await;
+
         let mut layers = file::of_snapshot(content);
         layers.retain(|(file, _)| matches!(file, FileName::Layer(_)));
-        let sources = || self.holders(snapshot.id);
+        let sources = Sources::HoldersOfSnapshot(snapshot.id);
         tokio::select! {
-            fetched = self.ensure_files(layers, &reserved, None, sources, &kept, None) => fetched?,
+            fetched = self.ensure_files(layers, &reserved, sources, &pin, None) => fetched?,
             () = self.until_gone(snapshot.id) => return Err(StorageError::SnapshotGone),
         }
-        Ok((kept, reserved))
+        Ok((pin, reserved))
     }
 
     /// Protects the files of a snapshot that is about to be imported, and reserves a group for its lineage.
@@ -171,9 +189,9 @@ impl Storage {
         Ok((pin, self.reserve_lineage(&self.cluster.state(), lineage)?))
     }
 
-    /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody would
-    /// fetch them again.
-    async fn until_let_go(&self, id: SnapshotId) {
+    /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody
+    /// would fetch them again.
+    async fn until_unpinned(&self, id: SnapshotId) {
         while !self.cluster.state().snapshots.contains_key(&id)
             && self.transfers.snapshots().contains_key(&id)
             && !self.cancel.is_cancelled()
@@ -195,23 +213,16 @@ impl Storage {
         self: &Arc<Self>,
         files: Vec<(FileName, Expected)>,
         reserved: &Reserved,
-        similar: Option<PathBuf>,
-        sources: impl Fn() -> Vec<NodeId>,
-        kept: &SnapshotPin,
+        sources: Sources,
+        pin: &SnapshotPin,
         early: Option<Arc<Usable>>,
     ) -> Result<(), StorageError> {
-        let sources = &sources;
-        let base = files
-            .iter()
-            .map(|(file, _)| *file)
-            .find(|file| matches!(file, FileName::Base(_)));
         let all = files.into_iter().map(|(file, expected)| {
             let wanted = Wanted {
                 file,
                 expected,
                 readers: Readers::Lineage(reserved.group()),
-                // Only bases have their pages at the same places.
-                similar: similar.clone().filter(|_| Some(file) == base),
+                sources,
                 // The VM cannot start without the stream.
                 urgent: early.is_some() && matches!(file, FileName::Stream(_)),
                 early: match file {
@@ -222,7 +233,7 @@ impl Storage {
             };
             let early = early.clone();
             async move {
-                self.ensure_file(&wanted, sources, &kept.progress).await?;
+                self.ensure_file(&wanted, &pin.progress).await?;
                 if let Some(usable) = early {
                     usable.add(file);
                 }
@@ -246,10 +257,10 @@ impl Storage {
         // Register the snapshot at once, so that no second download starts.
         let mut files = FileSet::default();
         files.add_content(&content);
-        let kept = SnapshotPin::begin(self, id, &files);
+        let pin = SnapshotPin::begin(self, id, &files);
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
-            let _kept = kept;
+            let _pin = pin;
             tokio::select! {
                 () = storage.cancel.cancelled() => {}
                 obtained = storage.obtain(id, &content, Until::Whole) => if let Err(error) = obtained {
@@ -263,7 +274,7 @@ impl Storage {
     /// Syncs the fetched files of a snapshot to disk, and reports that this node holds the snapshot.
     async fn hold(
         self: &Arc<Self>,
-        kept: SnapshotPin,
+        pin: SnapshotPin,
         files: Vec<(FileName, Expected)>,
         _lineage: Reserved,
     ) {
@@ -271,13 +282,14 @@ impl Storage {
             .cluster
             .state()
             .snapshots
-            .get(&kept.id)
+            .get(&pin.id)
             .is_some_and(|snapshot| snapshot.copies.contains(&self.cluster.here()));
         let _hurry = is_requested_copy.then(|| self.store.hurry());
+
         for (file, _) in files {
             if let Err(error) = self.to_disk(file).await {
                 tracing::warn!(
-                    snapshot = %kept.id,
+                    snapshot = %pin.id,
                     %error,
                     "cannot sync a fetched snapshot to disk; it is not kept here"
                 );
@@ -285,15 +297,12 @@ impl Storage {
             }
         }
         failpoint::reached("transfer.on-disk");
-        self.cluster
-            .report(
-                HoldSnapshot {
-                    snapshot: kept.id,
-                    node: self.cluster.here(),
-                }
-                .into(),
-            )
-            .await;
+
+        let report = HoldSnapshot {
+            snapshot: pin.id,
+            node: self.cluster.here(),
+        };
+        self.cluster.report(report.into()).await;
         failpoint::reached("transfer.told");
     }
 
@@ -319,41 +328,6 @@ impl Storage {
         missing.map(|used| used.bytes).sum::<u64>() + content.stream_bytes
     }
 
-    /// The nodes that hold a snapshot, online nodes first.
-    fn holders(&self, id: SnapshotId) -> Vec<NodeId> {
-        let state = self.cluster.state();
-        let mut holders: Vec<NodeId> = state
-            .snapshots
-            .get(&id)
-            .map(|snapshot| snapshot.nodes.iter().copied().collect())
-            .unwrap_or_default();
-        self.best_first(&mut holders);
-        holders
-    }
-
-    /// The newest local base of the lineage, which is probably similar to the base of the snapshot.
-    pub(super) fn similar_base(
-        &self,
-        state: &State,
-        lineage: VmId,
-        content: &Content,
-    ) -> Option<PathBuf> {
-        let layout = &self.layout;
-        let bases = state
-            .snapshots
-            .values()
-            .filter(|snapshot| snapshot.lineage == lineage)
-            .filter_map(|snapshot| Some(snapshot.content.as_ref()?.base))
-            .filter(|base| *base != content.base);
-        let here = bases.map(FileName::Base).filter(|file| {
-            let path = file.path(layout);
-            // A base that is still being fetched cannot be compared.
-            let is_whole = path.exists() && !path.is_symlink();
-            is_whole && self.store.check_file(&file.relative()).is_ok()
-        });
-        here.max().map(|file| file.path(layout))
-    }
-
     /// Reserves the group id of a lineage on this host.
     pub fn reserve_lineage(&self, state: &State, lineage: VmId) -> Result<Reserved, StorageError> {
         let layout = &self.layout;
@@ -362,21 +336,20 @@ impl Storage {
             .values()
             .filter(|snapshot| snapshot.lineage == lineage)
             .filter_map(|snapshot| snapshot.content.as_ref());
-        let vms = || {
-            state
-                .vms
-                .of(self.cluster.here())
-                .filter(|vm| vm.lineage == lineage)
-        };
-        let disks = vms().flat_map(|vm| vm.disk.iter().flatten().copied());
+        let vms: Vec<_> = state
+            .vms
+            .of(self.cluster.here())
+            .filter(|vm| vm.lineage == lineage)
+            .collect();
+        let disks = vms.iter().flat_map(|vm| vm.disk.iter().flatten().copied());
         let mut files = contents
             .flat_map(file::of_snapshot)
             .map(|(file, _)| file)
             .chain(disks.map(FileName::Layer))
             .map(|file| file.path(layout));
-        let reserved = self
-            .users
-            .reserve_lineage(lineage, &mut files, &mut vms().map(|vm| vm.id));
+        let reserved =
+            self.users
+                .reserve_lineage(lineage, &mut files, &mut vms.iter().map(|vm| vm.id));
         Ok(reserved?)
     }
 }

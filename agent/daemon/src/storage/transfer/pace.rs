@@ -63,10 +63,8 @@ impl Pace {
             let _free_or_late = timeout(YIELDS, urgent.wait_for(|count| *count == 0)).await;
         }
         let Some(rate) = self.rate else { return };
-        let (now, takes) = (
-            Instant::now(),
-            Duration::from_secs_f64(bytes as f64 / rate as f64),
-        );
+        let now = Instant::now();
+        let takes = Duration::from_secs_f64(bytes as f64 / rate as f64);
         let until = {
             let mut paid = self.paid_until.lock();
             paid.all = paid.all.max(now) + takes;

@@ -69,7 +69,7 @@ pub const ALL_SENT: u64 = u64::MAX;
 pub struct Reader {
     file: File,
     ranges: std::vec::IntoIter<Range<u64>>,
-    now: Range<u64>,
+    current: Range<u64>,
     ended: bool,
     packer: zstd::bulk::Compressor<'static>,
 }
@@ -77,7 +77,7 @@ pub struct Reader {
 impl std::fmt::Debug for Reader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reader")
-            .field("now", &self.now)
+            .field("current", &self.current)
             .finish_non_exhaustive()
     }
 }
@@ -86,12 +86,14 @@ impl Reader {
     /// `ranges` must be ascending. They are cut at the file's end.
     pub fn new(file: File, ranges: Vec<Range<u64>>) -> io::Result<Self> {
         let size = file.metadata()?.len();
-        let within = |range: &Range<u64>| range.start.min(size)..range.end.min(size);
-        let ranges: Vec<_> = ranges.iter().map(within).collect();
+        let ranges: Vec<_> = ranges
+            .iter()
+            .map(|range| range.start.min(size)..range.end.min(size))
+            .collect();
         Ok(Self {
             file,
             ranges: ranges.into_iter(),
-            now: 0..0,
+            current: 0..0,
             ended: false,
             packer: zstd::bulk::Compressor::new(LEVEL)?,
         })
@@ -102,16 +104,19 @@ impl Reader {
         if self.ended {
             return Ok(None);
         }
-        let (mut ranges, mut bytes) = (Vec::<ByteRange>::new(), Vec::with_capacity(PART));
+
+        let mut ranges = Vec::<ByteRange>::new();
+        let mut bytes = Vec::with_capacity(PART);
         while bytes.len() < PART {
-            let room = self.now.start + (PART - bytes.len()) as u64;
-            let Some((from, data)) = next_data(&self.file, self.now.start, self.now.end.min(room))?
+            let room = self.current.start + (PART - bytes.len()) as u64;
+            let Some((from, data)) =
+                next_data(&self.file, self.current.start, self.current.end.min(room))?
             else {
                 // There is a hole, or the range has ended.
-                self.now.start = self.now.end.min(room);
-                if self.now.is_empty() {
+                self.current.start = self.current.end.min(room);
+                if self.current.is_empty() {
                     match self.ranges.next() {
-                        Some(next) => self.now = next,
+                        Some(next) => self.current = next,
                         None => {
                             self.ended = true;
                             break;
@@ -120,34 +125,39 @@ impl Reader {
                 }
                 continue;
             };
-            self.now.start = from + data.len() as u64;
-            // Split the data at page boundaries, so that pages of zeros are found even if a range starts within a page.
-            let mut at = from;
-            let mut rest = &data[..];
-            while !rest.is_empty() {
-                let to_page = (PAGE_BYTES - at % PAGE_BYTES) as usize;
-                let (page, after) = rest.split_at(to_page.min(rest.len()));
-                if !is_empty(page) {
-                    let end = at + page.len() as u64;
-                    match ranges.last_mut() {
-                        Some(last) if last.to == at => last.to = end,
-                        _ => ranges.push(ByteRange { from: at, to: end }),
-                    }
-                    bytes.extend_from_slice(page);
-                }
-                at += page.len() as u64;
-                rest = after;
-            }
+            self.current.start = from + data.len() as u64;
+            append_pages(from, &data, &mut ranges, &mut bytes);
         }
+
         Ok(Some(ReadFileResponse {
             ranges,
-            told_to: match self.ended {
-                true => ALL_SENT,
-                false => self.now.start,
+            told_to: if self.ended {
+                ALL_SENT
+            } else {
+                self.current.start
             },
             checksum: crc32fast::hash(&bytes),
             packed: self.packer.compress(&bytes)?.into(),
         }))
+    }
+}
+
+/// Appends `data`, which is at the offset `at` of the file, to a part's `ranges` and `bytes`. Omits pages of zeros.
+fn append_pages(mut at: u64, mut data: &[u8], ranges: &mut Vec<ByteRange>, bytes: &mut Vec<u8>) {
+    while !data.is_empty() {
+        // Split at page boundaries, so that pages of zeros are found even if a range starts within a page.
+        let to_boundary = (PAGE_BYTES - at % PAGE_BYTES) as usize;
+        let (page, rest) = data.split_at(to_boundary.min(data.len()));
+        let end = at + page.len() as u64;
+        if !is_empty(page) {
+            match ranges.last_mut() {
+                Some(last) if last.to == at => last.to = end,
+                _ => ranges.push(ByteRange { from: at, to: end }),
+            }
+            bytes.extend_from_slice(page);
+        }
+        at = end;
+        data = rest;
     }
 }
 
@@ -177,26 +187,32 @@ pub enum BadPart {
     },
 }
 
-/// Decompresses a part and returns its data. Checks the checksum, and that the part's ranges lie within `wanted`, which
-/// must be ascending.
-pub fn unpack(part: &ReadFileResponse, wanted: &[Range<u64>]) -> Result<Vec<u8>, BadPart> {
+/// Decompresses a part and returns its data. Checks the checksum, and that the part's ranges lie within `requested`,
+/// which must be ascending.
+pub fn unpack(part: &ReadFileResponse, requested: &[Range<u64>]) -> Result<Vec<u8>, BadPart> {
     let bytes = zstd::bulk::decompress(&part.packed, PART).map_err(BadPart::Packed)?;
     let found = crc32fast::hash(&bytes);
     if found != part.checksum {
         let sent = part.checksum;
         return Err(BadPart::Checksum { found, sent });
     }
-    let (mut room, mut before) = (0u64, 0);
+
+    let mut room = 0u64;
+    let mut before = 0;
     let mut fits = true;
     for range in &part.ranges {
-        let is_wanted = |wanted: &Range<u64>| wanted.start <= range.from && range.to <= wanted.end;
-        fits &= before <= range.from && range.from < range.to && wanted.iter().any(is_wanted);
+        let is_requested = requested
+            .iter()
+            .any(|outer| outer.start <= range.from && range.to <= outer.end);
+        fits &= before <= range.from && range.from < range.to && is_requested;
         room = room.saturating_add(range.to.saturating_sub(range.from));
         before = range.to;
     }
     if !fits || room != bytes.len() as u64 {
-        let (bytes, ranges) = (bytes.len(), room);
-        return Err(BadPart::Ranges { bytes, ranges });
+        return Err(BadPart::Ranges {
+            bytes: bytes.len(),
+            ranges: room,
+        });
     }
     Ok(bytes)
 }
@@ -204,8 +220,8 @@ pub fn unpack(part: &ReadFileResponse, wanted: &[Range<u64>]) -> Result<Vec<u8>,
 /// Writes a part's data to its ranges of the file.
 pub fn write(file: &File, ranges: &[ByteRange], mut bytes: &[u8]) -> io::Result<()> {
     for range in ranges {
-        let (now, rest) = bytes.split_at((range.to - range.from) as usize);
-        file.write_all_at(now, range.from)?;
+        let (current, rest) = bytes.split_at((range.to - range.from) as usize);
+        file.write_all_at(current, range.from)?;
         bytes = rest;
     }
     Ok(())
@@ -265,17 +281,17 @@ mod tests {
     #[test]
     fn a_part_that_is_not_what_was_asked_for_is_refused() {
         let file = sparse(&[(0, 1), (5, 2)], 6 * PAGE_BYTES);
-        let wanted: Vec<Range<u64>> = std::iter::once(0..6 * PAGE_BYTES).collect();
+        let requested: Vec<Range<u64>> = std::iter::once(0..6 * PAGE_BYTES).collect();
         let part = || {
-            let mut reader = Reader::new(file.try_clone().unwrap(), wanted.clone()).unwrap();
+            let mut reader = Reader::new(file.try_clone().unwrap(), requested.clone()).unwrap();
             reader.part().unwrap().unwrap()
         };
         assert_eq!(part().ranges.len(), 2);
-        assert_eq!(unpack(&part(), &wanted).unwrap().len(), 2 * PAGE);
-        let refused = |change: &dyn Fn(&mut ReadFileResponse), wanted: &[Range<u64>]| {
+        assert_eq!(unpack(&part(), &requested).unwrap().len(), 2 * PAGE);
+        let refused = |change: &dyn Fn(&mut ReadFileResponse), requested: &[Range<u64>]| {
             let mut part = part();
             change(&mut part);
-            unpack(&part, wanted).unwrap_err()
+            unpack(&part, requested).unwrap_err()
         };
         let nothing = |_: &mut ReadFileResponse| {};
         let ranges = |bad| matches!(bad, BadPart::Ranges { .. });
@@ -283,19 +299,19 @@ mod tests {
             &nothing,
             &[0..PAGE_BYTES, PAGE_BYTES..2 * PAGE_BYTES]
         )));
-        assert!(ranges(refused(&|part| part.ranges[1].to += 1, &wanted)));
-        assert!(ranges(refused(&|part| part.ranges.swap(0, 1), &wanted)));
+        assert!(ranges(refused(&|part| part.ranges[1].to += 1, &requested)));
+        assert!(ranges(refused(&|part| part.ranges.swap(0, 1), &requested)));
         assert!(ranges(refused(
             &|part| part.ranges[0].from = u64::MAX,
-            &wanted
+            &requested
         )));
-        let damaged = refused(&|part| part.checksum ^= 1, &wanted);
+        let damaged = refused(&|part| part.checksum ^= 1, &requested);
         assert!(matches!(damaged, BadPart::Checksum { .. }));
-        let cut = refused(&|part| part.packed.truncate(9), &wanted);
+        let cut = refused(&|part| part.packed.truncate(9), &requested);
         assert!(matches!(cut, BadPart::Packed(_)));
         // Data that decompresses to more than the maximum size of a part.
         let bomb = zstd::bulk::compress(&vec![0; 4 * PART], LEVEL).unwrap();
-        let bomb = refused(&|part| part.packed = bomb.clone().into(), &wanted);
+        let bomb = refused(&|part| part.packed = bomb.clone().into(), &requested);
         assert!(matches!(bomb, BadPart::Packed(_)));
     }
 }

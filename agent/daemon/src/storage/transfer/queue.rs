@@ -21,7 +21,9 @@ pub struct Queue {
 impl Queue {
     /// Creates the queue from ascending ranges.
     pub fn of(ranges: &[Range<u64>]) -> Self {
-        let (mut waiting, mut segment, mut bytes) = (VecDeque::new(), Segment::new(), 0);
+        let mut waiting = VecDeque::new();
+        let mut segment = Segment::new();
+        let mut bytes = 0;
         for range in ranges {
             let mut from = range.start;
             while from < range.end {
@@ -61,8 +63,10 @@ impl Queue {
     /// Removes a range that another task fetches.
     pub fn leave_out(&mut self, taken: &Range<u64>) {
         for segment in &mut self.waiting {
-            let is_near = |range: &Range<u64>| range.start < taken.end && taken.start < range.end;
-            if segment.iter().any(is_near) {
+            let overlaps = segment
+                .iter()
+                .any(|range| range.start < taken.end && taken.start < range.end);
+            if overlaps {
                 let pieces = std::mem::take(segment).into_iter().flat_map(|range| {
                     let before = range.start..range.end.min(taken.start);
                     let after = range.start.max(taken.end)..range.end;

@@ -50,7 +50,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn what_nobody_waits_for_comes_when_it_is_quiet_and_soon_all_the_same() {
-        let (quiet, began) = (Quiet::default(), Instant::now());
+        let quiet = Quiet::default();
+        let began = Instant::now();
         quiet.begun(began).await;
         assert!(is_about(began.elapsed(), Duration::ZERO));
         quiet.end();

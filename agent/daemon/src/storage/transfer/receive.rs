@@ -2,9 +2,8 @@
 //! complete.
 
 use std::{
-    fs::{self, File},
-    io,
-    path::PathBuf,
+    fs, io,
+    path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -13,7 +12,7 @@ use client::failure::chain;
 use domain::NodeId;
 use os::failpoint;
 use parking_lot::Mutex;
-use proto::peer::DescribeFileResponse;
+use proto::peer::DescribeFileRequest;
 use qemu::layout;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
@@ -23,7 +22,7 @@ use super::{
     file::{Expected, FileName},
     part::Part,
     queue::Queue,
-    wanted::{Progress, Readers, Wanted},
+    wanted::{Progress, Readers, Sources, Wanted},
 };
 use crate::{blocking::blocking, helpers::lazy_files::Served, metrics, storage::Storage};
 
@@ -36,11 +35,9 @@ const EARLY: u64 = 1 << 20;
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 
 /// The download of one file.
-pub(super) struct Fetch<'a, S> {
+pub(super) struct Fetch<'a> {
     pub(super) storage: &'a Arc<Storage>,
     pub(super) wanted: &'a Wanted,
-    /// Returns the nodes that have the file now, the best first.
-    pub(super) sources: S,
     pub(super) progress: &'a Progress,
     /// Start of the download.
     pub(super) begun: Instant,
@@ -49,16 +46,14 @@ pub(super) struct Fetch<'a, S> {
 }
 
 /// Fetches a file. When this returns, the file is complete but not necessarily synced to disk.
-pub async fn fetch<S: Fn() -> Vec<NodeId>>(
+pub async fn fetch(
     storage: &Arc<Storage>,
     wanted: &Wanted,
-    sources: S,
     progress: &Progress,
 ) -> Result<(), FetchFailure> {
     let fetch = Fetch {
         storage,
         wanted,
-        sources,
         progress,
         begun: Instant::now(),
         heard: Mutex::new(Instant::now()),
@@ -66,7 +61,24 @@ pub async fn fetch<S: Fn() -> Vec<NodeId>>(
     fetch.run().await
 }
 
-impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
+impl Fetch<'_> {
+    /// The other nodes that have the file now, online nodes first.
+    pub(super) fn sources(&self) -> Vec<NodeId> {
+        let cluster = &self.storage.cluster;
+        let state = cluster.state();
+        let holders = match self.wanted.sources {
+            Sources::Node(node) => return vec![node],
+            Sources::HoldersOfSnapshot(id) => state.snapshots.get(&id).map(|found| &found.nodes),
+            Sources::HoldersOfImage(id) => state.images.get(&id).map(|found| &found.nodes),
+        };
+
+        let online = cluster.heartbeats.online().unwrap_or_default();
+        let mut nodes: Vec<NodeId> = holders.into_iter().flatten().copied().collect();
+        nodes.retain(|node| *node != cluster.here());
+        nodes.sort_by_key(|node| !online.contains(node));
+        nodes
+    }
+
     /// Describes an error of the local file.
     pub(super) fn here(&self) -> impl Fn(io::Error) -> FetchFailure {
         let file = self.wanted.file.relative();
@@ -78,123 +90,182 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
 
     /// Fetches the file, verifies it, and gives it its final name.
     async fn run(&self) -> Result<(), FetchFailure> {
-        let layout = &self.storage.layout;
-        let path = self.wanted.file.path(layout);
-        let (mut part, remote) = self.begin(self.wanted.file.part(layout)).await?;
-        failpoint::reached("transfer.described");
-        let mut missing = self.missing(&part, remote).await?;
-        // Awaited pages are fetched separately, and may still be missing when all others have arrived.
-        while !missing.is_empty() {
-            let queue = Mutex::new(Queue::of(&missing));
-            missing = match &part.served {
-                None => {
-                    self.all_parts(&part, &queue).await?;
-                    vec![]
-                }
-                Some(served) => {
-                    tokio::select! {
-                        all = self.all_parts(&part, &queue) => all?,
-                        () = self.wanted_parts(&part, served, &queue) => {}
-                    }
-                    served.lacking()
-                }
-            };
-        }
-        failpoint::reached("transfer.parts-here");
-        let (file, wanted) = (
-            Arc::clone(&part.file),
-            (self.wanted.file, self.wanted.expected),
-        );
-        if let Expected::Pages { stream, .. } = self.wanted.expected {
-            // The stream is fetched at the same time, and says which pages to compare.
-            drop(
-                self.storage
-                    .transfers
-                    .turn(FileName::Stream(stream))
-                    .lock()
-                    .await,
-            );
-        }
-        let bases = self.storage.host.engine.bases.clone();
-        let whole = blocking(move || wanted.0.is_whole(&file, wanted.1, &bases)).await;
-        if !whole.map_err(self.here())? {
-            let file = self.wanted.file.relative();
-            return Err(FetchFailure::Damaged { file });
-        }
-        let kept = match self.wanted.readers {
-            Readers::Lineage(group) => layout::share(&part.path, group),
-            Readers::All => {
-                // Images are not verified after a reboot of the host: a file under its final name counts as complete.
-                // So it must be synced before it gets the name.
-                let file = Arc::clone(&part.file);
-                let synced = blocking(move || file.sync_data()).await;
-                synced.and_then(|()| layout.share_image(&part.path))
-            }
+        let path = self.wanted.file.part(&self.storage.layout);
+        let resumed = self.resume(&path).await.map_err(self.here())?;
+        let mut part = match resumed {
+            Some(part) => part,
+            None => self.create(path).await?,
         };
-        kept.and_then(|()| fs::rename(&part.path, path))
-            .map_err(self.here())?;
-        part.kept = true;
-        if let Some(served) = part.served.take() {
-            served.whole().await;
-        }
+        failpoint::reached("transfer.described");
+
+        self.fill(&part).await?;
+        failpoint::reached("transfer.parts-here");
+
+        self.verify(&part).await?;
+        self.install(&mut part).await.map_err(self.here())?;
         failpoint::reached("transfer.file-whole");
         Ok(())
     }
 
-    /// Opens the partial file that an earlier agent left if it is in use, or creates a new one. Shows a new one if it
-    /// is to be used early.
-    async fn begin(&self, path: PathBuf) -> Result<(Part, Option<RemoteDigests>), FetchFailure> {
+    /// Opens the partial file that an earlier agent left, if it is in use.
+    async fn resume(&self, path: &Path) -> io::Result<Option<Part>> {
         let arriving = &self.storage.transfers.arriving;
         let name = self.wanted.file.shown();
-        if let Some(served) = arriving.resume(&name).await {
-            match Part::open(path.clone(), false) {
-                Ok(mut part) => {
-                    self.progress
-                        .total
-                        .fetch_add(served.size(), Ordering::Relaxed);
-                    part.serve(served);
-                    self.usable();
-                    return Ok((part, None));
-                }
-                // An earlier agent died before it placed the link to the file, so the file is not in use.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    arriving.give_up(&name).await;
-                }
-                Err(error) => return Err(self.here()(error)),
+        let Some(served) = arriving.resume(&name).await else {
+            return Ok(None);
+        };
+
+        let mut part = match Part::open(path.to_owned(), false) {
+            // An earlier agent died before it placed the link to the file, so the file is not in use.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                arriving.give_up(&name).await;
+                return Ok(None);
             }
-        }
-        let (size, remote) = self.described().await?;
+            opened => opened?,
+        };
+        self.progress
+            .total
+            .fetch_add(served.size(), Ordering::Relaxed);
+        part.serve(served);
+        self.mark_usable();
+        Ok(Some(part))
+    }
+
+    /// Creates the partial file, and shows it if it is to be used early.
+    async fn create(&self, path: PathBuf) -> Result<Part, FetchFailure> {
+        let size = self.size().await?;
         let mut part = Part::begin(path, size).map_err(self.here())?;
         self.progress.total.fetch_add(size, Ordering::Relaxed);
         if self.wanted.early.is_some() && size >= EARLY {
-            let file = self.wanted.file;
-            let group = match self.wanted.readers {
-                Readers::Lineage(group) => group,
-                Readers::All => self.storage.layout.readers(),
-            };
-            let names = (file.relative_part(), file.relative());
-            let shown = arriving.show(name, (&names.0, &names.1), size, group).await;
-            match shown {
-                Ok(served) => {
-                    part.serve(served);
-                    // The process that gets access will read the file soon.
-                    self.storage.transfers.quiet.end();
-                    failpoint::reached("transfer.shown");
-                    self.usable();
+            self.show(&mut part, size).await;
+        }
+        Ok(part)
+    }
+
+    /// Asks the sources for the size of the file, until one answers.
+    async fn size(&self) -> Result<u64, FetchFailure> {
+        loop {
+            let mut problems = Vec::new();
+            for source in self.sources() {
+                match self.size_at(source).await {
+                    Ok(size) => return Ok(size),
+                    Err(error) => problems.push((source, error)),
                 }
-                // The file can then be used only when it is complete. `doctor` reports the reason.
-                Err(problem) => tracing::warn!(
-                    file = file.relative(),
-                    %problem,
-                    "a file cannot be used before it is complete"
-                ),
+            }
+            self.pause_or_fail(&problems, None).await?;
+        }
+    }
+
+    async fn size_at(&self, source: NodeId) -> Result<u64, FetchError> {
+        let request = DescribeFileRequest {
+            file: Some(self.wanted.file.message()),
+            digests: false,
+        };
+        let mut client = self.storage.cluster.peers.file_client(source)?;
+        let answer = timeout(SILENCE, client.describe_file(request)).await;
+        let mut messages = answer.map_err(|_| FetchError::Silent)??.into_inner();
+        Ok(next(&mut messages).await?.size)
+    }
+
+    /// Makes the partial file usable through the page server.
+    async fn show(&self, part: &mut Part, size: u64) {
+        let transfers = &self.storage.transfers;
+        let file = self.wanted.file;
+        let group = match self.wanted.readers {
+            Readers::Lineage(group) => group,
+            Readers::All => self.storage.layout.readers(),
+        };
+        let part_path = file.relative_part();
+        let path = file.relative();
+
+        let shown = transfers
+            .arriving
+            .show(file.shown(), (&part_path, &path), size, group);
+        match shown.await {
+            Ok(served) => {
+                part.serve(served);
+                // The process that gets access will read the file soon.
+                transfers.quiet.end();
+                failpoint::reached("transfer.shown");
+                self.mark_usable();
+            }
+            // The file can then be used only when it is complete. `doctor` reports the reason.
+            Err(problem) => {
+                tracing::warn!(file = path, %problem, "a file cannot be used before it is complete");
             }
         }
-        Ok((part, remote))
+    }
+
+    /// Fetches all that the partial file lacks.
+    async fn fill(&self, part: &Part) -> Result<(), FetchFailure> {
+        let size = part.file.metadata().map_err(self.here())?.len();
+        let Some(served) = &part.served else {
+            let whole = 0..size;
+            return self.all_parts(part, &Mutex::new(Queue::of(&[whole]))).await;
+        };
+
+        let mut missing = served.lacking();
+        let missing_bytes: u64 = missing.iter().map(|range| range.end - range.start).sum();
+        self.progress
+            .done
+            .fetch_add(size - missing_bytes, Ordering::Relaxed);
+
+        // Awaited pages are fetched separately, and may still be missing when all others have arrived.
+        while !missing.is_empty() {
+            let queue = Mutex::new(Queue::of(&missing));
+            tokio::select! {
+                fetched = self.all_parts(part, &queue) => fetched?,
+                () = self.wanted_parts(part, served, &queue) => {}
+            }
+            missing = served.lacking();
+        }
+        Ok(())
+    }
+
+    /// Compares the complete file with its checksum.
+    async fn verify(&self, part: &Part) -> Result<(), FetchFailure> {
+        let name = self.wanted.file;
+        let expected = self.wanted.expected;
+        if let Expected::Pages { stream, .. } = expected {
+            // The stream is fetched at the same time, and says which pages to compare.
+            let turn = self.storage.transfers.turn(FileName::Stream(stream));
+            drop(turn.lock().await);
+        }
+
+        let file = Arc::clone(&part.file);
+        let bases = self.storage.host.engine.bases.clone();
+        let is_whole = blocking(move || name.is_whole(&file, expected, &bases)).await;
+        if !is_whole.map_err(self.here())? {
+            let file = name.relative();
+            return Err(FetchFailure::Damaged { file });
+        }
+        Ok(())
+    }
+
+    /// Gives the verified file its readers and its final name.
+    async fn install(&self, part: &mut Part) -> io::Result<()> {
+        let layout = &self.storage.layout;
+        match self.wanted.readers {
+            Readers::Lineage(group) => layout::share(&part.path, group)?,
+            Readers::All => {
+                // Images are not verified after a reboot of the host: a file under its final name counts as complete.
+                // So it must be synced before it gets the name.
+                let file = Arc::clone(&part.file);
+                blocking(move || file.sync_data()).await?;
+                layout.share_image(&part.path)?;
+            }
+        }
+
+        fs::rename(&part.path, self.wanted.file.path(layout))?;
+        part.kept = true;
+        if let Some(served) = part.served.take() {
+            served.whole().await;
+        }
+        Ok(())
     }
 
     /// Reports that the file can be used.
-    fn usable(&self) {
+    fn mark_usable(&self) {
         if let Some(usable) = &self.wanted.early {
             usable.add(self.wanted.file);
         }
@@ -207,43 +278,40 @@ impl<S: Fn() -> Vec<NodeId>> Fetch<'_, S> {
 
     /// Waits before all nodes are asked again. Returns an error if no data has arrived for too long. A file that is
     /// already in use is retried forever, because guests wait for its pages.
-    pub(super) async fn again(
+    pub(super) async fn pause_or_fail(
         &self,
         problems: &[(NodeId, FetchError)],
         served: Option<&Served>,
     ) -> Result<(), FetchFailure> {
-        let said = problems.iter().map(|(source, error)| {
+        let file = self.wanted.file.relative();
+        let mut answers = Vec::new();
+        for (source, error) in problems {
             let name = self.storage.cluster.state().node_name(*source);
-            format!("node {name}: {}", chain(error))
-        });
-        let heard = *self.heard.lock();
-        let is_ours = |(_, error): &(NodeId, FetchError)| matches!(error, FetchError::Here(_));
-        if heard.elapsed() > TIMEOUT || problems.iter().any(is_ours) {
-            let said: Vec<String> = said.collect();
-            if served.is_some() {
-                tracing::warn!(
-                    file = self.wanted.file.relative(),
-                    ?said,
-                    "no node provides the rest of a file that is already in use; VMs that read missing pages wait"
-                );
-                self.note_heard();
-                sleep(PAUSE).await;
-                return Ok(());
-            }
-            return Err(FetchFailure::NoSource {
-                file: self.wanted.file.relative(),
-                problem: match said.is_empty() {
-                    true => "no reachable node has it".to_owned(),
-                    false => said.join("; "),
-                },
-            });
+            answers.push(format!("node {name}: {}", chain(error)));
         }
-        let said: Vec<String> = said.collect();
-        tracing::debug!(
-            file = self.wanted.file.relative(),
-            ?said,
-            "trying again to fetch a file"
-        );
+        let has_timed_out = self.heard.lock().elapsed() > TIMEOUT;
+        let has_failed_here = problems
+            .iter()
+            .any(|(_, error)| matches!(error, FetchError::Here(_)));
+
+        if !has_timed_out && !has_failed_here {
+            tracing::debug!(file, said = ?answers, "trying again to fetch a file");
+        } else if served.is_some() {
+            tracing::warn!(
+                file,
+                said = ?answers,
+                "no node provides the rest of a file that is already in use; VMs that read missing pages wait"
+            );
+            self.note_heard();
+        } else {
+            let problem = if answers.is_empty() {
+                "no reachable node has it".to_owned()
+            } else {
+                answers.join("; ")
+            };
+            return Err(FetchFailure::NoSource { file, problem });
+        }
+
         sleep(PAUSE).await;
         Ok(())
     }
@@ -262,10 +330,4 @@ pub(super) async fn next<T>(stream: &mut Streaming<T>) -> Result<T, FetchError> 
     let message = timeout(SILENCE, stream.message()).await;
     let message = message.map_err(|_| FetchError::Silent)??;
     message.ok_or(FetchError::Cut)
-}
-
-/// The page digests that a node sends, and the local file with which they are compared.
-pub(super) struct RemoteDigests {
-    pub(super) runs: Streaming<DescribeFileResponse>,
-    pub(super) own: Arc<File>,
 }

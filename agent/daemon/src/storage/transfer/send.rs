@@ -12,7 +12,7 @@ use super::{
     file::FileName,
     pack::{Reader, digest, next_data},
 };
-use crate::storage::{Storage, names::base_name};
+use crate::{blocking::blocking, storage::Storage};
 
 /// Number of messages that are prepared before the receiver takes them.
 const AHEAD: usize = 2;
@@ -24,7 +24,8 @@ const MAX_DIGESTS: usize = 4096;
 /// A stream of messages in an answer.
 pub type Parts<T> = ReceiverStream<Result<T, Status>>;
 
-/// Sends the length of a file and, with `digests`, the digests of its pages.
+/// Sends the length of a file and, with `digests`, the digests of its pages. Only older agents ask for digests. They
+/// take a page without a digest for zeros, so the request must not be ignored.
 pub async fn describe(
     storage: &Arc<Storage>,
     file: Option<HeldFile>,
@@ -34,6 +35,7 @@ pub async fn describe(
     let turn = Arc::clone(&storage.transfers.sending).acquire_owned().await;
     let turn = turn.map_err(|closed| Status::unavailable(closed.to_string()))?;
     let size = file.metadata().map_err(failed)?.len();
+
     let (sender, receiver) = mpsc::channel(AHEAD);
     storage.tasks.spawn_blocking(move || {
         let _turn = turn;
@@ -46,6 +48,7 @@ pub async fn describe(
         if sender.blocking_send(Ok(first)).is_err() || !digests {
             return;
         }
+
         let sent = send_digests(&file, size, |run| sender.blocking_send(Ok(run)).is_ok());
         let end = sent.map_err(failed).map(|()| DescribeFileResponse {
             last: true,
@@ -56,13 +59,14 @@ pub async fn describe(
     Ok(ReceiverStream::new(receiver))
 }
 
-/// Calls `tell` with runs of page digests, until it returns `false`. Pages of zeros have no digest.
-pub(super) fn send_digests(
+/// Calls `emit` with runs of page digests, until it returns `false`. Pages of zeros have no digest.
+fn send_digests(
     file: &File,
     size: u64,
-    mut tell: impl FnMut(DescribeFileResponse) -> bool,
+    mut emit: impl FnMut(DescribeFileResponse) -> bool,
 ) -> io::Result<()> {
-    let (mut run, mut at) = (DescribeFileResponse::default(), 0);
+    let mut run = DescribeFileResponse::default();
+    let mut at = 0;
     let mut digests = Vec::new();
     while let Some((from, data)) = next_data(file, at, size)? {
         at = from + data.len() as u64;
@@ -73,7 +77,7 @@ pub(super) fn send_digests(
             let continues = run.first_page + (digests.len() / digest.len()) as u64 == page;
             if (!continues || digests.len() / digest.len() == MAX_DIGESTS) && !digests.is_empty() {
                 run.digests = std::mem::take(&mut digests).into();
-                if !tell(std::mem::take(&mut run)) {
+                if !emit(std::mem::take(&mut run)) {
                     return Ok(());
                 }
             }
@@ -85,7 +89,7 @@ pub(super) fn send_digests(
     }
     run.digests = digests.into();
     if !run.digests.is_empty() {
-        tell(run);
+        emit(run);
     }
     Ok(())
 }
@@ -102,44 +106,50 @@ pub async fn read(
             "the ranges are empty, too many, or not ascending",
         ));
     }
+
     let file = open(storage, request.file).await?;
-    let mut reader = Reader::new(file, ranges).map_err(failed)?;
+    let reader = Reader::new(file, ranges).map_err(failed)?;
     let (sender, receiver) = mpsc::channel(AHEAD);
-    let context = Arc::clone(storage);
-    let urgent = request.urgent;
-    storage.tasks.spawn(async move {
-        let _others_wait = urgent.then(|| context.transfers.pace.prioritize());
-        loop {
-            // Each part needs its own turn, so that all receivers make progress.
-            let Ok(turn) = context.transfers.sending.acquire().await else {
-                return;
-            };
-            let read = tokio::task::spawn_blocking(move || (reader.part(), reader)).await;
-            drop(turn);
-            let part;
-            (part, reader) = match read {
-                Ok(read) => read,
-                Err(panic) => {
-                    let _gone = sender.send(Err(failed(io::Error::other(panic)))).await;
-                    return;
-                }
-            };
-            let part = match part {
-                Ok(None) => return,
-                Ok(Some(part)) => {
-                    context.transfers.pace.wait(part.packed.len(), urgent).await;
-                    failpoint::reached("transfer.part-read");
-                    Ok(part)
-                }
-                Err(error) => Err(failed(error)),
-            };
-            let ends = part.is_err();
-            if sender.send(part).await.is_err() || ends {
+    let sending = send_parts(Arc::clone(storage), reader, request.urgent, sender);
+    storage.tasks.spawn(sending);
+    Ok(ReceiverStream::new(receiver))
+}
+
+/// Sends the parts of `reader` until the last, an error, or the end of the receiver.
+async fn send_parts(
+    storage: Arc<Storage>,
+    mut reader: Reader,
+    urgent: bool,
+    sender: mpsc::Sender<Result<ReadFileResponse, Status>>,
+) {
+    let transfers = &storage.transfers;
+    let _others_wait = urgent.then(|| transfers.pace.prioritize());
+    loop {
+        // Each part needs its own turn, so that all receivers make progress.
+        let Ok(turn) = transfers.sending.acquire().await else {
+            return;
+        };
+        let read = blocking(move || Ok((reader.part()?, reader))).await;
+        drop(turn);
+
+        let part = match read {
+            Ok((Some(part), rest)) => {
+                reader = rest;
+                part
+            }
+            Ok((None, _)) => return,
+            Err(error) => {
+                let _gone = sender.send(Err(failed(error))).await;
                 return;
             }
+        };
+
+        transfers.pace.wait(part.packed.len(), urgent).await;
+        failpoint::reached("transfer.part-read");
+        if sender.send(Ok(part)).await.is_err() {
+            return;
         }
-    });
-    Ok(ReceiverStream::new(receiver))
+    }
 }
 
 /// Opens a local file that may be sent to other nodes.
@@ -150,20 +160,44 @@ async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, St
         .store
         .check_file(&name.relative())
         .map_err(|unusable| Status::not_found(unusable.to_string()))?;
-    let (path, bases) = (
-        name.path(&storage.layout),
-        storage.host.engine.bases.clone(),
-    );
-    let open = move || match name {
-        FileName::Base(id) => bases.read(&base_name(id)),
-        _ => File::open(path),
-    };
-    tokio::task::spawn_blocking(open)
+
+    let storage = Arc::clone(storage);
+    blocking(move || Ok(storage.open_file(name)))
         .await
-        .map_err(|panic| failed(io::Error::other(panic)))?
+        .map_err(failed)?
         .map_err(|error| Status::not_found(format!("the file is not here: {error}")))
 }
 
 fn failed(error: io::Error) -> Status {
     Status::internal(format!("the file cannot be read: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+
+    use sha2::{Digest as _, Sha256};
+
+    use super::*;
+
+    #[test]
+    fn older_agents_get_a_digest_of_each_page_with_data() {
+        let pages: [&[u8]; 5] = [&[1; PAGE], &[2; PAGE], &[0; PAGE], &[4; PAGE], &[5; 10]];
+        let content = pages.concat();
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&content, 0).unwrap();
+
+        let mut runs = Vec::new();
+        send_digests(&file, content.len() as u64, |run| {
+            runs.push((run.first_page, run.digests.to_vec()));
+            true
+        })
+        .unwrap();
+
+        let digests = pages.map(|page| Sha256::digest(page)[..16].to_vec());
+        assert_eq!(
+            runs,
+            [(0, digests[..2].concat()), (3, digests[3..].concat())]
+        );
+    }
 }

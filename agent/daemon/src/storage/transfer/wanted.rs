@@ -2,10 +2,10 @@
 
 use std::{
     collections::BTreeSet,
-    path::PathBuf,
     sync::{Arc, atomic::AtomicU64},
 };
 
+use domain::{ImageId, NodeId, SnapshotId};
 use tokio::sync::watch;
 
 use super::file::{Expected, FileName};
@@ -18,12 +18,19 @@ pub struct Wanted {
     pub expected: Expected,
     /// Who may read the file.
     pub readers: Readers,
-    /// A similar local file, whose equal pages need not be fetched.
-    pub similar: Option<PathBuf>,
+    pub sources: Sources,
     /// True if all other transfers must wait for this file.
     pub urgent: bool,
     /// Set if the file may be used before it is complete. The file is added here as soon as it can be used.
     pub early: Option<Arc<Usable>>,
+}
+
+/// The nodes from which a file is fetched. Holders are looked up again for each attempt.
+#[derive(Debug, Clone, Copy)]
+pub enum Sources {
+    HoldersOfSnapshot(SnapshotId),
+    HoldersOfImage(ImageId),
+    Node(NodeId),
 }
 
 /// The set of files that can be used, complete or not.
