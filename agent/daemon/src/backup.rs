@@ -16,6 +16,8 @@ use sha2::{Digest as _, Sha256};
 /// The first bytes of a backup.
 const MAGIC: &[u8; 8] = b"fpbackup";
 const VERSION: u8 = 1;
+/// Size of `MAGIC` and the version, bytes.
+const HEADER: usize = MAGIC.len() + 1;
 /// Maximum size of the description, bytes.
 const ABOUT_LIMIT: u64 = 1 << 20;
 const SUM: usize = 32;
@@ -118,41 +120,9 @@ impl Backup {
 
     /// Parses the content of a backup file, and checks all of it.
     pub fn read(bytes: &[u8]) -> Result<Self, BackupError> {
-        let cut_off = |expected: u64| BackupError::CutOff {
-            there: bytes.len(),
-            expected,
-        };
-        let head = bytes.get(..MAGIC.len()).ok_or(BackupError::Foreign)?;
-        if head != MAGIC {
-            return Err(BackupError::Foreign);
-        }
-        let mut at = MAGIC.len() + 1;
-        match bytes.get(MAGIC.len()) {
-            None => return Err(cut_off(at as u64)),
-            Some(&VERSION) => {}
-            Some(&version) => return Err(BackupError::Version(version)),
-        }
-        let mut parts = [&bytes[..0]; 3];
-        for part in &mut parts {
-            let (length, rest) = bytes[at..]
-                .split_first_chunk::<8>()
-                .ok_or_else(|| cut_off((at + 8) as u64))?;
-            let length = u64::from_be_bytes(*length);
-            let end = length.saturating_add((at + 8) as u64);
-            *part = usize::try_from(length)
-                .ok()
-                .and_then(|length| rest.get(..length))
-                .ok_or_else(|| cut_off(end.saturating_add(SUM as u64)))?;
-            at += 8 + part.len();
-        }
-        let (body, sum) = bytes.split_at(at);
-        if sum.len() < SUM {
-            return Err(cut_off((at + SUM) as u64));
-        }
-        if sum != Sha256::digest(body).as_slice() {
-            return Err(BackupError::Damaged);
-        }
-        let [about, state, key] = parts;
+        check_header(bytes)?;
+        let [about, state, key] = split_parts(bytes)?;
+
         let state = codec::decode_state(state)?;
         domain::check(&state)?;
         Ok(Self {
@@ -165,6 +135,49 @@ impl Backup {
     /// Returns the id of the backup's cluster.
     pub fn cluster(&self) -> ClusterId {
         ClusterId(self.about.cluster)
+    }
+}
+
+fn check_header(bytes: &[u8]) -> Result<(), BackupError> {
+    let rest = bytes.strip_prefix(MAGIC).ok_or(BackupError::Foreign)?;
+    match rest.first() {
+        None => Err(cut_off(bytes, HEADER as u64)),
+        Some(&VERSION) => Ok(()),
+        Some(&version) => Err(BackupError::Version(version)),
+    }
+}
+
+/// Returns the three parts of a file whose header was checked, and verifies its checksum.
+fn split_parts(bytes: &[u8]) -> Result<[&[u8]; 3], BackupError> {
+    let mut at = HEADER;
+    let mut parts = [&bytes[..0]; 3];
+    for part in &mut parts {
+        let (length, rest) = bytes[at..]
+            .split_first_chunk::<8>()
+            .ok_or_else(|| cut_off(bytes, (at + 8) as u64))?;
+        let length = u64::from_be_bytes(*length);
+        let end = length.saturating_add((at + 8) as u64);
+        *part = usize::try_from(length)
+            .ok()
+            .and_then(|length| rest.get(..length))
+            .ok_or_else(|| cut_off(bytes, end.saturating_add(SUM as u64)))?;
+        at += 8 + part.len();
+    }
+
+    let (body, sum) = bytes.split_at(at);
+    if sum.len() < SUM {
+        return Err(cut_off(bytes, (at + SUM) as u64));
+    }
+    if sum != Sha256::digest(body).as_slice() {
+        return Err(BackupError::Damaged);
+    }
+    Ok(parts)
+}
+
+fn cut_off(bytes: &[u8], expected: u64) -> BackupError {
+    BackupError::CutOff {
+        there: bytes.len(),
+        expected,
     }
 }
 
@@ -222,9 +235,10 @@ mod tests {
         let whole = backup(Some(vec![9; 40])).to_bytes();
         for end in 0..whole.len() {
             let error = Backup::read(&whole[..end]).unwrap_err();
-            let fits = match end < MAGIC.len() {
-                true => matches!(error, BackupError::Foreign),
-                false => matches!(error, BackupError::CutOff { there, .. } if there == end),
+            let fits = if end < MAGIC.len() {
+                matches!(error, BackupError::Foreign)
+            } else {
+                matches!(error, BackupError::CutOff { there, .. } if there == end)
             };
             assert!(fits, "{end}: {error}");
         }

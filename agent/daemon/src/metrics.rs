@@ -12,11 +12,12 @@ use qemu::machine::capture::Report;
 const FIRST_BUCKET: f64 = 0.000_25;
 const BUCKETS: i32 = 19;
 
-/// Declares metrics by their name without the prefix, their labels, and their description. A metric appears once it has a
-/// value.
+/// Declares metrics by their name without the prefix, their labels, and their description. A metric appears once it has
+/// a value.
 macro_rules! metrics {
     ($new:ident -> $kind:ty; $($id:ident: $name:literal $labels:expr, $help:literal;)*) => {$(
-        pub(crate) static $id: LazyLock<$kind> = LazyLock::new(|| register($new(Opts::new(concat!("fpagent_", $name), $help), &$labels)));
+        pub(crate) static $id: LazyLock<$kind> =
+            LazyLock::new(|| register($new(Opts::new(concat!("fpagent_", $name), $help), &$labels)));
     )*};
 }
 
@@ -24,7 +25,8 @@ metrics! { counter -> IntCounterVec;
     CALLS: "calls_total" ["call", "outcome"], "answered calls, by outcome";
     CAPTURE_BYTES: "capture_bytes_total" ["when"], "memory copied by captures, ahead of the pause and while paused";
     CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
-    EGRESS: "egress_decisions_total" ["protocol", "outcome"], "connections and DNS queries of guests, allowed and refused";
+    EGRESS: "egress_decisions_total" ["protocol", "outcome"],
+        "connections and DNS queries of guests, allowed and refused";
     OPERATIONS: "operations_total" ["kind", "outcome"], "operations that have ended on this node, by outcome";
     PAGED_OUT: "paged_out_bytes_total" [], "memory of guests that was moved to disk";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
@@ -34,10 +36,12 @@ metrics! { histogram -> HistogramVec;
     CALL_TIME: "call_seconds" ["call"], "time until the answer of a call began";
     COMMIT_TIME: "raft_commit_seconds" [], "time until a change was committed and applied";
     PLAN_TIME: "reconcile_seconds" [], "time to observe the VMs and plan the next steps";
-    CAPTURE_TIME: "capture_seconds" ["phase"], "duration of captures, by phase; pause is the time that the guest is paused";
+    CAPTURE_TIME: "capture_seconds" ["phase"],
+        "duration of captures, by phase; pause is the time that the guest is paused";
     OPERATION_TIME: "operation_seconds" ["kind"], "duration of operations on this node";
     PHASE_TIME: "operation_phase_seconds" ["kind", "phase"], "duration of the phases of operations on this node";
-    QUEUE_TIME: "queue_seconds" ["outcome"], "time that requests waited for room, by outcome: served, timeout, or full queue";
+    QUEUE_TIME: "queue_seconds" ["outcome"],
+        "time that requests waited for room, by outcome: served, timeout, or full queue";
     CHILD_TIME: "fork_child_seconds" ["step"], "time from a fork's request until a child is running or ready";
 }
 

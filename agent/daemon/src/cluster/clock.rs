@@ -56,15 +56,17 @@ impl Readings {
         now: Duration,
         before: Option<Base>,
     ) -> Option<Base> {
-        let is_fresh = |at: &Duration| now.saturating_sub(*at) < OFFLINE_AFTER;
-        self.0
-            .retain(|node, (at, _)| voters.contains(node) && is_fresh(at));
+        self.0.retain(|node, (at, _)| {
+            voters.contains(node) && now.saturating_sub(*at) < OFFLINE_AFTER
+        });
         let mut bases: Vec<Base> = self.0.values().map(|(_, base)| *base).collect();
         if bases.len() * 2 <= voters.len() {
             return None;
         }
+
         bases.sort_unstable();
-        let (lower, upper) = (bases[(bases.len() - 1) / 2], bases[bases.len() / 2]);
+        let lower = bases[(bases.len() - 1) / 2];
+        let upper = bases[bases.len() / 2];
         Some(before.map_or(lower, |before| before.clamp(lower, upper)))
     }
 }
@@ -141,12 +143,12 @@ impl Clock {
         Some(of_host().cast_signed() - shown(base, uptime()).cast_signed())
     }
 
-    /// On the leader: records the clock reading `says` of `node`, and updates the median of the voters' clocks. Returns
-    /// the cluster time, or `None` if it is not known.
-    pub fn hear(&self, node: NodeId, says: Millis, voters: &BTreeSet<NodeId>) -> Option<Millis> {
+    /// On the leader: records the clock reading `reading` of `node`, and updates the median of the voters' clocks.
+    /// Returns the cluster time, or `None` if it is not known.
+    pub fn hear(&self, node: NodeId, reading: Millis, voters: &BTreeSet<NodeId>) -> Option<Millis> {
         let now = uptime();
         let mut inner = self.inner.lock();
-        inner.readings.0.insert(node, (now, base(says, now)));
+        inner.readings.0.insert(node, (now, base(reading, now)));
         let before = *self.base.borrow();
         if let Some(median) = inner.readings.median(voters, now, before) {
             self.set(median, Duration::ZERO);
@@ -156,18 +158,18 @@ impl Clock {
         (*self.base.borrow()).map(|base| shown(base, now))
     }
 
-    /// Applies the leader's answer: the cluster time `says` at some moment during `took`, the duration of the call.
-    pub fn learn(&self, says: Millis, took: Duration) {
+    /// Applies the leader's answer: the cluster time `reading` at some moment during `took`, the duration of the call.
+    pub fn learn(&self, reading: Millis, took: Duration) {
         let middle = uptime().saturating_sub(took / 2);
-        self.set(base(says, middle), took / 2);
+        self.set(base(reading, middle), took / 2);
         self.watch();
     }
 
-    /// Sets the cluster time, unless the known time differs from `to` by no more than the uncertainty `unsure`.
-    fn set(&self, to: Base, unsure: Duration) {
-        let unsure = unsure.as_millis() as u64 + 1;
+    /// Sets the cluster time, unless the known time differs from `to` by no more than the uncertainty `uncertainty`.
+    fn set(&self, to: Base, uncertainty: Duration) {
+        let uncertainty = uncertainty.as_millis() as u64 + 1;
         self.base.send_if_modified(|base| {
-            let wrong = base.is_none_or(|base| base.abs_diff(to) > unsure);
+            let wrong = base.is_none_or(|base| base.abs_diff(to) > uncertainty);
             if wrong {
                 if let Some(before) = *base
                     && before.abs_diff(to) > TOLERANCE.as_millis() as u64
@@ -190,12 +192,13 @@ impl Clock {
         if std::mem::replace(&mut self.inner.lock().is_reported, is_off) == is_off {
             return;
         }
-        match is_off {
-            true => tracing::warn!(
+        if is_off {
+            tracing::warn!(
                 "this host's clock is {}; the cluster uses the median of its voters' clocks",
                 describe(ahead)
-            ),
-            false => tracing::info!("this host's clock is right again"),
+            )
+        } else {
+            tracing::info!("this host's clock is right again")
         }
     }
 }
@@ -208,8 +211,8 @@ impl TimeProvider for Clock {
     }
 }
 
-fn base(says: Millis, at: Duration) -> Base {
-    says.cast_signed().saturating_sub(at.as_millis() as Base)
+fn base(reading: Millis, at: Duration) -> Base {
+    reading.cast_signed().saturating_sub(at.as_millis() as Base)
 }
 
 fn shown(base: Base, at: Duration) -> Millis {
@@ -223,9 +226,10 @@ fn is_off(ahead: i64) -> bool {
 /// Describes the offset of a clock from the cluster time for people. `ahead` is in milliseconds.
 fn describe(ahead: i64) -> String {
     let seconds = ahead.unsigned_abs() as f64 / 1000.0;
-    match ahead < 0 {
-        true => format!("{seconds:.1} s behind the cluster's time"),
-        false => format!("{seconds:.1} s ahead of the cluster's time"),
+    if ahead < 0 {
+        format!("{seconds:.1} s behind the cluster's time")
+    } else {
+        format!("{seconds:.1} s ahead of the cluster's time")
     }
 }
 
@@ -290,7 +294,8 @@ mod tests {
 
     #[tokio::test]
     async fn it_is_the_hosts_until_it_is_known_and_the_leaders_from_then_on() {
-        let (leader, follower) = (Clock::default(), Clock::default());
+        let leader = Clock::default();
+        let follower = Clock::default();
         let voters = [1, 2, 3].into();
         assert!(follower.now().abs_diff(of_host()) < 1000);
         assert_eq!(follower.ahead(), None);

@@ -89,13 +89,12 @@ impl HeartbeatLog {
         Some(candidates.map(|candidate| candidate.node).collect())
     }
 
-    /// The nodes that are online, with their free resources at the last renewal. `None` as for [`HeartbeatLog::online`].
+    /// The nodes that are online, with their free resources at the last renewal. `None` as for
+    /// [`HeartbeatLog::online`].
     ///
     /// A node's silence is measured up to the leader's last answer, not up to now: between two answers this node cannot
     /// know of renewals, least of all after it was itself suspended.
     pub fn candidates(&self) -> Option<Vec<Candidate>> {
-        // In tests that are not about failures, a stalled host must not take a node offline.
-        let is_fresh = |age: Duration| age < OFFLINE_AFTER || failpoint::is_undisturbed();
         let inner = self.inner.lock();
         let answered = inner.answered.filter(|at| is_fresh(at.elapsed()))?;
         let heard = inner.heard.iter();
@@ -121,6 +120,11 @@ fn hear(
     }
 }
 
+fn is_fresh(age: Duration) -> bool {
+    // In tests that are not about failures, a stalled host must not take a node offline.
+    age < OFFLINE_AFTER || failpoint::is_undisturbed()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -142,7 +146,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_does_not_renew_goes_offline() {
-        let (leader, follower) = (HeartbeatLog::default(), HeartbeatLog::default());
+        let leader = HeartbeatLog::default();
+        let follower = HeartbeatLog::default();
         let room = Some(Room {
             memory_mib: 7,
             disk_mib: 8,
@@ -164,11 +169,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_new_leader_makes_nobody_offline() {
-        let (first, second, follower) = (
-            HeartbeatLog::default(),
-            HeartbeatLog::default(),
-            HeartbeatLog::default(),
-        );
+        let first = HeartbeatLog::default();
+        let second = HeartbeatLog::default();
+        let follower = HeartbeatLog::default();
         for node in [1, 2, 3] {
             second.learn(first.renew(node, None));
             follower.learn(first.renew(node, None));
@@ -187,7 +190,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn who_stood_still_takes_nobody_for_offline() {
-        let (leader, follower) = (HeartbeatLog::default(), HeartbeatLog::default());
+        let leader = HeartbeatLog::default();
+        let follower = HeartbeatLog::default();
         leader.renew(1, None);
         tokio::time::advance(Duration::from_secs(1)).await;
         follower.learn(leader.renew(2, None));

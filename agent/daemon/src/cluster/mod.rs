@@ -11,14 +11,14 @@ pub mod vault;
 use std::{sync::Arc, time::Duration};
 
 use domain::{
-    Actor, Candidate, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Rejection, RequestKey,
-    Room, State,
+    Actor, Candidate, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Published, Rejection,
+    RequestKey, Room, State,
 };
 use os::ticks::IDLE_TICK;
 use parking_lot::RwLock;
 use raft::node::{Handle, ProposeError};
 use tokio::{
-    sync::OnceCell,
+    sync::{OnceCell, watch},
     time::{Instant, sleep, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
@@ -110,8 +110,8 @@ impl Cluster {
     pub fn hear_own_clock(&self) {
         let status = self.raft.status();
         if status.leader == Some(self.here()) {
-            let says = clock::of_host();
-            self.clock.hear(self.here(), says, &status.voters);
+            let reading = clock::of_host();
+            self.clock.hear(self.here(), reading, &status.voters);
         }
     }
 
@@ -182,20 +182,11 @@ impl Cluster {
         command: Command,
         deadline: Instant,
     ) -> Result<Outcome, ProposeError> {
-        // Wait for the cluster time, which a leader sends once it has heard a majority of voters. Founding a cluster
-        // must not wait: its node is the only voter.
+        // Founding a cluster must not wait: its node is the only voter.
         if !matches!(command, Command::Found(_)) {
-            self.hear_own_clock();
-            let until = deadline.min(Instant::now() + TIME_TIMEOUT);
-            if timeout_at(until, self.clock.known()).await.is_err() {
-                return Err(ProposeError::no_leader());
-            }
-            // A new cluster's first node answers calls, and may lead, before it has applied `Found`.
-            let is_founded = |state: &Arc<State>| state.cluster.is_some().then_some(());
-            if self.identity.is_founder() && self.wait_for(until, is_founded).await.is_none() {
-                return Err(ProposeError::no_leader());
-            }
+            self.until_ready_to_propose(deadline).await?;
         }
+
         let proposal = Proposal {
             request,
             by: by.clone(),
@@ -208,6 +199,22 @@ impl Cluster {
             metrics::commit(begun.elapsed());
         }
         outcome
+    }
+
+    /// Waits for the cluster time, which a leader sends once it has heard a majority of voters.
+    async fn until_ready_to_propose(&self, deadline: Instant) -> Result<(), ProposeError> {
+        self.hear_own_clock();
+        let until = deadline.min(Instant::now() + TIME_TIMEOUT);
+        if timeout_at(until, self.clock.known()).await.is_err() {
+            return Err(ProposeError::no_leader());
+        }
+
+        // A new cluster's first node answers calls, and may lead, before it has applied `Found`.
+        if self.identity.is_founder() {
+            let founded = self.wait_for(until, |state| state.cluster.is_some().then_some(()));
+            founded.await.ok_or_else(ProposeError::no_leader)?;
+        }
+        Ok(())
     }
 
     /// Proposes a change on behalf of the cluster, in one attempt, and only if this node is the leader.
@@ -255,36 +262,32 @@ impl Cluster {
         mut fits: impl FnMut(&Arc<State>) -> Option<T>,
     ) -> Option<T> {
         let mut published = self.raft.published();
-        let search = async {
-            loop {
-                let state = Arc::clone(&published.borrow_and_update().view);
-                if let Some(found) = fits(&state) {
-                    return Some(found);
-                }
-                if published.changed().await.is_err() {
-                    return None;
-                }
+        let mut state = Arc::clone(&published.borrow_and_update().view);
+        loop {
+            if let Some(found) = fits(&state) {
+                return Some(found);
             }
-        };
-        timeout_at(deadline, search).await.ok().flatten()
+            state = next_state(&mut published, deadline).await?;
+        }
     }
 
     /// Waits until this agent's state has been up to date. For a new agent, an operation may look open although it has
     /// progressed or ended in log entries that are not applied yet.
     pub async fn catch_up(&self) {
-        let caught_up = async || {
-            while let Err(error) = self
-                .raft
-                .read_barrier(Instant::now() + CATCH_UP_TIMEOUT)
-                .await
-            {
-                tracing::debug!(%error, "the state may be out of date; operations wait");
-                sleep(CATCH_UP_PAUSE).await;
-            }
-        };
         tokio::select! {
             () = self.cancel.cancelled() => {}
-            _ = self.caught_up.get_or_init(caught_up) => {}
+            _ = self.caught_up.get_or_init(|| self.pass_read_barrier()) => {}
+        }
+    }
+
+    async fn pass_read_barrier(&self) {
+        while let Err(error) = self
+            .raft
+            .read_barrier(Instant::now() + CATCH_UP_TIMEOUT)
+            .await
+        {
+            tracing::debug!(%error, "the state may be out of date; operations wait");
+            sleep(CATCH_UP_PAUSE).await;
         }
     }
 
@@ -292,9 +295,10 @@ impl Cluster {
     /// has neither.
     pub fn interval(&self, usual: Duration) -> Duration {
         let state = self.state();
-        match state.nodes.len() == 1 && state.nodes_with_ha().is_empty() {
-            true => IDLE_TICK,
-            false => usual,
+        if state.nodes.len() == 1 && state.nodes_with_ha().is_empty() {
+            IDLE_TICK
+        } else {
+            usual
         }
     }
 
@@ -302,4 +306,13 @@ impl Cluster {
     pub fn has_caught_up(&self) -> bool {
         self.caught_up.initialized()
     }
+}
+
+/// Waits for a newer state. `None` if the deadline passes first, or the consensus has ended.
+async fn next_state(
+    published: &mut watch::Receiver<Published>,
+    deadline: Instant,
+) -> Option<Arc<State>> {
+    timeout_at(deadline, published.changed()).await.ok()?.ok()?;
+    Some(Arc::clone(&published.borrow_and_update().view))
 }

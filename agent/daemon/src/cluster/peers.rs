@@ -21,7 +21,7 @@ use tokio::{
 use tonic::{
     Request, Status,
     metadata::{Ascii, MetadataValue},
-    service::{Interceptor, interceptor::InterceptedService},
+    service::Interceptor,
     transport::Channel,
 };
 use trust::{
@@ -47,7 +47,7 @@ impl Interceptor for SayIncarnation {
 }
 
 /// A client for calls between nodes other than the consensus.
-pub type PeerClient = PeerServiceClient<InterceptedService<Channel, SayIncarnation>>;
+pub type PeerClient = PeerServiceClient;
 
 /// Reason why a node cannot be called.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -67,7 +67,7 @@ pub struct Peers {
     last: Mutex<BTreeMap<NodeId, String>>,
     /// Nodes whose address differs from the replicated state.
     moved: Mutex<BTreeMap<NodeId, Moved>>,
-    channels: Mutex<BTreeMap<(NodeId, Use), (String, Channel)>>,
+    channels: Mutex<BTreeMap<(NodeId, Purpose), (String, Channel)>>,
     /// The node that reported that this node was removed, if any.
     removed: watch::Sender<Option<NodeId>>,
     /// Refusals because this node's certificate is from an authority that was replaced.
@@ -91,7 +91,7 @@ struct Outdated {
     /// Time of the first refusal; `last` is the time of the last.
     since: Instant,
     last: Instant,
-    was_said: bool,
+    is_logged: bool,
 }
 
 /// Refusals must last this long before this node reports its certificate as outdated. Before that, the connection may
@@ -103,7 +103,7 @@ const CALM: Duration = Duration::from_secs(10);
 /// The purpose of a connection. Each purpose has its own connection, so that stalled streams cannot block calls that
 /// keep the cluster together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Use {
+enum Purpose {
     /// Short calls.
     Calls,
     /// Streams for users' requests.
@@ -183,10 +183,10 @@ impl Peers {
             by,
             since: before.map_or(now, |before| before.since),
             last: now,
-            was_said: before.is_some_and(|before| before.was_said),
+            is_logged: before.is_some_and(|before| before.is_logged),
         };
-        if !refused.was_said && refused.since.elapsed() >= DOUBT {
-            refused.was_said = true;
+        if !refused.is_logged && refused.since.elapsed() >= DOUBT {
+            refused.is_logged = true;
             tracing::error!(by, "{}", Failure::from(status.clone()).message());
         }
         *outdated = Some(refused);
@@ -197,7 +197,7 @@ impl Peers {
     /// The node that refuses this node's certificate, while such refusals last. `None` if there are none.
     pub fn outdated(&self) -> Option<NodeId> {
         let refused = *self.outdated.lock();
-        let refused = refused.filter(|one| one.was_said && one.last.elapsed() < CALM);
+        let refused = refused.filter(|one| one.is_logged && one.last.elapsed() < CALM);
         refused.map(|one| one.by)
     }
 
@@ -228,14 +228,9 @@ impl Peers {
 
     /// Nodes whose current address is not in the replicated state yet.
     pub fn unnoted(&self) -> Vec<NodeId> {
-        let moved = self.moved.lock();
-        let all = moved.clone();
-        drop(moved);
-        let is_news = |(node, moved): &(NodeId, Moved)| moved.from == self.known_address(*node);
-        all.into_iter()
-            .filter(is_news)
-            .map(|(node, _)| node)
-            .collect()
+        let mut moved = self.moved.lock().clone();
+        moved.retain(|node, moved| moved.from == self.known_address(*node));
+        moved.into_keys().collect()
     }
 
     /// A node's address in the replicated state, or else from when this node joined.
@@ -268,23 +263,23 @@ impl Peers {
 
     /// Returns a channel to a node. It connects on first use.
     pub fn channel(&self, node: NodeId) -> Result<Channel, PeerError> {
-        self.channel_for(node, Use::Calls)
+        self.channel_for(node, Purpose::Calls)
     }
 
-    fn channel_for(&self, node: NodeId, what: Use) -> Result<Channel, PeerError> {
+    fn channel_for(&self, node: NodeId, purpose: Purpose) -> Result<Channel, PeerError> {
         let address = self.address(node).ok_or(PeerError::Unknown(node))?;
         let mut channels = self.channels.lock();
-        if let Some((known, channel)) = channels.get(&(node, what))
+        if let Some((known, channel)) = channels.get(&(node, purpose))
             && *known == address
         {
             return Ok(channel.clone());
         }
         let target = self.target(node, address.clone());
-        let made = match what {
-            Use::Calls | Use::Files => channel(target),
-            Use::Streams => channel_with(target, STREAMS),
+        let made = match purpose {
+            Purpose::Calls | Purpose::Files => channel(target),
+            Purpose::Streams => channel_with(target, STREAMS),
         };
-        channels.insert((node, what), (address, made.clone()));
+        channels.insert((node, purpose), (address, made.clone()));
         Ok(made)
     }
 
@@ -298,7 +293,9 @@ impl Peers {
 
     /// Connects to `address`, and checks that `node` answers there.
     ///
-    /// # Errors Nothing answers at the address, or another node does.
+    /// # Errors
+    ///
+    /// Nothing answers at the address, or another node does.
     pub async fn find_at(&self, node: NodeId, address: &str) -> Result<(), ConnectError> {
         probe(&self.target(node, address.to_owned())).await
     }
@@ -314,12 +311,12 @@ impl Peers {
 
     /// Returns a client for streams of users' requests.
     pub fn stream_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
-        Ok(self.client_over(self.channel_for(node, Use::Streams)?))
+        Ok(self.client_over(self.channel_for(node, Purpose::Streams)?))
     }
 
     /// Returns a client for file transfers.
     pub fn file_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
-        Ok(self.client_over(self.channel_for(node, Use::Files)?))
+        Ok(self.client_over(self.channel_for(node, Purpose::Files)?))
     }
 
     fn client_over(&self, channel: Channel) -> PeerClient {

@@ -13,7 +13,7 @@ use std::{
 
 use client::failure::chain;
 use domain::{
-    Command, Fingerprint, NodeId, NodeTrust, Published, Replacement, ReplacementPhase, ReportTrust,
+    Command, Fingerprint, NodeId, NodeTrust, Replacement, ReplacementPhase, ReportTrust,
     SignWithNewAuthority, State,
 };
 use os::{failpoint, ticks::next_tick};
@@ -49,7 +49,7 @@ enum StepError {
         "no reachable node has the new authority's key: if this persists, start the replacement again (fpagent \
          authority replace)"
     )]
-    NobodyHasIt,
+    KeyUnavailable,
 }
 
 struct Keeper {
@@ -58,9 +58,9 @@ struct Keeper {
     /// The node's own certificate and key.
     own: Credentials,
     /// The replacement as saved on disk.
-    kept: Option<Known>,
+    saved: Option<Known>,
     /// The last error. A repeated error is logged only once.
-    said: String,
+    last_error: String,
 }
 
 /// Runs until the node stops.
@@ -75,8 +75,8 @@ pub async fn run(
         data,
         cluster: Arc::clone(&cluster),
         own,
-        kept: cluster.own.trusted.known(),
-        said: String::new(),
+        saved: cluster.own.trusted.known(),
+        last_error: String::new(),
     };
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
@@ -85,8 +85,9 @@ pub async fn run(
             () = cancel.cancelled() => return,
             () = keeper.inspect(&state) => {}
         }
-        let is_news = |now: &Published| now.view.replacement != state.replacement;
-        let news = async { published.wait_for(is_news).await.is_ok() };
+
+        let changed = published.wait_for(|now| now.view.replacement != state.replacement);
+        let news = async { changed.await.is_ok() };
         tokio::select! {
             () = cancel.cancelled() => return,
             continues = news => if !continues {
@@ -100,39 +101,39 @@ pub async fn run(
 impl Keeper {
     async fn inspect(&mut self, state: &State) {
         match self.step(state).await {
-            Ok(()) => self.said.clear(),
+            Ok(()) => self.last_error.clear(),
             Err(error) => {
-                let said = chain(&error);
-                if said != self.said {
-                    tracing::error!(error = %said, "could not update this node's certificates; trying again");
+                let message = chain(&error);
+                if message != self.last_error {
+                    tracing::error!(error = %message, "could not update this node's certificates; trying again");
                 }
-                self.said = said;
+                self.last_error = message;
             }
         }
         if self.cluster.raft.status().leader == Some(self.cluster.here()) {
-            self.resume(state).await;
+            self.start_signing_if_ready(state).await;
         }
     }
 
     async fn step(&mut self, state: &State) -> Result<(), StepError> {
         self.follow(state)?;
         let own = self.cluster.authority().fingerprint();
-        let had = match self.wanted() {
-            Some(_) => self.have().await,
+        let stored = match self.pending_replacement() {
+            Some(_) => self.store_new_authority().await,
             None => Ok(own),
         };
         // Renew the certificate even if the key could not be fetched.
         self.renew()?;
-        let holds = match &had {
+        let holds = match &stored {
             Ok(holds) => *holds,
             Err(_) => own,
         };
         self.report(state, holds).await?;
-        had.map(|_| ())
+        stored.map(|_| ())
     }
 
     /// Returns the current replacement if this node does not sign with its new authority yet.
-    fn wanted(&self) -> Option<Arc<Replacement>> {
+    fn pending_replacement(&self) -> Option<Arc<Replacement>> {
         let known = self.cluster.own.trusted.known()?;
         let own = self.cluster.authority().fingerprint();
         Some(known.replacement).filter(|one| one.new.fingerprint != own)
@@ -159,29 +160,30 @@ impl Keeper {
                 self.cluster.redial();
             }
         }
-        if is_news(&now, self.kept.as_ref()) {
+        if is_news(&now, self.saved.as_ref()) {
             self.data.keep_replacement(&now)?;
             failpoint::reached("authority.noted");
-            self.kept = Some(now);
+            self.saved = Some(now);
         }
         Ok(())
     }
 
     /// Stores the new authority on disk. If it already signs, also replaces the old one with it. Returns its
     /// fingerprint.
-    async fn have(&mut self) -> Result<Fingerprint, StepError> {
+    async fn store_new_authority(&mut self) -> Result<Fingerprint, StepError> {
         // Wait for the lock, then read the state again. `api::authority` stores its new key in the same place, so
         // another authority may be needed by now.
         let cluster = Arc::clone(&self.cluster);
         let _turn = cluster.replacing.lock().await;
         self.follow(&cluster.state())?;
         let own = self.cluster.authority();
-        let Some(replacement) = self.wanted() else {
+        let Some(replacement) = self.pending_replacement() else {
             return Ok(own.fingerprint());
         };
+
         let staged = self.data.staged_authority(&own)?;
-        let is_it = |one: &Authority| one.fingerprint() == replacement.new.fingerprint;
-        let new = match staged.filter(is_it) {
+        let staged = staged.filter(|staged| staged.fingerprint() == replacement.new.fingerprint);
+        let new = match staged {
             Some(new) => new,
             None => {
                 let new = fetch(&self.cluster, &replacement).await?;
@@ -189,6 +191,7 @@ impl Keeper {
                 new
             }
         };
+
         if replacement.phase != ReplacementPhase::Spreading {
             self.data.take_staged_authority()?;
             failpoint::reached("authority.in-place");
@@ -208,6 +211,7 @@ impl Keeper {
         if let Some(problem) = clock.problem() {
             return Err(StepError::WrongClock(problem));
         }
+
         let renewed = renewal::renew(&self.data, identity, &authority, &self.own)?;
         failpoint::reached("authority.renewed");
         let certificate = authority.certificate().clone();
@@ -237,7 +241,7 @@ impl Keeper {
 
     /// Lets the new authority sign when all nodes that are online have its key. Offline nodes do not delay this: they
     /// will still trust the others when they return.
-    async fn resume(&self, state: &State) {
+    async fn start_signing_if_ready(&self, state: &State) {
         let Some(online) = self.cluster.heartbeats.online() else {
             return;
         };
@@ -258,9 +262,8 @@ impl Keeper {
 /// Returns true if `now` is a later stage than `known`, or the same stage with other keys, because nodes joined or
 /// left.
 fn is_news(now: &Known, known: Option<&Known>) -> bool {
-    let has_other_keys =
-        |known: &Known| known.replacement == now.replacement && known.keys != now.keys;
-    now.is_newer(known) || known.is_some_and(has_other_keys)
+    now.is_newer(known)
+        || known.is_some_and(|known| known.replacement == now.replacement && known.keys != now.keys)
 }
 
 /// Returns the number of a replacement that can enter its next phase, and the nodes that are offline and lack the new
@@ -273,11 +276,13 @@ fn ready(state: &State, online: &BTreeSet<NodeId>) -> Option<(u64, Vec<NodeId>)>
     let mut absent = Vec::new();
     for node in state.nodes.values().filter(|node| node.has_started()) {
         let holds = node.trust.as_ref().map(|trust| trust.holds);
-        match online.contains(&node.id) {
-            _ if holds == Some(replacement.new.fingerprint) => {}
-            true => return None,
-            false => absent.push(node.id),
+        if holds == Some(replacement.new.fingerprint) {
+            continue;
         }
+        if online.contains(&node.id) {
+            return None;
+        }
+        absent.push(node.id);
     }
     Some((replacement.number, absent))
 }
@@ -307,7 +312,7 @@ async fn fetch(cluster: &Cluster, replacement: &Replacement) -> Result<Authority
             }
         }
     }
-    Err(StepError::NobodyHasIt)
+    Err(StepError::KeyUnavailable)
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! The agent's connection to the egress proxy (crate `egress`): starts the proxy, or finds the one that an earlier agent
-//! started.
+//! The agent's connection to the egress proxy (crate `egress`): starts the proxy, or finds the one that an earlier
+//! agent started.
 
 use std::{io, time::Duration};
 

@@ -52,6 +52,7 @@ impl HelperProcess {
         // Helpers wait in accept(2) for the next agent.
         listener.set_nonblocking(false)?;
         let log = fs::File::create(self.log())?;
+
         // The helper has its own control group, as guests have: ending all processes of the agent's group must not end
         // it.
         let group = self.engine.cgroups.prepare(name, &Limits::default())?;
@@ -66,7 +67,9 @@ impl HelperProcess {
             ..Spawn::new("/proc/self/exe", &[], log)
         })?;
         tracing::debug!(name, pid = process.id().pid, "started a helper process");
-        let (cancel, engine) = (self.cancel.clone(), Arc::clone(&self.engine));
+
+        let cancel = self.cancel.clone();
+        let engine = Arc::clone(&self.engine);
         self.tasks.spawn(async move {
             let exit = tokio::select! {
                 // The helper runs on for the next agent.

@@ -68,47 +68,55 @@ pub struct Shortfall {
 
 /// Returns an error if `need` exceeds the free amounts minus the reserves. `node` is the name of this node.
 fn check(need: Need, free: Need, reserves: Reserves, node: &str) -> Result<(), NoRoom> {
-    let lack = |needed: u64, free: u64, kept: u64| {
-        let is_refused = needed > 0 && free < needed.saturating_add(kept);
-        is_refused.then(|| Shortfall {
-            needed: needed.div_ceil(1 << 20),
-            free: free >> 20,
-            kept: kept.div_ceil(1 << 20),
-            node: node.to_owned(),
-        })
-    };
-    if let Some(lack) = lack(need.memory, free.memory, reserves.memory) {
-        return Err(NoRoom::Memory(lack));
+    if let Some(shortfall) = shortfall(need.memory, free.memory, reserves.memory, node) {
+        return Err(NoRoom::Memory(shortfall));
     }
-    match lack(need.disk, free.disk, reserves.disk) {
-        Some(lack) => Err(NoRoom::Disk(lack)),
-        None => Ok(()),
+    if let Some(shortfall) = shortfall(need.disk, free.disk, reserves.disk, node) {
+        return Err(NoRoom::Disk(shortfall));
     }
+    Ok(())
+}
+
+/// Returns the amounts of a refusal, or `None` if `needed` fits. The arguments are in bytes.
+fn shortfall(needed: u64, free: u64, reserve: u64, node: &str) -> Option<Shortfall> {
+    let is_refused = needed > 0 && free < needed.saturating_add(reserve);
+    is_refused.then(|| Shortfall {
+        needed: needed.div_ceil(1 << 20),
+        free: free >> 20,
+        kept: reserve.div_ceil(1 << 20),
+        node: node.to_owned(),
+    })
+}
+
+fn usable_mib(free: u64, reserve: u64) -> u32 {
+    u32::try_from(free.saturating_sub(reserve) >> 20).unwrap_or(u32::MAX)
+}
+
+fn unseen(what: &'static str) -> impl FnOnce(io::Error) -> NoRoom {
+    move |source| NoRoom::Unseen { what, source }
 }
 
 impl Host {
     /// Returns the free memory and disk space for the planner. `None` if they cannot be read.
     pub fn room(&self) -> Option<Room> {
-        let read = || -> io::Result<Room> {
-            let mib = |free: u64, kept: u64| {
-                let mib = free.saturating_sub(kept) >> 20;
-                u32::try_from(mib).unwrap_or(u32::MAX)
-            };
-            let memory = self.memory_budget()?.available;
-            Ok(Room {
-                memory_mib: if self.density.is_short() || self.density.is_overcommitted() {
-                    0
-                } else {
-                    mib(memory, self.reserves.memory)
-                },
-                disk_mib: mib(self.free_bytes()?, self.reserves.disk),
-            })
-        };
-        read()
+        self.read_room()
             .inspect_err(
                 |error| tracing::debug!(%error, "the free memory or disk space cannot be read"),
             )
             .ok()
+    }
+
+    fn read_room(&self) -> io::Result<Room> {
+        let memory = self.memory_budget()?.available;
+        let memory_mib = if self.density.is_short() || self.density.is_overcommitted() {
+            0
+        } else {
+            usable_mib(memory, self.reserves.memory)
+        };
+        Ok(Room {
+            memory_mib,
+            disk_mib: usable_mib(self.free_bytes()?, self.reserves.disk),
+        })
     }
 
     /// Returns an error if the host lacks memory or disk space for the work.
@@ -116,7 +124,7 @@ impl Host {
         if need.memory > 0 && self.density.is_short() {
             return Err(NoRoom::Pressure(self.name.clone()));
         }
-        let unseen = |what| move |source| NoRoom::Unseen { what, source };
+
         let free = Need {
             memory: self.memory_budget().map_err(unseen("memory"))?.available,
             disk: self.free_bytes().map_err(unseen("disk space"))?,

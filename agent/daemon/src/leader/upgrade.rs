@@ -18,8 +18,12 @@ pub fn held_back_by(state: &State) -> Vec<String> {
         .filter_map(|node| node.newest_version());
     let best = versions.max().unwrap_or_default().max(state.version);
     let pending = state.pending_features();
-    let describe = |node: &Arc<domain::Node>| {
-        let capacity = node.capacity.as_ref()?;
+
+    let mut sentences = Vec::new();
+    for node in state.nodes.values() {
+        let Some(capacity) = &node.capacity else {
+            continue;
+        };
         let lacked = pending
             .iter()
             .copied()
@@ -33,14 +37,14 @@ pub fn held_back_by(state: &State) -> Vec<String> {
         } else if !lacked.is_empty() {
             format!("cannot enable these features: {}", lacked.join(", "))
         } else {
-            return None;
+            continue;
         };
-        Some(format!(
+        sentences.push(format!(
             "node {}: its agent ({}) is older than others: until it is upgraded, the cluster {effect}",
             node.name, capacity.agent_version
-        ))
-    };
-    state.nodes.values().filter_map(describe).collect()
+        ));
+    }
+    sentences
 }
 
 /// Proposes each upgrade that becomes possible while this node is the leader. Runs until the agent ends.

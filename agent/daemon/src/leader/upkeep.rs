@@ -33,10 +33,12 @@ pub async fn run(node: Arc<Node>) {
         if since.elapsed() < GRACE {
             continue;
         }
+
         let state = node.cluster.state();
         if !state.overdue(node.cluster.now()).is_empty() {
             propose(&node, Expire.into()).await;
         }
+
         let silent_for = |id| node.cluster.heartbeats.silent_for(id, since);
         for command in waited_for_too_long(&state, node.settings.lost_after, silent_for) {
             propose(&node, command).await;
@@ -56,8 +58,8 @@ fn copies_elsewhere(
     state: &State,
     silent_for: impl Fn(NodeId) -> Duration,
 ) -> Option<Command> {
-    let is_lost = |id: &&NodeId| silent_for(**id) >= node.settings.lost_after;
-    let lost: Vec<NodeId> = state.nodes.keys().filter(is_lost).copied().collect();
+    let mut lost: Vec<NodeId> = state.nodes.keys().copied().collect();
+    lost.retain(|id| silent_for(*id) >= node.settings.lost_after);
     let candidates = node.candidates();
     let replaced = state.copies_to_replace(&candidates, &lost);
     (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
@@ -71,17 +73,17 @@ fn driven_elsewhere(
     silent_for: impl Fn(NodeId) -> Duration,
 ) -> Vec<Command> {
     let candidates = node.candidates();
-    let is_lost = |id| silent_for(id) >= node.settings.lost_after;
-    let left = state.maps_to_place(node.cluster.now(), &candidates, is_lost);
-    let place = |(map, epoch)| {
-        PlaceMap {
+    let maps = state.maps_to_place(node.cluster.now(), &candidates, |id| {
+        silent_for(id) >= node.settings.lost_after
+    });
+    maps.into_iter()
+        .map(|(map, epoch)| PlaceMap {
             map,
             epoch,
             candidates: candidates.clone(),
-        }
-        .into()
-    };
-    left.into_iter().map(place).collect()
+        })
+        .map(Command::from)
+        .collect()
 }
 
 /// Fails the parts of operations that wait for nodes that have been silent for `lost_after`.

@@ -6,7 +6,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, State, VmId};
 use qemu::record::VmRecord;
 
-use crate::storage::{blobs::hex, files::FileSet};
+use crate::storage::{
+    blobs::{blobs_of, hex},
+    files::FileSet,
+};
 
 /// The files to which something refers: snapshots and images in the state, and the records of this node's VMs, which
 /// are given by VM id. Files of operations that are open or may come must be kept, too: see [`unreferenced`].
@@ -21,6 +24,7 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
             files.add_content(content);
         }
     }
+
     for vm in state.vms.of(node) {
         let id = vm.id.to_string();
         // Without a record on this node, only the first overlay and the disk in the state are known.
@@ -32,45 +36,29 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
     for record in records.values() {
         files.add_record(record);
     }
+
     for image in state.images.values() {
-        let blobs = [
-            &image.kernel,
-            &image.initrd,
-            &image.disk.as_ref().map(|disk| disk.blob.clone()),
-        ];
         files
             .images
-            .extend(blobs.into_iter().flatten().map(|blob| hex(&blob.sha256)));
+            .extend(blobs_of(image).map(|blob| hex(&blob.sha256)));
     }
     files
 }
 
-/// The files in `there` that can be removed. Keeps files that are referenced, that belong to an open operation, or that
-/// date from a period that the state has lost: a newer state may refer to them, and may still be restored. Names of
-/// image files do not show their age, so the caller checks them.
+/// The files in `present` that can be removed. Keeps files that are referenced, that belong to an open operation, or
+/// that date from a period that the state has lost: a newer state may refer to them, and may still be restored. Names
+/// of image files do not show their age, so the caller checks them.
 pub fn unreferenced(
-    there: &FileSet,
+    present: &FileSet,
     referenced: &FileSet,
     in_flight: &BTreeSet<OperationId>,
     forgotten: Option<&Forgotten>,
 ) -> FileSet {
-    let free = |there: &BTreeSet<String>, referenced: &BTreeSet<String>| {
-        there
-            .difference(referenced)
-            .filter(|name| !belongs_to(name, in_flight) && !is_forgotten(name, forgotten))
-            .cloned()
-            .collect()
-    };
-    FileSet {
-        bases: free(&there.bases, &referenced.bases),
-        streams: free(&there.streams, &referenced.streams),
-        layers: free(&there.layers, &referenced.layers),
-        images: there
-            .images
-            .difference(&referenced.images)
-            .cloned()
-            .collect(),
+    let mut free = present.clone().without(referenced);
+    for names in [&mut free.bases, &mut free.streams, &mut free.layers] {
+        names.retain(|name| !belongs_to(name, in_flight) && !is_forgotten(name, forgotten));
     }
+    free
 }
 
 /// True if a file's name derives from one of these operations. A name that is not an id is not one of our files, and is

@@ -53,7 +53,8 @@ enum Step {
 /// Drains this node whenever the replicated state asks for it. Runs until the agent ends.
 pub async fn run(node: Arc<Node>) {
     let mut published = node.cluster.raft.published();
-    let (mut refused, mut asked) = (BTreeMap::new(), None);
+    let mut refused = BTreeMap::new();
+    let mut last_since = None;
     loop {
         let state = Arc::clone(&published.borrow_and_update().view);
         let drain = member(&state, node.cluster.here()).and_then(|own| own.drain.as_ref());
@@ -64,17 +65,26 @@ pub async fn run(node: Arc<Node>) {
             Ok(true) => wake(&node).await,
             Err(error) => tracing::warn!(%error, "cannot tell whether the host was restarted"),
         }
+
         let is_busy = since.is_some() || to_resume(&state, node.cluster.here()).next().is_some();
-        if asked != since {
+        if last_since != since {
             refused.clear();
-            asked = since;
+            last_since = since;
         }
         if is_busy {
-            let (here, is_held) = (node.cluster.here(), |vm: &Vm| is_held(&node, vm));
-            for step in next(&state, here, is_held, &refused, Instant::now()) {
+            let here = node.cluster.here();
+            let steps = next(
+                &state,
+                here,
+                |vm| is_held(&node, vm),
+                &refused,
+                Instant::now(),
+            );
+            for step in steps {
                 carry_out(&node, &state, step, &mut refused).await;
             }
         }
+
         // Refused moves are retried after a while, even without new state.
         tokio::select! {
             () = node.cancel.cancelled() => return,
@@ -146,7 +156,7 @@ fn to_resume(state: &State, node: NodeId) -> impl Iterator<Item = (&Arc<Vm>, Pow
 
 /// Operations of one kind on a node. Returns the VMs with an open operation, and for each VM its failed operations for
 /// which `counts` is true.
-fn course(
+fn open_and_failed(
     state: &State,
     node: NodeId,
     kind: OperationKind,
@@ -183,8 +193,10 @@ fn next(
         DrainHow::Move => OperationKind::Move,
         DrainHow::Rest { .. } => OperationKind::Suspend,
     };
-    let counts = |one: &Operation| one.created_at >= drain.since;
-    let (under_way, failures) = course(state, node, kind, counts);
+    let (under_way, failures) = open_and_failed(state, node, kind, |operation| {
+        operation.created_at >= drain.since
+    });
+
     let mut room = AT_ONCE.saturating_sub(under_way.len());
     let mut steps = Vec::new();
     let here = state.vms.of(node);
@@ -197,8 +209,11 @@ fn next(
             steps.push(Step::Stay(vm, reason));
             continue;
         }
+
         let failed = failures.get(&vm).map_or(&[][..], Vec::as_slice);
-        if let (true, Some(last)) = (failed.len() >= TRIES, failed.last()) {
+        if failed.len() >= TRIES
+            && let Some(last) = failed.last()
+        {
             steps.push(Step::Stay(vm, reason_of(last)));
         } else if let Some(reason) = refused.get(&vm).and_then(|one| gives_up(one, now)) {
             steps.push(Step::Stay(vm, reason));
@@ -216,23 +231,25 @@ fn next(
 /// Returns the next VMs to resume. A VM whose resume failed twice stays suspended, until its owner resumes or starts
 /// it.
 fn resumes(state: &State, node: NodeId) -> Vec<Step> {
-    let begun = |vm: &Vm| match vm.source {
-        VmSource::Snapshot(moment) => state.snapshots.get(&moment).map(|one| one.created_at),
+    let (under_way, failures) = open_and_failed(state, node, OperationKind::Reset, |operation| {
+        let since = operation.vm.and_then(|vm| suspended_at(state, vm));
+        since.is_some_and(|since| operation.created_at >= since)
+    });
+
+    to_resume(state, node)
+        .filter(|(vm, _)| !under_way.contains(&vm.id))
+        .filter(|(vm, _)| failures.get(&vm.id).map_or(0, Vec::len) < TRIES)
+        .map(|(vm, power)| Step::Resume(vm.id, power))
+        .take(AT_ONCE.saturating_sub(under_way.len()))
+        .collect()
+}
+
+/// The time of the snapshot from which a suspended VM resumes.
+fn suspended_at(state: &State, vm: VmId) -> Option<Millis> {
+    match state.vms.get(&vm)?.source {
+        VmSource::Snapshot(snapshot) => Some(state.snapshots.get(&snapshot)?.created_at),
         VmSource::Image => None,
-    };
-    let counts = |one: &Operation| {
-        let vm = one.vm.and_then(|vm| state.vms.get(&vm));
-        vm.and_then(|vm| begun(vm))
-            .is_some_and(|since| one.created_at >= since)
-    };
-    let (under_way, failures) = course(state, node, OperationKind::Reset, counts);
-    let waits = |vm: &VmId| {
-        !under_way.contains(vm) && failures.get(vm).is_none_or(|failed| failed.len() < TRIES)
-    };
-    let room = AT_ONCE.saturating_sub(under_way.len());
-    let all = to_resume(state, node).filter(|(vm, _)| waits(&vm.id));
-    let all = all.map(|(vm, power)| Step::Resume(vm.id, power));
-    all.take(room).collect()
+    }
 }
 
 fn reason_of(failed: &Operation) -> String {
@@ -257,47 +274,13 @@ async fn carry_out(
     step: Step,
     refused: &mut BTreeMap<VmId, Refused>,
 ) {
-    let (vm, command) = match step {
-        Step::Move(vm) => {
-            let operation = OperationId::from_ulid(Ulid::new().0);
-            let command = MoveVm {
-                operation,
-                vm: vm.to_string(),
-                node: None,
-                candidates: node.candidates(),
-                expires_at: node.cluster.now() + MOVE_TIMEOUT,
-            }
-            .into();
-            (vm, command)
-        }
-        Step::Suspend(vm) => {
-            let command = SuspendVm {
-                operation: OperationId::from_ulid(Ulid::new().0),
-                vm: vm.to_string(),
-                mode: CaptureMode::Auto,
-                expires_at: node.cluster.now() + MOVE_TIMEOUT,
-            }
-            .into();
-            (vm, command)
-        }
-        Step::Resume(vm, power) => {
-            let command = ResetVm {
-                operation: OperationId::from_ulid(Ulid::new().0),
-                vm: vm.to_string(),
-                to: None,
-                paused: power == Power::Paused,
-                expires_at: node.cluster.now() + MOVE_TIMEOUT,
-            }
-            .into();
-            (vm, command)
-        }
-        Step::Stay(vm, reason) => {
-            let name = state.vms.get(&vm).map(|vm| vm.name.clone());
-            tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
-            let node = node.cluster.here();
-            (vm, StayOnNode { node, vm, reason }.into())
-        }
-    };
+    let (Step::Move(vm) | Step::Suspend(vm) | Step::Resume(vm, _) | Step::Stay(vm, _)) = step;
+    if let Step::Stay(_, reason) = &step {
+        let name = state.vms.get(&vm).map(|vm| vm.name.clone());
+        tracing::warn!(%vm, name, reason, "cannot move or suspend a VM of this node, which is being drained");
+    }
+
+    let command = command_for(node, step);
     let deadline = Instant::now() + PROPOSAL_TIMEOUT;
     match node
         .cluster
@@ -315,6 +298,40 @@ async fn carry_out(
         }
         Err(error) => {
             tracing::debug!(%error, "cannot propose a step of draining this node yet")
+        }
+    }
+}
+
+fn command_for(node: &Node, step: Step) -> domain::Command {
+    let operation = OperationId::from_ulid(Ulid::new().0);
+    let expires_at = node.cluster.now() + MOVE_TIMEOUT;
+    match step {
+        Step::Move(vm) => MoveVm {
+            operation,
+            vm: vm.to_string(),
+            node: None,
+            candidates: node.candidates(),
+            expires_at,
+        }
+        .into(),
+        Step::Suspend(vm) => SuspendVm {
+            operation,
+            vm: vm.to_string(),
+            mode: CaptureMode::Auto,
+            expires_at,
+        }
+        .into(),
+        Step::Resume(vm, power) => ResetVm {
+            operation,
+            vm: vm.to_string(),
+            to: None,
+            paused: power == Power::Paused,
+            expires_at,
+        }
+        .into(),
+        Step::Stay(vm, reason) => {
+            let node = node.cluster.here();
+            StayOnNode { node, vm, reason }.into()
         }
     }
 }

@@ -11,11 +11,11 @@ use std::{
 
 use client::failure::chain;
 use domain::{
-    Command as Change, FailOperation, Forgotten, LostSnapshot, ObjectId, OperationKind,
-    OperationState, Purged, ReportVms, SnapshotId, State, VmId,
+    Command as Change, FailOperation, Forgotten, LostSnapshot, NodeId, ObjectId, OperationId,
+    OperationKind, OperationState, Purged, ReportVms, SnapshotId, State, VmId,
 };
 use os::failpoint;
-use qemu::{machine::Engine, names::VmName, record::VmRecord};
+use qemu::{layout::Layout, machine::Engine, names::VmName, record::VmRecord};
 use tokio::time::Instant;
 
 use super::{
@@ -53,6 +53,7 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
     match action {
         Action::FetchImage(image) => node.storage.begin_fetch(image),
         Action::FetchSnapshot(snapshot) => node.storage.begin_obtaining(snapshot),
+
         Action::Boot { vm, boot } => start(node, vm, boot, None, |handle| {
             boot_command(node, state, vm, handle)
         }),
@@ -72,6 +73,7 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
         Action::Kill(vm) => act(node, vm, VmCommand::Kill),
         Action::Destroy(vm) => act(node, vm, VmCommand::Destroy),
         Action::Plug(vm) => node.networks.plug_soon(state, vm),
+
         Action::Run(operation) => node.operations.start(operation),
         Action::GiveUp {
             operation,
@@ -84,24 +86,16 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
             cancelled,
             running: false,
         } => {
-            report(
-                node,
-                FailOperation {
-                    operation,
-                    reason,
-                    cancelled,
-                }
-                .into(),
-            );
+            let failure = FailOperation {
+                operation,
+                reason,
+                cancelled,
+            };
+            report(node, failure.into());
         }
-        Action::Report(reports) => report(
-            node,
-            ReportVms {
-                node: node.cluster.here(),
-                reports,
-            }
-            .into(),
-        ),
+
+        Action::Report(reports) => report_vms(node, reports),
+
         Action::Secure(snapshot) => work::begin(&node.storage, state, Work::Secure, snapshot),
         Action::Verify(snapshot) => work::begin(&node.storage, state, Work::Verify, snapshot),
         Action::ReportLost { snapshot, reason } => report_lost(node, state, snapshot, reason),
@@ -157,6 +151,14 @@ pub(super) fn report(node: &Arc<Node>, change: Change) {
     });
 }
 
+fn report_vms(node: &Arc<Node>, reports: Vec<domain::VmReport>) {
+    let change = ReportVms {
+        node: node.cluster.here(),
+        reports,
+    };
+    report(node, change.into());
+}
+
 /// Starts a VM, in the lineage of a snapshot or in a new one.
 fn start(
     node: &Arc<Node>,
@@ -175,18 +177,21 @@ fn start(
         (None, Some(layer)) => node.vms.lineage_of_layer(&names::layer_name(*layer)),
         (None, None) => Ok(None),
     };
-    let no_user = match lineage.and_then(|lineage| node.vms.get_or_create(vm, lineage)) {
-        Ok(handle) => {
-            let command = command(&handle).unwrap_or_else(|error| {
-                let problem = error.reason();
-                tracing::warn!(%vm, problem, "cannot start a VM");
-                VmCommand::CannotStart { boot, problem }
-            });
-            handle.act(command);
-            return;
-        }
-        Err(no_user) => chain(&no_user),
+    let handle = match lineage.and_then(|lineage| node.vms.get_or_create(vm, lineage)) {
+        Ok(handle) => handle,
+        Err(error) => return report_no_user(node, vm, boot, chain(&error)),
     };
+
+    let command = command(&handle).unwrap_or_else(|error| {
+        let problem = error.reason();
+        tracing::warn!(%vm, problem, "cannot start a VM");
+        VmCommand::CannotStart { boot, problem }
+    });
+    handle.act(command);
+}
+
+/// Reports that a VM cannot start without a user id. It has no task that could record the failure.
+fn report_no_user(node: &Arc<Node>, vm: VmId, boot: u64, no_user: String) {
     tracing::warn!(%vm, no_user, "cannot start a VM");
     let failed = domain::VmReport {
         vm,
@@ -197,14 +202,7 @@ fn start(
         restarts: 0,
         next_start: None,
     };
-    report(
-        node,
-        ReportVms {
-            node: node.cluster.here(),
-            reports: vec![failed],
-        }
-        .into(),
-    );
+    report_vms(node, vec![failed]);
 }
 
 fn boot_command(
@@ -217,6 +215,7 @@ fn boot_command(
     let record = VmRecord::load(&node.vms.engine().layout.vm(&vm_name(vm)))?;
     let layers = record.as_ref().map(VmRecord::layers_with_next);
     let has_run = record.as_ref().is_some_and(|record| record.has_run);
+
     let mut launch = launch::boot(
         state,
         spec,
@@ -229,6 +228,7 @@ fn boot_command(
         launch = launch::on_disk(launch, disk);
     }
     launch.seed = launch::seed(state, spec, &node.settings.guest_program)?;
+
     let fitness = node.host.fitness.now();
     let installer = launch::installer(
         spec,
@@ -238,6 +238,7 @@ fn boot_command(
         &node.settings.guest,
         &node.settings.guest_program,
     )?;
+
     node.host.admit(admission::boot(spec.spec.memory_bytes))?;
     let timeout = launch::image(state, &spec.spec).map(launch::timeout)?;
     Ok(VmCommand::Boot {
@@ -260,15 +261,17 @@ fn restore_command(
     handle: &VmHandle,
 ) -> Result<VmCommand, OperationError> {
     let spec = state.vms.get(&vm).ok_or("it was deleted")?;
-    let missing = || launch::Incompatible::NoSnapshot(snapshot);
-    let record = state.snapshots.get(&snapshot).ok_or_else(missing)?;
-    let content = record.content.as_ref().ok_or_else(missing)?;
+    let record = state.snapshots.get(&snapshot);
+    let (record, content) = record
+        .and_then(|record| Some((record, record.content.as_ref()?)))
+        .ok_or(launch::Incompatible::NoSnapshot(snapshot))?;
     if record.nodes.is_empty() {
         return Err(OperationError::Lost {
             snapshot,
             reason: record.lost.clone(),
         });
     }
+
     let below: Vec<_> = content
         .layers
         .iter()
@@ -285,6 +288,7 @@ fn restore_command(
                 &below,
             )
         })?;
+
     Ok(VmCommand::Restore {
         launch: Box::new(launch),
         stream: names::stream(content),
@@ -332,16 +336,9 @@ fn collect(node: &Arc<Node>, objects: Vec<ObjectId>) {
         match sweep(&context).await {
             Ok(()) => {
                 failpoint::reached("remove.swept");
-                context
-                    .cluster
-                    .report(
-                        Purged {
-                            node: context.cluster.here(),
-                            objects,
-                        }
-                        .into(),
-                    )
-                    .await;
+                let node = context.cluster.here();
+                let purged = Purged { node, objects };
+                context.cluster.report(purged.into()).await;
                 failpoint::reached("remove.purged");
             }
             Err(error) => {
@@ -375,86 +372,106 @@ pub enum SweepError {
 /// to a snapshot, and a fork passes files from a snapshot to a VM.
 pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
     let engine = Arc::clone(node.vms.engine());
-    let looking = Arc::clone(&engine);
-    let look = move || {
-        let layout = &looking.layout;
-        let mut images = names(&layout.images(), "")?;
-        images.retain(|name| !name.ends_with(".part"));
-        let there = FileSet {
-            bases: names(&layout.bases(), "")?,
-            streams: names(&layout.streams(), "")?,
-            layers: names(&layout.layers(), ".qcow2")?,
-            images,
-        };
-        Ok::<_, SweepError>((there, records(&looking)?))
-    };
-    let (mut there, before) = blocking(look).await?;
+    let (mut present, earlier_records) =
+        blocking(move || Ok((list_files(&engine.layout)?, records(&engine)?))).await?;
     if node.storage.is_importing() {
-        there.images.clear();
+        present.images.clear();
     }
+
     // Read the downloads before the state: a finished download is in the state before it leaves this list.
-    let coming = node.storage.transfers.wanted();
+    let downloading = node.storage.transfers.wanted();
     let mut in_flight = node.operations.in_flight();
-    node.cluster
-        .raft
-        .read_barrier(Instant::now() + Duration::from_secs(5))
-        .await?;
-    let (state, id) = (node.cluster.state(), node.cluster.here());
+    let deadline = Instant::now() + Duration::from_secs(5);
+    node.cluster.raft.read_barrier(deadline).await?;
+    let state = node.cluster.state();
+
     // Files that a VM's new node receives are kept until it is known where the VM lives, even if an agent dies.
     let moves = state.operations.values().filter(|operation| {
         operation.kind == OperationKind::Move && operation.state == OperationState::Open
     });
     in_flight.extend(moves.map(|operation| operation.id));
-    let sweep = move || {
-        let layout = &engine.layout;
-        let forgotten = state.forgotten.as_ref();
-        let mut free = there.without(&coming);
-        // Files that are complete, and that no running operation has created.
-        let settled = unreferenced(&free, &FileSet::default(), &in_flight, forgotten).bases;
-        let records = [before, records(&engine)?];
-        for records in &records {
-            let referenced = referenced(&state, id, records);
-            free = unreferenced(&free, &referenced, &in_flight, forgotten);
-        }
-        if let Some(forgotten) = forgotten {
-            free.images
-                .retain(|image| !is_of(forgotten, &layout.images().join(image)));
-        }
-        let all = [
-            (layout.bases(), free.bases, ""),
-            (layout.streams(), free.streams, ""),
-            (layout.layers(), free.layers, ".qcow2"),
-            (layout.images(), free.images, ""),
-        ];
-        for (folder, names, ending) in all {
-            for name in names {
-                tracing::debug!(folder = %folder.display(), name, "removing a file that nothing refers to");
-                match fs::remove_file(folder.join(format!("{name}{ending}"))) {
-                    // Another task may have removed the file in the meantime.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    removed => removed?,
-                }
-                failpoint::reached("remove.file-removed");
+
+    let engine = Arc::clone(node.vms.engine());
+    let here = node.cluster.here();
+    blocking(move || {
+        let candidates = present.without(&downloading);
+        let records = [earlier_records, records(&engine)?];
+        free_unused(&engine, &state, here, candidates, &in_flight, &records)
+    })
+    .await
+}
+
+fn list_files(layout: &Layout) -> io::Result<FileSet> {
+    let mut images = names(&layout.images(), "")?;
+    images.retain(|name| !name.ends_with(".part"));
+    Ok(FileSet {
+        bases: names(&layout.bases(), "")?,
+        streams: names(&layout.streams(), "")?,
+        layers: names(&layout.layers(), ".qcow2")?,
+        images,
+    })
+}
+
+/// Removes the `candidates` that nothing refers to, and trims the others. `records` were read before and after `state`.
+fn free_unused(
+    engine: &Engine,
+    state: &State,
+    node: NodeId,
+    candidates: FileSet,
+    in_flight: &BTreeSet<OperationId>,
+    records: &[BTreeMap<String, VmRecord>; 2],
+) -> Result<(), SweepError> {
+    let layout = &engine.layout;
+    let forgotten = state.forgotten.as_ref();
+    // Files that are complete, and that no running operation has created.
+    let settled = unreferenced(&candidates, &FileSet::default(), in_flight, forgotten).bases;
+
+    let mut free = candidates;
+    for records in records {
+        let referenced = referenced(state, node, records);
+        free = unreferenced(&free, &referenced, in_flight, forgotten);
+    }
+    if let Some(forgotten) = forgotten {
+        free.images
+            .retain(|image| !is_of(forgotten, &layout.images().join(image)));
+    }
+    remove_files(layout, free)?;
+
+    let mut known = known_files(state, node);
+    known.retain(|file| settled.contains(&file.0));
+    if !known.is_empty() {
+        let records = records.iter().flat_map(BTreeMap::values);
+        trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
+    }
+    Ok(())
+}
+
+fn remove_files(layout: &Layout, files: FileSet) -> io::Result<()> {
+    let folders = [
+        (layout.bases(), files.bases, ""),
+        (layout.streams(), files.streams, ""),
+        (layout.layers(), files.layers, ".qcow2"),
+        (layout.images(), files.images, ""),
+    ];
+    for (folder, names, ending) in folders {
+        for name in names {
+            tracing::debug!(folder = %folder.display(), name, "removing a file that nothing refers to");
+            match fs::remove_file(folder.join(format!("{name}{ending}"))) {
+                // Another task may have removed the file in the meantime.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
             }
+            failpoint::reached("remove.file-removed");
         }
-        let mut known = known_files(&state, id);
-        known.retain(|file| settled.contains(&file.0));
-        if !known.is_empty() {
-            let records = records.iter().flat_map(BTreeMap::values);
-            trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
-        }
-        Ok(())
-    };
-    blocking(sweep).await
+    }
+    Ok(())
 }
 
 /// Runs blocking file operations outside the async runtime's threads.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, SweepError> + Send + 'static,
 ) -> Result<T, SweepError> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(io::Error::other)?
+    crate::blocking::blocking(move || Ok(work())).await?
 }
 
 /// Reads the records of all VMs on this node, by VM id.

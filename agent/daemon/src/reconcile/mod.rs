@@ -36,8 +36,8 @@ const PACE: Duration = Duration::from_millis(10);
 /// Interval of rounds without news.
 const TICK: Duration = Duration::from_secs(1);
 
-/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`], because
-/// the operations of that agent keep their files until they are completed.
+/// Time until the first search for unused files, which finds what a killed agent left. It doubles up to [`SWEEP`],
+/// because the operations of that agent keep their files until they are completed.
 const FIRST_SWEEP: Duration = Duration::from_secs(2);
 /// Interval of the regular search. Deletions start a search at once.
 const SWEEP: Duration = Duration::from_secs(60);
@@ -78,9 +78,9 @@ pub async fn sweep_periodically(node: Arc<Node>) {
 /// Sends identities to running guests that have none yet: guests that were booted, and guests from an earlier agent.
 /// Forks get theirs as soon as they run.
 fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
-    for (id, seen) in &observed.vms {
+    for (id, status) in &observed.vms {
         let (VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot }) =
-            seen.phase
+            status.phase
         else {
             continue;
         };
@@ -97,8 +97,8 @@ fn introduce(node: &Node, state: &State, observed: &plan::Observed) {
 /// Reports steps that failed while a guest applied its identity, unless the state has them. Later steps, such as hooks,
 /// end after the fork was answered.
 fn report_steps(node: &Arc<Node>, state: &State, observed: &plan::Observed) {
-    for (id, seen) in &observed.vms {
-        let (VmPhase::Running { boot } | VmPhase::Paused { boot }) = seen.phase else {
+    for (id, status) in &observed.vms {
+        let (VmPhase::Running { boot } | VmPhase::Paused { boot }) = status.phase else {
             continue;
         };
         let (Some(vm), Some(handle)) = (state.vms.get(id), node.vms.get(*id)) else {
@@ -143,20 +143,12 @@ pub async fn run(node: Arc<Node>) {
         };
         let actions = plan::plan(&state, node.cluster.here(), now, &observed);
         metrics::planned(begun.elapsed());
+
         for action in actions {
             execute::execute(&node, &state, action);
         }
-        node.egress.changed.notify_one();
-        introduce(&node, &state, &observed);
-        if observed.caught_up {
-            node.attacher.tend(&state);
-        }
-        report_steps(&node, &state, &observed);
-        if !node.cancel.is_cancelled() {
-            node.ports.compare(&state, &node.vms);
-            report_ports(&node, &state);
-        }
-        node.operations.discard_stale(&state).await;
+        tend(&node, &state, &observed).await;
+
         // Collect further changes for one round. Otherwise, under many writes, each change would cause its own round.
         if had_news {
             sleep(PACE).await;
@@ -168,4 +160,19 @@ pub async fn run(node: Arc<Node>) {
             () = next_tick(TICK) => false,
         };
     }
+}
+
+/// Does the work of a round that needs no plan: egress rules, identities, attachments, ports and prepared operations.
+async fn tend(node: &Arc<Node>, state: &Arc<State>, observed: &plan::Observed) {
+    node.egress.changed.notify_one();
+    introduce(node, state, observed);
+    if observed.caught_up {
+        node.attacher.tend(state);
+    }
+    report_steps(node, state, observed);
+    if !node.cancel.is_cancelled() {
+        node.ports.compare(state, &node.vms);
+        report_ports(node, state);
+    }
+    node.operations.discard_stale(state).await;
 }

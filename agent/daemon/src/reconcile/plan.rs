@@ -10,9 +10,9 @@ mod operations;
 mod snapshots;
 mod vm;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
-use domain::{Millis, NodeId, ObjectId, OperationState, State, Vm};
+use domain::{ImageId, Millis, NodeId, ObjectId, OperationState, SnapshotId, State, Vm, VmReport};
 
 use self::{
     operations::{plan_operations, taken_by_operations},
@@ -34,108 +34,169 @@ pub struct Now {
 
 /// Returns the actions for `node`.
 pub fn plan(state: &State, node: NodeId, now: Now, observed: &Observed) -> Vec<Action> {
-    let mut actions = Vec::new();
-    let mut reports = Vec::new();
-    // What this node lacks: images, verified files of its snapshots, and snapshots that only other nodes have.
-    let mut wanted_images = BTreeSet::new();
-    let mut wanted_snapshots = BTreeSet::new();
-    let mut far_snapshots = BTreeSet::new();
+    let mut planner = Planner {
+        state,
+        node,
+        observed,
+        actions: Vec::new(),
+        reports: Vec::new(),
+        missing_images: BTreeSet::new(),
+        missing_snapshots: BTreeSet::new(),
+        awaited_snapshots: BTreeSet::new(),
+    };
 
     let taken = taken_by_operations(state, node);
-    let is_free = |vm: &&Arc<Vm>| !taken.contains(&vm.id);
-    for vm in observed
-        .scope
-        .vms_of(state, node)
-        .into_iter()
-        .filter(is_free)
-    {
-        let missing = vm
+    for vm in observed.scope.vms_of(state, node) {
+        if !taken.contains(&vm.id) {
+            planner.advance_vm(vm, now.host);
+        }
+    }
+    planner.destroy_deleted_vms();
+    planner.fetch_missing();
+    planner.run_operations(now.cluster);
+    planner.tend_snapshots();
+    planner.report_vms();
+    planner.collect_deleted();
+    planner.actions
+}
+
+/// A plan in the making. Its first steps note what they lack, and later steps provide it.
+struct Planner<'a> {
+    state: &'a State,
+    node: NodeId,
+    observed: &'a Observed,
+    actions: Vec<Action>,
+    reports: Vec<VmReport>,
+    missing_images: BTreeSet<ImageId>,
+    /// Needed snapshots that only other nodes have.
+    missing_snapshots: BTreeSet<SnapshotId>,
+    /// Snapshots that a VM or an operation waits for. They are verified or synced first.
+    awaited_snapshots: BTreeSet<SnapshotId>,
+}
+
+impl Planner<'_> {
+    /// Plans the next step of a VM. `now` is the host's time.
+    fn advance_vm(&mut self, vm: &Vm, now: Millis) {
+        let status = self.observed.vms.get(&vm.id);
+        if !self.observed.caught_up && status.is_none_or(|status| status.held) {
+            // The VM may live on another node by now.
+            return;
+        }
+
+        // This includes VMs that have left their group: `Plug` then disconnects the card.
+        let is_plugged = self.observed.plugged.contains(&vm.id);
+        if !is_plugged && status.is_some_and(|status| status.has_group_card && has_process(status))
+        {
+            self.actions.push(Action::Plug(vm.id));
+        }
+
+        let step = plan_vm(self.state, vm, status, now);
+        self.reports.extend(step.report);
+        if let Some(action) = step.action {
+            self.add_if_ready(vm, action);
+        }
+    }
+
+    /// Adds an action on a VM, unless it is a start that must wait for files or devices.
+    fn add_if_ready(&mut self, vm: &Vm, action: Action) {
+        let missing_image = vm
             .spec
             .images()
-            .find(|image| !observed.images.contains(image));
-        let seen = observed.vms.get(&vm.id);
-        if !observed.caught_up && seen.is_none_or(|seen| seen.held) {
-            // The VM may live on another node by now.
-            continue;
-        }
-        // This includes VMs that have left their group: `Plug` then disconnects the card.
-        let is_plugged = observed.plugged.contains(&vm.id);
-        if !is_plugged && seen.is_some_and(|seen| seen.has_group_card && has_process(seen)) {
-            actions.push(Action::Plug(vm.id));
-        }
-        let step = plan_vm(state, vm, seen, now.host);
-        reports.extend(step.report);
-        match step.action {
-            Some(Action::Boot { .. } | Action::Restore { .. }) if missing.is_some() => {
-                wanted_images.extend(missing);
+            .find(|image| !self.observed.images.contains(image));
+        match action {
+            Action::Boot { .. } | Action::Restore { .. } if missing_image.is_some() => {
+                self.missing_images.extend(missing_image);
             }
-            Some(Action::Boot { .. }) if state.lacks_devices(vm) => {}
+            Action::Boot { .. } if self.state.lacks_devices(vm) => {}
             // An outdated state may name devices that another VM or the host has by now.
-            Some(Action::Boot { .. }) if vm.spec.has_devices() && !observed.caught_up => {}
-            Some(Action::Restore { snapshot, .. }) if is_elsewhere(state, node, snapshot) => {
-                far_snapshots.insert(snapshot);
+            Action::Boot { .. } if vm.spec.has_devices() && !self.observed.caught_up => {}
+            Action::Restore { snapshot, .. } if is_elsewhere(self.state, self.node, snapshot) => {
+                self.missing_snapshots.insert(snapshot);
             }
-            Some(Action::Restore { snapshot, .. }) if !observed.is_usable(snapshot) => {
-                wanted_snapshots.insert(snapshot);
+            Action::Restore { snapshot, .. } if !self.observed.is_usable(snapshot) => {
+                self.awaited_snapshots.insert(snapshot);
             }
-            Some(action) => actions.push(action),
-            None => {}
+            action => self.actions.push(action),
         }
     }
-    for (id, seen) in observed.vms.iter().filter(|(_, seen)| !seen.busy) {
-        // A VM that the state does not contain may be newer than a restored state. So it is destroyed only if there is
-        // a tombstone.
-        let is_left = || {
-            let left = state.tombstones.get(&ObjectId::Left(*id));
-            left.is_some_and(|left| left.nodes.contains(&node))
-        };
-        let is_gone = state.tombstones.contains_key(&ObjectId::Vm(*id)) || is_left();
-        if is_gone && seen.phase != VmPhase::Unknown {
-            actions.push(Action::Destroy(*id));
+
+    /// Destroys only VMs with a tombstone: a VM that the state does not contain may be newer than a restored state.
+    fn destroy_deleted_vms(&mut self) {
+        let tombstones = &self.state.tombstones;
+        for (id, status) in &self.observed.vms {
+            if status.busy || status.phase == VmPhase::Unknown {
+                continue;
+            }
+            let has_left = tombstones
+                .get(&ObjectId::Left(*id))
+                .is_some_and(|left| left.nodes.contains(&self.node));
+            if has_left || tombstones.contains_key(&ObjectId::Vm(*id)) {
+                self.actions.push(Action::Destroy(*id));
+            }
         }
     }
-    for missing in missing_copies(state, node, observed) {
-        match missing {
-            Missing::Image(image) => wanted_images.insert(image),
-            Missing::Snapshot(snapshot) => far_snapshots.insert(snapshot),
-        };
+
+    /// Fetches what VMs and copies of snapshots need, unless it is already being fetched.
+    fn fetch_missing(&mut self) {
+        for missing in missing_copies(self.state, self.node, self.observed) {
+            match missing {
+                Missing::Image(image) => self.missing_images.insert(image),
+                Missing::Snapshot(snapshot) => self.missing_snapshots.insert(snapshot),
+            };
+        }
+
+        for image in self.missing_images.difference(&self.observed.fetching) {
+            self.actions.push(Action::FetchImage(*image));
+        }
+        for snapshot in self.missing_snapshots.difference(&self.observed.coming) {
+            self.actions.push(Action::FetchSnapshot(*snapshot));
+        }
     }
-    for image in wanted_images.difference(&observed.fetching) {
-        actions.push(Action::FetchImage(*image));
+
+    /// Starts and gives up operations. `now` is the cluster time.
+    fn run_operations(&mut self, now: Millis) {
+        let actions = plan_operations(self.state, self.node, now, self.observed);
+        self.actions.extend(actions);
+
+        for operation in self.state.operations.values() {
+            if operation.state == OperationState::Open && self.state.has_part(operation, self.node)
+            {
+                self.awaited_snapshots.insert(operation.snapshot);
+            }
+        }
     }
-    for snapshot in far_snapshots.difference(&observed.coming) {
-        actions.push(Action::FetchSnapshot(*snapshot));
+
+    fn tend_snapshots(&mut self) {
+        let awaited = &self.awaited_snapshots;
+        let actions = plan_snapshots(self.state, self.node, self.observed, awaited);
+        self.actions.extend(actions);
     }
-    actions.extend(plan_operations(state, node, now.cluster, observed));
-    wanted_snapshots.extend(
-        state
-            .operations
-            .values()
-            .filter(|operation| operation.state == OperationState::Open)
-            .filter(|operation| state.has_part(operation, node))
-            .map(|operation| operation.snapshot),
-    );
-    actions.extend(plan_snapshots(state, node, observed, &wanted_snapshots));
-    if !reports.is_empty() {
-        actions.push(Action::Report(reports));
+
+    fn report_vms(&mut self) {
+        let reports = std::mem::take(&mut self.reports);
+        if !reports.is_empty() {
+            self.actions.push(Action::Report(reports));
+        }
     }
-    let gone: Vec<ObjectId> = state
-        .tombstones
-        .iter()
-        .filter(|(id, tombstone)| tombstone.nodes.contains(&node) && !is_in_use(**id, observed))
-        .map(|(id, _)| *id)
-        .collect();
-    if !gone.is_empty() {
-        actions.push(Action::Collect(gone));
+
+    fn collect_deleted(&mut self) {
+        let mut unused = Vec::new();
+        for (id, tombstone) in self.state.tombstones.iter() {
+            if tombstone.nodes.contains(&self.node) && !is_in_use(*id, self.observed) {
+                unused.push(*id);
+            }
+        }
+        if !unused.is_empty() {
+            self.actions.push(Action::Collect(unused));
+        }
     }
-    actions
 }
 
 /// True if a VM has a process, and no action on the VM is running.
-fn has_process(seen: &VmStatus) -> bool {
-    !seen.busy
+fn has_process(status: &VmStatus) -> bool {
+    !status.busy
         && matches!(
-            seen.phase,
+            status.phase,
             VmPhase::Booting { .. } | VmPhase::Running { .. } | VmPhase::Paused { .. }
         )
 }

@@ -5,11 +5,14 @@
 
 use std::time::Duration;
 
-use domain::NodeId;
+use domain::{NodeId, VmId};
 use tokio::time::{sleep, timeout};
 use trust::identity::DataDir;
 
-use crate::{node::Node, vms::command::VmCommand};
+use crate::{
+    node::Node,
+    vms::{VmHandle, command::VmCommand},
+};
 
 /// How long the processes of abandoned VMs may take to end.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,9 +43,12 @@ pub async fn depart(node: &Node, data: &DataDir, reported_by: Option<NodeId>) ->
         tracing::error!(error = %client::failure::chain(&error), "cannot record that this node was removed; \
          the next start will learn of it again");
     }
-    end_given_up(node).await;
+    end_abandoned(node).await;
+
     let own = &node.cluster.identity;
-    let (name, number, cluster) = (&own.name, own.node, own.cluster);
+    let name = &own.name;
+    let number = own.node;
+    let cluster = own.cluster;
     let by = match reported_by {
         Some(by) => format!(", as node {by} says"),
         None => String::new(),
@@ -76,36 +82,37 @@ pub async fn remove_cgroup(node: &Node) {
     }
 }
 
-async fn end_given_up(node: &Node) {
-    let Some(removed) = node
+async fn end_abandoned(node: &Node) {
+    let Some(abandoned) = node
         .cluster
         .state()
         .removed
         .get(&node.cluster.here())
-        .cloned()
+        .map(|removed| Vec::from_iter(removed.vms.keys().copied()))
     else {
         return;
     };
-    let given_up = || {
-        let all = node.vms.all().into_iter();
-        all.filter(|(vm, handle)| removed.vms.contains_key(vm) && handle.pid() != 0)
-    };
-    if given_up().next().is_none() {
-        return;
-    }
-    for (vm, handle) in given_up() {
+
+    for (vm, handle) in with_process(node, &abandoned) {
         tracing::warn!(%vm, "ending a VM that was abandoned with this node; its files stay");
         // If the VM's task no longer takes commands, the loop below still waits for the process.
         let _gone = handle.tell(VmCommand::Kill).await;
     }
+
     let ended = async {
-        while given_up().next().is_some() {
+        while with_process(node, &abandoned).next().is_some() {
             sleep(POLL_INTERVAL).await;
         }
     };
     if timeout(TIMEOUT, ended).await.is_err() {
         tracing::error!("VMs that were abandoned with this node do not end");
     }
+}
+
+/// Those of `vms` that still have a process.
+fn with_process(node: &Node, vms: &[VmId]) -> impl Iterator<Item = (VmId, VmHandle)> {
+    let all = node.vms.all().into_iter();
+    all.filter(|(vm, handle)| vms.contains(vm) && handle.pid() != 0)
 }
 
 /// Process ids of the running VMs. Forks that were only prepared do not count: they end with the agent.

@@ -53,7 +53,8 @@ impl Watched {
         if is_used || cpu.saturating_sub(self.cpu) > (now - self.checked).mul_f64(BUSY) {
             self.idle_since = now;
         }
-        (self.checked, self.cpu) = (now, cpu);
+        self.checked = now;
+        self.cpu = cpu;
         now - self.idle_since
     }
 }
@@ -73,50 +74,66 @@ async fn check(
     node: &Arc<Node>,
     before: &BTreeMap<(VmId, u64), Watched>,
 ) -> BTreeMap<(VmId, u64), Watched> {
-    let (state, used) = (node.cluster.state(), node.activity.forget_ended());
-    let (mut after, mut begun) = (BTreeMap::new(), 0);
-    let runs = |vm: &&Arc<Vm>| vm.power == Power::Running && vm.phase == Phase::Running;
-    for vm in state.vms.active_of(node.cluster.here()).filter(runs) {
-        let serving = &vm.serving;
-        let pauses_at = serving
-            .sandbox
-            .as_ref()
-            .filter(|one| one.pauses)
-            .map(|one| one.ends_at);
-        if pauses_at.is_none() && serving.sleep_after.is_none() {
+    let state = node.cluster.state();
+    let used = node.activity.forget_ended();
+    let mut after = BTreeMap::new();
+    let mut begun = 0;
+
+    for vm in state.vms.active_of(node.cluster.here()) {
+        let runs = vm.power == Power::Running && vm.phase == Phase::Running;
+        let can_sleep = pauses_at(vm).is_some() || vm.serving.sleep_after.is_some();
+        if !runs || !can_sleep {
             continue;
         }
         // The process may have just ended.
         let Ok(cpu) = cpu_time(node.vms.pid_of(vm.id)) else {
             continue;
         };
-        let (now, key) = (Instant::now(), (vm.id, vm.boot));
+
+        let now = Instant::now();
+        let key = (vm.id, vm.boot);
         let mut watched = before.get(&key).copied().unwrap_or(Watched::new(now, cpu));
         let is_used = used.binary_search(&vm.id).is_ok() || state.has_operation(vm.id);
         let idle = units::millis(watched.check(now, cpu, is_used));
-        if begun < AT_ONCE && now >= watched.not_before && !state.has_operation(vm.id) {
-            let is_idle = serving.sleep_after.is_some_and(|time| idle >= time);
-            // While the turn is held, new calls wait. They then find the operation, and wake the VM after it.
-            let turn = is_idle
-                .then(|| node.activity.turn_if_unused(vm.id))
-                .flatten();
-            let has_timed_out = pauses_at.is_some_and(|end| end <= node.cluster.now());
-            if turn.is_some() || has_timed_out {
-                if has_timed_out && serving.sandbox.as_ref().is_some_and(|one| one.drops_memory) {
-                    // A slow guest must not delay the other VMs.
-                    let stopping = stop(Arc::clone(node), Arc::clone(vm));
-                    node.tasks
-                        .spawn(node.cancel.clone().run_until_cancelled_owned(stopping));
-                } else {
-                    suspend(node, vm).await;
-                }
-                watched.not_before = now + RETRY_PAUSE;
-                begun += 1;
-            }
+
+        let may_begin = begun < AT_ONCE && now >= watched.not_before && !state.has_operation(vm.id);
+        if may_begin && sleep_if_due(node, vm, idle).await {
+            watched.not_before = now + RETRY_PAUSE;
+            begun += 1;
         }
         after.insert(key, watched);
     }
     after
+}
+
+/// The time at which a sandbox times out, if it pauses then.
+fn pauses_at(vm: &Vm) -> Option<Millis> {
+    let sandbox = vm.serving.sandbox.as_ref()?;
+    sandbox.pauses.then_some(sandbox.ends_at)
+}
+
+/// Begins to put a VM to sleep if it has been `idle` long enough or has timed out. Returns `false` if it is not due.
+async fn sleep_if_due(node: &Arc<Node>, vm: &Arc<Vm>, idle: Millis) -> bool {
+    let is_idle = vm.serving.sleep_after.is_some_and(|time| idle >= time);
+    // While the turn is held, new calls wait. They then find the operation, and wake the VM after it.
+    let turn = is_idle
+        .then(|| node.activity.turn_if_unused(vm.id))
+        .flatten();
+    let has_timed_out = pauses_at(vm).is_some_and(|end| end <= node.cluster.now());
+    if turn.is_none() && !has_timed_out {
+        return false;
+    }
+
+    let sandbox = vm.serving.sandbox.as_ref();
+    if has_timed_out && sandbox.is_some_and(|sandbox| sandbox.drops_memory) {
+        // A slow guest must not delay the other VMs.
+        let stopping = stop(Arc::clone(node), Arc::clone(vm));
+        node.tasks
+            .spawn(node.cancel.clone().run_until_cancelled_owned(stopping));
+    } else {
+        suspend(node, vm).await;
+    }
+    true
 }
 
 /// Stops a sandbox that has timed out. If its guest does not write its cached data, the sandbox is suspended: that data
@@ -126,6 +143,7 @@ async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
         return;
     };
     let flushed = timeout(FLUSH_TIMEOUT, flush(handle.guest())).await;
+
     // Meanwhile, a client may have extended the time-out, or paused or forked the sandbox.
     let state = node.cluster.state();
     let is_unchanged = state
@@ -138,6 +156,7 @@ async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
     if !is_unchanged || !is_due || state.has_operation(vm.id) {
         return;
     }
+
     if let Err(error) = flushed.unwrap_or_else(|late| Err(io::Error::from(late))) {
         tracing::warn!(vm = vm.name, %error, "a sandbox did not write its cached data; pausing it with its memory");
         return suspend(&node, &vm).await;

@@ -12,6 +12,7 @@ use std::{
 use domain::{FileId, NodeId, OperationKind, OperationState, State, VmSource};
 use qemu::{
     bases::Bases,
+    memory_map::MemoryMap,
     names::{BaseName, StreamName},
     page_set::PageSet,
     record::VmRecord,
@@ -22,17 +23,20 @@ use crate::storage::names::base_name;
 /// The files of memory whose uses `node` knows completely: it holds every snapshot that has them, and each VM on
 /// another node needs no more of them than one of these snapshots.
 pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
-    let (mut files, mut unknown) = (BTreeMap::new(), BTreeSet::<FileId>::new());
+    let mut files = BTreeMap::new();
+    let mut unknown = BTreeSet::<FileId>::new();
     for snapshot in state.snapshots.values() {
         let Some(content) = &snapshot.content else {
             continue;
         };
         let memory = content.memory().map(|used| used.file);
-        match snapshot.nodes.contains(&node) && !content.is_flat() {
-            true => files.extend(memory.map(|file| (file, snapshot.lineage))),
-            false => unknown.extend(memory),
+        if snapshot.nodes.contains(&node) && !content.is_flat() {
+            files.extend(memory.map(|file| (file, snapshot.lineage)))
+        } else {
+            unknown.extend(memory)
         }
     }
+
     // Lineages with a VM that may need anything.
     let mut unsettled = BTreeSet::new();
     for vm in state.vms.values() {
@@ -50,12 +54,14 @@ pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
             unsettled.insert(vm.lineage);
         }
     }
+
     // A VM that is being moved has files that the state does not show.
     let moves = state
         .operations
         .values()
         .filter(|one| one.kind == OperationKind::Move && one.state == OperationState::Open);
     unsettled.extend(moves.filter_map(|one| Some(state.vms.get(&one.vm?)?.lineage)));
+
     files.retain(|file, lineage| !unknown.contains(file) && !unsettled.contains(lineage));
     files.into_keys().map(base_name).collect()
 }
@@ -74,21 +80,10 @@ pub(super) fn trim<'a>(
         .into_iter()
         .map(|file| (file, PageSet::default()))
         .collect();
-    let of_streams =
-        streams
-            .into_iter()
-            .filter_map(|stream| match bases.map_of(&StreamName(stream)) {
-                // A capture has failed and removed its stream, or the stream is damaged and can never be loaded.
-                Err(error)
-                    if matches!(
-                        error.kind(),
-                        io::ErrorKind::NotFound | io::ErrorKind::InvalidData
-                    ) =>
-                {
-                    None
-                }
-                other => other.transpose(),
-            });
+
+    let of_streams = streams
+        .into_iter()
+        .filter_map(|stream| loadable_map(bases, &StreamName(stream)).transpose());
     for map in records
         .flat_map(VmRecord::memory_maps)
         .map(Ok)
@@ -104,7 +99,17 @@ pub(super) fn trim<'a>(
             }
         }
     }
+
     // A file that no map has is deleted as a whole when nothing refers to it.
     let mut used = needed.iter().filter(|(_, pages)| !pages.is_empty());
     used.try_for_each(|(file, pages)| bases.trim(file, pages))
+}
+
+/// The memory map of a stream. `None` if it has none, or if the stream can never be loaded.
+fn loadable_map(bases: &Bases, stream: &StreamName) -> io::Result<Option<MemoryMap>> {
+    bases.map_of(stream).or_else(|error| match error.kind() {
+        // A capture has failed and removed its stream, or the stream is damaged.
+        io::ErrorKind::NotFound | io::ErrorKind::InvalidData => Ok(None),
+        _ => Err(error),
+    })
 }

@@ -21,8 +21,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 
 impl Fence {
     /// Returns the grant for `node`, whose renewal has just been recorded. `None` if this node is not the leader in
-    /// `term`, if no majority has confirmed its leadership within [`GRANT_TTL`], or if the VMs of `node` are being restored
-    /// elsewhere.
+    /// `term`, if no majority has confirmed its leadership within [`GRANT_TTL`], or if the VMs of `node` are being
+    /// restored elsewhere.
     pub fn answer(&self, node: NodeId, term: u64) -> Option<Answered> {
         let leading = (*self.leading.lock()).filter(|leading| leading.term == term)?;
         if self.given_up.lock().contains(&node) {
@@ -38,44 +38,47 @@ impl Fence {
     }
 }
 
-/// Grants run time, and restores the VMs of lost nodes, whenever this node is the leader. `candidates` returns the nodes
-/// that can be given work. Runs until `cancel`.
+/// Grants run time, and restores the VMs of lost nodes, whenever this node is the leader. `candidates` returns the
+/// nodes that can be given work. Runs until `cancel`.
 pub async fn lead(
     fence: Arc<Fence>,
     cluster: Arc<Cluster>,
     candidates: impl Fn() -> Vec<Candidate>,
     cancel: CancellationToken,
 ) {
-    let mut led: Option<(u64, Instant)> = None;
-    let mut looked = Instant::now();
+    let mut leadership: Option<(u64, Instant)> = None;
+    let mut last_round = Instant::now();
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
             () = next_tick(cluster.interval(PAUSE)) => {}
         }
-        let stood_still = looked.elapsed() > STOOD_STILL;
-        looked = Instant::now();
+
+        let stood_still = last_round.elapsed() > STOOD_STILL;
+        last_round = Instant::now();
         let status = cluster.raft.status();
         if status.leader != Some(cluster.here()) || stood_still {
             // After a suspension, this node cannot tell which nodes were silent. So it starts to measure their silence
             // anew.
-            led = None;
+            leadership = None;
             fence.set_leading(None);
             continue;
         }
-        let since = match led {
+        let since = match leadership {
             Some((term, since)) if term == status.term => since,
             _ => Instant::now(),
         };
-        led = Some((status.term, since));
-        let concerned = cluster.state().nodes_with_ha();
-        if concerned.is_empty() {
+        leadership = Some((status.term, since));
+
+        let nodes_with_ha = cluster.state().nodes_with_ha();
+        if nodes_with_ha.is_empty() {
             continue;
         }
         if let Some(leading) = cluster.raft.confirm_leading().await {
             fence.set_leading(Some(leading));
         }
-        for other in concerned
+
+        for other in nodes_with_ha
             .into_iter()
             .filter(|other| *other != cluster.here())
         {
@@ -107,15 +110,15 @@ async fn restore_if_lost(
     cancel: &CancellationToken,
 ) {
     let Lost { node, term, since } = lost;
-    let is_lost = || cluster.heartbeats.silent_for(node, since) >= GRANT_TTL + MARGIN;
     let candidates = candidates();
-    if !is_lost() || !cluster.state().would_restore(node, &candidates) {
+    if !is_lost(cluster, node, since) || !cluster.state().would_restore(node, &candidates) {
         return;
     }
+
     fence.given_up.lock().insert(node);
     // Check again after the entry in `given_up`. Renewals are recorded before they are answered, so a renewal that was
     // answered with a grant before that entry is visible here.
-    if is_lost() {
+    if is_lost(cluster, node, since) {
         let silent_for = cluster.heartbeats.unheard_for(node).unwrap_or_default();
         let command = RestoreVms {
             node,
@@ -131,6 +134,11 @@ async fn restore_if_lost(
         settle(cluster, command, term, cancel).await;
     }
     fence.given_up.lock().remove(&node);
+}
+
+/// True if the last grant to `node` has certainly expired. This node has been the leader since `since`.
+fn is_lost(cluster: &Cluster, node: NodeId, since: Instant) -> bool {
+    cluster.heartbeats.silent_for(node, since) >= GRANT_TTL + MARGIN
 }
 
 /// Proposes `command` until its outcome is known, or this node is no longer the leader in `term`. In the latter case, a

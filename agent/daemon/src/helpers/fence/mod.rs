@@ -7,8 +7,8 @@
 //!
 //! - A node sends a heartbeat at `s`, by its own clock. The leader answers how long ago (`age`) a majority
 //!   confirmed its leadership, which was at `s - age` or later. The node's VMs may run until `s - age + GRANT_TTL`.
-//! - The leader gives up a node that has been silent for [`GRANT_TTL`] and [`MARGIN`]. By then, its last grant to that node
-//!   has expired. From then on it grants that node nothing until its proposal to restore the VMs has been applied.
+//! - The leader gives up a node that has been silent for [`GRANT_TTL`] and [`MARGIN`]. By then, its last grant to that
+//!   node has expired. From then on it grants that node nothing until its proposal to restore the VMs has been applied.
 //! - A new leader was elected after every `s - age` of earlier leaders, and waits for the same time before it gives up
 //!   a node.
 //! - To start a VM, or to continue a stopped one, a node needs a grant, and a state at least as new as the leader's at
@@ -76,6 +76,10 @@ pub fn boottime() -> u64 {
     seconds.saturating_mul(1_000_000_000).saturating_add(rest)
 }
 
+fn nanos(span: Duration) -> u64 {
+    u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
+}
+
 /// A leader's permission to run VMs with HA.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct Grant {
@@ -133,7 +137,7 @@ pub struct Fence {
     /// The watched VMs, and whether each is stopped, from the watchdog's last answer.
     known: Mutex<BTreeMap<String, bool>>,
     /// Notified when a new grant must be sent to the watchdog.
-    rung: Notify,
+    new_grant: Notify,
     /// The last confirmation of the leadership by a majority, while this node is the leader.
     leading: Mutex<Option<Leading>>,
     /// Nodes that get no grants, because their VMs are being restored elsewhere.
@@ -149,10 +153,10 @@ struct Link {
 impl Link {
     async fn ask(&mut self, order: &Order) -> io::Result<Answer> {
         self.writer.write_all(&line(order)?).await?;
-        let mut said = String::new();
-        match self.reader.read_line(&mut said).await? {
+        let mut answer = String::new();
+        match self.reader.read_line(&mut answer).await? {
             0 => Err(io::Error::other("the watchdog has ended")),
-            _ => read(&said),
+            _ => read(&answer),
         }
     }
 }
@@ -173,7 +177,7 @@ impl Fence {
             grant: watch::Sender::default(),
             link: tokio::sync::Mutex::default(),
             known: Mutex::default(),
-            rung: Notify::new(),
+            new_grant: Notify::new(),
             leading: Mutex::default(),
             given_up: Mutex::default(),
         }
@@ -185,7 +189,6 @@ impl Fence {
 
     /// Applies the leader's answer to a renewal that was sent at `sent`, see [`boottime`].
     pub fn granted(&self, sent: u64, answered: Answered) {
-        let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         let until = sent
             .saturating_sub(nanos(answered.age))
             .saturating_add(nanos(GRANT_TTL));
@@ -198,7 +201,7 @@ impl Fence {
             is_news
         });
         if is_news {
-            self.rung.notify_one();
+            self.new_grant.notify_one();
         }
     }
 
@@ -208,10 +211,10 @@ impl Fence {
         let Ok(id) = vm.0.parse::<VmId>() else {
             return Ok(());
         };
-        let wants = |state: &State| state.vms.get(&id).is_some_and(|vm| vm.ha != Ha::Off);
-        if !wants(&self.state()) {
+        if self.state().vms.get(&id).is_none_or(|vm| vm.ha == Ha::Off) {
             return Ok(());
         }
+
         let granted = timeout(GRANTED_WITHIN, self.until_granted()).await;
         let (grant, state) = granted.map_err(|_| FenceError::Unconfirmed)?;
         match state.vms.get(&id) {
@@ -219,6 +222,7 @@ impl Fence {
             Some(_) => {}
             None => return Err(FenceError::Deleted),
         }
+
         self.send_until().await?;
         let vm = vm.0.clone();
         let known_until = grant.until;
@@ -259,12 +263,12 @@ impl Fence {
         // The first attempt may find that the known watchdog has just ended.
         for _ in 0..2 {
             let asked = async {
-                let mut there = match link.take() {
-                    Some(there) => there,
+                let mut connection = match link.take() {
+                    Some(connection) => connection,
                     None => self.reach().await?,
                 };
-                let answer = there.ask(&order).await?;
-                *link = Some(there);
+                let answer = connection.ask(&order).await?;
+                *link = Some(connection);
                 Ok::<_, io::Error>(answer)
             };
             match timeout(TIMEOUT, asked).await {
@@ -295,8 +299,8 @@ impl Fence {
     /// Connects to the running watchdog, or starts a new one. There must never be two: a VM watched by one must not be
     /// watched by the other.
     async fn reach(&self) -> io::Result<Link> {
-        if let Some(there) = self.connect().await? {
-            return Ok(there);
+        if let Some(connection) = self.connect().await? {
+            return Ok(connection);
         }
         self.watchdog.start([])?;
         let started = self.connect().await?;
@@ -332,12 +336,12 @@ pub struct FencedVm {
     pub is_over: bool,
 }
 
-/// Keeps all VMs with HA watched. `look` returns what is known of a VM, or `None` if the VM is not on this node. Runs
-/// until `cancel`.
+/// Keeps all VMs with HA watched. `observe` returns what is known of a VM, or `None` if the VM is not on this node.
+/// Runs until `cancel`.
 pub async fn run(
     fence: Arc<Fence>,
     cluster: Arc<Cluster>,
-    look: impl Fn(VmId) -> Option<FencedVm>,
+    observe: impl Fn(VmId) -> Option<FencedVm>,
     cancel: CancellationToken,
 ) {
     if let Err(error) = fence.find().await {
@@ -345,12 +349,12 @@ pub async fn run(
     }
     let mut published = fence.published.clone();
     loop {
-        if let Err(error) = compare(&fence, &cluster, &look).await {
+        if let Err(error) = compare(&fence, &cluster, &observe).await {
             tracing::warn!(%error, "cannot watch all VMs with high availability");
         }
         let news = async {
             tokio::select! {
-                () = fence.rung.notified() => {}
+                () = fence.new_grant.notified() => {}
                 _ = published.changed() => {}
             }
         };
@@ -371,27 +375,29 @@ const PACE: Duration = Duration::from_millis(20);
 async fn compare(
     fence: &Fence,
     cluster: &Cluster,
-    look: &impl Fn(VmId) -> Option<FencedVm>,
+    observe: &impl Fn(VmId) -> Option<FencedVm>,
 ) -> Result<(), FenceError> {
     let grant = *fence.grant.borrow();
     let Published { index, view: state } = fence.published.borrow().clone();
     // Only then is this node's knowledge of where VMs live as new as the grant.
     let is_current = !grant.is_past() && index >= grant.index;
     let known_until = grant.until;
+
     let here = state
         .vms
         .active_of(fence.node)
         .filter(|vm| vm.ha != Ha::Off);
-    let meant: Vec<VmId> = here.map(|vm| vm.id).collect();
-    if meant.is_empty() && (fence.known.lock().is_empty() || fence.link.lock().await.is_none()) {
+    let with_ha: Vec<VmId> = here.map(|vm| vm.id).collect();
+    if with_ha.is_empty() && (fence.known.lock().is_empty() || fence.link.lock().await.is_none()) {
         // Closes the link: the watchdog ends when no agent is connected and it watches nothing.
         *fence.link.lock().await = None;
         return Ok(());
     }
+
     fence.send_until().await?;
     let known = fence.known.lock().clone();
-    for id in &meant {
-        let Some(fenced_vm) = look(*id) else {
+    for id in &with_ha {
+        let Some(fenced_vm) = observe(*id) else {
             continue;
         };
         let vm = id.to_string();
@@ -400,8 +406,9 @@ async fn compare(
             continue;
         }
         // A VM that is just starting is registered by `admit`.
-        if let (Some(process), true, false) =
-            (fenced_vm.process, fenced_vm.runs, known.contains_key(&vm))
+        if let Some(process) = fenced_vm.process
+            && fenced_vm.runs
+            && !known.contains_key(&vm)
         {
             let watch = Order::Watch {
                 vm,
@@ -411,6 +418,7 @@ async fn compare(
             fence.order(watch).await?;
         }
     }
+
     for (vm, is_stopped) in known {
         let Ok(id) = vm.parse::<VmId>() else { continue };
         let found = state.vms.get(&id);
@@ -426,7 +434,8 @@ async fn compare(
         tracing::info!(?order, "deciding about a watched VM");
         fence.order(order).await?;
     }
-    report(fence, cluster, look, &state).await;
+
+    report(fence, cluster, observe, &state).await;
     Ok(())
 }
 
@@ -435,23 +444,24 @@ async fn compare(
 async fn report(
     fence: &Fence,
     cluster: &Cluster,
-    look: &impl Fn(VmId) -> Option<FencedVm>,
+    observe: &impl Fn(VmId) -> Option<FencedVm>,
     state: &State,
 ) {
     let known = fence.known.lock().clone();
-    let is_safe = |vm: &VmId| {
-        // A VM without a process is safe, too: its next start must pass `admit`.
-        let has_none = look(*vm).is_none_or(|fenced_vm| fenced_vm.is_over);
-        has_none || known.contains_key(&vm.to_string())
-    };
     let arming = state
         .vms
         .active_of(fence.node)
         .filter(|vm| vm.ha == Ha::Arming);
-    let vms: Vec<VmId> = arming.map(|vm| vm.id).filter(is_safe).collect();
+    let mut vms: Vec<VmId> = arming.map(|vm| vm.id).collect();
+    vms.retain(|vm| {
+        // A VM without a process is safe, too: its next start must pass `admit`.
+        let has_no_process = observe(*vm).is_none_or(|fenced_vm| fenced_vm.is_over);
+        has_no_process || known.contains_key(&vm.to_string())
+    });
     if vms.is_empty() {
         return;
     }
+
     let command = GuardVms {
         node: fence.node,
         vms,

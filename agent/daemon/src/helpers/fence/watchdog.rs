@@ -8,7 +8,10 @@
 use std::{
     collections::BTreeMap,
     io::{self, BufRead as _, BufReader, Write as _},
-    os::{fd::OwnedFd, unix::net::UnixStream},
+    os::{
+        fd::OwnedFd,
+        unix::net::{UnixListener, UnixStream},
+    },
     sync::Arc,
     thread,
     time::Duration,
@@ -70,7 +73,7 @@ struct State {
     until: u64,
     all: Vec<Watched>,
     /// True while an agent is connected.
-    is_led: bool,
+    has_agent: bool,
     /// True once the watchdog is ending.
     is_over: bool,
 }
@@ -140,8 +143,8 @@ impl State {
             Order::Resume { vm, known_until } => {
                 check_time(known_until)?;
                 self.signal(&vm, Signal::CONT)?;
-                let its = self.all.iter_mut().filter(|one| one.vm == vm);
-                its.for_each(|one| one.is_stopped = false);
+                let processes = self.all.iter_mut().filter(|one| one.vm == vm);
+                processes.for_each(|one| one.is_stopped = false);
             }
             Order::End { vm } => self.signal(&vm, Signal::KILL)?,
         }
@@ -157,15 +160,18 @@ impl State {
         if self.all.iter().any(|one| one.vm == vm && one.is_stopped) {
             return Err(OrderError::Undecided);
         }
-        let is_known = |one: &Watched| one.vm == vm && one.process.id() == process;
-        if self.all.iter().any(is_known) {
+        let is_known = self
+            .all
+            .iter()
+            .any(|one| one.vm == vm && one.process.id() == process);
+        if is_known {
             return Ok(());
         }
-        let held = Pidfd::open(process).map_err(OrderError::Open)?;
-        let held = held.ok_or(OrderError::Ended)?;
+        let pidfd = Pidfd::open(process).map_err(OrderError::Open)?;
+        let pidfd = pidfd.ok_or(OrderError::Ended)?;
         self.all.push(Watched {
             vm,
-            process: held,
+            process: pidfd,
             is_stopped: false,
         });
         check_time(known_until).inspect_err(|_| self.stop(|one| one.process.id() == process))
@@ -189,15 +195,46 @@ impl State {
 }
 
 fn check_time(until: u64) -> Result<(), OrderError> {
-    match boottime() < until {
-        true => Ok(()),
-        false => Err(OrderError::Expired),
+    if boottime() < until {
+        Ok(())
+    } else {
+        Err(OrderError::Expired)
     }
 }
 
 /// Runs the watchdog until no VM is watched and no agent is connected. The listening socket comes from the agent that
 /// started the process.
 pub fn run() -> anyhow::Result<()> {
+    raise_priority();
+
+    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC);
+    let shared = Arc::new(Shared {
+        state: Mutex::default(),
+        timer: timer.context("cannot create a timer")?,
+    });
+    // Do not end before the agent that started this process has connected.
+    shared.state.lock().has_agent = true;
+
+    let listener = given_listener().context("no listening socket was given")?;
+    let agents = Arc::clone(&shared);
+    thread::spawn(move || serve_agents(&agents, &listener));
+    let clock = Arc::clone(&shared);
+    thread::spawn(move || enforce_expiry(&clock));
+
+    loop {
+        thread::sleep(PAUSE);
+        let mut state = shared.state.lock();
+        state.inspect();
+        if state.all.is_empty() && !state.has_agent {
+            // An agent that connects now gets no answer, and starts another watchdog.
+            state.is_over = true;
+            return Ok(());
+        }
+    }
+}
+
+/// Lets the watchdog act in time on a host that is short of processors or memory.
+fn raise_priority() {
     if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
         say(format_args!(
             "cannot raise the watchdog's priority: {error}"
@@ -208,44 +245,26 @@ pub fn run() -> anyhow::Result<()> {
             "the kernel may kill the watchdog when memory is short: {error}"
         ));
     }
-    let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC);
-    let shared = Arc::new(Shared {
-        state: Mutex::default(),
-        timer: timer.context("cannot create a timer")?,
-    });
-    // Do not end before the agent that started this process has connected.
-    shared.state.lock().is_led = true;
-    let listener = given_listener().context("no listening socket was given")?;
-    let agents = Arc::clone(&shared);
-    thread::spawn(move || {
-        // One agent at a time: a host has only one.
-        for agent in listener.incoming() {
-            let talked = agent.and_then(|agent| talk(&agents, agent));
-            if let Err(error) = talked {
-                say(format_args!("cannot talk to an agent: {error}"));
-            }
-            agents.state.lock().is_led = false;
+}
+
+/// Serves one agent at a time: a host has only one.
+fn serve_agents(shared: &Shared, listener: &UnixListener) {
+    for agent in listener.incoming() {
+        if let Err(error) = agent.and_then(|agent| talk(shared, agent)) {
+            say(format_args!("cannot talk to an agent: {error}"));
         }
-    });
-    let clock = Arc::clone(&shared);
-    thread::spawn(move || {
-        let mut rings = [0; 8];
-        loop {
-            // `read` returns when the timer has expired.
-            match rustix::io::read(&clock.timer, &mut rings) {
-                Ok(_) => clock.state.lock().inspect(),
-                Err(error) => say(format_args!("cannot read the timer: {error}")),
-            }
-        }
-    });
+        shared.state.lock().has_agent = false;
+    }
+}
+
+/// Stops the watched VMs whenever their permission expires.
+fn enforce_expiry(shared: &Shared) {
+    let mut expirations = [0; 8];
     loop {
-        thread::sleep(PAUSE);
-        let mut state = shared.state.lock();
-        state.inspect();
-        if state.all.is_empty() && !state.is_led {
-            // An agent that connects now gets no answer, and starts another watchdog.
-            state.is_over = true;
-            return Ok(());
+        // `read` returns when the timer has expired.
+        match rustix::io::read(&shared.timer, &mut expirations) {
+            Ok(_) => shared.state.lock().inspect(),
+            Err(error) => say(format_args!("cannot read the timer: {error}")),
         }
     }
 }
@@ -258,10 +277,11 @@ fn talk(shared: &Shared, agent: UnixStream) -> io::Result<()> {
         if state.is_over {
             return Ok(());
         }
-        state.is_led = true;
+        state.has_agent = true;
     }
-    for said in BufReader::new(agent).lines() {
-        let order = read(&said?)?;
+
+    for text in BufReader::new(agent).lines() {
+        let order = read(&text?)?;
         let answer = {
             let mut state = shared.state.lock();
             let problem = match state.obey(order) {

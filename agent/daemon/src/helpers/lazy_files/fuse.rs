@@ -106,15 +106,12 @@ impl FuseFiles {
 
     /// Connects to an agent, and first sends it the state of all unfinished files. Returns `false` if the server is
     /// ending.
-    pub fn tell(&mut self, agent: Sender<ToAgent>) -> bool {
+    pub fn connect(&mut self, agent: Sender<ToAgent>) -> bool {
         if self.closed {
             return false;
         }
         self.agent = Some(agent);
-        let pairs = |ranges: Vec<Range<u64>>| {
-            let pairs = ranges.into_iter();
-            pairs.map(|range| (range.start, range.end)).collect()
-        };
+
         let coming = self.shown.values();
         let coming = coming.filter(|shown| shown.pages.stage() == Stage::Coming);
         let files = coming
@@ -135,7 +132,7 @@ impl FuseFiles {
     }
 
     /// Disconnects the agent.
-    pub fn leave(&mut self) {
+    pub fn disconnect(&mut self) {
         self.agent = None;
     }
 
@@ -151,10 +148,9 @@ impl FuseFiles {
     /// Removes finished files that no process uses any more. Returns `true` if the server can end: no agent is
     /// connected and no file is open. Without an agent, no process starts to use a file, and no pages arrive.
     pub fn tidy(&mut self) -> bool {
-        let is_over = |shown: &Shown| {
-            shown.opens == 0 && shown.ended.is_some_and(|at| at.elapsed() > LINGERS)
-        };
-        self.shown.retain(|_, shown| !is_over(shown));
+        self.shown.retain(|_, shown| {
+            shown.opens > 0 || shown.ended.is_none_or(|at| at.elapsed() <= LINGERS)
+        });
         self.agent.is_none() && self.shown.values().all(|shown| shown.opens == 0)
     }
 }
@@ -169,6 +165,13 @@ fn answer(part: &File, turns: Vec<Turn<ReplyData>>) {
             Turn::Wait(_) => {}
         }
     }
+}
+
+fn pairs(ranges: Vec<Range<u64>>) -> Vec<(u64, u64)> {
+    ranges
+        .into_iter()
+        .map(|range| (range.start, range.end))
+        .collect()
 }
 
 fn read(part: &File, bytes: Range<u64>, reply: ReplyData) {

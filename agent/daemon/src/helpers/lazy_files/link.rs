@@ -66,7 +66,7 @@ struct Link {
 struct File {
     here: Mutex<Here>,
     wanted: Mutex<VecDeque<Range<u64>>>,
-    rung: Notify,
+    new_request: Notify,
     shown: Mutex<Option<oneshot::Sender<Option<String>>>>,
 }
 
@@ -75,14 +75,14 @@ impl File {
         Self {
             here: Mutex::new(Here::none(size)),
             wanted: Mutex::default(),
-            rung: Notify::new(),
+            new_request: Notify::new(),
             shown: Mutex::default(),
         }
     }
 
     fn want(&self, range: Range<u64>) {
         self.wanted.lock().push_back(range);
-        self.rung.notify_one();
+        self.new_request.notify_one();
     }
 }
 
@@ -96,10 +96,10 @@ impl FilesByName {
         match message {
             ToAgent::Shows { files } => files.into_iter().for_each(|coming| self.find(coming)),
             ToAgent::Shown { file, problem } => {
-                let waits = self.get(&file).and_then(|file| file.shown.lock().take());
-                if let Some(waits) = waits {
+                let waiter = self.get(&file).and_then(|file| file.shown.lock().take());
+                if let Some(waiter) = waiter {
                     // The task that asked may have ended.
-                    let _gone = waits.send(problem);
+                    let _gone = waiter.send(problem);
                 }
             }
             ToAgent::Wanted { file, from, to } => {
@@ -197,6 +197,7 @@ impl Arriving {
             files: Arc::clone(&self.files),
             link: link.clone(),
         };
+
         let show = ToServer::Show {
             file: name.clone(),
             part: part.to_owned(),
@@ -212,13 +213,14 @@ impl Arriving {
                 return Err(ShowError(format!("the page server does not answer{tail}")));
             }
         }
-        let led = self.lead(&name, path);
-        led.map_err(|error| ShowError(format!("cannot create {path}: {error}")))?;
+
+        let placed = self.place_link(&name, path);
+        placed.map_err(|error| ShowError(format!("cannot create {path}: {error}")))?;
         Ok(served)
     }
 
     /// Creates the link at `path` to a shown file. Replaces an existing link.
-    fn lead(&self, name: &str, path: &str) -> io::Result<()> {
+    fn place_link(&self, name: &str, path: &str) -> io::Result<()> {
         let path = self.engine.layout.root().join(path);
         let mut new = path.clone().into_os_string();
         new.push(".new");
@@ -291,11 +293,10 @@ impl Arriving {
         let first = first.map_err(|_| io::Error::other("the server does not answer"))??;
         let first = first.ok_or_else(|| io::Error::other("the server has ended"))?;
         self.files.hear(first);
-        let (files, ended, cancel) = (
-            Arc::clone(&self.files),
-            gone.clone().drop_guard(),
-            self.cancel.clone(),
-        );
+
+        let files = Arc::clone(&self.files);
+        let ended = gone.clone().drop_guard();
+        let cancel = self.cancel.clone();
         self.tasks.spawn(async move {
             let _ended = ended;
             tokio::select! {
@@ -303,6 +304,7 @@ impl Arriving {
                 () = listen(&files, reader) => {}
             }
         });
+
         let ended = gone.clone();
         self.tasks.spawn(async move {
             tokio::select! {
@@ -339,8 +341,8 @@ async fn listen(files: &FilesByName, mut reader: BufReader<OwnedReadHalf>) {
 
 async fn send(mut messages: mpsc::Receiver<ToServer>, mut writer: OwnedWriteHalf) {
     while let Some(message) = messages.recv().await {
-        let said = async { writer.write_all(&line(&message)?).await };
-        if let Err(error) = said.await {
+        let written = async { writer.write_all(&line(&message)?).await };
+        if let Err(error) = written.await {
             tracing::warn!(%error, "cannot write to the page server");
             return;
         }
@@ -376,7 +378,10 @@ impl Served {
     pub async fn came(&self, bytes: Range<u64>) {
         self.file.here.lock().add(bytes.clone());
         let file = self.name.clone();
-        let (from, to) = (bytes.start, bytes.end);
+        let Range {
+            start: from,
+            end: to,
+        } = bytes;
         self.tell(ToServer::Here { file, from, to }).await;
     }
 
@@ -387,7 +392,7 @@ impl Served {
             match next {
                 Some(range) if self.lacking_of(range.clone()).is_empty() => {}
                 Some(range) => return range,
-                None => self.file.rung.notified().await,
+                None => self.file.new_request.notified().await,
             }
         }
     }

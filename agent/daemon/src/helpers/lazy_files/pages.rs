@@ -35,9 +35,10 @@ impl Here {
     /// the rest.
     pub fn add(&mut self, bytes: Range<u64>) {
         let from = bytes.start.div_ceil(PAGE_BYTES);
-        let to = match bytes.end >= self.size {
-            true => self.size.div_ceil(PAGE_BYTES),
-            false => bytes.end / PAGE_BYTES,
+        let to = if bytes.end >= self.size {
+            self.size.div_ceil(PAGE_BYTES)
+        } else {
+            bytes.end / PAGE_BYTES
         };
         if from < to {
             self.pages
@@ -51,10 +52,12 @@ impl Here {
         if bytes.start >= end {
             return Vec::new();
         }
-        let (from, to) = (bytes.start / PAGE_BYTES, end.div_ceil(PAGE_BYTES));
+        let from = bytes.start / PAGE_BYTES;
+        let to = end.div_ceil(PAGE_BYTES);
         let mut lacking: Vec<Range<u64>> = Vec::new();
         for page in (from..to).filter(|page| !self.pages.contains(*page as u32)) {
-            let (start, end) = (page * PAGE_BYTES, self.size.min((page + 1) * PAGE_BYTES));
+            let start = page * PAGE_BYTES;
+            let end = self.size.min((page + 1) * PAGE_BYTES);
             match lacking.last_mut() {
                 Some(last) if last.end == start => last.end = end,
                 _ => lacking.push(start..end),

@@ -35,6 +35,7 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
         .recursive(true)
         .mode(0o711)
         .create(&folder)?;
+
     let mut config = Config::default();
     // Guests' users read the files. The kernel checks them against each file's group.
     config.acl = SessionACL::All;
@@ -54,7 +55,8 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
         .context("cannot start to answer the kernel's requests")?;
 
     let listener = given_listener().context("no listening socket was given")?;
-    let (agents, data) = (shared.clone(), data.to_owned());
+    let agents = shared.clone();
+    let data = data.to_owned();
     thread::spawn(move || {
         // One agent at a time. A new agent connects only after the old one has ended.
         for agent in listener.incoming() {
@@ -64,6 +66,7 @@ pub fn run(data: &Path) -> anyhow::Result<()> {
             }
         }
     });
+
     // Do not end before the agent that started this process has connected.
     let mut was_used = false;
     loop {
@@ -91,33 +94,36 @@ fn talk(shared: &Shared, data: &Path, agent: UnixStream) {
     let Ok(mut writer) = agent.try_clone() else {
         return;
     };
-    if !shared.files().tell(sender) {
+    if !shared.files().connect(sender) {
         return;
     }
-    let tells = thread::spawn(move || {
+
+    let writing = thread::spawn(move || {
         while let Ok(message) = receiver.recv() {
-            let said = line(&message).and_then(|line| writer.write_all(&line));
-            if said.is_err() {
+            let written = line(&message).and_then(|line| writer.write_all(&line));
+            if written.is_err() {
                 break;
             }
         }
         // Tells the agent that no more messages follow.
         let _gone = writer.shutdown(std::net::Shutdown::Both);
     });
-    for said in BufReader::new(agent).lines() {
-        let Ok(said) = said else { break };
-        match serde_json::from_str::<ToServer>(&said) {
+
+    for text in BufReader::new(agent).lines() {
+        let Ok(text) = text else { break };
+        match serde_json::from_str::<ToServer>(&text) {
             Ok(message) => obey(shared, data, message),
             Err(error) => {
                 say(format_args!(
-                    "cannot understand an agent's message ({error}): {said}"
+                    "cannot understand an agent's message ({error}): {text}"
                 ));
                 break;
             }
         }
     }
-    shared.files().leave();
-    let _ended = tells.join();
+
+    shared.files().disconnect();
+    let _ended = writing.join();
 }
 
 fn obey(shared: &Shared, data: &Path, message: ToServer) {
@@ -148,8 +154,9 @@ fn obey(shared: &Shared, data: &Path, message: ToServer) {
 fn open_part(data: &Path, part: &str) -> std::io::Result<File> {
     let path: PathBuf = data.join(part);
     let file = File::open(&path)?;
-    match fs::symlink_metadata(&path)?.is_file() {
-        true => Ok(file),
-        false => Err(std::io::Error::other("not a regular file")),
+    if fs::symlink_metadata(&path)?.is_file() {
+        Ok(file)
+    } else {
+        Err(std::io::Error::other("not a regular file"))
     }
 }

@@ -139,14 +139,14 @@ impl Switch {
         let mut problem = String::new();
         // The first attempt may find that the known switch has just ended.
         for _ in 0..2 {
-            let asked = async {
+            let exchange = async {
                 let to = match link.take().filter(|link| !link.gone.is_cancelled()) {
-                    Some(there) => link.insert(there),
+                    Some(existing) => link.insert(existing),
                     None => link.insert(self.reach().await?),
                 };
                 to.plug(member, socket).await
             };
-            match asked.await {
+            match exchange.await {
                 Ok(()) => return Ok(()),
                 Err(error) => problem = error.to_string(),
             }
@@ -182,7 +182,8 @@ impl Switch {
 
     fn start(&self) -> io::Result<()> {
         let user = self.user.map(|(uid, gid)| {
-            let (uid, gid) = (uid.to_string(), gid.to_string());
+            let uid = uid.to_string();
+            let gid = gid.to_string();
             ["--user".into(), uid.into(), "--group".into(), gid.into()]
         });
         self.process.start(user.into_iter().flatten())
@@ -192,10 +193,14 @@ impl Switch {
         let stream = UnixStream::connect(path.path()).await?;
         // No messages are sent on this connection. Its end shows that the switch has ended.
         let mut watched = UnixStream::connect(path.path()).await?;
+
         let gone = CancellationToken::new();
-        let (ended, cancel) = (gone.clone(), self.cancel.clone());
-        let (plugged, changed) = (Arc::clone(&self.plugged), Arc::clone(&self.changed));
-        let (process, link) = (Arc::clone(&self.process), Arc::clone(&self.link));
+        let ended = gone.clone();
+        let cancel = self.cancel.clone();
+        let plugged = Arc::clone(&self.plugged);
+        let changed = Arc::clone(&self.changed);
+        let process = Arc::clone(&self.process);
+        let link = Arc::clone(&self.link);
         self.tasks.spawn(async move {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -213,6 +218,7 @@ impl Switch {
             drop(link);
             changed.notify_one();
         });
+
         Ok(Link {
             stream: BufReader::new(stream),
             gone,
@@ -226,7 +232,7 @@ impl Link {
             segment: member.group.to_string(),
             number: member.number,
         })?;
-        let asked = async {
+        let exchange = async {
             send_with(self.stream.get_ref(), &message, socket.as_fd()).await?;
             let mut answer = String::new();
             match self.stream.read_line(&mut answer).await? {
@@ -234,7 +240,7 @@ impl Link {
                 _ => Ok(serde_json::from_str::<ToAgent>(&answer)?),
             }
         };
-        match timeout(TIMEOUT, asked).await {
+        match timeout(TIMEOUT, exchange).await {
             Err(_) => Err(io::Error::other("the switch does not answer")),
             Ok(Err(error)) => Err(error),
             Ok(Ok(ToAgent::Done {
@@ -262,9 +268,10 @@ async fn send_with(to: &UnixStream, message: &[u8], file: BorrowedFd<'_>) -> io:
             &mut control,
             SendFlags::NOSIGNAL,
         )?;
-        match sent == message.len() {
-            true => Ok(()),
-            false => Err(io::Error::other("a message was sent only in part")),
+        if sent == message.len() {
+            Ok(())
+        } else {
+            Err(io::Error::other("a message was sent only in part"))
         }
     })
     .await

@@ -48,6 +48,12 @@ struct Shared {
     changed: Notify,
 }
 
+impl Shared {
+    fn has_members(&self) -> bool {
+        !self.segments.borrow().is_empty()
+    }
+}
+
 /// Runs the switch until no member is connected. The listening socket comes from the agent that started the process.
 pub fn run(user: Option<(u32, u32)>) -> anyhow::Result<()> {
     let listener = given_listener().context("no listening socket was given")?;
@@ -89,15 +95,14 @@ async fn serve(listener: std::os::unix::net::UnixListener) -> anyhow::Result<()>
 
 /// Returns once no member has been connected for a while.
 async fn unused(shared: &Shared) {
-    let is_used = || !shared.segments.borrow().is_empty();
     let mut timeout = TIMEOUT;
     loop {
-        while is_used() {
+        while shared.has_members() {
             shared.changed.notified().await;
             timeout = LINGER;
         }
         let came = async {
-            while !is_used() {
+            while !shared.has_members() {
                 shared.changed.notified().await;
             }
         };
@@ -109,22 +114,26 @@ async fn unused(shared: &Shared) {
 
 /// Serves an agent until it disconnects.
 async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
-    let (mut said, mut sockets) = (Vec::new(), Vec::new());
+    let mut received = Vec::new();
+    let mut sockets = Vec::new();
     loop {
         let count = agent
-            .async_io(Interest::READABLE, || hear(&agent, &mut said, &mut sockets))
+            .async_io(Interest::READABLE, || {
+                hear(&agent, &mut received, &mut sockets)
+            })
             .await?;
         if count == 0 {
             return Ok(());
         }
-        let Some(end) = said.iter().position(|byte| *byte == b'\n') else {
-            if said.len() > LONGEST {
+        let Some(end) = received.iter().position(|byte| *byte == b'\n') else {
+            if received.len() > LONGEST {
                 return Err(io::Error::other("the message is too long"));
             }
             continue;
         };
-        let message = serde_json::from_slice::<ToSwitch>(&said[..end]);
-        said.drain(..=end);
+
+        let message = serde_json::from_slice::<ToSwitch>(&received[..end]);
+        received.drain(..=end);
         let problem = match (message, sockets.pop()) {
             (Ok(ToSwitch::Plug { segment, number }), Some(socket)) => {
                 plug(shared, segment, number, socket).err()
@@ -141,7 +150,11 @@ async fn talk(shared: &Rc<Shared>, mut agent: UnixStream) -> io::Result<()> {
 }
 
 /// Reads available bytes and file descriptors.
-fn hear(agent: &UnixStream, said: &mut Vec<u8>, sockets: &mut Vec<OwnedFd>) -> io::Result<usize> {
+fn hear(
+    agent: &UnixStream,
+    received: &mut Vec<u8>,
+    sockets: &mut Vec<OwnedFd>,
+) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let mut bytes = [0; LONGEST];
@@ -156,7 +169,7 @@ fn hear(agent: &UnixStream, said: &mut Vec<u8>, sockets: &mut Vec<OwnedFd>) -> i
             sockets.extend(files);
         }
     }
-    said.extend_from_slice(&bytes[..heard.bytes]);
+    received.extend_from_slice(&bytes[..heard.bytes]);
     Ok(heard.bytes)
 }
 
@@ -170,19 +183,25 @@ fn plug(shared: &Rc<Shared>, segment: String, number: u8, socket: OwnedFd) -> io
     // The type is for byte streams, but serves here only to wait until the socket is readable, which works for packets,
     // too.
     let socket = Rc::new(UnixStream::from_std(socket)?);
-    let (from, its) = (Rc::clone(shared), Rc::clone(&socket));
+
+    let from = Rc::clone(shared);
+    let own_socket = Rc::clone(&socket);
     let name = segment.clone();
     let reads = spawn_local(async move {
-        read(&from, &name, number, &its).await;
-        let is_it = |port: &Port| Rc::ptr_eq(&port.socket, &its);
+        read(&from, &name, number, &own_socket).await;
+
         let mut segments = from.segments.borrow_mut();
         // Another process of the member may have replaced this one.
-        if segments.get(&name, number).is_some_and(is_it) {
+        if segments
+            .get(&name, number)
+            .is_some_and(|port| Rc::ptr_eq(&port.socket, &own_socket))
+        {
             segments.unplug(&name, number);
         }
         drop(segments);
         from.changed.notify_waiters();
     });
+
     let port = Port { socket, reads };
     let before = shared.segments.borrow_mut().plug(&segment, number, port);
     if let Some(before) = before {
@@ -209,7 +228,7 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream) {
                 // With `TRUNC`, a frame that is too long is reported with its full length. It is dropped.
                 Ok((_, length)) => {
                     if let Some(frame) = frame.get(..length) {
-                        hand_on(shared, segment, number, frame);
+                        forward(shared, segment, number, frame);
                     }
                 }
                 Err(error) => match error.kind() {
@@ -223,7 +242,7 @@ async fn read(shared: &Shared, segment: &str, number: u8, socket: &UnixStream) {
     }
 }
 
-fn hand_on(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
+fn forward(shared: &Shared, segment: &str, from: u8, frame: &[u8]) {
     for port in shared.segments.borrow().receivers(segment, from, frame) {
         // Receivers without room, or that have ended, miss the frame.
         let _lost = send(

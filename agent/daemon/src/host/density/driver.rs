@@ -11,7 +11,7 @@ pub struct Driver {
     ksm: Ksm,
     lock_path: PathBuf,
     host_boot: String,
-    mine: Option<Controlling>,
+    control: Option<Controlling>,
     /// The pace that was set last.
     pace: Option<Pace>,
     /// True if somebody changed the setting that this agent had made. This agent then leaves the settings alone until
@@ -46,7 +46,7 @@ impl Driver {
             ksm,
             lock_path,
             host_boot,
-            mine: None,
+            control: None,
             pace: None,
             yielded: false,
         }
@@ -58,9 +58,10 @@ impl Driver {
         if self.yielded {
             return Ok(Outcome::SomebodyElse);
         }
+
         let running = self.ksm.is_running()?;
-        let mine = match &mut self.mine {
-            Some(mine) => mine,
+        let control = match &mut self.control {
+            Some(control) => control,
             None => {
                 let Some(mut lock) = KsmLock::take(&self.lock_path, &self.host_boot)? else {
                     return Ok(Outcome::AnotherAgent);
@@ -70,23 +71,26 @@ impl Driver {
                     Some(found) => (found, Some(running)),
                     None => (self.ksm.settings()?, None),
                 };
-                self.mine.insert(Controlling { lock, found, set })
+                self.control.insert(Controlling { lock, found, set })
             }
         };
-        if running != mine.set.unwrap_or(false) {
-            if mine.set.take().is_some() {
+
+        if running != control.set.unwrap_or(false) {
+            if control.set.take().is_some() {
                 // Restore nothing: the current settings are somebody's choice.
-                mine.lock.clear()?;
+                control.lock.clear()?;
                 self.yielded = true;
             }
             return Ok(Outcome::SomebodyElse);
         }
+
+        // Save the original settings before the change, so that the next agent can restore them after a crash.
         if run != running {
-            if mine.set.is_none() {
-                mine.found = self.ksm.settings()?;
+            if control.set.is_none() {
+                control.found = self.ksm.settings()?;
             }
-            mine.lock.keep(&mine.found)?;
-            mine.set = Some(run);
+            control.lock.keep(&control.found)?;
+            control.set = Some(run);
         }
         if (run || running) && self.pace != Some(pace) {
             self.ksm.set_pace(pace)?;
@@ -97,11 +101,11 @@ impl Driver {
 
     /// Restores the original settings, if they were changed, and lets another agent take control.
     pub fn end(&mut self) -> io::Result<()> {
-        if let Some(mut mine) = self.mine.take()
-            && mine.set.is_some()
+        if let Some(mut control) = self.control.take()
+            && control.set.is_some()
         {
-            self.ksm.restore(&mine.found)?;
-            mine.lock.clear()?;
+            self.ksm.restore(&control.found)?;
+            control.lock.clear()?;
         }
         Ok(())
     }
@@ -141,7 +145,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ksm = fake(dir.path());
         let found = ksm.settings().unwrap();
-        let (mut one, mut other) = (driver(dir.path(), &ksm), driver(dir.path(), &ksm));
+        let mut one = driver(dir.path(), &ksm);
+        let mut other = driver(dir.path(), &ksm);
         assert_eq!(one.drive(RUN).unwrap(), Outcome::Done);
         assert!(ksm.is_running().unwrap());
         assert_eq!(other.drive(Pace::Stopped).unwrap(), Outcome::AnotherAgent);

@@ -30,7 +30,7 @@ const FEWEST: u32 = 100;
 const MOST: u32 = 50_000;
 /// Number of scans that should cover all pages: they take ten seconds. A page is merged after two scans with the same
 /// content.
-const GOES: u64 = 500;
+const SCANS: u64 = 500;
 /// Maximum use of a processor, as a fraction.
 const PART: f64 = 0.5;
 
@@ -48,13 +48,13 @@ impl Rate {
     /// Returns the next number of pages in a scan. `pages` is the total of all processes, `scanner_part` the recent use
     /// of a processor.
     pub fn next(&mut self, pages: u64, scanner_part: f64) -> u32 {
-        let wanted = u32::try_from(pages / GOES).unwrap_or(MOST);
+        let ideal = u32::try_from(pages / SCANS).unwrap_or(MOST);
         let bearable = if scanner_part > PART {
             (f64::from(self.0) * PART / scanner_part) as u32
         } else {
             self.0.saturating_mul(2)
         };
-        self.0 = wanted.min(bearable).clamp(FEWEST, MOST);
+        self.0 = ideal.min(bearable).clamp(FEWEST, MOST);
         self.0
     }
 }
@@ -74,6 +74,23 @@ pub struct HostSample {
     pub profit: i64,
     /// Processor time used for merging, from any fixed start, seconds. `None` if unknown.
     pub scanner_seconds: Option<f64>,
+}
+
+impl HostSample {
+    /// True if less than `percent` of all memory is available.
+    fn is_below(&self, percent: u64) -> bool {
+        u128::from(self.available) < u128::from(self.total) * u128::from(percent) / 100
+    }
+
+    /// True if merging has saved enough memory for its processor time since `start`.
+    fn has_paid_off_since(&self, start: &Self) -> bool {
+        // If the cost is unknown, assume half a processor.
+        let cost = match (start.scanner_seconds, self.scanner_seconds) {
+            (Some(before), Some(now)) => now - before,
+            _ => self.at.saturating_sub(start.at).as_secs_f64() / 2.0,
+        };
+        (self.profit - start.profit) as f64 >= cost * WORTH
+    }
 }
 
 /// A decision with its reason.
@@ -96,46 +113,30 @@ pub struct Rule {
 impl Rule {
     /// Decides based on the current measurements.
     pub fn judge(&mut self, sample: HostSample) -> Verdict {
-        let percent = |part: u64| u128::from(sample.total) * u128::from(part) / 100;
-        let below = |part| u128::from(sample.available) < percent(part);
-        let many = sample.idle >= MANY;
-        if !below(LOW) && !many {
+        let is_low = sample.is_below(LOW);
+        if !is_low && sample.idle < MANY {
             self.trial = None;
             return stop("memory is not low, and few guests are idle".to_owned());
         }
-        let urgent = below(VERY_LOW);
+
+        let is_urgent = sample.is_below(VERY_LOW);
         if let Some(until) = self.rest_until {
-            if sample.at < until && !urgent {
-                let left = (until - sample.at).as_secs() + 1;
-                return stop(format!(
-                    "it saved less memory than it was worth; next trial in {left} s"
-                ));
+            if sample.at < until && !is_urgent {
+                return resting((until - sample.at).as_secs() + 1);
             }
             self.rest_until = None;
         }
+
         let trial = *self.trial.get_or_insert(sample);
-        let lasted = sample.at.saturating_sub(trial.at);
-        if lasted >= TRIAL && !urgent {
-            self.trial = None;
-            // If the cost is unknown, assume half a processor.
-            let cost = match (trial.scanner_seconds, sample.scanner_seconds) {
-                (Some(before), Some(now)) => now - before,
-                _ => lasted.as_secs_f64() / 2.0,
-            };
-            if (sample.profit - trial.profit) as f64 >= cost * WORTH {
-                self.rests = 0;
-                self.trial = Some(sample);
-            } else {
-                let rest = FIRST_REST * 2u32.pow(self.rests.min(4));
-                self.rests += 1;
-                self.rest_until = Some(sample.at + rest.min(MAX_REST));
-                let seconds = rest.min(MAX_REST).as_secs();
-                return stop(format!(
-                    "it saved less memory than it was worth; next trial in {seconds} s"
-                ));
+        if sample.at.saturating_sub(trial.at) >= TRIAL && !is_urgent {
+            if !sample.has_paid_off_since(&trial) {
+                return self.begin_rest(sample.at);
             }
+            self.rests = 0;
+            self.trial = Some(sample);
         }
-        let reason = if below(LOW) {
+
+        let reason = if is_low {
             "memory is low"
         } else {
             "many guests are idle"
@@ -145,10 +146,25 @@ impl Rule {
             reason: reason.to_owned(),
         }
     }
+
+    /// Pauses after a failed trial, each time for longer.
+    fn begin_rest(&mut self, now: Duration) -> Verdict {
+        let rest = MAX_REST.min(FIRST_REST * 2u32.pow(self.rests.min(4)));
+        self.trial = None;
+        self.rests += 1;
+        self.rest_until = Some(now + rest);
+        resting(rest.as_secs())
+    }
 }
 
 fn stop(reason: String) -> Verdict {
     Verdict { run: false, reason }
+}
+
+fn resting(seconds: u64) -> Verdict {
+    stop(format!(
+        "it saved less memory than it was worth; next trial in {seconds} s"
+    ))
 }
 
 #[cfg(test)]

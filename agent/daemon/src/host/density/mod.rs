@@ -71,7 +71,7 @@ impl Host {
         let usage = spawn_blocking(move || Usage::of(&pids))
             .await?
             .map_err(MeasureError::Vms)?;
-        let seen = self
+        let sample = self
             .memory_budget()
             .and_then(pressure::inspect)
             .map_err(MeasureError::Host)?;
@@ -82,8 +82,8 @@ impl Host {
             Level::High => v1::MemoryPressure::High,
         };
         Ok(v1::HostMemory {
-            total_bytes: seen.total,
-            available_bytes: seen.available,
+            total_bytes: sample.total,
+            available_bytes: sample.available,
             pressure: level.into(),
             guests: Some(memory_use(&usage.memory, usage.saved_part)),
             processes: usage.processes,
@@ -109,6 +109,7 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
             None
         }
     };
+
     let begun = Instant::now();
     let mut judge = LevelTracker::new(host.density.bounds);
     let mut merger = Merger::new(&host, begun);
@@ -124,26 +125,14 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
             // Half a tick early, so that the step is not missed by a moment.
             merge_at = Instant::now() + MERGING_TICK - TICK / 2;
         }
-        let woken = async {
-            match &trigger {
-                Some(trigger) => {
-                    if was_woken {
-                        sleep(QUIET).await;
-                    }
-                    if let Err(error) = trigger.wait().await {
-                        tracing::warn!(%error, "waiting for memory pressure failed");
-                        sleep(TICK).await;
-                    }
-                }
-                None => std::future::pending().await,
-            }
-        };
+
         was_woken = tokio::select! {
             () = cancel.cancelled() => break,
-            () = woken => true,
+            () = wait_for_pressure(trigger.as_ref(), was_woken) => true,
             () = next_tick(TICK) => false,
         };
     }
+
     if let Some(driver) = &mut merger.driver
         && let Err(error) = driver.end()
     {
@@ -152,15 +141,29 @@ pub async fn run(host: Arc<Host>, pids: impl Fn() -> Vec<u32>, cancel: Cancellat
     }
 }
 
+/// Waits until the kernel reports memory pressure. `was_woken` is true if it has just done so.
+async fn wait_for_pressure(trigger: Option<&Trigger>, was_woken: bool) {
+    let Some(trigger) = trigger else {
+        return std::future::pending().await;
+    };
+    if was_woken {
+        sleep(QUIET).await;
+    }
+    if let Err(error) = trigger.wait().await {
+        tracing::warn!(%error, "waiting for memory pressure failed");
+        sleep(TICK).await;
+    }
+}
+
 fn inspect(host: &Host, judge: &mut LevelTracker, begun: Instant) {
-    let seen = match host.memory_budget().and_then(pressure::inspect) {
-        Ok(seen) => seen,
+    let sample = match host.memory_budget().and_then(pressure::inspect) {
+        Ok(sample) => sample,
         Err(error) => {
             tracing::warn!(%error, "the host's free memory cannot be read");
             return;
         }
     };
-    let now = judge.judge(seen, begun.elapsed());
+    let now = judge.judge(sample, begun.elapsed());
     let before = host.density.pressure.send_replace(now);
     if before.level != now.level {
         tracing::warn!(
@@ -186,8 +189,8 @@ struct Merger {
 impl Merger {
     fn new(host: &Host, begun: Instant) -> Self {
         let density = &host.density;
-        let wanted = density.setting != MergeMemory::Off && density.can_merge.is_ok();
-        let ksm = Ksm::of_host().filter(|_| wanted);
+        let is_enabled = density.setting != MergeMemory::Off && density.can_merge.is_ok();
+        let ksm = Ksm::of_host().filter(|_| is_enabled);
         let host_boot = host.engine.host_boot.clone();
         Self {
             driver: ksm.map(|ksm| Driver::new(ksm, ksm::LOCK_FILE.into(), host_boot)),
@@ -203,7 +206,8 @@ impl Merger {
     async fn step(mut self, host: &Host, pids: Vec<u32>) -> Self {
         let density = &host.density;
         let result = if self.driver.is_some() {
-            let (setting, pressure) = (density.setting, *density.pressure.borrow());
+            let setting = density.setting;
+            let pressure = *density.pressure.borrow();
             let stepped = spawn_blocking(move || {
                 let result = self.merge(setting, pressure, &pids);
                 (self, result)
@@ -229,6 +233,7 @@ impl Merger {
                 ..Merging::default()
             })
         };
+
         let report = result.unwrap_or_else(|error| {
             tracing::warn!(error = %chain(&error), "cannot control the merging of memory");
             Merging {
@@ -263,6 +268,7 @@ impl Merger {
             _ => 0.0,
         };
         self.last = scanner_seconds.map(|seconds| (now, seconds));
+
         let verdict = match setting {
             MergeMemory::Auto => {
                 let profit = memory_use(&usage.memory, usage.saved_part).merge_profit_bytes;
@@ -280,6 +286,7 @@ impl Merger {
                 reason: "the agent's setting".to_owned(),
             },
         };
+
         let Some(driver) = &mut self.driver else {
             return Ok(Merging::default());
         };
@@ -299,6 +306,7 @@ impl Merger {
                 "it was set by hand or by another program on this host".to_owned()
             }
         };
+
         Ok(Merging {
             running: Ksm::of_host().map_or(Ok(false), |ksm| ksm.is_running())?,
             reason,

@@ -53,6 +53,13 @@ pub struct Pressure {
     pub full: Option<f64>,
 }
 
+impl Pressure {
+    /// True if less than `percent` of all memory is available.
+    fn is_below(&self, percent: u64) -> bool {
+        u128::from(self.available) * 100 < u128::from(self.total) * u128::from(percent.min(100))
+    }
+}
+
 /// Thresholds of available memory, percent of all memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
@@ -108,14 +115,9 @@ impl LevelTracker {
 
     /// Returns the level of a measurement. `stricter` is added to the thresholds, percent.
     fn level_of(&self, sample: &PressureSample, stricter: u64) -> Level {
-        let below = |percent: u64| {
-            u128::from(sample.available) * 100
-                < u128::from(sample.total) * u128::from((percent + stricter).min(100))
-        };
-        let waits = |figure: Option<f64>, bound| figure.is_some_and(|figure| figure >= bound);
-        if below(self.bounds.high) || waits(sample.full, ALL_WAIT) {
+        if sample.is_below(self.bounds.high + stricter) || sample.full >= Some(ALL_WAIT) {
             Level::High
-        } else if below(self.bounds.some) || waits(sample.some, SOME_WAIT) {
+        } else if sample.is_below(self.bounds.some + stricter) || sample.some >= Some(SOME_WAIT) {
             Level::Some
         } else {
             Level::None
@@ -134,13 +136,13 @@ pub fn inspect(budget: MemoryBudget) -> io::Result<PressureSample> {
         }
         Err(error) => return Err(error),
     };
-    let average = |what| psi.as_deref().and_then(|psi| average(psi, what));
+
     Ok(PressureSample {
         level: Level::None,
         available: budget.available,
         total: budget.total,
-        some: average("some"),
-        full: average("full"),
+        some: psi.as_deref().and_then(|psi| average(psi, "some")),
+        full: psi.as_deref().and_then(|psi| average(psi, "full")),
     })
 }
 

@@ -1,7 +1,7 @@
 //! Moves devices between the host's drivers and `vfio-pci`. All functions block.
 //!
-//! An empty file `devices/ADDRESS` in the data directory says that this agent has taken a device. It is created first and
-//! deleted last, so that the next agent can complete either change.
+//! An empty file `devices/ADDRESS` in the data directory says that this agent has taken a device. It is created first
+//! and deleted last, so that the next agent can complete either change.
 
 use std::{
     collections::BTreeSet, fs, io, path::Path, process::Command, sync::mpsc, thread, time::Duration,
@@ -93,17 +93,19 @@ fn can_reset(folder: &Path) -> io::Result<bool> {
 }
 
 /// Makes a device ready for QEMU, unless it is ready. `data` is the data directory.
-pub fn take(data: &Path, wanted: &HostDevice) -> Result<Passed, BindError> {
+pub fn take(data: &Path, requested: &HostDevice) -> Result<Passed, BindError> {
     let _turn = TURN.lock();
     let all = inventory::list(Path::new(BUSES))?;
     let device = all
         .iter()
-        .find(|one| one.is_same(wanted))
+        .find(|one| one.is_same(requested))
         .ok_or(BindError::Missing)?;
     inventory::obstacle(device, &all).map_or(Ok(()), Err)?;
     if device.mediated_type.is_empty() && !can_reset(&folder(device))? {
         return Err(BindError::NoReset);
     }
+
+    // Check all functions of the card before any of them changes its driver.
     let functions = all
         .iter()
         .filter(|one| go_together(device, one) && !has_vfio(one));
@@ -114,6 +116,7 @@ pub fn take(data: &Path, wanted: &HostDevice) -> Result<Passed, BindError> {
             check_not_displaying(&folder(function))?;
         }
     }
+
     for function in functions {
         load_driver()?;
         fs::create_dir_all(data.join(TAKEN))?;
@@ -123,6 +126,7 @@ pub fn take(data: &Path, wanted: &HostDevice) -> Result<Passed, BindError> {
             return Err(BindError::Refused);
         }
     }
+
     Ok(Passed {
         folder: folder(device),
         group: device.group.ok_or(Obstacle::NoIommu)?,
@@ -156,10 +160,12 @@ fn rebind(device: &HostDevice, driver: &str) -> io::Result<()> {
     fs::write(Path::new(BUSES).join("pci/drivers_probe"), &device.address)
 }
 
-/// Writes an address to a driver's file `unbind`. Some drivers wait for their last user, so this happens in a thread that
-/// can be left behind.
+/// Writes an address to a driver's file `unbind`. Some drivers wait for their last user, so this happens in a thread
+/// that can be left behind.
 fn unbind(file: &Path, address: &str, timeout: Duration) -> io::Result<()> {
-    let (file, own, (done, result)) = (file.to_owned(), address.to_owned(), mpsc::channel());
+    let file = file.to_owned();
+    let own = address.to_owned();
+    let (done, result) = mpsc::channel();
     unbinding().insert(own.clone());
     thread::spawn(move || {
         let written = fs::write(file, &own);
@@ -172,9 +178,10 @@ fn unbind(file: &Path, address: &str, timeout: Duration) -> io::Result<()> {
 }
 
 fn check_unbound(address: &str) -> io::Result<()> {
-    match unbinding().contains(address) {
-        true => Err(still_bound()),
-        false => Ok(()),
+    if unbinding().contains(address) {
+        Err(still_bound())
+    } else {
+        Ok(())
     }
 }
 

@@ -41,40 +41,53 @@ pub fn list(buses: &Path) -> io::Result<Vec<HostDevice>> {
     }
     all.retain(|device| !OF_THE_HOST.contains(&(device.class >> 16)));
     all.sort_by(|one, other| one.address.cmp(&other.address));
-    let with_problem = |device: &HostDevice| HostDevice {
-        problem: obstacle(device, &all)
-            .map(|obstacle| obstacle.to_string())
-            .unwrap_or_default(),
-        ..device.clone()
-    };
-    Ok(all.iter().map(with_problem).collect())
+
+    let obstacles: Vec<_> = all.iter().map(|device| obstacle(device, &all)).collect();
+    for (device, obstacle) in all.iter_mut().zip(obstacles) {
+        if let Some(obstacle) = obstacle {
+            device.problem = obstacle.to_string();
+        }
+    }
+    Ok(all)
 }
 
 /// Returns `None` if the device has just disappeared.
 fn read(folder: &Path) -> Option<HostDevice> {
     let folder = fs::canonicalize(folder).ok()?;
-    let name = |path: &Path| path.file_name().unwrap_or_default().display().to_string();
-    let link = |link: &str| name(&fs::read_link(folder.join(link)).unwrap_or_default());
-    let mediated_type = link("mdev_type");
+    let mediated_type = link_name(&folder, "mdev_type");
     let (function, parent) = match folder.parent().filter(|_| !mediated_type.is_empty()) {
-        Some(parent) => (parent, name(parent)),
-        None => (&*folder, link("physfn")),
+        Some(parent) => (parent, file_name(parent)),
+        None => (&*folder, link_name(&folder, "physfn")),
     };
+
     // The parent of a mediated device need not be a PCI device. Its numbers are then 0.
-    let number = |file: &str| {
-        let text = fs::read_to_string(function.join(file)).unwrap_or_default();
-        u32::from_str_radix(text.trim().trim_start_matches("0x"), 16).unwrap_or_default()
-    };
+    let vendor = read_hex(function, "vendor");
+    let model = read_hex(function, "device");
     Some(HostDevice {
-        address: name(&folder),
-        ids: format!("{:04x}:{:04x}", number("vendor"), number("device")),
-        class: number("class"),
-        driver: link("driver"),
-        group: link("iommu_group").parse().ok(),
+        address: file_name(&folder),
+        ids: format!("{vendor:04x}:{model:04x}"),
+        class: read_hex(function, "class"),
+        driver: link_name(&folder, "driver"),
+        group: link_name(&folder, "iommu_group").parse().ok(),
         parent,
         mediated_type,
         ..HostDevice::default()
     })
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().display().to_string()
+}
+
+/// The name of a link's target. Empty if the link is missing.
+fn link_name(folder: &Path, link: &str) -> String {
+    file_name(&fs::read_link(folder.join(link)).unwrap_or_default())
+}
+
+/// The hexadecimal number in a file. 0 if the file is missing.
+fn read_hex(folder: &Path, file: &str) -> u32 {
+    let text = fs::read_to_string(folder.join(file)).unwrap_or_default();
+    u32::from_str_radix(text.trim().trim_start_matches("0x"), 16).unwrap_or_default()
 }
 
 /// A device's folder in `/sys`.
@@ -92,7 +105,8 @@ pub fn has_vfio(device: &HostDevice) -> bool {
     device.driver.contains("vfio") || !device.mediated_type.is_empty()
 }
 
-/// True for functions of one card in one IOMMU group, such as a GPU and its audio output. The host gives them up together.
+/// True for functions of one card in one IOMMU group, such as a GPU and its audio output. The host gives them up
+/// together.
 pub fn go_together(one: &HostDevice, other: &HostDevice) -> bool {
     one.group == other.group && one.address.split('.').next() == other.address.split('.').next()
 }
@@ -102,19 +116,24 @@ pub fn obstacle(device: &HostDevice, all: &[HostDevice]) -> Option<Obstacle> {
     if device.group.is_none() {
         return Some(Obstacle::NoIommu);
     }
-    if all.iter().any(|other| other.parent == device.address) {
+    if has_parts(device, all) {
         return Some(Obstacle::HasParts);
     }
-    let has_parts = |one: &HostDevice| all.iter().any(|other| other.parent == one.address);
+
     let mut group = all.iter().filter(|other| other.group == device.group);
     let other = group.find(|other| {
         let is_harmless = has_vfio(other) || matches!(other.driver.as_str(), "" | "pci-stub");
-        !is_harmless && (!go_together(device, other) || has_parts(other))
+        !is_harmless && (!go_together(device, other) || has_parts(other, all))
     })?;
     Some(Obstacle::SharedGroup(
         other.address.clone(),
         other.driver.clone(),
     ))
+}
+
+/// True if `device` has SR-IOV functions or mediated devices.
+fn has_parts(device: &HostDevice, all: &[HostDevice]) -> bool {
+    all.iter().any(|other| other.parent == device.address)
 }
 
 #[cfg(test)]
@@ -127,7 +146,8 @@ mod tests {
     fn functions_and_mediated_devices_are_listed_with_their_obstacles() {
         let sys = tempfile::tempdir().unwrap();
         let add = |bus: &str, path: &str, class: &str, links: &str| {
-            let (folder, listed) = (sys.path().join(path), sys.path().join(bus).join("devices"));
+            let folder = sys.path().join(path);
+            let listed = sys.path().join(bus).join("devices");
             fs::create_dir_all(&folder).unwrap();
             fs::create_dir_all(&listed).unwrap();
             symlink(&folder, listed.join(folder.file_name().unwrap())).unwrap();

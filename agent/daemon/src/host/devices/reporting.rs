@@ -9,7 +9,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{HostDevice, Released, ReportDevices, State, version::SECOND};
+use domain::{HostDevice, NodeId, Released, ReportDevices, State, version::SECOND};
 use os::vfio;
 use tokio::time::Instant;
 
@@ -27,14 +27,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
     // An outdated state could take a device that was returned to the host.
     cluster.catch_up().await;
-    let (node, mut names, mut is_first) = (cluster.here(), Names::default(), true);
-    let released = |state: &State| {
-        (state.version >= SECOND).then(|| state.released_on(node).cloned().collect::<Vec<_>>())
-    };
+    let node = cluster.here();
+    let mut names = Names::default();
+    let mut is_first = true;
+
     loop {
-        let before = released(&cluster.state());
+        let before = released_on(&cluster.state(), node);
         if let Some(released) = before.clone() {
-            let (data, is_first) = (data.clone(), std::mem::take(&mut is_first));
+            let data = data.clone();
+            let is_first = std::mem::take(&mut is_first);
             match blocking(move || prepare(&data, &released, is_first)).await {
                 Ok(mut all) => {
                     names.describe(&mut all);
@@ -47,25 +48,31 @@ pub async fn report(cluster: Arc<Cluster>, data: PathBuf) {
                 Err(error) => tracing::warn!(%error, "cannot list the devices of this host"),
             }
         }
-        let has_changed = |state: &Arc<State>| (released(state) != before).then_some(());
+
         cluster
-            .wait_for(Instant::now() + POLL_INTERVAL, has_changed)
+            .wait_for(Instant::now() + POLL_INTERVAL, |state| {
+                (released_on(state, node) != before).then_some(())
+            })
             .await;
     }
 }
 
 /// Changes drivers as necessary, and then lists all devices.
 fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec<HostDevice>> {
-    let (all, mut results) = (inventory::list(Path::new(BUSES))?, BTreeMap::new());
-    let release_of = |device: &HostDevice| released.iter().find(|one| one.device.is_same(device));
+    let all = inventory::list(Path::new(BUSES))?;
+    let mut results = BTreeMap::new();
     let present: Vec<_> = all
         .iter()
-        .filter(|device| release_of(device).is_some())
+        .filter(|device| release_of(released, device).is_some())
         .collect();
+
     for device in &all {
-        if let Some(release) = release_of(device) {
+        if let Some(release) = release_of(released, device) {
             let taken = binding::take(data, device);
-            if let (Ok(passed), None, true) = (&taken, release.vm, is_first) {
+            if let Ok(passed) = &taken
+                && release.vm.is_none()
+                && is_first
+            {
                 // An earlier agent may have been killed while it gave the device to a VM that has ended since.
                 vfio::allow(passed.group, None)?;
             }
@@ -76,6 +83,7 @@ fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec
             tracing::warn!(device = device.address, %error, "cannot return a device to its driver");
         }
     }
+
     let mut changed = inventory::list(Path::new(BUSES))?;
     for device in &mut changed {
         match results.get(&device.address) {
@@ -85,4 +93,15 @@ fn prepare(data: &Path, released: &[Released], is_first: bool) -> io::Result<Vec
         }
     }
     Ok(changed)
+}
+
+/// The released devices of `node`. `None` while the cluster's stored format has no devices.
+fn released_on(state: &State, node: NodeId) -> Option<Vec<Released>> {
+    (state.version >= SECOND).then(|| state.released_on(node).cloned().collect())
+}
+
+fn release_of<'a>(released: &'a [Released], device: &HostDevice) -> Option<&'a Released> {
+    released
+        .iter()
+        .find(|release| release.device.is_same(device))
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{Millis, NodeId, Operation, OperationId, OperationKind, OperationState, State, VmId};
+use domain::{Millis, NodeId, Operation, OperationKind, OperationState, State, VmId};
 
 use super::{Action, Observed};
 use crate::vms::status::VmPhase;
@@ -34,11 +34,11 @@ fn must_be_completed(state: &State, operation: &Operation, observed: &Observed) 
     let (OperationKind::Reset, Some(vm)) = (operation.kind, operation.vm) else {
         return false;
     };
-    let wanted = state.vms.get(&vm).map(|vm| vm.boot);
-    match observed.vms.get(&vm).map(|seen| &seen.phase) {
-        None => wanted.is_some(),
+    let recorded_boot = state.vms.get(&vm).map(|vm| vm.boot);
+    match observed.vms.get(&vm).map(|status| &status.phase) {
+        None => recorded_boot.is_some(),
         Some(VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot }) => {
-            wanted.is_some_and(|wanted| *boot > wanted)
+            recorded_boot.is_some_and(|recorded_boot| *boot > recorded_boot)
         }
         Some(VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }) => false,
     }
@@ -52,63 +52,62 @@ pub(super) fn plan_operations(
     observed: &Observed,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
-    let open = |operation: &OperationId| {
-        state
-            .operations
-            .get(operation)
-            .is_some_and(|op| op.state == OperationState::Open)
-    };
     for operation in state.operations.values() {
-        if operation.state != OperationState::Open {
-            continue;
-        }
-        let has_part = state.has_part(operation, node);
-        if operation.node != node {
-            // The operation's own node decides whether to give it up. This node only creates its share of the children,
-            // and reports on them.
-            if has_part
-                && !observed.operations.contains(&operation.id)
-                && observed.is_usable(operation.snapshot)
-            {
-                actions.push(Action::Run(operation.id));
-            }
-            continue;
-        }
-        let running = observed.operations.contains(&operation.id);
-        let give_up = |reason: &str, cancelled| Action::GiveUp {
-            operation: operation.id,
-            reason: reason.to_owned(),
-            cancelled,
-            running,
-        };
-        if must_be_completed(state, operation, observed) {
-            if !running && observed.is_usable(operation.snapshot) {
-                actions.push(Action::Run(operation.id));
-            }
-        } else if operation.cancel_requested {
-            actions.push(give_up("it was cancelled", true));
-        } else if !has_part {
-            // The other nodes are still working on their shares.
-        } else if !running && now > operation.expires_at {
-            actions.push(give_up(
-                "its node was away until the operation had expired",
-                false,
-            ));
-        } else if !running && observed.is_usable(operation.snapshot) {
-            actions.push(Action::Run(operation.id));
+        if operation.state == OperationState::Open {
+            actions.extend(plan_open(state, node, now, observed, operation));
         }
     }
-    for operation in observed
-        .operations
-        .iter()
-        .filter(|operation| !open(operation))
-    {
-        actions.push(Action::GiveUp {
-            operation: *operation,
-            reason: "it ended without this node".to_owned(),
-            cancelled: false,
-            running: true,
-        });
+
+    for id in &observed.operations {
+        let operation = state.operations.get(id);
+        if operation.is_none_or(|operation| operation.state != OperationState::Open) {
+            actions.push(Action::GiveUp {
+                operation: *id,
+                reason: "it ended without this node".to_owned(),
+                cancelled: false,
+                running: true,
+            });
+        }
     }
     actions
+}
+
+/// Decides whether this node starts an open operation, gives it up, or leaves it alone.
+fn plan_open(
+    state: &State,
+    node: NodeId,
+    now: Millis,
+    observed: &Observed,
+    operation: &Operation,
+) -> Option<Action> {
+    let has_part = state.has_part(operation, node);
+    let running = observed.operations.contains(&operation.id);
+    let can_start = !running && observed.is_usable(operation.snapshot);
+    let start = can_start.then_some(Action::Run(operation.id));
+
+    if operation.node != node {
+        // The operation's own node decides whether to give it up. This node only creates its share of the children,
+        // and reports on them.
+        return start.filter(|_| has_part);
+    }
+    if must_be_completed(state, operation, observed) {
+        return start;
+    }
+
+    let reason = if operation.cancel_requested {
+        "it was cancelled"
+    } else if !has_part {
+        // The other nodes are still working on their shares.
+        return None;
+    } else if !running && now > operation.expires_at {
+        "its node was away until the operation had expired"
+    } else {
+        return start;
+    };
+    Some(Action::GiveUp {
+        operation: operation.id,
+        reason: reason.to_owned(),
+        cancelled: operation.cancel_requested,
+        running,
+    })
 }

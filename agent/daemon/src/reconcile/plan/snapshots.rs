@@ -1,6 +1,6 @@
 //! Plans the work on snapshots: copies to fetch, files to sync or to verify, and losses to report.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use domain::{ImageId, NodeId, OperationKind, OperationState, Safety, Snapshot, SnapshotId, State};
 
@@ -26,22 +26,23 @@ pub(super) enum Missing {
 /// Returns what to fetch for copies, newest snapshots first. A snapshot is copied only once its checksums are known, so
 /// that the copy can be verified.
 pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -> Vec<Missing> {
-    let wanted = state.snapshots.managed().filter(|snapshot| {
+    let copies = state.snapshots.managed().filter(|snapshot| {
         let content = snapshot.content.as_ref();
         snapshot.copies.contains(&node)
             && is_elsewhere(state, node, snapshot.id)
             && content.is_some_and(|content| matches!(content.safety, Safety::Disk(_)))
     });
-    let wanted: Vec<_> = wanted.collect();
-    let copy = |snapshot: &Arc<Snapshot>| {
-        let missing = snapshot
+    let copies: Vec<_> = copies.collect();
+
+    let mut missing = Vec::new();
+    for snapshot in copies.into_iter().rev().take(COPIES_AT_ONCE) {
+        let image = snapshot
             .spec
             .images()
             .find(|image| !observed.images.contains(image));
-        missing.map_or(Missing::Snapshot(snapshot.id), Missing::Image)
-    };
-    let newest = wanted.into_iter().rev().take(COPIES_AT_ONCE);
-    newest.map(copy).collect()
+        missing.push(image.map_or(Missing::Snapshot(snapshot.id), Missing::Image));
+    }
+    missing
 }
 
 /// Plans the actions for snapshots. Lost snapshots are reported. Then one snapshot is verified or synced to disk:
@@ -50,28 +51,28 @@ pub(super) fn plan_snapshots(
     state: &State,
     node: NodeId,
     observed: &Observed,
-    wanted: &BTreeSet<SnapshotId>,
+    awaited: &BTreeSet<SnapshotId>,
 ) -> Vec<Action> {
     let mut actions = Vec::new();
-    let (mut verify, mut secure) = (Vec::new(), Vec::new());
+    let mut verify = Vec::new();
+    let mut secure = Vec::new();
     let checked = observed.snapshots.keys();
     for snapshot in checked.filter_map(|id| state.snapshots.get(id)) {
-        let (true, Some(content)) = (snapshot.nodes.contains(&node), &snapshot.content) else {
-            continue;
+        let content = match &snapshot.content {
+            Some(content) if snapshot.nodes.contains(&node) => content,
+            _ => continue,
         };
         let id = snapshot.id;
-        let mut lost = |reason: &str| {
-            actions.push(Action::ReportLost {
-                snapshot: id,
-                reason: reason.to_owned(),
-            });
-        };
+
         match (observed.snapshots.get(&id), &content.safety) {
             (None, _) | (Some(FilesStatus::Good), Safety::Disk(_)) => {}
-            (Some(FilesStatus::Gone), _) => lost("its files are gone from its node"),
-            (Some(FilesStatus::Damaged(reason)), _) => lost(reason),
+            (Some(FilesStatus::Gone), _) => {
+                actions.push(lost(id, "its files are gone from its node"))
+            }
+            (Some(FilesStatus::Damaged(reason)), _) => actions.push(lost(id, reason)),
             (Some(FilesStatus::Unverified), Safety::Memory) => {
-                lost("its node's host was restarted before its files were on disk");
+                let reason = "its node's host was restarted before its files were on disk";
+                actions.push(lost(id, reason));
             }
             (Some(FilesStatus::Unverified), Safety::Disk(_)) => verify.push(id),
             // A suspension syncs its snapshot itself.
@@ -79,23 +80,26 @@ pub(super) fn plan_snapshots(
             (Some(FilesStatus::Good), Safety::Memory) => secure.push(id),
         }
     }
+
     if !observed.storing {
-        let first = verify
-            .iter()
-            .find(|id| wanted.contains(id))
-            .or(verify.first());
-        let next_to_secure = secure
-            .iter()
-            .find(|id| wanted.contains(id))
-            .or(secure.first());
-        let next = match (first, next_to_secure) {
-            (Some(id), _) => Some(Action::Verify(*id)),
-            (None, Some(id)) => Some(Action::Secure(*id)),
-            (None, None) => None,
-        };
-        actions.extend(next);
+        let verify = most_urgent(&verify, awaited).map(Action::Verify);
+        let secure = most_urgent(&secure, awaited).map(Action::Secure);
+        actions.extend(verify.or(secure));
     }
     actions
+}
+
+fn lost(snapshot: SnapshotId, reason: &str) -> Action {
+    Action::ReportLost {
+        snapshot,
+        reason: reason.to_owned(),
+    }
+}
+
+/// The first of `snapshots` that is awaited, or else the first.
+fn most_urgent(snapshots: &[SnapshotId], awaited: &BTreeSet<SnapshotId>) -> Option<SnapshotId> {
+    let urgent = snapshots.iter().find(|id| awaited.contains(id));
+    urgent.or(snapshots.first()).copied()
 }
 
 fn is_being_suspended(state: &State, snapshot: &Snapshot) -> bool {

@@ -11,8 +11,8 @@ use crate::{
 };
 
 /// Reason for a VM that ran on its node, where none of its files are left.
-pub(super) const NOTHING_LEFT: &str = "nothing of it is left on its node: its files were lost, or it was deleted before the cluster's state was restored. \
-     Delete it, or start it again from its image";
+pub(super) const NOTHING_LEFT: &str = "nothing of it is left on its node: its files were lost, or it was deleted \
+    before the cluster's state was restored. Delete it, or start it again from its image";
 
 /// Reason for a VM that QEMU paused because the host's disk is full.
 const DISK_FULL: &str = "its host's disk is full: it continues by itself when there is space";
@@ -46,19 +46,19 @@ impl Step {
     }
 
     /// Reports a VM's condition, unless the state already has it.
-    fn report(vm: &Vm, seen: &VmStatus, phase: Phase, reason: &str) -> Self {
-        Self::report_next(vm, seen, phase, reason, None)
+    fn report(vm: &Vm, status: &VmStatus, phase: Phase, reason: &str) -> Self {
+        Self::report_next(vm, status, phase, reason, None)
     }
 
     /// As [`Step::report`], with the time of the next automatic start.
     fn report_next(
         vm: &Vm,
-        seen: &VmStatus,
+        status: &VmStatus,
         phase: Phase,
         reason: &str,
         next_start: Option<Millis>,
     ) -> Self {
-        let exits = &seen.exits;
+        let exits = &status.exits;
         let report = VmReport {
             vm: vm.id,
             boot: vm.boot,
@@ -86,8 +86,8 @@ impl Step {
     }
 }
 
-/// Returns the next step of `vm`. `seen` is missing if this node has no files of the VM. `now` is the host's time.
-pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Millis) -> Step {
+/// Returns the next step of `vm`. `status` is missing if this node has no files of the VM. `now` is the host's time.
+pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Millis) -> Step {
     let absent = VmStatus {
         busy: false,
         has_run: false,
@@ -101,15 +101,17 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
         bypasses_proxy: false,
         phase: VmPhase::Absent,
     };
+
     // The VM ran here in this boot, but no files are left. A start from its image would make it another VM.
-    let nothing_is_left = seen.is_none()
+    let nothing_is_left = status.is_none()
         && vm.reported_boot == vm.boot
         && matches!(vm.phase, Phase::Running | Phase::Paused)
         && matches!(vm.power, Power::Running | Power::Paused);
-    let seen = seen.unwrap_or(&absent);
-    if seen.busy || seen.phase == VmPhase::Unknown {
+    let status = status.unwrap_or(&absent);
+    if status.busy || status.phase == VmPhase::Unknown {
         return Step::default();
     }
+
     // A child of an open fork belongs to the operation until its result is known.
     let being_forked = vm
         .operation
@@ -120,44 +122,46 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, seen: Option<&VmStatus>, now: Mill
     if being_forked {
         return Step::default();
     }
+
     if nothing_is_left {
-        return Step::report(vm, seen, Phase::Failed, NOTHING_LEFT);
+        return Step::report(vm, status, Phase::Failed, NOTHING_LEFT);
     }
-    match (&seen.phase, vm.power) {
+    match (&status.phase, vm.power) {
         (VmPhase::Unknown, _) => Step::default(),
         (VmPhase::Absent | VmPhase::Ended { .. }, Power::Suspended) => {
-            Step::report(vm, seen, Phase::Suspended, &vm.reason)
+            Step::report(vm, status, Phase::Suspended, &vm.reason)
         }
-        (VmPhase::Absent, Power::Stopped { .. }) => Step::report(vm, seen, Phase::Stopped, ""),
-        (VmPhase::Absent, _) => plan_start(vm, seen),
+        (VmPhase::Absent, Power::Stopped { .. }) => Step::report(vm, status, Phase::Stopped, ""),
+        (VmPhase::Absent, _) => plan_start(vm, status),
         (VmPhase::Ended { end, .. }, Power::Stopped { .. }) => {
-            Step::report(vm, seen, Phase::Stopped, &end.detail)
+            Step::report(vm, status, Phase::Stopped, &end.detail)
         }
-        (VmPhase::Ended { boot, .. }, _) if *boot < vm.boot => plan_start(vm, seen),
-        (VmPhase::Ended { end, .. }, _) => plan_after_end(vm, seen, end, now),
+        (VmPhase::Ended { boot, .. }, _) if *boot < vm.boot => plan_start(vm, status),
+        (VmPhase::Ended { end, .. }, _) => plan_after_end(vm, status, end, now),
         (
             VmPhase::Booting { boot } | VmPhase::Running { boot } | VmPhase::Paused { boot },
             power,
-        ) => plan_process(vm, seen, *boot, power),
+        ) => plan_process(vm, status, *boot, power),
     }
 }
 
 /// Plans for a VM whose process ended without a request. Restarts it according to its restart policy, or reports the
 /// end.
-fn plan_after_end(vm: &Vm, seen: &VmStatus, end: &End, now: Millis) -> Step {
+fn plan_after_end(vm: &Vm, status: &VmStatus, end: &End, now: Millis) -> Step {
     // A fork that never ran has no disk to start from, and the user has already been told that it failed.
-    let may_start = seen.has_run || vm.disk.is_some() || vm.source == VmSource::Image;
-    match verdict(vm.spec.restart, end, seen.exits.in_a_row, now) {
+    let may_start = status.has_run || vm.disk.is_some() || vm.source == VmSource::Image;
+    match verdict(vm.spec.restart, end, status.exits.in_a_row, now) {
         Verdict::Start if may_start => Step::act(Action::Boot {
             vm: vm.id,
             boot: vm.boot,
         }),
         Verdict::Wait { until, wait } if may_start => {
-            let (detail, times) = (&end.detail, seen.exits.restarts + 1);
+            let detail = &end.detail;
+            let times = status.exits.restarts + 1;
             let seconds = wait / 1000;
             let reason =
                 format!("{detail}; starting again {seconds} s after that (restart {times})");
-            Step::report_next(vm, seen, Phase::Restarting, &reason, Some(until))
+            Step::report_next(vm, status, Phase::Restarting, &reason, Some(until))
         }
         Verdict::Stay | Verdict::Start | Verdict::Wait { .. } => {
             let phase = if end.is_orderly() {
@@ -165,14 +169,14 @@ fn plan_after_end(vm: &Vm, seen: &VmStatus, end: &End, now: Millis) -> Step {
             } else {
                 Phase::Failed
             };
-            Step::report(vm, seen, phase, &end.detail)
+            Step::report(vm, status, phase, &end.detail)
         }
     }
 }
 
 /// Plans for a VM that has a process.
-fn plan_process(vm: &Vm, seen: &VmStatus, boot: u64, power: Power) -> Step {
-    match (&seen.phase, power) {
+fn plan_process(vm: &Vm, status: &VmStatus, boot: u64, power: Power) -> Step {
+    match (&status.phase, power) {
         (_, Power::Stopped { force: true }) => Step::act(Action::Kill(vm.id)),
         // The VM's suspended state is on disk, so the process is no longer needed.
         (_, Power::Suspended) => Step::act(Action::Kill(vm.id)),
@@ -183,36 +187,36 @@ fn plan_process(vm: &Vm, seen: &VmStatus, boot: u64, power: Power) -> Step {
         (_, Power::Stopped { force: false }) => Step::act(Action::Stop(vm.id)),
         _ if boot < vm.boot => Step::act(Action::Kill(vm.id)),
         (VmPhase::Running { .. }, Power::Running) => {
-            Step::report(vm, seen, Phase::Running, paging_reason(seen.paging))
+            Step::report(vm, status, Phase::Running, paging_reason(status.paging))
         }
-        (VmPhase::Paused { .. }, Power::Paused) => Step::report(vm, seen, Phase::Paused, ""),
-        (VmPhase::Paused { .. }, Power::Running) if seen.disk_full => {
-            Step::report(vm, seen, Phase::Paused, DISK_FULL)
+        (VmPhase::Paused { .. }, Power::Paused) => Step::report(vm, status, Phase::Paused, ""),
+        (VmPhase::Paused { .. }, Power::Running) if status.disk_full => {
+            Step::report(vm, status, Phase::Paused, DISK_FULL)
         }
         (VmPhase::Paused { .. }, Power::Running) => Step::act(Action::Resume(vm.id)),
         (VmPhase::Running { .. }, Power::Paused) => Step::act(Action::Pause(vm.id)),
         // The first boot needs no report, unless it is repeated. If the VM must be paused, that happens once it is up.
-        (VmPhase::Booting { .. }, _) if vm.phase == Phase::Pending => match &seen.boots_again {
-            Some(why) => Step::report(vm, seen, Phase::Pending, why),
+        (VmPhase::Booting { .. }, _) if vm.phase == Phase::Pending => match &status.boots_again {
+            Some(why) => Step::report(vm, status, Phase::Pending, why),
             None => Step::default(),
         },
         (VmPhase::Booting { .. }, _) => {
-            let why = seen.exits.last.as_ref().map_or("", |end| &end.detail);
-            Step::report(vm, seen, Phase::Restarting, why)
+            let why = status.exits.last.as_ref().map_or("", |end| &end.detail);
+            Step::report(vm, status, Phase::Restarting, why)
         }
         (VmPhase::Unknown | VmPhase::Absent | VmPhase::Ended { .. }, _) => Step::default(),
     }
 }
 
 /// Plans the start of a VM without a process. A fork that has never run starts from its snapshot; all other VMs boot.
-fn plan_start(vm: &Vm, seen: &VmStatus) -> Step {
+fn plan_start(vm: &Vm, status: &VmStatus) -> Step {
     if vm.phase == Phase::Failed && vm.reported_boot == vm.boot {
         // The start failed, and no user has asked for another attempt.
         return Step::default();
     }
     match vm.source {
         // A VM that came to this node without a process already has its disk.
-        VmSource::Snapshot(snapshot) if !seen.has_run && vm.disk.is_none() => {
+        VmSource::Snapshot(snapshot) if !status.has_run && vm.disk.is_none() => {
             Step::act(Action::Restore {
                 vm: vm.id,
                 boot: vm.boot,
