@@ -10,14 +10,25 @@ macro_rules! ask {
     };
 }
 
-/// Makes a call with a new request id. Other fields that are not named get their defaults.
+/// Makes a call that changes something. The request is either a variable, which has its request id already, or a
+/// literal, which gets a new id and defaults for the fields that it does not name.
 #[macro_export]
 macro_rules! change {
+    ($reach:expr, $service:ident.$call:ident, $request:ident) => {
+        $reach
+            .change(&$request.request_id, async |attempt| {
+                attempt.$service().$call(attempt.request($request.clone())).await
+            })
+            .await
+    };
     ($reach:expr, $service:ident.$call:ident, $kind:ident { $($field:ident: $value:expr),* $(,)? }) => {{
         // Some callers name every field.
         #[allow(clippy::needless_update)]
-        let request = proto::v1::$kind { $($field: $value,)* request_id: ulid::Ulid::new().to_string(), ..Default::default() };
-        let call = async |attempt: $crate::reach::Attempt| attempt.$service().$call(attempt.request(request.clone())).await;
-        $reach.change(&request.request_id, call).await
+        let request = proto::v1::$kind {
+            $($field: $value,)*
+            request_id: ulid::Ulid::new().to_string(),
+            ..Default::default()
+        };
+        $crate::change!($reach, $service.$call, request)
     }};
 }

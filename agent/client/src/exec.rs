@@ -34,9 +34,9 @@ pub async fn open(reach: &Reach, start: ExecStart) -> Result<Opened, Failure> {
 
 /// Continues the call of a program whose connection broke. Returns also the number of bytes of input
 /// that the guest has taken.
-pub async fn resume(reach: &Reach, asked: ExecContinue) -> Result<(Opened, u64), Failure> {
+pub async fn resume(reach: &Reach, request: ExecContinue) -> Result<(Opened, u64), Failure> {
     let opened = reach.call(async |attempt| {
-        let (sender, mut answers) = call(&attempt, In::Continue(asked.clone())).await?;
+        let (sender, mut answers) = call(&attempt, In::Continue(request.clone())).await?;
         let Some(first) = answers.message().await? else {
             return Err(Status::unavailable("the agent is ending"));
         };

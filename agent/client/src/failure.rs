@@ -118,13 +118,11 @@ impl From<Status> for Failure {
         if let Some(error) = ConnectError::within(&status) {
             return error.clone().into();
         }
-        let info = status.get_details_error_info();
-        let detail = |key: &str| {
-            info.as_ref()
-                .and_then(|info| info.metadata.get(key))
-                .cloned()
-                .unwrap_or_default()
-        };
+
+        let mut details = status
+            .get_details_error_info()
+            .map(|info| info.metadata)
+            .unwrap_or_default();
         let kind = match (status.code(), reason_of(&status)) {
             (Code::DeadlineExceeded, Reason::BootTimeout)
             | (Code::Unavailable, Reason::NodeOffline) => FailureKind::Refused,
@@ -132,22 +130,25 @@ impl From<Status> for Failure {
             (Code::Unavailable, _) => FailureKind::Unreachable,
             _ => FailureKind::Refused,
         };
+
         let mut message = match status.message() {
             "" => format!("the agent answered {}", status.code()),
             message => message.to_owned(),
         };
-        let field = detail("field");
+        let field = details.remove("field").unwrap_or_default();
         if !field.is_empty() && !message.contains(&field) {
             message = format!("{field}: {message}");
         }
-        let mut hint = detail("hint");
-        let operation = detail("operation");
+
+        let mut hint = details.remove("hint").unwrap_or_default();
+        let operation = details.remove("operation").unwrap_or_default();
         if hint.is_empty() {
             hint = default_hint(status.code(), &operation);
         }
         if !operation.is_empty() && !hint.contains(&operation) && !message.contains(&operation) {
             message = format!("{message} (operation {operation})");
         }
+
         Self {
             reason: reason_of(&status),
             ..Self::new(kind, message, &hint)
@@ -236,9 +237,9 @@ pub fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
-        let said = cause.to_string();
-        if !text.contains(&said) {
-            text = format!("{text}: {said}");
+        let cause_text = cause.to_string();
+        if !text.contains(&cause_text) {
+            text = format!("{text}: {cause_text}");
         }
         next = cause.source();
     }

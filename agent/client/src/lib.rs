@@ -1,5 +1,6 @@
-//! A client of the API: connects to agents, repeats calls that failed, and classifies failures. Also contains the engine
-//! of maps. The commands of `fpagent` use this crate, and the daemon, which runs the maps that were left to the cluster.
+//! A client of the API: connects to agents, repeats calls that failed, and classifies failures. Also contains the
+//! engine of maps. The commands of `fpagent` use this crate, and the daemon, which runs the maps that were left to the
+//! cluster.
 
 mod calls;
 pub mod diff;

@@ -10,6 +10,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::LocalBoxFuture;
 use proto::v1::{
     Group, ListGroupsRequest, ListMapsRequest, ListOperationsRequest, ListSnapshotsRequest,
     ListVmsRequest, Map, Operation, Snapshot, Vm, archive_service_client::ArchiveServiceClient,
@@ -109,10 +110,14 @@ pub struct Attempt {
     remaining: Duration,
 }
 
+/// Starts one try of a call. Erases the type of the caller's closure, so that the retry loop is compiled once and not
+/// for each call site.
+type StartAttempt<'a, T> = dyn Fn(Attempt) -> LocalBoxFuture<'a, Result<T, Status>> + 'a;
+
 macro_rules! services {
     ($($(#[$doc:meta])* $name:ident: $client:ident,)*) => {$(
         $(#[$doc])*
-        pub fn $name(&self) -> $client<Channel> {
+        pub fn $name(&self) -> $client {
             $client::new(self.channel.clone()).max_decoding_message_size(MAX_ANSWER)
         }
     )*};
@@ -299,7 +304,7 @@ impl Reach {
         &self,
         call: impl AsyncFn(Attempt) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        self.until_answered(call, "").await
+        self.answer(&|attempt| Box::pin(call(attempt)), None).await
     }
 
     /// Like [`Reach::call`], for a request that changes something. Every try must carry the same
@@ -309,59 +314,81 @@ impl Reach {
         request_id: &str,
         call: impl AsyncFn(Attempt) -> Result<Response<T>, Status>,
     ) -> Result<T, Failure> {
-        let hint = format!(
-            "the change may still happen: check, or repeat the command with --request-id {request_id}"
-        );
-        self.until_answered(call, &hint).await
+        self.answer(&|attempt| Box::pin(call(attempt)), Some(request_id))
+            .await
     }
 
-    async fn until_answered<T>(
+    /// Returns the answer of the try that succeeds. Hides the answer's type from [`Self::retry`].
+    async fn answer<T>(
         &self,
-        call: impl AsyncFn(Attempt) -> Result<Response<T>, Status>,
-        when_open: &str,
+        start: &StartAttempt<'_, Response<T>>,
+        request_id: Option<&str>,
     ) -> Result<T, Failure> {
-        let timed_out = || {
-            Failure::new(
-                FailureKind::TimedOut,
-                format!("no answer within {:?}", self.timeout),
-                when_open,
+        let answer = Cell::new(None);
+        self.retry(
+            &|attempt| {
+                Box::pin(async {
+                    answer.set(Some(start(attempt).await?.into_inner()));
+                    Ok(())
+                })
+            },
+            request_id,
+        )
+        .await?;
+
+        answer
+            .into_inner()
+            .ok_or_else(|| Failure::refused("the call ended without an answer", ""))
+    }
+
+    /// Tries the agents in turn, until one answers or the [`RetryBudget`] is used up.
+    async fn retry(
+        &self,
+        start: &StartAttempt<'_, ()>,
+        request_id: Option<&str>,
+    ) -> Result<(), Failure> {
+        let hint = request_id.map_or_else(String::new, |id| {
+            format!(
+                "the change may still happen: check, or repeat the command with --request-id {id}"
             )
-        };
+        });
         let begun = Instant::now();
-        let mut timeout = RetryBudget::new(self.agents.len(), self.timeout);
+        let mut budget = RetryBudget::new(self.agents.len(), self.timeout);
+
         loop {
-            let Some(remaining) = self
-                .timeout
-                .checked_sub(begun.elapsed())
-                .filter(|left| !left.is_zero())
-            else {
-                return Err(timed_out());
-            };
+            let remaining = self.timeout.saturating_sub(begun.elapsed());
+            if remaining.is_zero() {
+                return Err(self.timed_out(&hint));
+            }
+
             let attempt = Attempt {
                 channel: self.agents[self.preferred.get()].clone(),
                 remaining,
             };
-            let status = match time::timeout(remaining, call(attempt)).await {
-                Ok(Ok(response)) => return Ok(response.into_inner()),
+            let status = match time::timeout(remaining, start(attempt)).await {
+                Ok(Ok(())) => return Ok(()),
                 Ok(Err(status)) => status,
-                Err(_) => return Err(timed_out()),
+                Err(_) => return Err(self.timed_out(&hint)),
             };
-            let trouble = classify(&status);
-            match timeout.after(trouble, begun.elapsed()) {
-                Step::Again(pause) => {
-                    self.preferred
-                        .set((self.preferred.get() + 1) % self.agents.len());
-                    time::sleep(pause).await;
-                }
-                Step::GiveUp => {
-                    return Err(match trouble {
-                        CallFailure::TimedOut => timed_out(),
-                        CallFailure::Broken => broken(&status, when_open),
-                        _ => status.into(),
-                    });
-                }
-            }
+
+            let cause = classify(&status);
+            let Step::Again(pause) = budget.after(cause, begun.elapsed()) else {
+                return Err(match cause {
+                    CallFailure::TimedOut => self.timed_out(&hint),
+                    CallFailure::Broken => broken(&status, &hint),
+                    _ => status.into(),
+                });
+            };
+
+            self.preferred
+                .set((self.preferred.get() + 1) % self.agents.len());
+            time::sleep(pause).await;
         }
+    }
+
+    fn timed_out(&self, hint: &str) -> Failure {
+        let message = format!("no answer within {:?}", self.timeout);
+        Failure::new(FailureKind::TimedOut, message, hint)
     }
 }
 

@@ -35,6 +35,16 @@ pub enum CallFailure {
     Final,
 }
 
+impl CallFailure {
+    /// True if a stream that ended this way can be continued with another agent.
+    pub fn is_transient(self) -> bool {
+        match self {
+            Self::Broken | Self::Unavailable | Self::NotConnected => true,
+            Self::Distrust | Self::Pending | Self::TimedOut | Self::Final => false,
+        }
+    }
+}
+
 /// Classifies the status of a failed call.
 pub fn classify(status: &Status) -> CallFailure {
     if let Some(error) = ConnectError::within(status) {
@@ -109,18 +119,21 @@ impl RetryBudget {
                 self.limit = self.timeout;
             }
         }
+
         // Waiting does not make certificates valid.
         if self.distrusted == self.agents {
             return Step::GiveUp;
         }
+
         let pause = match self.tries % self.agents {
             0 => self.pause(),
             _ => Duration::ZERO,
         };
         // A silent host can use up `self.limit` alone. So only the timeout ends the first round of tries.
-        let limit = match self.tries < self.agents {
-            true => self.timeout,
-            false => self.limit,
+        let limit = if self.tries < self.agents {
+            self.timeout
+        } else {
+            self.limit
         };
         if elapsed + pause < limit {
             Step::Again(pause)

@@ -66,8 +66,8 @@ impl Pair {
         entry
     }
 
-    /// `None` if only the contents can tell. Two forks can write a file in the same tick of their clocks, so equal times
-    /// prove nothing after the sides have `parted`.
+    /// `None` if only the contents can tell. Two forks can write a file in the same tick of their clocks, so equal
+    /// times prove nothing after the sides have `parted`.
     pub fn differs(&self, parted: u64) -> Option<bool> {
         match self {
             Self::Both(old, new)

@@ -1,10 +1,10 @@
-//! Compares two VMs or snapshots, for `HistoryService.Diff`. Both guests list their files in one order, and the lists are
-//! merged as they arrive, so memory does not grow with the number of files.
+//! Compares two VMs or snapshots, for `HistoryService.Diff`. Both guests list their files in one order, and the lists
+//! are merged as they arrive, so memory does not grow with the number of files.
 
 mod entry;
 mod survey;
 
-use std::{os::unix::ffi::OsStrExt as _, path::PathBuf, time::Duration};
+use std::{collections::BTreeSet, os::unix::ffi::OsStrExt as _, path::PathBuf, time::Duration};
 
 use proto::v1::{DiffRequest, Difference};
 use similar::TextDiff;
@@ -42,7 +42,9 @@ impl Comparison {
             compared = self.compare(reach, &lease) => compared,
             lost = lease.keep() => Err(lost),
             () = self.results.closed() => Ok(()),
-            () = tokio::time::sleep(TIME_LIMIT) => Err(Failure::refused("the comparison has taken an hour", "narrow it with a path")),
+            () = tokio::time::sleep(TIME_LIMIT) => {
+                Err(Failure::refused("the comparison has taken an hour", "narrow it with a path"))
+            }
         };
         compared.and(lease.end().await)
     }
@@ -54,31 +56,40 @@ impl Comparison {
             path,
             ..
         } = &self.request;
-        let begin = |source| Survey::begin(reach, lease, source, &self.guest_program);
-        let sides = try_join!(begin(before), begin(after))?;
-        self.files(&sides, if path.is_empty() { "/" } else { path })
-            .await?;
-        let (old, new) = (&sides.0.activity, &sides.1.activity);
-        for kind in ["program", "port"].into_iter().filter(|_| path.is_empty()) {
+        let sides = try_join!(
+            Survey::begin(reach, lease, before, &self.guest_program),
+            Survey::begin(reach, lease, after, &self.guest_program)
+        )?;
+
+        if !path.is_empty() {
+            return self.files(&sides, path).await;
+        }
+        self.files(&sides, "/").await?;
+        self.activity(&sides.0.activity, &sides.1.activity).await;
+        Ok(())
+    }
+
+    /// Sends the programs and listening ports that only one side has.
+    async fn activity(&self, old: &BTreeSet<String>, new: &BTreeSet<String>) {
+        for kind in ["program", "port"] {
             for line in old.symmetric_difference(new) {
-                if let Some(name) = line.strip_prefix(kind) {
-                    let change = if new.contains(line) {
-                        "added"
-                    } else {
-                        "removed"
-                    }
-                    .into();
-                    self.send(Difference {
-                        kind: kind.into(),
-                        change,
-                        name: name.trim().into(),
-                        ..Default::default()
-                    })
-                    .await;
-                }
+                let Some(name) = line.strip_prefix(kind) else {
+                    continue;
+                };
+                let change = if new.contains(line) {
+                    "added"
+                } else {
+                    "removed"
+                };
+                self.send(Difference {
+                    kind: kind.into(),
+                    change: change.into(),
+                    name: name.trim().into(),
+                    ..Default::default()
+                })
+                .await;
             }
         }
-        Ok(())
     }
 
     async fn files(&self, sides: &(Survey<'_>, Survey<'_>), root: &str) -> Result<(), Failure> {
@@ -87,6 +98,7 @@ impl Comparison {
         if old.is_none() && new.is_none() {
             return Err(Failure::refused(format!("neither side has {root:?}"), ""));
         }
+
         let mut batch = Vec::new();
         loop {
             let order = old
@@ -102,12 +114,14 @@ impl Comparison {
                 (None, Some(new)) => Pair::Added(new),
                 (None, None) => return self.report(sides, batch).await,
             };
+
             if !matches!(pair, Pair::Added(_)) {
                 old = next_entry(&mut olds).await?;
             }
             if !matches!(pair, Pair::Removed(_)) {
                 new = next_entry(&mut news).await?;
             }
+
             if pair.differs(self.parted) != Some(false) {
                 batch.push(pair);
             }
@@ -123,17 +137,23 @@ impl Comparison {
         sides: &(Survey<'_>, Survey<'_>),
         batch: Vec<Pair>,
     ) -> Result<(), Failure> {
-        let is_open = |pair: &&Pair| pair.differs(self.parted).is_none();
-        let (mut olds, mut news) = run_both(sides, &["sums"], batch.iter().filter(is_open)).await?;
+        let undecided = batch
+            .iter()
+            .filter(|pair| pair.differs(self.parted).is_none());
+        let (mut olds, mut news) = run_both(sides, &["sums"], undecided).await?;
         let mut changed = Vec::new();
         for pair in batch {
-            if !is_open(&&pair) || olds.required().await? != news.required().await? {
+            if pair.differs(self.parted).is_some()
+                || olds.required().await? != news.required().await?
+            {
                 changed.push(pair);
             }
         }
-        let mut texts = match self.request.patch {
-            true => Some(run_both(sides, &["texts"], changed.iter()).await?),
-            false => None,
+
+        let mut texts = if self.request.patch {
+            Some(run_both(sides, &["texts"], changed.iter()).await?)
+        } else {
+            None
         };
         for pair in changed {
             let mut difference = pair.describe();

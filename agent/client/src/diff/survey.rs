@@ -55,6 +55,7 @@ impl<'a> Survey<'a> {
         if !fork.error.is_empty() {
             return Err(Failure::refused(fork.error, ""));
         }
+
         let mut survey = Self {
             reach,
             vm: fork.id,
@@ -68,16 +69,23 @@ impl<'a> Survey<'a> {
                     fpguest.display()
                 ))
             })?;
-            let install = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
-            survey.exec(&install, &program).await?.next().await?;
-            survey.program = COPY;
+            survey.install(&program).await?;
             survey.freeze().await?;
         }
         Ok(survey)
     }
 
+    /// Copies a newer `fpguest` into the guest, and uses it from now on.
+    async fn install(&mut self, program: &[u8]) -> Result<(), Failure> {
+        let script = ["sh", "-c", r#"cat >"$0" && chmod 700 "$0""#, COPY];
+        self.exec(&script, program).await?.next().await?;
+        self.program = COPY;
+        Ok(())
+    }
+
     async fn freeze(&mut self) -> Result<(), Failure> {
-        let (mut records, mut bytes) = (self.run(&["freeze"], &[]).await?, 0);
+        let mut records = self.run(&["freeze"], &[]).await?;
+        let mut bytes = 0;
         while let Some(record) = records.next().await? {
             bytes += record.len() + size_of::<String>();
             if bytes > MAX_ACTIVITY {
@@ -136,6 +144,7 @@ impl Records {
                     self.buffer.split_to(length + 1).freeze().slice(..length),
                 ));
             }
+
             let answer = self
                 .call
                 .1

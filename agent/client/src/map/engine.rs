@@ -24,7 +24,7 @@ use super::{
     program::{AttemptError, Broken, Program, ProgramOutcome},
     result::{given_up, result_of},
 };
-use crate::{failure::Failure, reach::Reach};
+use crate::{ask, failure::Failure, reach::Reach};
 
 /// Number of items that run at once, unless the user gives one.
 const AT_ONCE: usize = 64;
@@ -68,8 +68,12 @@ pub trait Front {
     async fn take(&self, result: MapResult) -> Result<(), Failure>;
 
     /// Called when an item's program has ended, while its fork still exists.
-    async fn ended(&self, item: &Item, fork: &Fork, ran: &mut ProgramOutcome)
-    -> Result<(), Broken>;
+    async fn ended(
+        &self,
+        item: &Item,
+        fork: &Fork,
+        outcome: &mut ProgramOutcome,
+    ) -> Result<(), Broken>;
 
     /// Waits until forks may be requested.
     async fn may_fork(&self) -> Result<(), Failure>;
@@ -138,8 +142,8 @@ impl<'a, F: Front> Engine<'a, F> {
         program.input = Some(results);
         let reduced = async {
             for _ in 0..=self.job.retries {
-                match self.ran_in_fork(&program, None).await? {
-                    Ok((ran, _)) => return Ok(ran),
+                match self.run_in_fork(&program, None).await? {
+                    Ok((outcome, _)) => return Ok(outcome),
                     Err(why) => self.front.reduced_again(&why.to_string()),
                 }
             }
@@ -156,7 +160,7 @@ impl<'a, F: Front> Engine<'a, F> {
         tokio::select! {
             done = work => done,
             never = self.forks.serve() => match never {},
-            never = self.look_for_nodes() => match never {},
+            never = self.watch_nodes() => match never {},
         }
     }
 
@@ -169,8 +173,8 @@ impl<'a, F: Front> Engine<'a, F> {
                 return Ok(());
             };
             let program = self.program(&item);
-            match self.ran_in_fork(&program, Some(&item)).await? {
-                Ok((ran, fork)) => self.accept(&item, ran, &fork).await?,
+            match self.run_in_fork(&program, Some(&item)).await? {
+                Ok((outcome, fork)) => self.accept(&item, outcome, &fork).await?,
                 Err(why) => self.again(item, why.to_string()).await?,
             }
         }
@@ -178,7 +182,7 @@ impl<'a, F: Front> Engine<'a, F> {
 
     /// Runs a program in a new fork. The inner error is the reason to repeat the item; the outer
     /// one ends the map.
-    async fn ran_in_fork(
+    async fn run_in_fork(
         &self,
         program: &Program,
         item: Option<&Item>,
@@ -201,25 +205,28 @@ impl<'a, F: Front> Engine<'a, F> {
                 Err(Refused::Final(failure)) => return Err(failure),
             }
         };
+
         self.running.set(self.running.get() + 1);
-        let worked = async {
-            let mut ran = program.run(self.reach, &fork.id).await?;
+        let attempt = async {
+            let mut outcome = program.run(self.reach, &fork.id).await?;
             if let Some(item) = item {
-                self.front.ended(item, &fork, &mut ran).await?;
+                self.front.ended(item, &fork, &mut outcome).await?;
             }
-            Ok(ran)
+            Ok(outcome)
         };
-        let worked = tokio::select! {
-            worked = worked => worked,
+        let attempt = tokio::select! {
+            attempt = attempt => attempt,
             () = self.gone(&fork.node) => {
                 Err(Broken::Again(AttemptError::NodeGone(fork.node.clone())))
             }
         };
+
         self.forks.remove(&fork).await;
         self.running.set(self.running.get() - 1);
         self.freed.notify_waiters();
-        match worked {
-            Ok(ran) => Ok(Ok((ran, fork))),
+
+        match attempt {
+            Ok(outcome) => Ok(Ok((outcome, fork))),
             Err(Broken::Again(why)) => Ok(Err(why)),
             Err(Broken::Final(failure)) => Err(failure),
         }
@@ -246,9 +253,14 @@ impl<'a, F: Front> Engine<'a, F> {
     }
 
     /// Records an item's result, and passes it on.
-    async fn accept(&self, item: &Item, ran: ProgramOutcome, fork: &Fork) -> Result<(), Failure> {
+    async fn accept(
+        &self,
+        item: &Item,
+        outcome: ProgramOutcome,
+        fork: &Fork,
+    ) -> Result<(), Failure> {
         self.items.borrow_mut().accepted(item);
-        self.front.take(result_of(item, ran, fork)).await
+        self.front.take(result_of(item, outcome, fork)).await
     }
 
     /// Repeats a failed item, or gives it up after the last attempt.
@@ -267,16 +279,13 @@ impl<'a, F: Front> Engine<'a, F> {
 
     /// Watches the nodes. A node that is offline at two queries in a row is gone, and its items are
     /// repeated on other nodes.
-    async fn look_for_nodes(&self) -> std::convert::Infallible {
+    async fn watch_nodes(&self) -> std::convert::Infallible {
         let mut before = BTreeSet::new();
         loop {
             sleep(POLL_INTERVAL).await;
-            let listed = self.reach.call(async |attempt| {
-                let request = attempt.request(ListNodesRequest {});
-                attempt.nodes().list_nodes(request).await
-            });
+            let listed = ask!(self.reach, nodes.list_nodes, ListNodesRequest {});
             // Ignore failures: if no agent answers, the calls for the items fail, too.
-            let Ok(listed) = listed.await else { continue };
+            let Ok(listed) = listed else { continue };
             let offline = listed.nodes.into_iter();
             let offline = offline.filter(|node| node.state() == NodeState::Offline);
             let offline: BTreeSet<String> = offline.map(|node| node.name).collect();

@@ -13,6 +13,7 @@ use ulid::Ulid;
 
 use super::{lease::Lease, program::AttemptError};
 use crate::{
+    change,
     failure::{Failure, FailureKind},
     reach::Reach,
 };
@@ -53,31 +54,32 @@ pub struct Forks<'a> {
     reach: &'a Reach,
     lease: &'a Lease<'a>,
     /// Template for all requests.
-    asked_for: ForkRequest,
-    asked: RefCell<VecDeque<Answer>>,
+    template: ForkRequest,
+    waiting: RefCell<VecDeque<Answer>>,
     /// Notified when a caller asks for a fork.
-    rung: Notify,
+    requested: Notify,
 }
 
 impl<'a> Forks<'a> {
-    /// Creates forks as `asked_for` says, which belong to `lease`.
-    pub fn new(reach: &'a Reach, lease: &'a Lease<'a>, asked_for: ForkRequest) -> Self {
+    /// Creates forks as `template` says, which belong to `lease`.
+    pub fn new(reach: &'a Reach, lease: &'a Lease<'a>, template: ForkRequest) -> Self {
         Self {
             reach,
             lease,
-            asked_for,
-            asked: RefCell::default(),
-            rung: Notify::new(),
+            template,
+            waiting: RefCell::default(),
+            requested: Notify::new(),
         }
     }
 
     /// Asks for a fork, and waits for it. Needs a running [`Forks::serve`].
     pub async fn ask(&self) -> Result<Fork, Refused> {
         let (answer, answered) = oneshot::channel();
-        self.asked.borrow_mut().push_back(answer);
-        self.rung.notify_one();
-        let nobody = |_| Err(Refused::Failed(AttemptError::MapEnded));
-        answered.await.unwrap_or_else(nobody)
+        self.waiting.borrow_mut().push_back(answer);
+        self.requested.notify_one();
+        answered
+            .await
+            .unwrap_or(Err(Refused::Failed(AttemptError::MapEnded)))
     }
 
     /// Creates the requested forks. Never returns.
@@ -90,7 +92,7 @@ impl<'a> Forks<'a> {
                 under_way.push(self.make(batch));
             }
             tokio::select! {
-                () = self.rung.notified() => {}
+                () = self.requested.notified() => {}
                 Some(()) = under_way.next() => {}
             }
         }
@@ -98,9 +100,9 @@ impl<'a> Forks<'a> {
 
     /// Takes the waiting callers, as many as one request can serve.
     fn batch(&self) -> Option<Vec<Answer>> {
-        let mut asked = self.asked.borrow_mut();
-        let count = asked.len().min(MOST);
-        (count > 0).then(|| asked.drain(..count).collect())
+        let mut waiting = self.waiting.borrow_mut();
+        let count = waiting.len().min(MOST);
+        (count > 0).then(|| waiting.drain(..count).collect())
     }
 
     async fn make(&self, mut batch: Vec<Answer>) {
@@ -109,10 +111,12 @@ impl<'a> Forks<'a> {
                 Ok(children) => return self.hand_out(batch, children),
                 Err(failure) => failure,
             };
+
             // Half of the forks may fit.
-            let rest = match is_no_room(failure.reason) && batch.len() > 1 {
-                true => batch.split_off(batch.len() / 2),
-                false => std::mem::take(&mut batch),
+            let rest = if is_no_room(failure.reason) && batch.len() > 1 {
+                batch.split_off(batch.len() / 2)
+            } else {
+                std::mem::take(&mut batch)
             };
             for answer in rest {
                 // The caller may be gone.
@@ -145,12 +149,10 @@ impl<'a> Forks<'a> {
             count: count as u32,
             keep: Some(self.lease.keeps()),
             request_id: Ulid::new().to_string(),
-            ..self.asked_for.clone()
+            ..self.template.clone()
         };
-        let forked = self.reach.change(&request.request_id, async |attempt| {
-            attempt.vms().fork(attempt.request(request.clone())).await
-        });
-        Ok(forked.await?.children)
+        let forked = change!(self.reach, vms.fork, request)?;
+        Ok(forked.children)
     }
 
     /// Deletes a fork. If that fails, the fork is deleted when the lease ends.
@@ -160,11 +162,8 @@ impl<'a> Forks<'a> {
             force: true,
             request_id: Ulid::new().to_string(),
         };
-        let removed = self.reach.change(&request.request_id, async |attempt| {
-            let request = attempt.request(request.clone());
-            attempt.vms().delete_vm(request).await
-        });
-        if let Err(failure) = removed.await {
+        let removed = change!(self.reach, vms.delete_vm, request);
+        if let Err(failure) = removed {
             tracing::debug!(fork = fork.name, why = failure.message(), "not deleted");
         }
     }

@@ -31,14 +31,16 @@ impl Items {
         is_done: impl Fn(usize) -> bool,
     ) -> Self {
         let accepted: Vec<bool> = (0..inputs.len()).map(is_done).collect();
-        let items = inputs.into_iter().enumerate();
-        let items = items.filter(|(index, _)| !accepted[*index]);
-        let item = |(index, input)| Item {
-            index,
-            input,
-            attempts: 0,
-        };
-        let waiting = items.map(item).collect();
+        let waiting = inputs
+            .into_iter()
+            .enumerate()
+            .filter(|(index, _)| !accepted[*index])
+            .map(|(index, input)| Item {
+                index,
+                input,
+                attempts: 0,
+            })
+            .collect();
         Self {
             waiting,
             accepted,

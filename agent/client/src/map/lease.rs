@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use ulid::Ulid;
 use units::millis;
 
-use crate::{failure::Failure, reach::Reach};
+use crate::{ask, change, failure::Failure, reach::Reach};
 
 /// Number of renewals during the lifetime of the lease.
 const RENEWALS: u32 = 6;
@@ -31,11 +31,7 @@ impl<'a> Lease<'a> {
             request_id: Ulid::new().to_string(),
             ..CreateLeaseRequest::default()
         };
-        let taken = reach.change(&request.request_id, async |attempt| {
-            let request = attempt.request(request.clone());
-            attempt.leases().create_lease(request).await
-        });
-        let taken = taken.await?;
+        let taken = change!(reach, leases.create_lease, request)?;
         Ok(Self::held(reach, taken.id, taken.owner, ttl))
     }
 
@@ -77,11 +73,8 @@ impl<'a> Lease<'a> {
             let request = RenewLeaseRequest {
                 lease: self.id.clone(),
             };
-            let answer = self.reach.call(async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.leases().renew_lease(request).await
-            });
-            match answer.await {
+            let answer = ask!(self.reach, leases.renew_lease, request.clone());
+            match answer {
                 Ok(_) => renewed = Instant::now(),
                 Err(failure) if failure.reason == Reason::NotFound => {
                     return failure.and("its forks are deleted");
@@ -100,11 +93,8 @@ impl<'a> Lease<'a> {
             lease: self.id.clone(),
             request_id: self.request_id("end"),
         };
-        let ended = self.reach.change(&request.request_id, async |attempt| {
-            let request = attempt.request(request.clone());
-            attempt.leases().end_lease(request).await
-        });
-        match ended.await {
+        let ended = change!(self.reach, leases.end_lease, request);
+        match ended {
             Ok(_) => Ok(()),
             Err(failure) if failure.reason == Reason::NotFound => Ok(()),
             Err(failure) => {

@@ -107,13 +107,14 @@ impl Program {
             ..ExecStart::default()
         };
         let (requests, mut answers) = open(reach, start).await?;
-        let heard = async {
-            let mut ran = ProgramOutcome::default();
+
+        let ended = async {
+            let mut outcome = ProgramOutcome::default();
             loop {
                 match answers.message().await {
                     Ok(Some(ExecResponse { part })) => {
-                        if let Some(end) = ran.note(part, self.most_output) {
-                            return ran.ended(end);
+                        if let Some(end) = outcome.note(part, self.most_output) {
+                            return outcome.ended(end);
                         }
                     }
                     Ok(None) => {
@@ -124,7 +125,7 @@ impl Program {
             }
         };
         tokio::select! {
-            heard = heard => heard,
+            ended = ended => ended,
             // `feed` never returns: the program's end comes with the answers.
             never = self.feed(requests) => match never {},
         }
@@ -202,17 +203,20 @@ mod tests {
 
     #[test]
     fn what_comes_is_kept_as_far_as_there_is_room() {
-        let mut ran = ProgramOutcome::default();
+        let mut outcome = ProgramOutcome::default();
         let piece = vec![b'x'; MAX_OUTPUT - 1];
-        assert_eq!(ran.note(Some(Out::Output(piece.into())), MAX_OUTPUT), None);
-        assert!(!ran.is_cut);
         assert_eq!(
-            ran.note(Some(Out::Output(b"yz".as_slice().into())), MAX_OUTPUT),
+            outcome.note(Some(Out::Output(piece.into())), MAX_OUTPUT),
             None
         );
-        assert!(ran.is_cut);
-        assert_eq!(ran.output.len(), MAX_OUTPUT);
-        assert_eq!(ran.output.last(), Some(&b'y'));
+        assert!(!outcome.is_cut);
+        assert_eq!(
+            outcome.note(Some(Out::Output(b"yz".as_slice().into())), MAX_OUTPUT),
+            None
+        );
+        assert!(outcome.is_cut);
+        assert_eq!(outcome.output.len(), MAX_OUTPUT);
+        assert_eq!(outcome.output.last(), Some(&b'y'));
     }
 
     #[test]

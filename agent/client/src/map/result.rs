@@ -55,25 +55,25 @@ impl From<MapResult> for ItemView {
 }
 
 /// Creates the result of an item whose program ran in `fork`.
-pub fn result_of(item: &Item, ran: ProgramOutcome, fork: &Fork) -> MapResult {
+pub fn result_of(item: &Item, outcome: ProgramOutcome, fork: &Fork) -> MapResult {
     MapResult {
         vm: fork.name.clone(),
         node: fork.node.clone(),
-        ..result_of_ran(item.index, item.attempts, ran)
+        ..result_of_ran(item.index, item.attempts, outcome)
     }
 }
 
 /// Creates the result of a program without naming its fork.
-pub fn result_of_ran(index: usize, attempts: u32, ran: ProgramOutcome) -> MapResult {
+pub fn result_of_ran(index: usize, attempts: u32, outcome: ProgramOutcome) -> MapResult {
     MapResult {
         index: index as u32,
-        exit_code: Some(ran.code.into()),
-        error: ran.error,
-        stdout: ran.output.into(),
-        stderr: ran.errors.into(),
-        truncated: ran.is_cut,
+        exit_code: Some(outcome.code.into()),
+        error: outcome.error,
+        stdout: outcome.output.into(),
+        stderr: outcome.errors.into(),
+        truncated: outcome.is_cut,
         attempts,
-        took_us: ran.took_us,
+        took_us: outcome.took_us,
         ..MapResult::default()
     }
 }
@@ -185,21 +185,22 @@ mod tests {
 
     #[test]
     fn a_result_is_printed() {
-        let ran = ProgramOutcome {
+        let outcome = ProgramOutcome {
             code: 3,
             output: b"a\nb".to_vec(),
             errors: b"oh\n".to_vec(),
             took_us: 1_500,
             ..ProgramOutcome::default()
         };
-        let view = ItemView::from(result_of(&item(7), ran, &fork()));
+        let view = ItemView::from(result_of(&item(7), outcome, &fork()));
         let json = serde_json::to_value(&view).unwrap();
         let expected = serde_json::json!({
             "index": 7, "exitCode": 3, "error": "", "stdout": "a\nb", "stderr": "oh\n", "truncated": false,
             "vm": "demo-7", "node": "node2", "attempts": 2, "tookMs": 1.5,
         });
         assert_eq!(json, expected);
-        let (mut out, mut errors) = (Vec::new(), Vec::new());
+        let mut out = Vec::new();
+        let mut errors = Vec::new();
         view.print(&mut out, &mut errors).unwrap();
         assert_eq!(out, b"7: a\n7: b\n");
         assert_eq!(errors, b"7: oh\n7: failed: it ended with 3\n");
@@ -207,7 +208,7 @@ mod tests {
 
     #[test]
     fn only_a_program_that_ended_with_0_is_good() {
-        let view = |ran| ItemView::from(result_of(&item(0), ran, &fork()));
+        let view = |outcome| ItemView::from(result_of(&item(0), outcome, &fork()));
         assert!(view(ProgramOutcome::default()).is_good());
         let collected = ProgramOutcome {
             error: "nothing was collected".into(),
