@@ -66,53 +66,78 @@ pub struct Setting {
 ///
 /// # Errors `Line` if a line is invalid or sets an option again.
 pub fn parse(text: &str) -> Result<Vec<Setting>, ConfigError> {
-    let (mut settings, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut settings = Vec::new();
+    let mut seen = BTreeSet::new();
     let lines = text.lines().flat_map(|line| line.split('\r'));
     for (number, line) in lines.enumerate() {
         let number = number + 1;
-        let wrong = |problem: &str| ConfigError::Line {
-            line: number,
-            problem: problem.to_owned(),
-        };
         let line = line.trim();
         if line.is_empty() || line.starts_with(['#', ';']) {
             continue;
         }
-        if line.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-            return Err(wrong(
-                "its characters cannot be read: save the file as UTF-8",
-            ));
+
+        let setting = parse_line(number, line).map_err(|problem| at_line(number, problem))?;
+        if !seen.insert(setting.name.clone()) {
+            return Err(at_line(number, "this option is set in a line before"));
         }
-        let Some((name, value)) = line.split_once('=') else {
-            return Err(wrong("it is not NAME = VALUE"));
-        };
-        let name = name.trim().to_ascii_lowercase();
-        let value = plain(value.trim()).map_err(wrong)?;
-        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte == b'-';
-        if !name.starts_with(|first: char| first.is_ascii_lowercase())
-            || !name.bytes().all(is_plain)
-        {
-            return Err(wrong(
-                "what is before = is no option: write it without hyphens before it, as in qemu = \
-                 /usr/bin/qemu-system-x86_64",
-            ));
-        }
-        if value.is_empty() || value.chars().any(char::is_control) {
-            return Err(wrong("the text after = is no value"));
-        }
-        if TYPED.contains(&name.as_str()) {
-            return Err(wrong("this option is allowed on the command line only"));
-        }
-        if !seen.insert(name.clone()) {
-            return Err(wrong("this option is set in a line before"));
-        }
-        settings.push(Setting {
-            line: number,
-            name,
-            value: value.to_owned(),
-        });
+        settings.push(setting);
     }
     Ok(settings)
+}
+
+fn at_line(line: usize, problem: &str) -> ConfigError {
+    ConfigError::Line {
+        line,
+        problem: problem.to_owned(),
+    }
+}
+
+/// Parses `NAME = VALUE`.
+fn parse_line(number: usize, line: &str) -> Result<Setting, &'static str> {
+    if line.contains(['\0', char::REPLACEMENT_CHARACTER]) {
+        return Err("its characters cannot be read: save the file as UTF-8");
+    }
+
+    let (name, value) = line.split_once('=').ok_or("it is not NAME = VALUE")?;
+    let name = name.trim().to_ascii_lowercase();
+    let value = plain(value.trim())?;
+
+    if !is_option_name(&name) {
+        return Err(
+            "what is before = is no option: write it without hyphens before it, as in qemu = \
+             /usr/bin/qemu-system-x86_64",
+        );
+    }
+    if value.is_empty() || value.chars().any(char::is_control) {
+        return Err("the text after = is no value");
+    }
+    if TYPED.contains(&name.as_str()) {
+        return Err("this option is allowed on the command line only");
+    }
+
+    Ok(Setting {
+        line: number,
+        name,
+        value: value.to_owned(),
+    })
+}
+
+fn is_option_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_lowercase() || byte == b'-')
+}
+
+/// Finds an option of `run` by its name or an alias.
+fn find_option<'a>(program: &'a clap::Command, name: &str) -> Option<&'a clap::Arg> {
+    program
+        .find_subcommand(RUN)?
+        .get_arguments()
+        .find(|option| {
+            let aliases = option.get_all_aliases().unwrap_or_default();
+            option.get_long() == Some(name) || aliases.contains(&name)
+        })
 }
 
 /// Returns a value without its quotes and the comment behind it. A comment begins with `#` after a space.
@@ -130,8 +155,11 @@ fn plain(value: &str) -> Result<&str, &'static str> {
             _ => Err("there is text after the quoted value"),
         };
     }
-    let is_comment = |at: &usize| value[..*at].is_empty() || value[..*at].ends_with([' ', '\t']);
-    let comment = value.match_indices('#').map(|(at, _)| at).find(is_comment);
+
+    let comment = value
+        .match_indices('#')
+        .map(|(at, _)| at)
+        .find(|&at| at == 0 || value[..at].ends_with([' ', '\t']));
     Ok(value[..comment.unwrap_or(value.len())].trim_end())
 }
 
@@ -142,11 +170,12 @@ pub fn load(line: &[OsString], path: &Path) -> Result<RunOptions, ConfigError> {
     let read = File::open(path).and_then(|open| {
         let mut bytes = Vec::new();
         let length = open.take(LONGEST + 1).read_to_end(&mut bytes)?;
-        match length as u64 > LONGEST {
-            true => Err(io::Error::other(format!(
+        if length as u64 > LONGEST {
+            Err(io::Error::other(format!(
                 "the file has more than {LONGEST} bytes"
-            ))),
-            false => Ok(text::clean(bytes)),
+            )))
+        } else {
+            Ok(text::clean(bytes))
         }
     });
     let text = read.map_err(|source| ConfigError::File {
@@ -165,7 +194,7 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
     let command = Cli::command();
     let typed = command.clone().try_get_matches_from(line)?;
     let typed = typed.subcommand_matches(RUN);
-    let options = command.find_subcommand(RUN);
+
     let mut line = line.to_vec();
     for Setting {
         line: number,
@@ -173,36 +202,33 @@ pub fn complete(line: &[OsString], text: &str) -> Result<RunOptions, ConfigError
         value,
     } in settings
     {
-        let mut known = options.into_iter().flat_map(clap::Command::get_arguments);
-        let is_named = |option: &&clap::Arg| {
-            let aliases = option.get_all_aliases().unwrap_or_default();
-            option.get_long() == Some(&name) || aliases.contains(&name.as_str())
-        };
-        let Some(option) = known.find(is_named) else {
+        let Some(option) = find_option(&command, &name) else {
             return Err(ConfigError::Line {
                 line: number,
                 problem: format!("there is no option --{name}; fpagent run --help lists them"),
             });
         };
+
+        // The command line and the environment take precedence.
         let source = typed.and_then(|typed| typed.value_source(option.get_id().as_str()));
         if !matches!(source, None | Some(ValueSource::DefaultValue)) {
             continue;
         }
+
         // Words such as `json` may be written `JSON`.
         let words = option.get_possible_values();
         let word = words.iter().find(|word| word.matches(&value, true));
         let value = word.map_or(value.as_str(), clap::builder::PossibleValue::get_name);
         line.push(format!("--{name}={value}").into());
+
         // Parse after each added option, so that an error belongs to a known line.
         if let Err(error) = command.clone().try_get_matches_from(&line) {
-            let said = error.to_string();
-            let problem = said.lines().next().unwrap_or_default();
-            return Err(ConfigError::Line {
-                line: number,
-                problem: problem.trim_start_matches("error: ").to_owned(),
-            });
+            let message = error.to_string();
+            let problem = message.lines().next().unwrap_or_default();
+            return Err(at_line(number, problem.trim_start_matches("error: ")));
         }
     }
+
     let parsed = Cli::from_arg_matches(&command.try_get_matches_from(line)?)?;
     match parsed.command {
         CliCommand::Run(options) => Ok(*options),

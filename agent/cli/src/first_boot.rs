@@ -55,31 +55,38 @@ pub fn read(args: &FirstBootArgs) -> Result<Option<FirstBoot>, Failure> {
 }
 
 fn container_settings(args: &FirstBootArgs) -> Result<Option<ContainerSettings>, Failure> {
-    let assignment = |text: &String| match (text.contains('='), std::env::var(text)) {
-        (true, _) => Ok(text.clone()),
-        (false, Ok(value)) => Ok(format!("{text}={value}")),
-        (false, Err(error)) => Err(Failure::usage(
-            format!("--env {text}: {error}"),
-            "write NAME=VALUE",
-        )),
-    };
     let settings = ContainerSettings {
-        env: args.env.iter().map(assignment).collect::<Result<_, _>>()?,
+        env: args
+            .env
+            .iter()
+            .map(|text| assignment(text))
+            .collect::<Result<_, _>>()?,
         entrypoint: args.entrypoint.clone(),
         command: args.command.clone(),
     };
     Ok((settings != ContainerSettings::default()).then_some(settings))
 }
 
+/// Returns `NAME=VALUE` for an `--env`. A bare name takes its value from the environment.
+fn assignment(text: &str) -> Result<String, Failure> {
+    if text.contains('=') {
+        return Ok(text.to_owned());
+    }
+    let value = std::env::var(text)
+        .map_err(|error| Failure::usage(format!("--env {text}: {error}"), "write NAME=VALUE"))?;
+    Ok(format!("{text}={value}"))
+}
+
 fn text(path: &Path) -> Result<String, Failure> {
-    let cannot = |error: String| {
-        Failure::refused(
-            format!("{} cannot be read: {error}", path.display()),
-            "check the path",
-        )
-    };
-    let bytes = fs::read(path).map_err(|error| cannot(error.to_string()))?;
-    String::from_utf8(clean(bytes)).map_err(|_| cannot("it is not text".to_owned()))
+    let bytes = fs::read(path).map_err(|error| unreadable(path, &error.to_string()))?;
+    String::from_utf8(clean(bytes)).map_err(|_| unreadable(path, "it is not text"))
+}
+
+fn unreadable(path: &Path, problem: &str) -> Failure {
+    Failure::refused(
+        format!("{} cannot be read: {problem}", path.display()),
+        "check the path",
+    )
 }
 
 fn wrong(path: &Path, line: usize, problem: &str) -> Failure {
@@ -106,9 +113,10 @@ fn ssh_keys(path: &Path, text: &str) -> Result<Vec<String>, Failure> {
         }
         keys.push(line.to_owned());
     }
-    match keys.is_empty() {
-        true => Err(wrong(path, 1, "the file has no public SSH key")),
-        false => Ok(keys),
+    if keys.is_empty() {
+        Err(wrong(path, 1, "the file has no public SSH key"))
+    } else {
+        Ok(keys)
     }
 }
 

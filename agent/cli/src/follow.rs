@@ -7,7 +7,10 @@ use proto::v1::{GetVmRequest, Vm, VmState};
 use tokio::time::{Instant, sleep};
 
 use crate::context::Context;
-use client::failure::{Failure, FailureKind};
+use client::{
+    ask,
+    failure::{Failure, FailureKind},
+};
 
 /// Time limit for a moved VM to run on its new node.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -61,7 +64,5 @@ impl Followed {
 async fn get(context: &Context, vm: &str) -> Result<Vm, Failure> {
     let request = GetVmRequest { vm: vm.to_owned() };
     let reach = context.reach()?;
-    reach
-        .call(async |attempt| attempt.vms().get_vm(attempt.request(request.clone())).await)
-        .await
+    ask!(reach, vms.get_vm, request.clone())
 }

@@ -35,21 +35,23 @@ pub trait Row {
 pub trait Summary: Serialize {
     /// By default, the fields that have a value, with a group for each nested object.
     fn groups(&self) -> Vec<Group> {
-        let (mut fields, mut groups) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
-        describe(
-            "",
-            &serde_norway::to_value(self).unwrap_or_default(),
-            &mut fields,
-        );
-        for (name, value) in fields.iter().filter(|(_, value)| value != "-") {
-            let (group, name) = name.rsplit_once('.').unwrap_or(("", name));
-            groups.entry(group).or_default().push((name, value.clone()));
-        }
-        groups
-            .into_iter()
-            .map(|(title, facts)| Group::new(title, facts))
-            .collect()
+        groups_of(&serde_norway::to_value(self).unwrap_or_default())
     }
+}
+
+fn groups_of(object: &Value) -> Vec<Group> {
+    let mut fields = Vec::new();
+    describe("", object, &mut fields);
+
+    let mut groups = BTreeMap::<_, Vec<_>>::new();
+    for (name, value) in fields.iter().filter(|(_, value)| value != "-") {
+        let (group, name) = name.rsplit_once('.').unwrap_or(("", name));
+        groups.entry(group).or_default().push((name, value.clone()));
+    }
+    groups
+        .into_iter()
+        .map(|(title, facts)| Group::new(title, facts))
+        .collect()
 }
 
 /// The lines of related facts under a title. Empty if no fact has a value.
@@ -107,12 +109,21 @@ pub fn fitted<T: Row>(
     items: &[T],
     width: usize,
 ) -> io::Result<Vec<&'static str>> {
-    let (mut header, mut rows) = columns(items, false);
+    let (header, rows) = columns(items, false);
+    fitted_table(to, header, rows, T::MINOR, width)
+}
 
+fn fitted_table(
+    to: &mut dyn Write,
+    mut header: Vec<&'static str>,
+    mut rows: Vec<Vec<String>>,
+    minor: &[&str],
+    width: usize,
+) -> io::Result<Vec<&'static str>> {
     // An object without a name can only be used by its id.
     let name = header.iter().position(|title| *title == "NAME");
     let all_have_names = name.is_some_and(|name| rows.iter().all(|row| !row[name].is_empty()));
-    let minor = T::MINOR
+    let minor = minor
         .iter()
         .copied()
         .filter(|title| *title != "ID" || all_have_names);
@@ -151,12 +162,11 @@ fn columns<T: Row>(items: &[T], wide: bool) -> (Vec<&'static str>, Vec<Vec<Strin
 }
 
 fn widths(header: &[&str], rows: &[Vec<String>]) -> Vec<usize> {
-    let length = |cell: &str| cell_text(cell).chars().count();
-    let mut widths: Vec<usize> = header.iter().copied().map(length).collect();
+    let mut widths: Vec<usize> = header.iter().copied().map(cell_width).collect();
     for row in rows {
         widths.resize(widths.len().max(row.len()), 0);
         for (width, cell) in widths.iter_mut().zip(row) {
-            *width = length(cell).max(*width);
+            *width = cell_width(cell).max(*width);
         }
     }
     widths
@@ -204,7 +214,7 @@ pub fn data<T: Serialize>(to: &mut impl Write, format: Format, object: &T) -> io
 }
 
 /// Prints rows in aligned columns, two spaces apart.
-pub fn table(to: &mut impl Write, header: &[&str], rows: Vec<Vec<String>>) -> io::Result<()> {
+pub fn table(to: &mut dyn Write, header: &[&str], rows: Vec<Vec<String>>) -> io::Result<()> {
     let widths = widths(header, &rows);
     let header = header.iter().map(|&title| title.to_owned()).collect();
     let rows: Vec<Vec<String>> = iter::once(header).chain(rows).collect();
@@ -223,6 +233,10 @@ pub fn table(to: &mut impl Write, header: &[&str], rows: Vec<Vec<String>>) -> io
     to.write_all(text.as_bytes())
 }
 
+fn cell_width(cell: &str) -> usize {
+    cell_text(cell).chars().count()
+}
+
 fn cell_text(cell: &str) -> Cow<'_, str> {
     match cell.trim_end() {
         "" => "-".into(),
@@ -236,30 +250,34 @@ pub(super) fn printable(text: &str) -> Cow<'_, str> {
     if !text.chars().any(char::is_control) {
         return text.into();
     }
-    let instead = |c: char| if c.is_control() { ' ' } else { c };
-    text.chars().map(instead).collect()
+    text.replace(char::is_control, " ").into()
 }
 
 fn describe(name: &str, value: &Value, lines: &mut Vec<(String, String)>) {
-    let inner = |key: &str| {
-        if name.is_empty() {
-            key.to_owned()
-        } else {
-            format!("{name}.{key}")
-        }
-    };
     match value {
         Value::Mapping(fields) if !fields.is_empty() => {
             for (key, value) in fields {
-                describe(&inner(key.as_str().unwrap_or_default()), value, lines);
+                describe(
+                    &field_path(name, key.as_str().unwrap_or_default()),
+                    value,
+                    lines,
+                );
             }
         }
         Value::Sequence(items) if items.iter().any(Value::is_mapping) => {
             for (index, item) in items.iter().enumerate() {
-                describe(&inner(&index.to_string()), item, lines);
+                describe(&field_path(name, &index.to_string()), item, lines);
             }
         }
         _ => lines.push((name.to_owned(), value_text(name, value))),
+    }
+}
+
+fn field_path(parent: &str, key: &str) -> String {
+    if parent.is_empty() {
+        key.to_owned()
+    } else {
+        format!("{parent}.{key}")
     }
 }
 

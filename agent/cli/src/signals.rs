@@ -18,32 +18,38 @@ impl Ending {
     /// Starts to handle the signals.
     pub fn new() -> io::Result<Self> {
         let ignored = ignored(&fs::read_to_string("/proc/self/status")?);
-        let unless_ignored = |kind: SignalKind| match ignored >> (kind.as_raw_value() - 1) & 1 {
-            0 => signal(kind).map(Some),
-            _ => Ok(None),
-        };
         Ok(Self {
-            hangup: unless_ignored(SignalKind::hangup())?,
-            interrupt: unless_ignored(SignalKind::interrupt())?,
-            terminate: unless_ignored(SignalKind::terminate())?,
+            hangup: listen(SignalKind::hangup(), ignored)?,
+            interrupt: listen(SignalKind::interrupt(), ignored)?,
+            terminate: listen(SignalKind::terminate(), ignored)?,
         })
     }
 
     /// Returns the number of the next signal.
     pub async fn next(&mut self) -> i32 {
-        let next = async |signal: &mut Option<Signal>, kind: SignalKind| match signal {
-            Some(signal) => {
-                signal.recv().await;
-                kind.as_raw_value()
-            }
-            None => std::future::pending().await,
-        };
         tokio::select! {
             number = next(&mut self.hangup, SignalKind::hangup()) => number,
             number = next(&mut self.interrupt, SignalKind::interrupt()) => number,
             number = next(&mut self.terminate, SignalKind::terminate()) => number,
         }
     }
+}
+
+/// Starts to handle a signal, unless it is in the mask `ignored`.
+fn listen(kind: SignalKind, ignored: u64) -> io::Result<Option<Signal>> {
+    match ignored >> (kind.as_raw_value() - 1) & 1 {
+        0 => signal(kind).map(Some),
+        _ => Ok(None),
+    }
+}
+
+/// Waits for a signal, and returns its number. Waits forever for one that is not handled.
+async fn next(signal: &mut Option<Signal>, kind: SignalKind) -> i32 {
+    let Some(signal) = signal else {
+        return std::future::pending().await;
+    };
+    signal.recv().await;
+    kind.as_raw_value()
 }
 
 /// Returns the mask of ignored signals in the text of `/proc/PID/status`; 0 if it is missing.

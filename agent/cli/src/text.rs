@@ -4,8 +4,8 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8};
 
-/// Returns the text as UTF-8 without a byte order mark, with `\n` at the end of each line. Text with another encoding is
-/// recognized by its byte order mark.
+/// Returns the text as UTF-8 without a byte order mark, with `\n` at the end of each line. Text with another encoding
+/// is recognized by its byte order mark.
 ///
 /// Changes nothing else, because the bytes may not be text: `\r` remains unless all lines end in the same way.
 pub fn clean(bytes: Vec<u8>) -> Vec<u8> {
@@ -40,7 +40,8 @@ pub fn clean(bytes: Vec<u8>) -> Vec<u8> {
     unix
 }
 
-/// Splits a text into lines that each end with `\n`, whatever their ends were. Drops empty lines at the end of the text.
+/// Splits a text into lines that each end with `\n`, whatever their ends were. Drops empty lines at the end of the
+/// text.
 pub fn lines(bytes: Vec<u8>) -> Vec<Vec<u8>> {
     let text = clean(bytes);
     let end = if text.contains(&b'\n') { b'\n' } else { b'\r' };

@@ -83,6 +83,9 @@ impl Key {
     }
 }
 
+/// The parent of each object. Roots have none.
+type Parents = BTreeMap<Key, Option<Key>>;
+
 /// All VMs and snapshots, with their ancestry.
 #[derive(Debug, Default)]
 pub struct Forest {
@@ -97,76 +100,95 @@ impl Forest {
     /// Builds the forest. Includes deleted parents, under the names that their descendants store.
     pub fn new(vms: &[VmView], snapshots: &[SnapshotView]) -> Self {
         let mut forest = Self::default();
-        let mut parents: BTreeMap<Key, Option<Key>> = BTreeMap::new();
-        let known: BTreeSet<&str> = snapshots
+        let mut parents = Parents::new();
+        let listed: BTreeSet<&str> = snapshots
             .iter()
             .map(|snapshot| snapshot.id.as_str())
             .collect();
-        let listed = |id: &str| known.contains(id).then(|| Key::Snapshot(id.to_owned()));
-        let gone_back_to = moments_of_own(vms, snapshots);
+
+        // VMs come last, because they replace the placeholders that their descendants have added.
+        let reset_targets = reset_targets(vms, snapshots);
         for snapshot in snapshots {
-            let key = Key::Snapshot(snapshot.id.clone());
-            forest
-                .entries
-                .insert(key.clone(), snapshot_branch(snapshot));
-            if snapshot.vm_hidden {
-                parents.insert(key, Some(forest.hide(&snapshot.id)));
-                continue;
-            }
-            // An imported snapshot has no VM.
-            if snapshot.vm.is_empty() {
-                parents.insert(key, None);
-                continue;
-            }
-            let parent = if gone_back_to.contains(snapshot.id.as_str()) {
-                listed(&snapshot.parent)
-            } else {
-                Some(Key::Vm(snapshot.vm.clone()))
-            };
-            parents.insert(key, parent);
-            // A placeholder for a deleted VM. If the VM exists, the loop over `vms` replaces it.
-            let captured = Key::Vm(snapshot.vm.clone());
-            forest
-                .captured
-                .insert(Key::Snapshot(snapshot.id.clone()), captured.clone());
-            forest.entries.insert(
-                captured.clone(),
-                deleted_vm(&snapshot.vm, &snapshot.vm_name),
-            );
-            parents.insert(captured, listed(&snapshot.parent));
-        }
-        for vm in vms
-            .iter()
-            .filter(|vm| !vm.parent.is_empty() && listed(&vm.snapshot).is_none())
-        {
-            let parent = Key::Vm(vm.parent.clone());
-            forest
-                .entries
-                .entry(parent.clone())
-                .or_insert_with(|| deleted_vm(&vm.parent, &vm.parent_name));
-            parents.entry(parent).or_insert(None);
+            let origin = snapshot_key(&listed, &snapshot.parent);
+            let is_reset_target = reset_targets.contains(snapshot.id.as_str());
+            forest.add_snapshot(snapshot, origin, is_reset_target, &mut parents);
         }
         for vm in vms {
-            let key = Key::Vm(vm.id.clone());
-            let by_vm = || (!vm.parent.is_empty()).then(|| Key::Vm(vm.parent.clone()));
-            forest.entries.insert(key.clone(), vm_branch(vm));
-            let parent = listed(&vm.snapshot).or_else(by_vm);
-            let parent = parent.or_else(|| vm.parent_hidden.then(|| forest.hide(&vm.id)));
-            parents.insert(key, parent);
+            if !vm.parent.is_empty() && !listed.contains(vm.snapshot.as_str()) {
+                forest.add_parent_placeholder(vm, &mut parents);
+            }
         }
+        for vm in vms {
+            forest.add_vm(vm, snapshot_key(&listed, &vm.snapshot), &mut parents);
+        }
+
+        forest.link(parents);
+        forest
+    }
+
+    /// Adds a snapshot, and a placeholder for its VM. `origin` is the snapshot that this VM came from.
+    fn add_snapshot(
+        &mut self,
+        snapshot: &SnapshotView,
+        origin: Option<Key>,
+        is_reset_target: bool,
+        parents: &mut Parents,
+    ) {
+        let key = Key::Snapshot(snapshot.id.clone());
+        self.entries.insert(key.clone(), snapshot_branch(snapshot));
+        if snapshot.vm_hidden {
+            parents.insert(key, Some(self.hide(&snapshot.id)));
+            return;
+        }
+        // An imported snapshot has no VM.
+        if snapshot.vm.is_empty() {
+            parents.insert(key, None);
+            return;
+        }
+
+        let vm = Key::Vm(snapshot.vm.clone());
+        self.captured.insert(key.clone(), vm.clone());
+        self.entries
+            .insert(vm.clone(), deleted_vm(&snapshot.vm, &snapshot.vm_name));
+
+        parents.insert(vm.clone(), origin.clone());
+        parents.insert(key, if is_reset_target { origin } else { Some(vm) });
+    }
+
+    fn add_parent_placeholder(&mut self, vm: &VmView, parents: &mut Parents) {
+        let parent = Key::Vm(vm.parent.clone());
+        self.entries
+            .entry(parent.clone())
+            .or_insert_with(|| deleted_vm(&vm.parent, &vm.parent_name));
+        parents.entry(parent).or_insert(None);
+    }
+
+    /// Adds a VM below the snapshot `origin`, or else below the VM that it was forked from.
+    fn add_vm(&mut self, vm: &VmView, origin: Option<Key>, parents: &mut Parents) {
+        let key = Key::Vm(vm.id.clone());
+        self.entries.insert(key.clone(), vm_branch(vm));
+
+        let parent = origin
+            .or_else(|| (!vm.parent.is_empty()).then(|| Key::Vm(vm.parent.clone())))
+            .or_else(|| vm.parent_hidden.then(|| self.hide(&vm.id)));
+        parents.insert(key, parent);
+    }
+
+    /// Records the roots, and the children of each object, oldest first.
+    fn link(&mut self, parents: Parents) {
         // Ids are ULIDs, so their order is the order of creation.
         let mut sorted: Vec<_> = parents.into_iter().collect();
         sorted.sort_by(|(one, _), (other, _)| one.id().cmp(other.id()));
+
         for (key, parent) in sorted {
             if let Some(hidden @ Key::Hidden(_)) = &parent {
-                forest.roots.push(hidden.clone());
+                self.roots.push(hidden.clone());
             }
             match parent {
-                Some(parent) => forest.children.entry(parent).or_default().push(key),
-                None => forest.roots.push(key),
+                Some(parent) => self.children.entry(parent).or_default().push(key),
+                None => self.roots.push(key),
             }
         }
-        forest
     }
 
     /// Adds a hidden parent for the object `id`.
@@ -225,15 +247,15 @@ impl Forest {
         if let Some((vm, snapshot)) = text.split_once('@') {
             let vm = match vm {
                 "" => None,
-                vm => Some(self.pick(vm, text, own, |key| matches!(key, Key::Vm(_)))?),
+                vm => Some(self.pick(vm, text, own, &|key| matches!(key, Key::Vm(_)))?),
             };
-            let is_of_it = |key: &Key| vm.is_none() || self.captured.get(key) == vm.as_ref();
-            return self.pick(snapshot, text, own, |key| {
-                matches!(key, Key::Snapshot(_)) && is_of_it(key)
+            return self.pick(snapshot, text, own, &|key| {
+                matches!(key, Key::Snapshot(_))
+                    && (vm.is_none() || self.captured.get(key) == vm.as_ref())
             });
         }
-        self.pick(text, text, own, |key| matches!(key, Key::Vm(_)))
-            .or_else(|_| self.pick(text, text, own, |_| true))
+        self.pick(text, text, own, &|key| matches!(key, Key::Vm(_)))
+            .or_else(|_| self.pick(text, text, own, &|_| true))
     }
 
     /// Finds an object by exact name, then by exact id, then by a unique prefix of the id.
@@ -242,68 +264,80 @@ impl Forest {
         name: &str,
         text: &str,
         own: &str,
-        wanted: impl Fn(&Key) -> bool,
+        is_candidate: &dyn Fn(&Key) -> bool,
     ) -> Result<Key, RootError> {
-        let is_known = |key: &Key| !matches!(key, Key::Hidden(_));
-        let all = || {
-            let all = self.entries.iter();
-            all.filter(|(key, _)| is_known(key) && wanted(key))
-        };
-        let one = |found: Vec<(&Key, &Branch)>| match found.as_slice() {
-            [] => Ok(None),
-            [(key, _)] => Ok(Some((*key).clone())),
-            several => Err(RootError::Ambiguous {
-                text: text.to_owned(),
-                matches: several
-                    .iter()
-                    .take(LISTED)
-                    .map(|(key, branch)| key.exact(branch))
-                    .collect(),
-            }),
-        };
         if name.is_empty() {
             return Err(RootError::NotFound(text.to_owned()));
         }
-        let (owner, bare) = match name.split_once('/') {
-            Some((owner, bare)) => (Some(owner), bare),
-            None => (None, name),
-        };
-        let is_it = |branch: &Branch| {
-            branch.name == bare && owner.is_none_or(|owner| branch.owner == owner)
-        };
-        let mut named: Vec<_> = all()
-            .filter(|(_, branch)| is_it(branch) && !branch.deleted)
+        let mut candidates: Vec<_> = self
+            .entries
+            .iter()
+            .filter(|(key, _)| !matches!(key, Key::Hidden(_)) && is_candidate(key))
             .collect();
+
+        let mut named = candidates.clone();
+        named.retain(|(_, branch)| has_name(branch, name) && !branch.deleted);
         if named.iter().any(|(_, branch)| branch.owner == own) {
             named.retain(|(_, branch)| branch.owner == own);
         }
-        if let Some(key) = one(named)? {
-            return Ok(key);
+        if !named.is_empty() {
+            return only_match(&named, text);
         }
+
         let id = name.to_ascii_uppercase();
-        if let Some((key, _)) = all().find(|(key, _)| key.id() == id) {
-            return Ok(key.clone());
+        if let Some((key, _)) = candidates.iter().find(|(key, _)| key.id() == id) {
+            return Ok((*key).clone());
         }
-        let begun = all().filter(|(key, _)| key.id().starts_with(&id)).collect();
-        one(begun)?.ok_or_else(|| RootError::NotFound(text.to_owned()))
+
+        candidates.retain(|(key, _)| key.id().starts_with(&id));
+        only_match(&candidates, text)
     }
+}
+
+/// Compares with `NAME` or `OWNER/NAME`.
+fn has_name(branch: &Branch, name: &str) -> bool {
+    match name.split_once('/') {
+        Some((owner, name)) => branch.owner == owner && branch.name == name,
+        None => branch.name == name,
+    }
+}
+
+fn only_match(matches: &[(&Key, &Branch)], text: &str) -> Result<Key, RootError> {
+    match matches {
+        [] => Err(RootError::NotFound(text.to_owned())),
+        [(key, _)] => Ok((*key).clone()),
+        several => Err(RootError::Ambiguous {
+            text: text.to_owned(),
+            matches: several
+                .iter()
+                .take(LISTED)
+                .map(|(key, branch)| key.exact(branch))
+                .collect(),
+        }),
+    }
+}
+
+fn snapshot_key(listed: &BTreeSet<&str>, id: &str) -> Option<Key> {
+    listed.contains(id).then(|| Key::Snapshot(id.to_owned()))
 }
 
 /// Returns the snapshots of VMs that were later reset to them, or to one of their descendants. Such
 /// a VM is drawn below its snapshot, and the snapshot below its own parent.
-fn moments_of_own<'a>(vms: &'a [VmView], snapshots: &'a [SnapshotView]) -> BTreeSet<&'a str> {
+fn reset_targets<'a>(vms: &'a [VmView], snapshots: &'a [SnapshotView]) -> BTreeSet<&'a str> {
     let by_id: BTreeMap<&str, &SnapshotView> = snapshots
         .iter()
         .map(|snapshot| (snapshot.id.as_str(), snapshot))
         .collect();
     let mut own = BTreeSet::new();
     for vm in vms {
-        let (mut next, mut left) = (vm.snapshot.as_str(), snapshots.len());
+        let mut next = vm.snapshot.as_str();
+        let mut left = snapshots.len();
         while let Some(snapshot) = by_id.get(next).filter(|_| left > 0) {
             if snapshot.vm == vm.id {
                 own.insert(snapshot.id.as_str());
             }
-            (next, left) = (snapshot.parent.as_str(), left - 1);
+            next = snapshot.parent.as_str();
+            left -= 1;
         }
     }
     own

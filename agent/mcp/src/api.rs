@@ -53,7 +53,7 @@ impl Api {
     /// Makes a call with one answer. `method` is `SERVICE/METHOD`.
     pub async fn call(&self, method: &str, request: Value) -> Result<Value, Error> {
         let mut last = Value::Null;
-        self.stream(method, &[request], |answer| last = answer)
+        self.stream(method, &[request], &mut |answer| last = answer)
             .await?;
         Ok(last)
     }
@@ -63,7 +63,7 @@ impl Api {
         &self,
         method: &str,
         requests: &[Value],
-        mut take: impl FnMut(Value),
+        take: &mut (dyn FnMut(Value) + Send),
     ) -> Result<(), Error> {
         let lines: Vec<String> = requests.iter().map(Value::to_string).collect();
         let request = self
@@ -78,6 +78,7 @@ impl Api {
         if !response.status().is_success() {
             return Err(refusal(&serde_json::from_slice(&response.bytes().await?)?));
         }
+
         let mut line = Vec::new();
         while let Some(chunk) = response.chunk().await? {
             for part in chunk.split_inclusive(|byte| *byte == b'\n') {

@@ -36,10 +36,13 @@ pub(crate) async fn run(
             .chunks(MOST)
             .map(|part| json!({"input": BASE64_STANDARD.encode(part)})),
     );
-    let mut ran = ProgramOutcome::default();
-    api.stream("GuestService/Exec", &requests, |answer| ran.take(&answer))
-        .await?;
-    Ok(ran)
+
+    let mut outcome = ProgramOutcome::default();
+    api.stream("GuestService/Exec", &requests, &mut |answer| {
+        outcome.take(&answer)
+    })
+    .await?;
+    Ok(outcome)
 }
 
 impl ProgramOutcome {
@@ -62,19 +65,18 @@ impl ProgramOutcome {
 
     /// Describes the result for an assistant.
     pub fn report(&self) -> String {
-        let (output, errors) = (
-            String::from_utf8_lossy(&self.output),
-            String::from_utf8_lossy(&self.errors),
-        );
+        let output = String::from_utf8_lossy(&self.output);
+        let errors = String::from_utf8_lossy(&self.errors);
         json!({"end": self.end, "stdout": output, "stderr": errors, "droppedBytes": self.dropped})
             .to_string()
     }
 
     /// Fails unless the program exited with 0.
     pub fn successful(self) -> Result<Self, Error> {
-        match self.end["code"] == 0 {
-            true => Ok(self),
-            false => Err(Error::Refused(self.report())),
+        if self.end["code"] == 0 {
+            Ok(self)
+        } else {
+            Err(Error::Refused(self.report()))
         }
     }
 }

@@ -85,7 +85,11 @@ impl Network {
             Scope::Public => "EGRESS_SCOPE_PUBLIC",
             Scope::None => "EGRESS_SCOPE_NONE",
         });
-        json!({"scope": scope.unwrap_or("EGRESS_SCOPE_UNSPECIFIED"), "allow": self.allow.unwrap_or_default(), "deny": self.deny.unwrap_or_default()})
+        json!({
+            "scope": scope.unwrap_or("EGRESS_SCOPE_UNSPECIFIED"),
+            "allow": self.allow.unwrap_or_default(),
+            "deny": self.deny.unwrap_or_default(),
+        })
     }
 }
 
@@ -175,23 +179,26 @@ impl Tools {
 
     /// Compares the files, programs and listening ports of two VMs or snapshots. If `omitted` is not 0, give a path.
     #[tool(annotations(read_only_hint = true))]
-    async fn diff(&self, Parameters(asked): Parameters<Diff>) -> Result<String, Error> {
-        let request = json!({"after": asked.after, "before": asked.before, "path": asked.path, "patch": asked.patch});
-        let (mut shown, mut room, mut omitted) = (Vec::new(), DIFF_BYTES, 0);
-        let take = |part: Value| {
-            for one in part["differences"].as_array().into_iter().flatten() {
-                match room.checked_sub(one.to_string().len()) {
-                    Some(left) => {
-                        room = left;
-                        shown.push(one.clone());
-                    }
-                    None => omitted += 1,
-                }
-            }
-        };
+    async fn diff(&self, Parameters(args): Parameters<Diff>) -> Result<String, Error> {
+        let request = json!({"after": args.after, "before": args.before, "path": args.path, "patch": args.patch});
+
+        let mut shown = Vec::new();
+        let mut room = DIFF_BYTES;
+        let mut omitted = 0;
         self.0
-            .stream("HistoryService/Diff", &[request], take)
+            .stream("HistoryService/Diff", &[request], &mut |part| {
+                for one in part["differences"].as_array().into_iter().flatten() {
+                    match room.checked_sub(one.to_string().len()) {
+                        Some(left) => {
+                            room = left;
+                            shown.push(one.clone());
+                        }
+                        None => omitted += 1,
+                    }
+                }
+            })
             .await?;
+
         Ok(json!({"differences": shown, "omitted": omitted}).to_string())
     }
 
@@ -206,7 +213,7 @@ impl Tools {
         ] {
             let mut all = Vec::new();
             self.0
-                .stream(method, &[json!({})], |part| {
+                .stream(method, &[json!({})], &mut |part| {
                     all.extend(briefs(&part[field]))
                 })
                 .await?;
@@ -219,18 +226,25 @@ impl Tools {
     #[tool(annotations(destructive_hint = false))]
     async fn create(&self, Parameters(new): Parameters<Create>) -> Result<String, Error> {
         let memory = u64::from(new.memory_mib.unwrap_or(0)) << 20;
-        let request = json!({"name": new.name, "image": new.image, "memoryBytes": memory, "keep": keep(new.minutes), "wait": true, "network": {"egress": new.network.map(Network::policy)}});
+        let request = json!({
+            "name": new.name,
+            "image": new.image,
+            "memoryBytes": memory,
+            "keep": keep(new.minutes),
+            "wait": true,
+            "network": {"egress": new.network.map(Network::policy)},
+        });
         Ok(brief(&self.0.call("VmService/CreateVm", request).await?).to_string())
     }
 
     /// Runs a shell command as root in a VM. Returns how it ended, and the last 64 KiB of each output.
     #[tool]
-    async fn run(&self, Parameters(asked): Parameters<Run>) -> Result<String, Error> {
-        let seconds = asked.seconds.unwrap_or(TIMEOUT);
+    async fn run(&self, Parameters(args): Parameters<Run>) -> Result<String, Error> {
+        let seconds = args.seconds.unwrap_or(TIMEOUT);
         Ok(run(
             &self.0,
-            &asked.vm,
-            &["sh", "-c", &asked.command],
+            &args.vm,
+            &["sh", "-c", &args.command],
             b"",
             seconds,
         )
@@ -241,25 +255,21 @@ impl Tools {
     /// Reads 64 KiB of a file in a VM, as `text` or else as `base64`. If `more` is true, read the next part. Text
     /// ends with a whole character, so the next part skips the rest of that character (`skippedBytes`).
     #[tool(annotations(read_only_hint = true))]
-    async fn read_file(&self, Parameters(asked): Parameters<Read>) -> Result<String, Error> {
-        let script = format!(
-            r#"dd if="$0" bs={MOST} skip={} count=1 iflag=fullblock"#,
-            asked.part.unwrap_or(0)
-        );
-        let read = async |script: &str| {
-            let argv = ["sh", "-c", script, &asked.path];
-            let ran = run(&self.0, &asked.vm, &argv, b"", TIMEOUT).await?;
-            Ok::<_, Error>(ran.successful()?.output)
-        };
-        let content = read(&script).await?;
-        let (more, part) = (content.len() == MOST, u64::from(asked.part.unwrap_or(0)));
+    async fn read_file(&self, Parameters(args): Parameters<Read>) -> Result<String, Error> {
+        let part = u64::from(args.part.unwrap_or(0));
+        let range = format!("bs={MOST} skip={part} count=1 iflag=fullblock");
+        let content = read_range(&self.0, &args, &range).await?;
+        let more = content.len() == MOST;
+
+        // A character that crosses the border between two parts belongs to the first.
         let skipped = begun_earlier(&content, part > 0);
         let mut whole = content[skipped..].to_vec();
         if more && str::from_utf8(&whole).is_err_and(|error| error.error_len().is_none()) {
             let next = (part + 1) * MOST as u64;
-            let start = read(&format!(r#"dd if="$0" bs=1 skip={next} count=3"#)).await?;
+            let start = read_range(&self.0, &args, &format!("bs=1 skip={next} count=3")).await?;
             whole.extend(&start[..begun_earlier(&start, true)]);
         }
+
         Ok(match str::from_utf8(&whole) {
             Ok(text) if skipped > 0 => json!({"text": text, "more": more, "skippedBytes": skipped}),
             Ok(text) => json!({"text": text, "more": more}),
@@ -270,23 +280,23 @@ impl Tools {
 
     /// Creates or replaces a text file in a VM. Creates missing folders.
     #[tool]
-    async fn write_file(&self, Parameters(asked): Parameters<Write>) -> Result<String, Error> {
+    async fn write_file(&self, Parameters(args): Parameters<Write>) -> Result<String, Error> {
         let argv = [
             "sh",
             "-c",
             r#"mkdir -p -- "$(dirname -- "$0")" && cat >"$0""#,
-            &asked.path,
+            &args.path,
         ];
-        run(&self.0, &asked.vm, &argv, asked.text.as_bytes(), TIMEOUT)
+        run(&self.0, &args.vm, &argv, args.text.as_bytes(), TIMEOUT)
             .await?
             .successful()?;
-        Ok(json!({"bytes": asked.text.len()}).to_string())
+        Ok(json!({"bytes": args.text.len()}).to_string())
     }
 
     /// Saves a VM's memory, processes and disk under a name, for `reset` and `fork`. The VM continues to run.
     #[tool(annotations(destructive_hint = false))]
-    async fn snapshot(&self, Parameters(asked): Parameters<Snapshot>) -> Result<String, Error> {
-        let request = json!({"vm": asked.vm, "name": asked.snapshot});
+    async fn snapshot(&self, Parameters(args): Parameters<Snapshot>) -> Result<String, Error> {
+        let request = json!({"vm": args.vm, "name": args.snapshot});
         Ok(brief(
             &self
                 .0
@@ -298,27 +308,29 @@ impl Tools {
 
     /// Makes independent running copies of a VM or snapshot, to try several things from the same state.
     #[tool(annotations(destructive_hint = false))]
-    async fn fork(&self, Parameters(asked): Parameters<Fork>) -> Result<String, Error> {
-        let request = json!({"source": asked.source, "count": asked.count.unwrap_or(1), "keep": keep(asked.minutes), "egress": asked.network.map(Network::policy)});
+    async fn fork(&self, Parameters(args): Parameters<Fork>) -> Result<String, Error> {
+        let request = json!({
+            "source": args.source,
+            "count": args.count.unwrap_or(1),
+            "keep": keep(args.minutes),
+            "egress": args.network.map(Network::policy),
+        });
         let forked = self.0.call("VmService/Fork", request).await?;
         Ok(briefs(&forked["children"]).collect::<Value>().to_string())
     }
 
     /// Puts a VM back to a snapshot. Everything that happened in the VM since then is lost.
     #[tool]
-    async fn reset(&self, Parameters(asked): Parameters<Snapshot>) -> Result<String, Error> {
-        let request = json!({"vm": asked.vm, "snapshot": asked.snapshot});
+    async fn reset(&self, Parameters(args): Parameters<Snapshot>) -> Result<String, Error> {
+        let request = json!({"vm": args.vm, "snapshot": args.snapshot});
         Ok(brief(&self.0.call("VmService/ResetVm", request).await?["vm"]).to_string())
     }
 
-    /// Changes what a running VM may connect to, and ends other connections. `egress` or `allow` replaces all rules; `deny`
-    /// alone adds to them.
+    /// Changes what a running VM may connect to, and ends other connections. `egress` or `allow` replaces all rules;
+    /// `deny` alone adds to them.
     #[tool]
-    async fn set_network(
-        &self,
-        Parameters(asked): Parameters<SetNetwork>,
-    ) -> Result<String, Error> {
-        let request = json!({"vm": asked.vm, "policy": asked.network.policy()});
+    async fn set_network(&self, Parameters(args): Parameters<SetNetwork>) -> Result<String, Error> {
+        let request = json!({"vm": args.vm, "policy": args.network.policy()});
         Ok(self.0.call("EgressService/SetEgress", request).await?["network"].to_string())
     }
 
@@ -366,6 +378,14 @@ impl ServerHandler for Tools {
     }
 }
 
+/// Reads a part of a guest's file. `range` has the operands for `dd`.
+async fn read_range(api: &Api, file: &Read, range: &str) -> Result<Vec<u8>, Error> {
+    let script = format!(r#"dd if="$0" {range}"#);
+    let argv = ["sh", "-c", &script, &file.path];
+    let outcome = run(api, &file.vm, &argv, b"", TIMEOUT).await?;
+    Ok(outcome.successful()?.output)
+}
+
 fn keep(minutes: Option<u32>) -> Value {
     json!({"ttlMs": u64::from(minutes.unwrap_or(MINUTES)) * 60_000})
 }
@@ -380,8 +400,10 @@ fn brief(object: &Value) -> Value {
 
 /// Returns how many bytes at the start of a part belong to the last character of the part before it.
 fn begun_earlier(part: &[u8], has_part_before: bool) -> usize {
-    let continues = |byte: &&u8| has_part_before && **byte & 0xc0 == 0x80;
-    part.iter().take(3).take_while(continues).count()
+    part.iter()
+        .take(3)
+        .take_while(|byte| has_part_before && **byte & 0xc0 == 0x80)
+        .count()
 }
 
 /// Describes the objects of a list that have a name, except the cache of builds.

@@ -1,6 +1,6 @@
 //! `map --detach`: hands a map over to the cluster.
 
-use client::{failure::Failure, map::CALL_TIMEOUT, progress::Progress};
+use client::{change, failure::Failure, map::CALL_TIMEOUT, progress::Progress};
 use proto::v1::StartMapRequest;
 use ulid::Ulid;
 use units::millis;
@@ -16,6 +16,7 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
             "let the program print its result, or send the files itself",
         ));
     }
+
     let inputs: Vec<Option<Vec<u8>>> = inputs(&args)?;
     let request = StartMapRequest {
         count: u32::try_from(inputs.len()).unwrap_or(u32::MAX),
@@ -37,14 +38,13 @@ pub(super) async fn start(context: &Context, args: MapArgs) -> Result<(), Failur
         kept_for_ms: args.keep_for.map_or(0, millis),
         request_id: args.request_id.unwrap_or_else(|| Ulid::new().to_string()),
     };
+
     let progress = Progress::spinner("starting the map in the cluster");
     let reach = context.reach_for(CALL_TIMEOUT)?;
-    let started = reach.change(&request.request_id, async |attempt| {
-        let request = attempt.request(request.clone());
-        attempt.maps().start_map(request).await
-    });
-    let map = MapView::from(started.await?);
+    let started = change!(reach, maps.start_map, request)?;
+    let map = MapView::from(started);
     drop(progress);
+
     if context.for_people() {
         context.say(&map.id)?;
         eprintln!("print its results: fpagent maps results {}", map.called());

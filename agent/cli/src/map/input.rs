@@ -15,28 +15,31 @@ pub(super) fn inputs(args: &MapArgs) -> Result<Vec<Option<Vec<u8>>>, Failure> {
         let count = args.count.unwrap_or(0) as usize;
         return Ok(vec![None; count]);
     };
-    let unreadable = |error: io::Error| {
-        Failure::refused(format!("{} cannot be read: {error}", path.display()), "")
-    };
+
     let mut text = Vec::new();
-    let read = match path.as_os_str() == "-" {
-        true => io::stdin().take(MAX_INPUT + 1).read_to_end(&mut text),
-        false => File::open(path).and_then(|file| file.take(MAX_INPUT + 1).read_to_end(&mut text)),
+    let read = if path.as_os_str() == "-" {
+        io::stdin().take(MAX_INPUT + 1).read_to_end(&mut text)
+    } else {
+        File::open(path).and_then(|file| file.take(MAX_INPUT + 1).read_to_end(&mut text))
     };
-    read.map_err(unreadable)?;
+    read.map_err(|error| {
+        Failure::refused(format!("{} cannot be read: {error}", path.display()), "")
+    })?;
     if text.len() as u64 > MAX_INPUT {
         return Err(Failure::refused(
             "the items' input is more than 256 MiB",
             "pass it in files, with `fpagent cp` or in the image",
         ));
     }
+
     let lines: Vec<_> = text::lines(text).into_iter().map(Some).collect();
-    match lines.is_empty() {
-        true => Err(Failure::refused(
+    if lines.is_empty() {
+        Err(Failure::refused(
             format!("{} is empty", path.display()),
             "each line is one item's input",
-        )),
-        false => Ok(lines),
+        ))
+    } else {
+        Ok(lines)
     }
 }
 

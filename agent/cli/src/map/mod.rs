@@ -15,6 +15,7 @@ use std::{
 };
 
 use client::{
+    change,
     failure::{Failure, FailureKind},
     map::{
         engine::{Engine, Front, Job},
@@ -47,9 +48,11 @@ pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure>
     if args.detach {
         return detach::start(context, args).await;
     }
+
     let inputs = inputs(&args)?;
     let reach = context.reach_for(client::map::CALL_TIMEOUT)?;
     let lease = Lease::take(&reach, args.lease).await?;
+
     let worked = async {
         let source = source(&reach, &args.source, &lease).await?;
         let job = job(context, &args, source, &lease);
@@ -60,9 +63,11 @@ pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure>
         };
         let items = Items::new(inputs, args.retries, |_| false);
         let engine = Engine::new(&reach, &lease, &job, &front, items);
+
         let begun = Instant::now();
         engine.carry_out().await?;
         front.shown.tell(begun.elapsed())?;
+
         let Some(command) = &args.reduce else {
             return Ok(());
         };
@@ -75,6 +80,7 @@ pub(super) async fn run(context: &Context, args: MapArgs) -> Result<(), Failure>
         lost = lease.keep() => Err(lost),
         interrupted = interrupted() => Err(interrupted),
     };
+
     let cleaned = lease.end().await;
     // The first failure is the one to report.
     outcome.and(cleaned)
@@ -113,11 +119,8 @@ async fn source(reach: &Reach, source: &str, lease: &Lease<'_>) -> Result<String
         request_id: lease.request_id("moment"),
         ..CreateSnapshotRequest::default()
     };
-    let captured = reach.change(&request.request_id, async |attempt| {
-        let request = attempt.request(request.clone());
-        attempt.snapshots().create_snapshot(request).await
-    });
-    Ok(format!("@{}", captured.await?.id))
+    let captured = change!(reach, snapshots.create_snapshot, request)?;
+    Ok(format!("@{}", captured.id))
 }
 
 async fn interrupted() -> Failure {

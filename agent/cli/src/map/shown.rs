@@ -41,9 +41,10 @@ impl<'a> Shown<'a> {
     pub fn show(&self, result: MapResult) -> Result<(), Failure> {
         let view = ItemView::from(result);
         self.progress.another();
-        let shown = self.progress.aside(|| match self.context.for_people() {
-            true => view.print(&mut io::stdout().lock(), &mut io::stderr().lock()),
-            false => {
+        let shown = self.progress.aside(|| {
+            if self.context.for_people() {
+                view.print(&mut io::stdout().lock(), &mut io::stderr().lock())
+            } else {
                 let mut out = io::stdout().lock();
                 serde_json::to_writer(&mut out, &view)?;
                 out.write_all(b"\n")?;

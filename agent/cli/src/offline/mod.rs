@@ -95,14 +95,10 @@ impl StoppedNode {
     /// # Errors
     /// The directory holds no node, or its agent is running.
     pub fn open(data: DataDir) -> Result<Self, RecoveryError> {
-        let no_node = || TrustError::NoNode {
-            path: data.root().to_owned(),
-        };
-        if data.identity()?.is_none() {
-            return Err(no_node().into());
-        }
+        // Report a missing node rather than a failed lock. The identity may still change until the lock is held.
+        identity_in(&data)?;
         let lock = data.lock()?;
-        let identity = data.identity()?.ok_or_else(no_node)?;
+        let identity = identity_in(&data)?;
         Ok(Self {
             data,
             identity,
@@ -131,15 +127,16 @@ impl StoppedNode {
     ///
     /// # Errors
     /// The node has no state, was removed from the cluster, or is already the only voter.
-    pub fn may_continue_alone(&self, held: &StoredMember) -> Result<(), RecoveryError> {
-        let (me, name) = (self.identity.node, self.identity.name.clone());
-        if held.app.cluster.is_none() {
+    pub fn may_continue_alone(&self, stored: &StoredMember) -> Result<(), RecoveryError> {
+        let me = self.identity.node;
+        let name = self.identity.name.clone();
+        if stored.app.cluster.is_none() {
             return Err(RecoveryError::Unfounded(name));
         }
-        if !held.app.nodes.contains_key(&me) {
+        if !stored.app.nodes.contains_key(&me) {
             return Err(RecoveryError::Removed(name));
         }
-        if held.voters.iter().eq([&me]) {
+        if stored.voters.iter().eq([&me]) {
             return Err(RecoveryError::AlreadyAlone(name));
         }
         Ok(())
@@ -147,13 +144,13 @@ impl StoppedNode {
 
     /// Makes the node the only voter of a new incarnation, with its whole log. Entries that may not have been committed
     /// are included. Returns the new incarnation.
-    pub fn continue_alone(&mut self, held: &StoredMember) -> Result<Ulid, RecoveryError> {
-        self.may_continue_alone(held)?;
-        let mut state = State::clone(&held.app);
+    pub fn continue_alone(&mut self, stored: &StoredMember) -> Result<Ulid, RecoveryError> {
+        self.may_continue_alone(stored)?;
+        let mut state = State::clone(&stored.app);
         state.restore_backup(clock::of_host(), Users::Keep);
         let after = Position {
-            term: held.term.max(held.last.term),
-            index: held.last.index,
+            term: stored.term.max(stored.last.term),
+            index: stored.last.index,
         };
         let incarnation = self.begin(&state, after)?;
         self.note("recover", "ok")?;
@@ -186,16 +183,19 @@ impl StoppedNode {
         let local = self.data.load()?;
         let known = Known::newest(local.replacement, Known::of(&backup.state));
         check_authority(&local.authority, backup, known.as_ref())?;
+
         let mut state = backup.state.clone();
         let now = clock::of_host();
         state.restore_backup(now, users);
         state.put_replacement(now, known.map(|known| known.replacement));
-        let (me, name) = (self.identity.node, &self.identity.name);
+        let me = self.identity.node;
+        let name = &self.identity.name;
         if !state.nodes.contains_key(&me) {
             state
                 .admit(now, Some(me), name, &self.identity.advertise)
                 .map_err(RecoveryError::Refused)?;
         }
+
         let incarnation = self.begin(&state, backup.about.position())?;
         self.note("restore", "ok")?;
         Ok(incarnation)
@@ -246,6 +246,12 @@ impl StoppedNode {
         });
         Ok(())
     }
+}
+
+fn identity_in(data: &DataDir) -> Result<Identity, TrustError> {
+    data.identity()?.ok_or_else(|| TrustError::NoNode {
+        path: data.root().to_owned(),
+    })
 }
 
 impl From<RecoveryError> for Failure {
@@ -301,6 +307,7 @@ pub fn restore_new(
 ) -> Result<Identity, RecoveryError> {
     let known = Known::newest(known, Known::of(&backup.state));
     check_authority(&authority, backup, known.as_ref())?;
+
     let now = clock::of_host();
     let mut state = backup.state.clone();
     state.restore_backup(now, users);
@@ -310,6 +317,7 @@ pub fn restore_new(
         .admit(now, None, &new.name, &new.advertise)
         .map_err(RecoveryError::Refused)?;
     let admin = admit_admin(&mut state, now, node, &authority)?;
+
     let member = Member {
         id: node,
         name: new.name.clone(),
@@ -337,6 +345,7 @@ pub fn restore_new(
         }
         .into());
     }
+
     let mut stopped = StoppedNode::open(data.clone())?;
     stopped.begin(&state, backup.about.position())?;
     stopped.note("restore", "ok")?;
@@ -350,15 +359,17 @@ fn admit_admin(
     node: NodeId,
     authority: &Authority,
 ) -> Result<Credentials, RecoveryError> {
-    let is_valid = |one: &Certificate| one.revoked_at.is_none() && one.expires_at > now;
-    let taken = |name: &str| {
-        let mut all = state.certificates.values();
-        all.any(|one| one.name == name && is_valid(one))
+    let is_taken = state.certificates.values().any(|certificate| {
+        certificate.name == "admin"
+            && certificate.revoked_at.is_none()
+            && certificate.expires_at > now
+    });
+    let name = if is_taken {
+        format!("admin-{node}")
+    } else {
+        "admin".to_owned()
     };
-    let name = match taken("admin") {
-        true => format!("admin-{node}"),
-        false => "admin".to_owned(),
-    };
+
     let admin = authority.issue_admin(&name)?;
     let user = authority::user_of(&admin.certificate)?;
     state.certificates.insert(
@@ -389,9 +400,10 @@ fn check_authority(
         Some(known) if known.names(&of_backup) => known.replacement.signing().fingerprint,
         _ => of_backup,
     };
-    match authority.fingerprint() == signs {
-        true => Ok(()),
-        false => Err(RecoveryError::OtherAuthority),
+    if authority.fingerprint() == signs {
+        Ok(())
+    } else {
+        Err(RecoveryError::OtherAuthority)
     }
 }
 

@@ -151,7 +151,8 @@ fn a_state_is_put_back_in_a_nodes_directory_and_the_log_of_before_stays() {
 fn a_node_follows_with_an_empty_log_and_finds_its_own_again_when_it_goes_back() {
     let (_folder, data, _) = restored(Users::Keep);
     let mut node = StoppedNode::open(data.clone()).unwrap();
-    let (first, position) = (node.identity.incarnation, node.inspect().unwrap().last);
+    let first = node.identity.incarnation;
+    let position = node.inspect().unwrap().last;
     let other = Ulid::new();
     node.follow(other).unwrap();
     assert!(matches!(node.inspect(), Err(RecoveryError::NeverRan(_))));

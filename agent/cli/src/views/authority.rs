@@ -54,6 +54,10 @@ impl AuthorityCertificateView {
     pub fn short(&self) -> &str {
         short(&self.fingerprint)
     }
+
+    fn text(&self) -> String {
+        format!("{} until {}", self.fingerprint, time_text(self.expires_at))
+    }
 }
 
 fn short(fingerprint: &str) -> &str {
@@ -69,12 +73,13 @@ impl From<v1::Authority> for AuthorityView {
             v1::AuthorityPhase::Renewing => "renewing",
             v1::AuthorityPhase::Finished => "finished",
         };
-        let node = |one: v1::NodeAuthority| NodeAuthorityView {
-            node: one.node,
-            certificate: one.certificate,
-            holds: one.holds,
-            online: one.online,
-        };
+        let nodes = authority.nodes.into_iter().map(|node| NodeAuthorityView {
+            node: node.node,
+            certificate: node.certificate,
+            holds: node.holds,
+            online: node.online,
+        });
+
         Self {
             signing: authority.signing.map(AuthorityCertificateView::from),
             phase,
@@ -82,7 +87,7 @@ impl From<v1::Authority> for AuthorityView {
             compromised: authority.compromised,
             began_at: time(authority.began_at),
             finished_at: time(authority.finished_at),
-            nodes: authority.nodes.into_iter().map(node).collect(),
+            nodes: nodes.collect(),
         }
     }
 }
@@ -99,12 +104,9 @@ impl AuthorityView {
 
     /// Returns the lines for table format: a name and a value each.
     pub fn lines(&self) -> Vec<(&'static str, String)> {
-        let certificate = |one: &AuthorityCertificateView| {
-            let ends = time_text(one.expires_at);
-            format!("{} until {ends}", one.fingerprint)
-        };
         let mut lines = Vec::new();
-        lines.extend(self.signing.iter().map(|one| ("signs", certificate(one))));
+        lines.extend(self.signing.iter().map(|one| ("signs", one.text())));
+
         let phase = match self.phase {
             "first" => "it was never replaced",
             "spreading" => "spreading: the old one signs, and the new one goes to all nodes",
@@ -113,29 +115,35 @@ impl AuthorityView {
             other => other,
         };
         lines.push(("phase", phase.to_owned()));
+
         let other = match self.phase {
             "spreading" => "new",
             _ => "old",
         };
-        lines.extend(self.other.iter().map(|one| (other, certificate(one))));
+        lines.extend(self.other.iter().map(|one| (other, one.text())));
         if self.compromised {
-            let said = "yes: certificates of the old one are valid for the known nodes only";
-            lines.push(("leaked", said.to_owned()));
+            let effect = "yes: certificates of the old one are valid for the known nodes only";
+            lines.push(("leaked", effect.to_owned()));
         }
-        for node in &self.nodes {
-            let or_none = |text: &str| match short(text) {
-                "" => "unknown".to_owned(),
-                text => text.to_owned(),
-            };
-            let state = if node.online { "online" } else { "offline" };
-            let text = format!(
-                "{} ({state}) has a certificate of {}, and holds {}",
-                node.node,
-                or_none(&node.certificate),
-                or_none(&node.holds)
-            );
-            lines.push(("node", text));
-        }
+
+        lines.extend(self.nodes.iter().map(|node| ("node", node_text(node))));
         lines
+    }
+}
+
+fn node_text(node: &NodeAuthorityView) -> String {
+    let state = if node.online { "online" } else { "offline" };
+    format!(
+        "{} ({state}) has a certificate of {}, and holds {}",
+        node.node,
+        short_or_unknown(&node.certificate),
+        short_or_unknown(&node.holds)
+    )
+}
+
+fn short_or_unknown(fingerprint: &str) -> &str {
+    match short(fingerprint) {
+        "" => "unknown",
+        text => text,
     }
 }

@@ -84,6 +84,7 @@ impl StatusView {
         } else {
             "no: nothing can be changed"
         };
+
         let mut lines = vec![
             ("cluster", self.cluster_id.clone()),
             ("node", node),
@@ -106,6 +107,7 @@ impl StatusView {
                 ),
             ),
         ];
+
         if self.queued_requests > 0 {
             lines.push((
                 "queue",
@@ -118,6 +120,7 @@ impl StatusView {
         if let Some(memory) = &self.memory {
             lines.extend(memory.lines());
         }
+
         if self.problems.is_empty() {
             lines.push(("problems", "none".to_owned()));
         }

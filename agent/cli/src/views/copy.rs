@@ -1,10 +1,12 @@
 //! The result of `fpagent cp`.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use guest::files::Meter;
 use serde::Serialize;
 use units::show_size;
+
+use crate::output::printable;
 
 /// The result of a copy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -30,19 +32,18 @@ pub struct CopyView {
 
 impl From<&Meter> for CopyView {
     fn from(meter: &Meter) -> Self {
-        let get = |counter: &AtomicU64| counter.load(Relaxed);
         let left_out_paths = meter
             .left_out_paths
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         Self {
-            files: get(&meter.files),
-            bytes: get(&meter.bytes),
-            same_files: get(&meter.same),
-            same_bytes: get(&meter.spared),
-            left_out: get(&meter.left_out),
-            links_left_out: get(&meter.links_left_out),
-            gone: get(&meter.gone),
+            files: meter.files.load(Relaxed),
+            bytes: meter.bytes.load(Relaxed),
+            same_files: meter.same.load(Relaxed),
+            same_bytes: meter.spared.load(Relaxed),
+            left_out: meter.left_out.load(Relaxed),
+            links_left_out: meter.links_left_out.load(Relaxed),
+            gone: meter.gone.load(Relaxed),
             left_out_paths: left_out_paths
                 .iter()
                 .map(|path| String::from_utf8_lossy(path).into_owned())
@@ -67,31 +68,36 @@ impl CopyView {
 
     /// Returns the warnings, one line each.
     pub fn warnings(&self) -> Vec<String> {
+        let omissions = [
+            (
+                self.links_left_out,
+                "link that points out of the tree was left out",
+                "links that point out of the tree were left out",
+            ),
+            (
+                self.left_out,
+                "thing that is no file (a device, a socket or a pipe) was left out",
+                "things that are no files (devices, sockets or pipes) were left out",
+            ),
+            (
+                self.gone,
+                "file was deleted before it was copied",
+                "files were deleted before they were copied",
+            ),
+        ];
+
         let mut all = Vec::new();
-        let mut warn = |count: u64, one: &str, many: &str| match count {
-            0 => {}
-            1 => all.push(format!("1 {one}")),
-            count => all.push(format!("{count} {many}")),
-        };
-        warn(
-            self.links_left_out,
-            "link that points out of the tree was left out",
-            "links that point out of the tree were left out",
-        );
-        warn(
-            self.left_out,
-            "thing that is no file (a device, a socket or a pipe) was left out",
-            "things that are no files (devices, sockets or pipes) were left out",
-        );
-        warn(
-            self.gone,
-            "file was deleted before it was copied",
-            "files were deleted before they were copied",
-        );
+        for (count, singular, plural) in omissions {
+            match count {
+                0 => {}
+                1 => all.push(format!("1 {singular}")),
+                _ => all.push(format!("{count} {plural}")),
+            }
+        }
+
         if !self.left_out_paths.is_empty() {
             // The paths come from a guest, and must not control the terminal.
-            let fit = |c: char| if c.is_control() { ' ' } else { c };
-            let named: String = self.left_out_paths.join(", ").chars().map(fit).collect();
+            let named = printable(&self.left_out_paths.join(", ")).into_owned();
             let more = (self.left_out + self.links_left_out)
                 .saturating_sub(self.left_out_paths.len() as u64);
             all.push(match more {

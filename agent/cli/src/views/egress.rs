@@ -19,15 +19,17 @@ pub struct PolicyView {
 
 impl From<v1::EgressPolicy> for PolicyView {
     fn from(policy: v1::EgressPolicy) -> Self {
-        let header =
-            |rule: &v1::HeaderRule| format!("{}={}: {}", rule.hosts, rule.name, rule.value);
         Self {
             scope: match policy.scope() {
                 EgressScope::All => "all",
                 EgressScope::Public => "public",
                 EgressScope::None | EgressScope::Unspecified => "none",
             },
-            inject: policy.headers.iter().map(header).collect(),
+            inject: policy
+                .headers
+                .iter()
+                .map(|rule| format!("{}={}: {}", rule.hosts, rule.name, rule.value))
+                .collect(),
             allow: policy.allow,
             deny: policy.deny,
         }
@@ -102,25 +104,15 @@ pub struct ConnectionView {
 
 impl From<v1::Connection> for ConnectionView {
     fn from(entry: v1::Connection) -> Self {
-        let v1::Connection {
-            at,
-            protocol,
-            address,
-            port,
-            name,
-            allowed,
-            rule,
-            problem,
-        } = entry;
         Self {
-            at: time(at),
-            protocol,
-            address,
-            port,
-            name,
-            allowed,
-            rule,
-            problem,
+            at: time(entry.at),
+            protocol: entry.protocol,
+            address: entry.address,
+            port: entry.port,
+            name: entry.name,
+            allowed: entry.allowed,
+            rule: entry.rule,
+            problem: entry.problem,
         }
     }
 }
@@ -174,21 +166,13 @@ pub struct SecretView {
 
 impl From<v1::Secret> for SecretView {
     fn from(secret: v1::Secret) -> Self {
-        let v1::Secret {
-            name,
-            owner,
-            labels,
-            version,
-            created_at,
-            updated_at,
-        } = secret;
         Self {
-            name,
-            owner,
-            labels,
-            version,
-            created_at: time(created_at),
-            updated_at: time(updated_at),
+            name: secret.name,
+            owner: secret.owner,
+            labels: secret.labels,
+            version: secret.version,
+            created_at: time(secret.created_at),
+            updated_at: time(secret.updated_at),
         }
     }
 }

@@ -70,9 +70,10 @@ impl EventView {
 }
 
 fn line(wide: bool, [number, at, kind, name, node, owner, id, detail]: [&str; 8]) -> String {
-    let more = match wide {
-        true => format!("{owner:12}  {id:26}  "),
-        false => String::new(),
+    let more = if wide {
+        format!("{owner:12}  {id:26}  ")
+    } else {
+        String::new()
     };
     let line = format!("{number:<8}  {at:24}  {kind:21}  {name:26}  {node:12}  {more}{detail}");
     line.trim_end().to_owned()

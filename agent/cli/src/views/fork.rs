@@ -100,6 +100,7 @@ impl ForkView {
                 self.children.len()
             ),
         };
+
         let unready = self
             .children
             .iter()
@@ -108,6 +109,7 @@ impl ForkView {
         if unready > 0 {
             text.push_str(&format!("; steps failed in {unready}"));
         }
+
         if self.pause_ms > 0.0 {
             text.push_str(&format!(
                 "; the parent stood still for {:.1} ms",
@@ -125,6 +127,15 @@ impl ForkView {
     }
 }
 
+/// Returns milliseconds for a table, or nothing for a time that was not measured.
+pub(super) fn duration_cell(ms: f64) -> String {
+    if ms > 0.0 {
+        format!("{ms:.1}ms")
+    } else {
+        String::new()
+    }
+}
+
 impl Row for ChildView {
     fn header(wide: bool) -> Vec<&'static str> {
         let mut header = vec!["NAME", "STATE", "NODE", "RUNNING", "ERROR"];
@@ -135,25 +146,18 @@ impl Row for ChildView {
     }
 
     fn cells(&self, wide: bool) -> Vec<String> {
-        let time = |ms: f64| {
-            if ms > 0.0 {
-                format!("{ms:.1}ms")
-            } else {
-                String::new()
-            }
-        };
         let mut cells = vec![
             self.name.clone(),
             self.state.to_owned(),
             self.node.clone(),
-            time(self.running_ms),
+            duration_cell(self.running_ms),
             match self.error.as_str() {
                 "" => self.failed_steps.join("; "),
                 error => error.to_owned(),
             },
         ];
         if wide {
-            cells.extend([time(self.ready_ms), self.id.clone()]);
+            cells.extend([duration_cell(self.ready_ms), self.id.clone()]);
         }
         cells
     }

@@ -3,7 +3,12 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{fork::ChildView, milliseconds, snapshot::CaptureView, vm::vm_state_word};
+use super::{
+    fork::{ChildView, duration_cell},
+    milliseconds,
+    snapshot::CaptureView,
+    vm::vm_state_word,
+};
 use crate::output::Row;
 
 /// A group, as it is printed.
@@ -29,22 +34,27 @@ pub struct MemberView {
     pub reason: String,
 }
 
-impl From<v1::Group> for GroupView {
-    fn from(group: v1::Group) -> Self {
-        let member = |member: v1::GroupMember| MemberView {
+impl From<v1::GroupMember> for MemberView {
+    fn from(member: v1::GroupMember) -> Self {
+        Self {
             state: vm_state_word(member.state()),
             number: member.number,
             address: member.address,
             id: member.id,
             name: member.name,
             reason: member.reason,
-        };
+        }
+    }
+}
+
+impl From<v1::Group> for GroupView {
+    fn from(group: v1::Group) -> Self {
         Self {
             id: group.id,
             name: group.name,
             owner: group.owner,
             node: group.node,
-            members: group.members.into_iter().map(member).collect(),
+            members: group.members.into_iter().map(MemberView::from).collect(),
         }
     }
 }
@@ -149,9 +159,9 @@ pub struct CopyView {
     pub members: Vec<ChildView>,
 }
 
-impl From<v1::ForkGroupResponse> for GroupForkView {
-    fn from(fork: v1::ForkGroupResponse) -> Self {
-        let member = |member: v1::CapturedMember| CapturedView {
+impl From<v1::CapturedMember> for CapturedView {
+    fn from(member: v1::CapturedMember) -> Self {
+        Self {
             name: member.name,
             operation: member.operation,
             snapshot: member.snapshot,
@@ -161,18 +171,28 @@ impl From<v1::ForkGroupResponse> for GroupForkView {
                 pause_ms: None,
                 ..report.into()
             }),
-        };
-        let copy = |copy: v1::GroupCopy| CopyView {
+        }
+    }
+}
+
+impl From<v1::GroupCopy> for CopyView {
+    fn from(copy: v1::GroupCopy) -> Self {
+        Self {
             id: copy.id,
             name: copy.name,
             error: copy.error,
             members: copy.members.into_iter().map(ChildView::from).collect(),
-        };
+        }
+    }
+}
+
+impl From<v1::ForkGroupResponse> for GroupForkView {
+    fn from(fork: v1::ForkGroupResponse) -> Self {
         Self {
             operation: fork.operation,
             pause_ms: milliseconds(fork.pause_ms),
-            members: fork.members.into_iter().map(member).collect(),
-            copies: fork.copies.into_iter().map(copy).collect(),
+            members: fork.members.into_iter().map(CapturedView::from).collect(),
+            copies: fork.copies.into_iter().map(CopyView::from).collect(),
         }
     }
 }
@@ -207,6 +227,16 @@ impl GroupForkView {
     }
 }
 
+impl CopyView {
+    /// Returns the longest time of all members for a table, or nothing if the copy failed.
+    fn slowest(&self, time_of: fn(&ChildView) -> f64) -> String {
+        if !self.error.is_empty() {
+            return String::new();
+        }
+        duration_cell(self.members.iter().map(time_of).fold(0.0, f64::max))
+    }
+}
+
 impl Row for CopyView {
     fn header(wide: bool) -> Vec<&'static str> {
         let mut header = vec!["NAME", "MEMBERS", "RUNNING", "ERROR"];
@@ -222,26 +252,19 @@ impl Row for CopyView {
             .iter()
             .map(|member| member.name.as_str())
             .collect();
-        let slowest = |of: fn(&ChildView) -> f64| {
-            let slowest = self.members.iter().map(of).fold(0.0, f64::max);
-            match self.error.is_empty() && slowest > 0.0 {
-                true => format!("{slowest:.1}ms"),
-                false => String::new(),
-            }
-        };
         let steps = self.members.iter().flat_map(|member| &member.failed_steps);
         let steps: Vec<&str> = steps.map(String::as_str).collect();
         let mut cells = vec![
             self.name.clone(),
             names.join(","),
-            slowest(|member| member.running_ms),
+            self.slowest(|member| member.running_ms),
             match self.error.as_str() {
                 "" => steps.join("; "),
                 error => error.to_owned(),
             },
         ];
         if wide {
-            cells.extend([slowest(|member| member.ready_ms), self.id.clone()]);
+            cells.extend([self.slowest(|member| member.ready_ms), self.id.clone()]);
         }
         cells
     }

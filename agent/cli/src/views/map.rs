@@ -36,10 +36,13 @@ pub struct MapView {
 
 impl From<v1::Map> for MapView {
     fn from(map: v1::Map) -> Self {
-        let word = |word: &bytes::Bytes| String::from_utf8_lossy(word).into_owned();
         Self {
             state: state_word(map.state()),
-            command: map.argv.iter().map(word).collect(),
+            command: map
+                .argv
+                .iter()
+                .map(|word| String::from_utf8_lossy(word).into_owned())
+                .collect(),
             id: map.id,
             name: map.name,
             owner: map.owner,

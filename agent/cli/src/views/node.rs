@@ -112,7 +112,8 @@ pub struct CapacityView {
 
 impl From<v1::Node> for NodeView {
     fn from(node: v1::Node) -> Self {
-        let (state, role) = (state_word(node.state()), role_word(node.role()));
+        let state = state_word(node.state());
+        let role = role_word(node.role());
         Self {
             id: node.id,
             name: node.name,
@@ -183,19 +184,17 @@ impl From<v1::DeleteNodeResponse> for RemovedNodeView {
 impl RemovedNodeView {
     /// Returns the lines for table format: what was lost with the node.
     pub fn lines(&self) -> Vec<String> {
-        let given_up = |what: &str, names: &[String]| {
-            (!names.is_empty()).then(|| format!("  given up: {what} {}", names.join(", ")))
-        };
-        let first = format!("{} was removed from the cluster.", self.name);
-        [Some(first)]
-            .into_iter()
-            .chain([
-                given_up("VMs", &self.vms),
-                given_up("snapshots", &self.snapshots),
-                given_up("images", &self.images),
-            ])
-            .flatten()
-            .collect()
+        let mut lines = vec![format!("{} was removed from the cluster.", self.name)];
+        for (kind, names) in [
+            ("VMs", &self.vms),
+            ("snapshots", &self.snapshots),
+            ("images", &self.images),
+        ] {
+            if !names.is_empty() {
+                lines.push(format!("  given up: {kind} {}", names.join(", ")));
+            }
+        }
+        lines
     }
 }
 
@@ -231,17 +230,17 @@ impl Row for NodeView {
     }
 
     fn cells(&self, wide: bool) -> Vec<String> {
-        let yes = |yes: bool| if yes { "yes" } else { "no" }.to_owned();
         let mut cells = vec![
             self.name.clone(),
             self.state.to_owned(),
             self.role.to_owned(),
-            yes(self.leader),
-            yes(self.schedulable),
+            yes_or_no(self.leader),
+            yes_or_no(self.schedulable),
             self.vms.to_string(),
             self.address.clone(),
             age(self.created_at),
         ];
+
         if wide {
             cells.push(self.id.to_string());
             cells.extend(match &self.capacity {
@@ -271,6 +270,10 @@ impl Row for NodeView {
         }
         cells
     }
+}
+
+fn yes_or_no(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
 }
 
 fn state_word(state: v1::NodeState) -> &'static str {

@@ -86,7 +86,8 @@ impl TransferView {
 
 impl From<v1::Operation> for OperationView {
     fn from(operation: v1::Operation) -> Self {
-        let (kind, state) = (kind_word(operation.kind()), state_word(operation.state()));
+        let kind = kind_word(operation.kind());
+        let state = state_word(operation.state());
         Self {
             id: operation.id,
             owner: operation.owner,

@@ -108,25 +108,33 @@ impl Row for QuotaView {
     }
 
     fn cells(&self, _wide: bool) -> Vec<String> {
-        let (used, quota) = (&self.used, &self.quota);
-        let of = |used: Option<u64>, allowed: Option<u64>, show: fn(u64) -> String| {
-            let used = show(used.unwrap_or_default());
-            match allowed {
-                Some(allowed) => format!("{used} of {}", show(allowed)),
-                None => used,
-            }
-        };
-        let number: fn(u64) -> String = |number| number.to_string();
+        let Self { owner, used, quota } = self;
         vec![
-            self.owner.clone(),
-            of(used.vms, quota.vms, number),
-            of(used.cpus, quota.cpus, number),
-            of(used.memory_bytes, quota.memory_bytes, units::show_size),
-            of(used.disk_bytes, quota.disk_bytes, units::show_size),
-            of(used.snapshots, quota.snapshots, number),
-            of(used.images, quota.images, number),
-            of(used.snapshot_bytes, quota.snapshot_bytes, units::show_size),
+            owner.clone(),
+            count_cell(used.vms, quota.vms),
+            count_cell(used.cpus, quota.cpus),
+            size_cell(used.memory_bytes, quota.memory_bytes),
+            size_cell(used.disk_bytes, quota.disk_bytes),
+            count_cell(used.snapshots, quota.snapshots),
+            count_cell(used.images, quota.images),
+            size_cell(used.snapshot_bytes, quota.snapshot_bytes),
         ]
+    }
+}
+
+fn count_cell(used: Option<u64>, allowed: Option<u64>) -> String {
+    usage_cell(used, allowed, |count| count.to_string())
+}
+
+fn size_cell(used: Option<u64>, allowed: Option<u64>) -> String {
+    usage_cell(used, allowed, units::show_size)
+}
+
+fn usage_cell(used: Option<u64>, allowed: Option<u64>, show: fn(u64) -> String) -> String {
+    let used = show(used.unwrap_or_default());
+    match allowed {
+        Some(allowed) => format!("{used} of {}", show(allowed)),
+        None => used,
     }
 }
 

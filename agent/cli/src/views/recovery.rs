@@ -59,7 +59,6 @@ fn when(millis: Millis) -> Option<TimeView> {
 }
 
 fn members(state: &State, role: impl Fn(u64) -> &'static str) -> Vec<MemberView> {
-    let on = |id| state.vms.values().filter(|vm| vm.node == id).count();
     state
         .nodes
         .values()
@@ -68,28 +67,32 @@ fn members(state: &State, role: impl Fn(u64) -> &'static str) -> Vec<MemberView>
             name: node.name.clone(),
             address: node.address.clone(),
             role: role(node.id),
-            vms: on(node.id),
+            vms: state.vms.values().filter(|vm| vm.node == node.id).count(),
         })
         .collect()
 }
 
 impl HeldView {
     /// Describes a stopped node.
-    pub fn new(identity: &Identity, held: &StoredMember) -> Self {
-        let state = &held.app;
+    pub fn new(identity: &Identity, stored: &StoredMember) -> Self {
+        let state = &stored.app;
         Self {
             cluster_id: identity.cluster.to_string(),
             incarnation: identity.incarnation.to_string(),
             node_id: identity.node,
             name: identity.name.clone(),
-            term: held.last.term,
-            index: held.last.index,
-            committed: held.committed,
+            term: stored.last.term,
+            index: stored.last.index,
+            committed: stored.committed,
             newest: when(state.newest()),
-            nodes: members(state, |id| match () {
-                () if held.voters.contains(&id) => "voter",
-                () if held.learners.contains(&id) => "learner",
-                () => "",
+            nodes: members(state, |id| {
+                if stored.voters.contains(&id) {
+                    "voter"
+                } else if stored.learners.contains(&id) {
+                    "learner"
+                } else {
+                    ""
+                }
             }),
             vms: state.vms.len(),
             snapshots: state.snapshots.len(),
@@ -167,7 +170,8 @@ pub struct BackupView {
 impl BackupView {
     /// Describes a backup of `size_bytes` bytes.
     pub fn new(backup: &Backup, size_bytes: usize) -> Self {
-        let (about, state) = (&backup.about, &backup.state);
+        let about = &backup.about;
+        let state = &backup.state;
         Self {
             cluster_id: Ulid(about.cluster).to_string(),
             incarnation: Ulid(about.incarnation).to_string(),
@@ -188,9 +192,10 @@ impl BackupView {
 
     /// Returns the lines for table format: a name and a value each.
     pub fn lines(&self) -> Vec<(&'static str, String)> {
-        let key = match self.with_authority {
-            true => "in it: with this file, anyone can create valid certificates",
-            false => "not in it",
+        let key = if self.with_authority {
+            "in it: with this file, anyone can create valid certificates"
+        } else {
+            "not in it"
         };
         let mut lines = vec![
             ("cluster", self.cluster_id.clone()),

@@ -74,7 +74,8 @@ pub struct CaptureView {
 
 impl From<v1::Snapshot> for SnapshotView {
     fn from(snapshot: v1::Snapshot) -> Self {
-        let (state, safety) = (state_word(snapshot.state()), safety_word(snapshot.safety()));
+        let state = state_word(snapshot.state());
+        let safety = safety_word(snapshot.safety());
         Self {
             id: snapshot.id,
             name: snapshot.name,
@@ -140,7 +141,7 @@ impl SnapshotView {
     fn copies(&self) -> String {
         match self.replicas {
             0 => self.copies_on_disk.to_string(),
-            wanted => format!("{}/{wanted}", self.copies_on_disk),
+            replicas => format!("{}/{replicas}", self.copies_on_disk),
         }
     }
 }

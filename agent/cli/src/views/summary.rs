@@ -32,205 +32,216 @@ impl Summary for VmView {
             guest,
             ..
         } = self;
-        vec![
-            Group::new(
-                format!("VM {name}: {state} on {node}"),
-                [
-                    ("reason", self.reason.clone()),
-                    ("id", self.id.clone()),
-                    ("owner", self.owner.clone()),
-                    ("created", when(self.created_at)),
-                    ("kept", kept(self.expires_at, &self.lease)),
-                    ("labels", labels_text(&self.labels)),
-                    (
-                        "last end",
-                        joined(&self.ending, |end| format!("{} {}", end.cause, end.detail)),
-                    ),
-                ],
-            ),
-            Group::new(
-                "Origin",
-                [
-                    ("image", self.image.clone()),
-                    ("forked from", self.parent_name.clone()),
-                    ("snapshot", self.snapshot.clone()),
-                    ("restore point", self.restore_point.clone()),
-                ],
-            ),
-            Group::new(
-                "Machine",
-                [
-                    ("processors", format!("{cpus} ({accelerator}, {machine})")),
-                    ("memory", size(self.memory_bytes)),
-                    (
-                        "on the host",
-                        joined(&self.memory_use, |used| {
-                            format!(
-                                "{} private, {} shared",
-                                size(used.private_bytes),
-                                size(used.shared_bytes)
-                            )
-                        }),
-                    ),
-                    ("disk", size(self.disk_bytes)),
-                    ("layers", joined(&self.layers, |mount| mount.path.clone())),
-                    ("devices", self.devices.join(", ")),
-                    (
-                        "system",
-                        joined(guest, |guest| format!("{} {}", guest.os, guest.kernel)),
-                    ),
-                ],
-            ),
-            Group::new(
-                "Network",
-                [
-                    ("access", network_text(&self.network, &[])),
-                    ("group", format!("{} {}", self.group, self.group_address)),
-                    (
-                        "published",
-                        joined(&self.ports, |port| {
-                            format!("{} at {}:{}", port.guest_port, port.address, port.port)
-                        }),
-                    ),
-                    ("public", joined(&self.exposed, u32::to_string)),
-                ],
-            ),
-            Group::new(
-                "Warnings",
-                self.warnings
-                    .iter()
-                    .chain(&self.failed_steps)
-                    .map(|text| ("", text.clone())),
-            ),
-        ]
+
+        let overview = Group::new(
+            format!("VM {name}: {state} on {node}"),
+            [
+                ("reason", self.reason.clone()),
+                ("id", self.id.clone()),
+                ("owner", self.owner.clone()),
+                ("created", when(self.created_at)),
+                ("kept", kept(self.expires_at, &self.lease)),
+                ("labels", labels_text(&self.labels)),
+                (
+                    "last end",
+                    joined(&self.ending, |end| format!("{} {}", end.cause, end.detail)),
+                ),
+            ],
+        );
+
+        let origin = Group::new(
+            "Origin",
+            [
+                ("image", self.image.clone()),
+                ("forked from", self.parent_name.clone()),
+                ("snapshot", self.snapshot.clone()),
+                ("restore point", self.restore_point.clone()),
+            ],
+        );
+
+        let hardware = Group::new(
+            "Machine",
+            [
+                ("processors", format!("{cpus} ({accelerator}, {machine})")),
+                ("memory", size(self.memory_bytes)),
+                (
+                    "on the host",
+                    joined(&self.memory_use, |used| {
+                        format!(
+                            "{} private, {} shared",
+                            size(used.private_bytes),
+                            size(used.shared_bytes)
+                        )
+                    }),
+                ),
+                ("disk", size(self.disk_bytes)),
+                ("layers", joined(&self.layers, |mount| mount.path.clone())),
+                ("devices", self.devices.join(", ")),
+                (
+                    "system",
+                    joined(guest, |guest| format!("{} {}", guest.os, guest.kernel)),
+                ),
+            ],
+        );
+
+        let network = Group::new(
+            "Network",
+            [
+                ("access", network_text(&self.network, &[])),
+                ("group", format!("{} {}", self.group, self.group_address)),
+                (
+                    "published",
+                    joined(&self.ports, |port| {
+                        format!("{} at {}:{}", port.guest_port, port.address, port.port)
+                    }),
+                ),
+                ("public", joined(&self.exposed, u32::to_string)),
+            ],
+        );
+
+        let warnings = Group::new(
+            "Warnings",
+            self.warnings
+                .iter()
+                .chain(&self.failed_steps)
+                .map(|text| ("", text.clone())),
+        );
+
+        vec![overview, origin, hardware, network, warnings]
     }
 }
 
 impl Summary for SnapshotView {
     fn groups(&self) -> Vec<Group> {
-        vec![
-            Group::new(
-                format!(
-                    "Snapshot {}: {}",
-                    if self.name.is_empty() {
-                        &self.id
-                    } else {
-                        &self.name
-                    },
-                    self.state
+        let overview = Group::new(
+            format!(
+                "Snapshot {}: {}",
+                if self.name.is_empty() {
+                    &self.id
+                } else {
+                    &self.name
+                },
+                self.state
+            ),
+            [
+                ("reason", self.reason.clone()),
+                ("id", self.id.clone()),
+                ("tags", self.tags.join(", ")),
+                ("owner", self.owner.clone()),
+                ("created", when(self.created_at)),
+                ("kept", kept(self.expires_at, &self.lease)),
+            ],
+        );
+
+        let origin = Group::new(
+            "Origin",
+            [
+                ("image", self.image.clone()),
+                ("VM", self.vm_name.clone()),
+                ("snapshot", self.parent.clone()),
+            ],
+        );
+
+        let storage = Group::new(
+            "Storage",
+            [
+                ("nodes", self.nodes.join(", ")),
+                ("safety", self.safety.to_owned()),
+                ("added", size(self.added_bytes)),
+                ("frees", size(self.freed_bytes)),
+                (
+                    "replicas",
+                    only_if(
+                        self.replicas > 0,
+                        format!("{} of {}", self.copies_on_disk, self.replicas),
+                    ),
                 ),
-                [
-                    ("reason", self.reason.clone()),
-                    ("id", self.id.clone()),
-                    ("tags", self.tags.join(", ")),
-                    ("owner", self.owner.clone()),
-                    ("created", when(self.created_at)),
-                    ("kept", kept(self.expires_at, &self.lease)),
-                ],
-            ),
-            Group::new(
-                "Origin",
-                [
-                    ("image", self.image.clone()),
-                    ("VM", self.vm_name.clone()),
-                    ("snapshot", self.parent.clone()),
-                ],
-            ),
-            Group::new(
-                "Storage",
-                [
-                    ("nodes", self.nodes.join(", ")),
-                    ("safety", self.safety.to_owned()),
-                    ("added", size(self.added_bytes)),
-                    ("frees", size(self.freed_bytes)),
-                    (
-                        "replicas",
-                        only_if(
-                            self.replicas > 0,
-                            format!("{} of {}", self.copies_on_disk, self.replicas),
-                        ),
-                    ),
-                ],
-            ),
-            Group::new(
-                "Forks",
-                [
-                    ("dependents", self.dependents.len().to_string()),
-                    (
-                        "ready",
-                        only_if(self.ready + self.warm > 0, self.ready.to_string()),
-                    ),
-                ],
-            ),
-        ]
+            ],
+        );
+
+        let forks = Group::new(
+            "Forks",
+            [
+                ("dependents", self.dependents.len().to_string()),
+                (
+                    "ready",
+                    only_if(self.ready + self.warm > 0, self.ready.to_string()),
+                ),
+            ],
+        );
+
+        vec![overview, origin, storage, forks]
     }
 }
 
 impl Summary for NodeView {
     fn groups(&self) -> Vec<Group> {
-        vec![
-            Group::new(
-                format!("Node {}: {}", self.name, self.state),
+        let overview = Group::new(
+            format!("Node {}: {}", self.name, self.state),
+            [
+                ("address", self.address.clone()),
+                (
+                    "role",
+                    if self.leader { "leader" } else { self.role }.to_owned(),
+                ),
+                ("joined", when(self.created_at)),
+                ("labels", labels_text(&self.labels)),
+                (
+                    "VMs",
+                    format!(
+                        "{}{}",
+                        self.vms,
+                        if self.schedulable {
+                            ""
+                        } else {
+                            ", takes no new ones"
+                        }
+                    ),
+                ),
+            ],
+        );
+
+        let host = Group::new(
+            "Host",
+            self.capacity.iter().flat_map(|host| {
                 [
-                    ("address", self.address.clone()),
+                    ("processors", format!("{} ({})", host.cpus, host.processor)),
+                    ("memory", size(host.memory_bytes)),
                     (
-                        "role",
-                        if self.leader { "leader" } else { self.role }.to_owned(),
+                        "QEMU",
+                        format!("{} ({})", host.qemu_version, host.accelerators.join(", ")),
                     ),
-                    ("joined", when(self.created_at)),
-                    ("labels", labels_text(&self.labels)),
+                    ("agent", host.agent_version.clone()),
+                    ("problems", host.problems.join("; ")),
+                ]
+            }),
+        );
+
+        let free = Group::new(
+            "Free",
+            self.room.iter().flat_map(|room| {
+                [
+                    ("memory", size(room.free_memory_bytes)),
+                    ("disk", size(room.free_disk_bytes)),
+                ]
+            }),
+        );
+
+        let drain = Group::new(
+            "Drain",
+            self.drain.iter().flat_map(|drain| {
+                [
+                    ("since", when(drain.since)),
+                    ("moving", drain.moving.join(", ")),
                     (
-                        "VMs",
-                        format!(
-                            "{}{}",
-                            self.vms,
-                            if self.schedulable {
-                                ""
-                            } else {
-                                ", takes no new ones"
-                            }
-                        ),
+                        "staying",
+                        joined(&drain.stays, |one| format!("{} ({})", one.vm, one.reason)),
                     ),
-                ],
-            ),
-            Group::new(
-                "Host",
-                self.capacity.iter().flat_map(|host| {
-                    [
-                        ("processors", format!("{} ({})", host.cpus, host.processor)),
-                        ("memory", size(host.memory_bytes)),
-                        (
-                            "QEMU",
-                            format!("{} ({})", host.qemu_version, host.accelerators.join(", ")),
-                        ),
-                        ("agent", host.agent_version.clone()),
-                        ("problems", host.problems.join("; ")),
-                    ]
-                }),
-            ),
-            Group::new(
-                "Free",
-                self.room.iter().flat_map(|room| {
-                    [
-                        ("memory", size(room.free_memory_bytes)),
-                        ("disk", size(room.free_disk_bytes)),
-                    ]
-                }),
-            ),
-            Group::new(
-                "Drain",
-                self.drain.iter().flat_map(|drain| {
-                    [
-                        ("since", when(drain.since)),
-                        ("moving", drain.moving.join(", ")),
-                        (
-                            "staying",
-                            joined(&drain.stays, |one| format!("{} ({})", one.vm, one.reason)),
-                        ),
-                    ]
-                }),
-            ),
-        ]
+                ]
+            }),
+        );
+
+        vec![overview, host, free, drain]
     }
 }
 

@@ -202,11 +202,13 @@ impl From<v1::MemoryUse> for MemoryUseView {
 
 impl From<v1::Vm> for VmView {
     fn from(vm: v1::Vm) -> Self {
-        let (state, power) = (vm_state_word(vm.state()), power_word(vm.power()));
+        let state = vm_state_word(vm.state());
+        let power = power_word(vm.power());
         let accelerator = accelerator_word(vm.accelerator());
         let restart = restart_word(vm.restart());
         let unready = unready_word(vm.unready());
         let ha = ha_word(vm.on_host_loss());
+
         Self {
             id: vm.id,
             name: vm.name,
@@ -272,20 +274,20 @@ impl From<v1::Vm> for VmView {
 impl VmView {
     /// Returns what happens when the host is lost, and what happened at the last loss, for a table.
     fn ha_text(&self) -> String {
-        let wanted = match (self.ha, self.restore_point_at) {
+        let policy = match (self.ha, self.restore_point_at) {
             ("restore", None) => "restore, no snapshot yet".to_owned(),
             ("restore", at) => format!("restore, from {} ago", age(at)),
             ("off", _) => String::new(),
             (other, _) => other.to_owned(),
         };
-        let was = self.restored.as_ref().map(|restored| {
+        let last_loss = self.restored.as_ref().map(|restored| {
             let seconds = restored.lost_ms / 1000;
             format!(
                 "restored after the loss of {}; {seconds} s were lost",
                 restored.from
             )
         });
-        let parts = [Some(wanted).filter(|text| !text.is_empty()), was];
+        let parts = [Some(policy).filter(|text| !text.is_empty()), last_loss];
         parts.into_iter().flatten().collect::<Vec<_>>().join("; ")
     }
 }
@@ -329,8 +331,6 @@ impl Row for VmView {
             age(self.created_at),
         ];
         if wide {
-            let or_nothing =
-                |number: u64, text: String| if number == 0 { String::new() } else { text };
             cells.extend([
                 self.id.clone(),
                 or_nothing(u64::from(self.pid), self.pid.to_string()),
@@ -356,6 +356,11 @@ impl Row for VmView {
         }
         cells
     }
+}
+
+/// Returns `text`, or an empty cell if `number` is 0.
+fn or_nothing(number: u64, text: String) -> String {
+    if number == 0 { String::new() } else { text }
 }
 
 /// Returns the word for a VM's state.
