@@ -1,4 +1,5 @@
-//! Reads the command line. On a terminal, help has a command's own options and examples before the global options.
+//! Reads the command line, and lays out the help and the version. The main help groups the commands by task. On a
+//! terminal, help has a command's own options and examples before the global options.
 
 use std::io::{self, IsTerminal as _};
 
@@ -6,27 +7,111 @@ use clap::{Args as _, Command, CommandFactory as _, Parser as _, error::ErrorKin
 
 use crate::args::{Cli, Global};
 
-/// Exits after help, or at an error.
-pub fn parse() -> Cli {
+/// The widest help text, in columns.
+const MAX_WIDTH: usize = 110;
+
+/// The titles and commands of the main help, in their order there.
+const GROUPS: [(&str, &[&str]); 9] = [
+    (
+        "daily work",
+        &["fork", "vm", "exec", "cp", "snapshot", "image", "tree"],
+    ),
+    (
+        "reach and watch VMs",
+        &["logs", "console", "forward", "open", "top", "events", "op"],
+    ),
+    (
+        "many VMs, and their lifetimes",
+        &["map", "maps", "group", "keep", "lease"],
+    ),
+    (
+        "compare and ship",
+        &["log", "diff", "push", "pull", "layer", "template"],
+    ),
+    (
+        "access and limits",
+        &[
+            "share", "unshare", "secret", "key", "cert", "quota", "limit",
+        ],
+    ),
+    ("set up a cluster", &["init", "run", "token", "join"]),
+    (
+        "operate a cluster",
+        &["status", "doctor", "node", "device", "authority"],
+    ),
+    ("backup and recovery", &["backup", "restore", "recover"]),
+    ("tools", &["mcp", "completion", "help"]),
+];
+
+/// Exits after help or the version, or at an error. `commit` is what the program was built from.
+pub(crate) fn parse(commit: Option<&str>) -> Cli {
     Cli::try_parse().unwrap_or_else(|error| {
+        // The texts are laid out only now, so that ordinary commands do not pay for them.
+        let version: &str = version(commit).leak();
+        let mut program = with_groups(Cli::command(), None).version(version);
         if error.kind() == ErrorKind::DisplayHelp && io::stdout().is_terminal() {
-            for_terminal().get_matches();
+            program = for_terminal(program);
         }
-        error.exit()
+
+        program.try_get_matches().err().unwrap_or(error).exit()
     })
 }
 
-fn for_terminal() -> Command {
+/// Returns what `--version` prints after the program's name. Scripts take the first word.
+fn version(commit: Option<&str>) -> String {
+    format!(
+        "{} (commit {}, stored format {}, archive format {})",
+        env!("CARGO_PKG_VERSION"),
+        commit
+            .filter(|commit| !commit.is_empty())
+            .unwrap_or("unknown"),
+        domain::version::NEWEST,
+        archive::record::VERSION
+    )
+}
+
+/// Groups the commands in the help of `program`, for `width` columns or else the terminal's. clap has no headings for
+/// subcommands, so the lists become a part of the template.
+pub fn with_groups(program: Command, width: Option<usize>) -> Command {
+    let heading = *program.get_styles().get_header();
+    let mut template = "{about-with-newline}\n{usage-heading} {usage}\n\n".to_owned();
+
+    // Scripts find the commands between a line that begins with `Commands:` and the next empty line.
+    for (title, names) in GROUPS {
+        let list = list_commands(&program, names, width);
+        template += &format!("{heading}Commands: {title}{heading:#}\n{list}\n");
+    }
+
+    template += &format!("{heading}Options:{heading:#}\n{{options}}{{after-help}}");
+    program.help_template(template)
+}
+
+fn list_commands(program: &Command, names: &[&str], width: Option<usize>) -> String {
+    let commands = names
+        .iter()
+        .filter_map(|name| program.find_subcommand(name))
+        .enumerate()
+        .map(|(place, command)| command.clone().display_order(place));
+    let mut list = Command::new("fpagent")
+        .subcommands(commands)
+        .disable_help_subcommand(!names.contains(&"help"))
+        .max_term_width(MAX_WIDTH)
+        .help_template("{subcommands}");
+    if let Some(width) = width {
+        list = list.term_width(width);
+    }
+
+    list.render_help().ansi().to_string()
+}
+
+fn for_terminal(program: Command) -> Command {
     let list = Command::new("fpagent")
         .disable_help_flag(true)
-        .max_term_width(110)
+        .max_term_width(MAX_WIDTH)
         .next_help_heading("Global options")
         .help_template("{all-args}");
     let globals = Global::augment_args(list).render_help().ansi().to_string();
-    append(
-        Cli::command().mut_args(|global| global.hide(true)),
-        &globals,
-    )
+    append(program.mut_args(|global| global.hide(true)), &globals)
 }
 
 fn append(command: Command, globals: &str) -> Command {
@@ -37,4 +122,48 @@ fn append(command: Command, globals: &str) -> Command {
     command
         .after_help(format!("{examples}\n\n{globals}"))
         .mut_subcommands(|below| append(below, globals))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let mut program = Cli::command();
+        program.build();
+        let mut visible: Vec<_> = program
+            .get_subcommands()
+            .filter(|command| !command.is_hide_set())
+            .map(Command::get_name)
+            .collect();
+        let mut grouped = GROUPS.map(|(_, names)| names).concat();
+
+        visible.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, visible);
+    }
+
+    #[test]
+    fn commands_with_similar_names_point_to_each_other() {
+        let program = Cli::command();
+        for (one, other) in [
+            ("log", "logs"),
+            ("map", "maps"),
+            ("limit", "quota"),
+            ("console", "open"),
+        ] {
+            for (from, to) in [(one, other), (other, one)] {
+                let about = program.find_subcommand(from).unwrap().get_about().unwrap();
+                assert!(about.to_string().contains(&format!("`{to}`")), "{about}");
+            }
+        }
+    }
+
+    #[test]
+    fn the_version_names_the_commit_if_it_is_known() {
+        assert!(version(Some("abc1234")).contains(" (commit abc1234, stored format "));
+        assert!(version(None).contains(" (commit unknown, stored format "));
+        assert_eq!(version(Some("")), version(None));
+    }
 }

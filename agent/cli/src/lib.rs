@@ -8,7 +8,7 @@ mod context;
 mod diagram;
 mod first_boot;
 mod follow;
-mod help;
+pub mod help;
 mod map;
 pub mod offline;
 pub mod output;
@@ -35,7 +35,12 @@ const WRONG_USAGE: u8 = 2;
 
 /// Runs the command given on the command line.
 pub fn main() -> ExitCode {
-    let Cli { global, command } = help::parse();
+    main_with_commit(None)
+}
+
+/// Like [`main`]. `--version` names `commit` as the source of the program.
+pub fn main_with_commit(commit: Option<&str>) -> ExitCode {
+    let Cli { global, command } = help::parse(commit);
     match command {
         CliCommand::Run(options) => match &options.config {
             None => serve(*options),

@@ -1,5 +1,6 @@
 //! `fpagent`: the daemon and its client in one program.
 
 fn main() -> std::process::ExitCode {
-    cli::main()
+    // The build scripts set the variable. Only this file reads it, so that a new commit recompiles nothing else.
+    cli::main_with_commit(option_env!("FP_COMMIT"))
 }

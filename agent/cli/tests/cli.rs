@@ -8,6 +8,7 @@
 
 mod fake;
 mod guests;
+mod help;
 mod program;
 
 use std::{path::Path, time::Duration};
@@ -164,6 +165,41 @@ async fn a_fork() {
 }
 
 #[tokio::test]
+async fn a_fork_of_a_snapshot_without_its_at_sign_gets_a_hint() {
+    let fake = Fake::start().await;
+    let no_vm = refusal(Code::NotFound, "NOT_FOUND", "there is no VM");
+
+    fake.will_always(Some(no_vm));
+    for (source, has_hint) in [
+        ("golden", true),
+        ("golden:v2", true),
+        ("other", false),
+        ("demo@golden", false),
+    ] {
+        let ran = fpagent(&fake.address, &["fork", source]).await;
+        assert_eq!((ran.code, ran.err.lines().count()), (1, 1), "{}", ran.err);
+        assert!(
+            ran.err.starts_with("fpagent: there is no VM"),
+            "{}",
+            ran.err
+        );
+        assert_eq!(
+            ran.err.contains(&format!("write @{source}")),
+            has_hint,
+            "{}",
+            ran.err
+        );
+    }
+
+    // A VM has the snapshot's name, and something else is missing.
+    fake.will_always(None);
+    fake.will([refusal(Code::NotFound, "NOT_FOUND", "there is no node")]);
+    let ran = fpagent(&fake.address, &["fork", "golden", "--node", "x"]).await;
+    assert_eq!(ran.err, "fpagent: there is no node; do better\n");
+    fake.end().await;
+}
+
+#[tokio::test]
 async fn lists_and_trees() {
     let fake = Fake::start().await;
     let ran = fpagent(&fake.address, &["vm", "ls", "-o", "json"]).await;
@@ -184,16 +220,15 @@ async fn lists_and_trees() {
 #[tokio::test]
 async fn an_image_arrives_whole() {
     let fake = Fake::start().await;
-    let (kernel, disk) = (
-        fake.folder.path().join("vmlinuz"),
-        fake.folder.path().join("disk.qcow2"),
-    );
+    let kernel = fake.folder.path().join("vmlinuz");
+    let disk = fake.folder.path().join("disk.qcow2");
     std::fs::write(&kernel, vec![1; (1 << 20) + 1]).unwrap();
     // A partition table without partitions.
     let mut sector = vec![0; 512];
     sector[510..].copy_from_slice(b"\x55\xaa");
     std::fs::write(&disk, sector).unwrap();
-    let (kernel, disk) = (kernel.to_str().unwrap(), disk.to_str().unwrap());
+    let kernel = kernel.to_str().unwrap();
+    let disk = disk.to_str().unwrap();
     let import = [
         "image",
         "import",
@@ -333,7 +368,8 @@ async fn a_host_that_cannot_keep_the_answer_withdraws_and_leaves_nothing() {
 
 #[tokio::test]
 async fn a_node_of_another_cluster_does_not_join() {
-    let (fake, another) = (Fake::start().await, Fake::start().await);
+    let fake = Fake::start().await;
+    let another = Fake::start().await;
     let dir = fake.folder.path().join("joined");
     let token = fpagent(&fake.address, &["token", "create"]).await.out;
     assert_eq!(
@@ -352,7 +388,8 @@ async fn a_node_of_another_cluster_does_not_join() {
 
 #[tokio::test]
 async fn over_the_network_only_with_this_clusters_certificate() {
-    let (fake, another) = (Fake::start().await, Fake::start().await);
+    let fake = Fake::start().await;
+    let another = Fake::start().await;
     let certs = |fake: &Fake| fake.certs.to_str().unwrap().to_owned();
     let args = |certs: &str| ["vm", "ls", "--certs", certs].map(str::to_owned);
     let call = async |certs: &str| {

@@ -15,14 +15,16 @@ const ENDS: [&str; 7] = ["&&", "||", "|", ";", "<", ">", ">>"];
 
 /// Returns the commands of `fpagent` in the code blocks of a page, with their line numbers.
 fn commands(page: &str) -> Vec<(usize, String)> {
-    let (mut found, mut is_code, mut continued) = (Vec::new(), false, None::<(usize, String)>);
+    let mut found = Vec::new();
+    let mut is_code = false;
+    let mut continued = None::<(usize, String)>;
     for (number, line) in (1..).zip(page.lines()) {
         if line.trim_start().starts_with("```") {
             is_code = !is_code;
             continue;
         }
         let (first, begun) = continued.take().unwrap_or((number, String::new()));
-        let command = begun + line.trim();
+        let command = begun + line.trim().trim_start_matches("$ ");
         match command.strip_suffix('\\') {
             Some(part) => continued = Some((first, part.to_owned())),
             None if is_code && command.starts_with("fpagent ") => found.push((first, command)),
@@ -41,7 +43,8 @@ fn every_documented_command_is_accepted() {
         pages.extend(entries.map(|entry| entry.unwrap().path()));
     }
     pages.retain(|page| page.extension().is_some_and(|ending| ending == "md"));
-    let (mut count, mut wrong) = (0, Vec::new());
+    let mut count = 0;
+    let mut wrong = Vec::new();
     for page in pages {
         for (line, command) in commands(&fs::read_to_string(&page).unwrap()) {
             count += 1;

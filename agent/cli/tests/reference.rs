@@ -10,6 +10,9 @@ use std::{env, fmt::Write as _, fs, path::Path};
 use clap::{Command, CommandFactory as _};
 use cli::args::Cli;
 
+/// Columns of the page.
+const WIDTH: usize = 100;
+
 const INTRODUCTION: &str = "\
 # Commands of `fpagent`
 
@@ -27,12 +30,13 @@ fn describe(command: &Command, path: &str, page: &mut String) {
     let mut shown = command
         .clone()
         .bin_name(path)
-        .term_width(100)
+        .term_width(WIDTH)
         // The environment of this test must not change the page.
         .mut_args(|arg| arg.hide_env_values(true));
-    let help = match has_details {
-        true => shown.render_long_help(),
-        false => shown.render_help(),
+    let help = if has_details {
+        shown.render_long_help()
+    } else {
+        shown.render_help()
     };
     let lines: Vec<_> = help
         .to_string()
@@ -53,7 +57,8 @@ fn describe(command: &Command, path: &str, page: &mut String) {
 fn the_reference_of_commands_is_up_to_date() {
     let mut page = INTRODUCTION.to_owned();
     // Not built: a built command repeats the global options under every subcommand.
-    describe(&Cli::command(), "fpagent", &mut page);
+    let program = cli::help::with_groups(Cli::command(), Some(WIDTH));
+    describe(&program, "fpagent", &mut page);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/cli.md");
     if env::var_os("FP_WRITE_DOCS").is_some() {
         fs::write(&file, &page).unwrap();

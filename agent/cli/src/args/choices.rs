@@ -1,5 +1,6 @@
 //! Choices and sizes in the arguments of several commands.
 
+pub use agent::daemon::options::Accel;
 use clap::ValueEnum;
 use proto::v1;
 use units::parse_size;
@@ -67,25 +68,12 @@ impl From<MachineArg> for v1::Machine {
     }
 }
 
-/// Accelerators.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum Accel {
-    /// KVM if the host has it, otherwise emulation.
-    #[default]
-    Auto,
-    /// KVM; fail if the host lacks it.
-    Kvm,
-    /// Software emulation.
-    Tcg,
-}
-
-impl From<Accel> for v1::Accelerator {
-    fn from(accel: Accel) -> Self {
-        match accel {
-            Accel::Auto => Self::Auto,
-            Accel::Kvm => Self::Kvm,
-            Accel::Tcg => Self::Tcg,
-        }
+/// Converts the value of `--accel` for the API.
+pub fn accelerator(accel: Accel) -> v1::Accelerator {
+    match accel {
+        Accel::Auto => v1::Accelerator::Auto,
+        Accel::Kvm => v1::Accelerator::Kvm,
+        Accel::Tcg => v1::Accelerator::Tcg,
     }
 }
 

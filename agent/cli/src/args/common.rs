@@ -19,8 +19,8 @@ pub struct Change {
 /// The option of commands that need room in the cluster.
 #[derive(Debug, Clone, Args)]
 pub struct Queue {
-    /// Wait this long for room if the cluster is full, such as `5m`, but less than an hour. The time is added to --timeout
-    /// [default: refuse at once].
+    /// Wait this long for room if the cluster is full, such as `5m`, but less than an hour. The time is added to
+    /// --timeout [default: refuse at once].
     #[arg(long, value_name = "TIME", value_parser = units::parse_duration)]
     queue: Option<Duration>,
 }
@@ -58,9 +58,11 @@ pub(super) fn timeout(text: &str) -> Result<Duration, ValueError> {
 }
 
 pub(super) fn request_id(text: &str) -> Result<String, ValueError> {
-    let right = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    let is_plain = text
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_');
     // Names with a suffix (`-0`, `-999`) must fit into the 64 characters that the API allows.
-    if (1..=58).contains(&text.len()) && text.bytes().all(right) {
+    if (1..=58).contains(&text.len()) && is_plain {
         Ok(text.to_owned())
     } else {
         Err(ValueError::RequestId)

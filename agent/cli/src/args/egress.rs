@@ -69,7 +69,8 @@ pub struct ReachArgs {
 pub struct EgressArgs {
     #[command(flatten)]
     pub reach: ReachArgs,
-    /// Set a header in HTTPS requests to a host, outside the guest; repeatable. {{NAME}} in the value stands for a secret.
+    /// Set a header in HTTPS requests to a host, outside the guest; repeatable. {{NAME}} in the value stands for a
+    /// secret.
     #[arg(long, value_name = "HOST=HEADER: VALUE", value_parser = header_rule)]
     pub inject: Vec<v1::HeaderRule>,
 }
@@ -165,9 +166,10 @@ pub enum LimitCommand {
 #[derive(Debug, Subcommand)]
 pub enum SecretCommand {
     /// Store a secret, encrypted. Reads one line from standard input, or asks for it.
-    #[command(
-        after_help = "Examples:\n  fpagent secret create github\n  fpagent secret create github --file token.txt --replace"
-    )]
+    #[command(after_help = "\
+Examples:
+  fpagent secret create github
+  fpagent secret create github --file token.txt --replace")]
     Create {
         /// Name of the secret.
         name: String,

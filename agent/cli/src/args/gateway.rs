@@ -28,9 +28,10 @@ the rights of this key. SSL_CERT_FILE names the authority of a private TLS certi
 #[derive(Debug, Subcommand)]
 pub enum KeyCommand {
     /// Create an API key, and print it once. The cluster stores only its hash.
-    #[command(
-        after_help = "Examples:\n  fpagent key create ann-laptop --role operator --owner ann --ttl 30d\n  fpagent key create agents --role operator --owner admin --e2b"
-    )]
+    #[command(after_help = "\
+Examples:
+  fpagent key create ann-laptop --role operator --owner ann --ttl 30d
+  fpagent key create agents --role operator --owner admin --e2b")]
     Create {
         /// Name of the key.
         name: String,
@@ -46,7 +47,8 @@ pub enum KeyCommand {
         #[arg(long, value_name = "TIME", default_value = "90d", value_parser = timeout)]
         ttl: Duration,
         /// Print the variables for E2B's clients, for `eval`. URL is the address of a gateway.
-        #[arg(long, value_name = "URL", num_args = 0..=1, default_missing_value = "http://127.0.0.1:7480", value_parser = gateway_url)]
+        #[arg(long, value_name = "URL", num_args = 0..=1, default_missing_value = "http://127.0.0.1:7480",
+              value_parser = gateway_url)]
         e2b: Option<String>,
     },
     /// List the keys that have not expired.
@@ -70,13 +72,13 @@ fn gateway_url(text: &str) -> Result<String, super::error::ValueError> {
     let is_url = ["http://", "https://"]
         .iter()
         .any(|scheme| text.starts_with(scheme));
-    match is_url
-        && text
-            .bytes()
-            .all(|byte| byte.is_ascii_graphic() && byte != b'\'')
-    {
-        true => Ok(text.trim_end_matches('/').to_owned()),
-        false => Err(super::error::ValueError::GatewayUrl),
+    let is_literal = text
+        .bytes()
+        .all(|byte| byte.is_ascii_graphic() && byte != b'\'');
+    if is_url && is_literal {
+        Ok(text.trim_end_matches('/').to_owned())
+    } else {
+        Err(super::error::ValueError::GatewayUrl)
     }
 }
 

@@ -82,7 +82,8 @@ pub struct GuestArgs {
     pub publish: Vec<Published>,
     /// Allow the guest, and the guests of its forks, to fork their own VMs: at most MAX such forks
     /// at a time (up to 1000).
-    #[arg(long, value_name = "MAX", default_value_t = 0, hide_default_value = true, value_parser = clap::value_parser!(u32).range(0..=1000))]
+    #[arg(long, value_name = "MAX", default_value_t = 0, hide_default_value = true,
+          value_parser = clap::value_parser!(u32).range(0..=1000))]
     pub allow_self_fork: u32,
     /// What to do with a fork whose setup (name, clock, keys, hooks) failed in part.
     #[arg(long, value_enum, default_value_t)]
@@ -120,10 +121,7 @@ fn published(text: &str) -> Result<Published, ValueError> {
         "udp" => return Err(ValueError::Udp),
         other => return Err(ValueError::Protocol(other.to_owned())),
     }
-    let port = |text: &str| match text.parse() {
-        Ok(0) | Err(_) => Err(ValueError::Port(text.to_owned())),
-        Ok(port) => Ok(port),
-    };
+
     match ports.rsplit_once(':') {
         None => Ok(Published {
             guest: port(ports)?,
@@ -134,6 +132,13 @@ fn published(text: &str) -> Result<Published, ValueError> {
             guest: port(guest)?,
             node: Some(port(node)?),
         }),
+    }
+}
+
+fn port(text: &str) -> Result<u16, ValueError> {
+    match text.parse() {
+        Ok(0) | Err(_) => Err(ValueError::Port(text.to_owned())),
+        Ok(port) => Ok(port),
     }
 }
 

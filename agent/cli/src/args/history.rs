@@ -7,7 +7,8 @@ Examples:
   fpagent log web-1
   fpagent log @golden -o json
 
-Steps without an id are what an imported snapshot says about its past. For a VM's console, use `fpagent logs`.";
+The list goes back to the image. Steps without an id are what an imported snapshot says
+about its past.";
 
 pub const DIFF_EXAMPLES: &str = "\
 Examples:

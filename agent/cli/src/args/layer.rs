@@ -114,8 +114,8 @@ pub struct BuildArgs {
 pub struct LayerArgs {
     /// Mount application layers at a path of the guest, lowest first; repeatable.
     ///
-    /// The guest's changes are on its own disk; with :ro it cannot write there. A fork keeps its parent's layers at other
-    /// paths.
+    /// The guest's changes are on its own disk; with :ro it cannot write there. A fork keeps its parent's layers at
+    /// other paths.
     #[arg(long = "layer", value_name = MOUNT, value_parser = mount)]
     pub layers: Vec<LayerMount>,
 }

@@ -153,7 +153,7 @@ pub struct DoctorArgs {
     pub guest: PathBuf,
 }
 
-/// All commands.
+/// All commands. Each visible one also needs a place in a group of [`crate::help`].
 #[derive(Debug, Subcommand)]
 pub enum CliCommand {
     /// Run the agent of this host (the daemon).
@@ -303,10 +303,10 @@ means that a check failed.")]
     /// Run a program in a VM.
     #[command(after_help = work::EXEC_EXAMPLES)]
     Exec(ExecArgs),
-    /// Run a program in many forks in parallel, and collect the results.
+    /// Run a program in many forks, and collect the results. For detached runs, see `maps`.
     #[command(after_help = map::MAP_EXAMPLES)]
     Map(Box<MapArgs>),
-    /// Manage maps that run in the cluster, without a client (`map --detach`).
+    /// Manage detached maps, which run without a client. To start one, see `map`.
     #[command(subcommand, after_help = map::MAPS_EXAMPLES)]
     Maps(MapsCommand),
     /// Copy files into or out of a VM.
@@ -329,20 +329,20 @@ Examples:
 Keys: arrows or j and k scroll, Page Up and Page Down turn pages, g and G go to the ends, q quits.
 In a pipe, prints everything once.")]
     Top,
-    /// Print a link that signs a browser in to the web console, with your role.
+    /// Print a sign-in link for the web console. For a VM's serial console, see `console`.
     #[command(after_help = "\
 Examples:
   fpagent open
   fpagent open --url https://console.vms.example.net
 
-The link works once, within 15 minutes. The session lasts 12 hours.")]
+The link works once, within 15 minutes. The session has your role, and lasts 12 hours.")]
     Open {
         /// Address of an HTTP gateway [default: that of the agent].
         #[arg(long, env = "FORKYPIG_URL")]
         url: Option<String>,
     },
-    /// Show the snapshots that led to a VM or a snapshot, back to its image.
-    #[command(after_help = history::LOG_EXAMPLES)]
+    /// Show the snapshots that led to a VM or a snapshot. For console output, see `logs`.
+    #[command(visible_alias = "history",after_help = history::LOG_EXAMPLES)]
     Log {
         /// VM, @SNAPSHOT or VM@SNAPSHOT.
         source: String,
@@ -365,11 +365,14 @@ The link works once, within 15 minutes. The session lasts 12 hours.")]
     /// Share an image, a snapshot or a VM with other owners.
     #[command(after_help = owner::SHARE_EXAMPLES)]
     Share(ShareArgs),
-    /// Manage quotas: how much each owner may use.
+    /// Stop sharing an image, a snapshot or a VM.
+    #[command(after_help = owner::UNSHARE_EXAMPLES)]
+    Unshare(owner::GrantArgs),
+    /// Manage how many VMs and resources each owner may use. For the network, see `limit`.
     #[command(subcommand, after_help = owner::QUOTA_EXAMPLES)]
     Quota(QuotaCommand),
-    /// Manage limits: the widest network that the VMs of each owner can have.
-    #[command(subcommand, after_help = egress::LIMIT_EXAMPLES)]
+    /// Manage what the VMs of each owner may connect to. For resources, see `quota`.
+    #[command(subcommand, visible_alias = "egress-limit", after_help = egress::LIMIT_EXAMPLES)]
     Limit(egress::LimitCommand),
     /// Manage secrets, which are added to guests' HTTPS requests outside the guests.
     #[command(subcommand, after_help = egress::SECRET_EXAMPLES)]
@@ -383,10 +386,10 @@ The link works once, within 15 minutes. The session lasts 12 hours.")]
     /// Show the events of the cluster.
     #[command(after_help = event::EVENTS_EXAMPLES)]
     Events(EventsArgs),
-    /// Print the console output of a VM.
+    /// Print the console output of a VM. For its history of snapshots, see `log`.
     #[command(after_help = watch::LOGS_EXAMPLES)]
     Logs(LogsArgs),
-    /// Open the serial console of a VM. Ctrl-] leaves it.
+    /// Open the serial console of a VM. Ctrl-] leaves it. For the web console, see `open`.
     #[command(after_help = watch::CONSOLE_EXAMPLES)]
     Console(ConsoleArgs),
     /// Offer VMs to an AI assistant: a Model Context Protocol server on standard input and output.

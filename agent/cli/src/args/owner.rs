@@ -1,4 +1,4 @@
-//! Arguments of `share` and `quota`, and the option `--owner`.
+//! Arguments of `share`, `unshare` and `quota`, and the option `--owner`.
 
 use clap::{Args, Subcommand, ValueEnum};
 use units::parse_size;
@@ -17,6 +17,15 @@ The other owner sees the object as OWNER/NAME or by its name, and can use it as 
 role allows: create VMs from an image, fork a snapshot or a VM, and run programs in a VM.
 Only the owner and administrators can change, delete or share it. Sharing a snapshot or a
 VM reveals everything in its memory and on its disk, including secrets.";
+
+/// Help of `unshare`.
+pub const UNSHARE_EXAMPLES: &str = "\
+Examples:
+  fpagent unshare vm web --with ann
+  fpagent unshare image tiny --with everyone
+
+The same as `share --stop`: consoles, programs and ports that are open in the VM are
+closed. Objects made from it are kept.";
 
 /// Help of `quota`.
 pub const QUOTA_EXAMPLES: &str = "\
@@ -58,18 +67,25 @@ pub enum Shared {
 /// Arguments of `share`.
 #[derive(Debug, Args)]
 pub struct ShareArgs {
+    #[command(flatten)]
+    pub grant: GrantArgs,
+    /// Stop sharing: consoles, programs and ports that are open in the VM are closed. Objects made
+    /// from it are kept.
+    #[arg(long)]
+    pub stop: bool,
+}
+
+/// The object and the other owner, for `share` and `unshare`.
+#[derive(Debug, Args)]
+pub struct GrantArgs {
     /// Kind of the object.
     #[arg(value_enum)]
     pub kind: Shared,
     /// Name or id of the object.
     pub name: String,
-    /// Owner to share with, or `everyone`.
+    /// The other owner, or `everyone`.
     #[arg(long, value_name = "OWNER")]
     pub with: String,
-    /// Stop sharing: consoles, programs and ports that are open in the VM are closed. Objects made
-    /// from it are kept.
-    #[arg(long)]
-    pub stop: bool,
     #[command(flatten)]
     pub change: Change,
 }

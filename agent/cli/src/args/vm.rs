@@ -8,7 +8,7 @@ use units::{millis, parse_processors};
 
 use super::{
     Change,
-    choices::{Accel, HaArg, MachineArg, Restart, nonzero_size},
+    choices::{Accel, HaArg, MachineArg, Restart, accelerator, nonzero_size},
     common::{Queue, label, timeout},
     device::DeviceArgs,
     error::ValueError,
@@ -377,7 +377,8 @@ pub struct CreateArgs {
     pub queue: Queue,
     #[command(flatten)]
     pub owner: OwnerArg,
-    /// Wait until the VM runs, and cloud-init has finished. Without this, the command returns as soon as the VM is registered.
+    /// Wait until the VM runs, and cloud-init has finished. Without this, the command returns as soon as the VM is
+    /// registered.
     #[arg(long)]
     pub wait: bool,
     #[command(flatten)]
@@ -387,6 +388,13 @@ pub struct CreateArgs {
 impl CreateArgs {
     /// Builds the request. `first_boot` has the content of the files that the options name.
     pub fn request(self, first_boot: Option<v1::FirstBoot>) -> v1::CreateVmRequest {
+        let ports = &self.guest.publish;
+        let publish = ports.iter().map(|port| port.guest.into()).collect();
+        let node_ports = ports
+            .iter()
+            .filter_map(|port| Some((port.guest.into(), port.node?.into())))
+            .collect();
+
         v1::CreateVmRequest {
             first_boot,
             name: self.name,
@@ -403,7 +411,7 @@ impl CreateArgs {
                 .machine
                 .map_or(v1::Machine::Unspecified, v1::Machine::from)
                 .into(),
-            accelerator: v1::Accelerator::from(self.accel).into(),
+            accelerator: accelerator(self.accel).into(),
             cpu_model: self.cpu_model,
             cmdline: self.cmdline,
             limits: Some(v1::Limits {
@@ -413,18 +421,8 @@ impl CreateArgs {
             }),
             restart: v1::RestartPolicy::from(self.restart).into(),
             network: Some(self.guest.network()),
-            publish: self
-                .guest
-                .publish
-                .iter()
-                .map(|port| port.guest.into())
-                .collect(),
-            node_ports: self
-                .guest
-                .publish
-                .iter()
-                .filter_map(|port| Some((port.guest.into(), port.node?.into())))
-                .collect(),
+            publish,
+            node_ports,
             self_fork: self.guest.allow_self_fork,
             unready: v1::Unready::from(self.guest.unready).into(),
             labels: self.labels.into_iter().collect(),

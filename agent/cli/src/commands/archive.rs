@@ -21,7 +21,7 @@ use container::image::Login;
 use futures::TryStreamExt as _;
 use proto::v1::{RegistryTransfer, export_snapshot_request::Selection};
 use serde_json::json;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use units::show_size;
@@ -37,32 +37,25 @@ use crate::{
 const NO_NETWORK: &str = "its forks have no network access unless you give --egress or --allow";
 
 pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Failure> {
-    let in_file = |error: io::Error| about(args.file.display(), &refused(error));
+    let in_file = |error| file_failure(&args.file, error);
     let path = args
         .file
         .canonicalize()
         .unwrap_or_else(|_| args.file.clone());
-    // An ordinary file gets its name only when it is complete.
     let (mut file, temporary) = if args.file == Path::new("-") {
         (standard(io::stdout().as_fd())?, None)
-    } else if path.exists() && !path.is_file() {
-        (File::create(&path).map_err(in_file)?, None)
     } else {
-        let (file, name) =
-            NamedTempFile::with_prefix_in(".fpagent-export", path.parent().unwrap_or(&path))
-                .map_err(in_file)?
-                .into_parts();
-        (file, Some(name))
+        create(&path).map_err(in_file)?
     };
-    let (reach, progress) = (
-        context.reach_for(COPIED_WITHIN)?,
-        Progress::spinner(format!("reading {}", args.snapshot)),
-    );
+
+    let reach = context.reach_for(COPIED_WITHIN)?;
+    let progress = Progress::spinner(format!("reading {}", args.snapshot));
     let selection = args
         .since
         .clone()
         .map(Selection::Since)
         .or(args.disk_only.then_some(Selection::DiskOnly(true)));
+
     let mut bytes = 0;
     let writing = async {
         let mut parts = calls::export(&reach, &args.snapshot, selection).await?;
@@ -77,6 +70,8 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         }
         Ok(())
     };
+
+    // Only a temporary file needs cleaning up after a signal.
     let Some(temporary) = temporary else {
         return writing.await;
     };
@@ -85,25 +80,43 @@ pub(super) async fn export(context: &Context, args: ExportArgs) -> Result<(), Fa
         .and_then(|()| Ok(temporary.persist(&path)?))
         .map_err(in_file)?;
     drop(progress);
-    match context.for_people() {
-        true => context.say(format_args!(
+
+    if context.for_people() {
+        context.say(format_args!(
             "{} exported to {}: {}",
             args.snapshot,
             args.file.display(),
             show_size(bytes)
-        )),
-        false => context.data(&json!({"file": args.file.to_string_lossy(), "bytes": bytes})),
+        ))
+    } else {
+        context.data(&json!({"file": args.file.to_string_lossy(), "bytes": bytes}))
     }
+}
+
+/// Opens the target of an export. An ordinary file has a temporary name until it is complete.
+fn create(path: &Path) -> io::Result<(File, Option<TempPath>)> {
+    if path.exists() && !path.is_file() {
+        return Ok((File::create(path)?, None));
+    }
+
+    let folder = path.parent().unwrap_or(path);
+    let (file, name) = NamedTempFile::with_prefix_in(".fpagent-export", folder)?.into_parts();
+    Ok((file, Some(name)))
+}
+
+fn file_failure(path: &Path, error: io::Error) -> Failure {
+    about(path.display(), &refused(error))
 }
 
 /// Returns standard input or output as a file without a buffer.
 fn standard(stream: std::os::fd::BorrowedFd<'_>) -> Result<File, Failure> {
-    match stream.is_terminal() {
-        true => Err(Failure::usage(
+    if stream.is_terminal() {
+        Err(Failure::usage(
             "an archive cannot pass through a terminal",
             "name a file, or use a pipe",
-        )),
-        false => Ok(stream.try_clone_to_owned()?.into()),
+        ))
+    } else {
+        Ok(stream.try_clone_to_owned()?.into())
     }
 }
 
@@ -111,14 +124,17 @@ pub(super) async fn import(
     context: &Context,
     ImportArgs { file: path, result }: ImportArgs,
 ) -> Result<(), Failure> {
-    let in_file = |error: io::Error| about(path.display(), &refused(error));
+    let in_file = |error| file_failure(&path, error);
     let file = if path == Path::new("-") {
         standard(io::stdin().as_fd())?
     } else {
         File::open(&path).map_err(in_file)?
     };
-    let (reach, size) = (context.reach()?, file.metadata().map_err(in_file)?.len());
-    let (progress, mut sent) = (Progress::flow("importing"), 0);
+    let reach = context.reach()?;
+    let size = file.metadata().map_err(in_file)?.len();
+
+    let progress = Progress::flow("importing");
+    let mut sent = 0;
     let chunks = read_aside(file).map_err(in_file).inspect_ok(|chunk| {
         sent += chunk.len() as u64;
         progress.at_of(sent, size, String::new());
@@ -128,6 +144,7 @@ pub(super) async fn import(
         .finish(chunks)
         .await?;
     drop(progress);
+
     match imported.snapshot {
         Some(snapshot) => {
             eprintln!("{} imported; {NO_NETWORK}", snapshot.name);
@@ -155,7 +172,8 @@ fn read_aside(file: File) -> ReceiverStream<io::Result<Bytes>> {
 
 pub(super) async fn push(context: &Context, args: PushArgs) -> Result<(), Failure> {
     eprintln!(
-        "note: a snapshot contains all that was in the guest's memory, also keys and passwords; everybody who can pull it can read them"
+        "note: a snapshot contains all that was in the guest's memory, also keys and passwords; \
+         everybody who can pull it can read them"
     );
     let pushed = registry::push(
         &context.reach_for(COPIED_WITHIN)?,
@@ -196,8 +214,19 @@ fn report(context: &Context, transfer: &RegistryTransfer, what: &str) -> Result<
         total_bytes,
         moved_bytes,
     } = transfer;
-    match context.for_people() {
-        true => context.say(format_args!("{what}: {} of {} moved, {digest}", show_size(*moved_bytes), show_size(*total_bytes))),
-        false => context.data(&json!({"id": id, "name": name, "digest": digest, "totalBytes": total_bytes, "movedBytes": moved_bytes})),
+    if context.for_people() {
+        context.say(format_args!(
+            "{what}: {} of {} moved, {digest}",
+            show_size(*moved_bytes),
+            show_size(*total_bytes)
+        ))
+    } else {
+        context.data(&json!({
+            "id": id,
+            "name": name,
+            "digest": digest,
+            "totalBytes": total_bytes,
+            "movedBytes": moved_bytes,
+        }))
     }
 }

@@ -14,18 +14,12 @@ use crate::{
         cluster::{CertificateView, TokenView},
     },
 };
-use client::{failure::Failure, reach::Reach};
+use client::{ask, change, failure::Failure, reach::Reach};
 
 pub(crate) async fn run(context: &Context, command: AuthorityCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
     match command {
-        AuthorityCommand::Show => {
-            let view = show(&reach).await?;
-            match context.for_people() {
-                true => context.lines(&view.lines()),
-                false => context.data(&view),
-            }
-        }
+        AuthorityCommand::Show => print(context, &get(&reach).await?),
         AuthorityCommand::Replace {
             compromised,
             change,
@@ -34,11 +28,9 @@ pub(crate) async fn run(context: &Context, command: AuthorityCommand) -> Result<
                 compromised,
                 request_id: change.id(),
             };
-            let replaced = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.cluster().replace_authority(request).await
-            });
-            let view = AuthorityView::from(replaced.await?);
+            let replaced = change!(reach, cluster.replace_authority, request)?;
+
+            let view = AuthorityView::from(replaced);
             if !context.for_people() {
                 return context.data(&view);
             }
@@ -52,47 +44,68 @@ pub(crate) async fn run(context: &Context, command: AuthorityCommand) -> Result<
         }
         AuthorityCommand::Finish { force, yes, change } => {
             if !yes {
-                return tell(context, &reach, force).await;
+                return preview_finish(context, &reach, force).await;
             }
+
             let request = FinishAuthorityRequest {
                 force,
                 request_id: change.id(),
             };
-            let finished = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.cluster().finish_authority(request).await
-            });
-            let view = AuthorityView::from(finished.await?);
-            match context.for_people() {
-                true => context.lines(&view.lines()),
-                false => context.data(&view),
-            }
+            let finished = change!(reach, cluster.finish_authority, request)?;
+            print(context, &finished.into())
         }
     }
 }
 
-async fn show(reach: &Reach) -> Result<AuthorityView, Failure> {
-    let shown = reach.call(async |attempt| {
-        let request = attempt.request(GetAuthorityRequest {});
-        attempt.cluster().get_authority(request).await
-    });
-    Ok(AuthorityView::from(shown.await?))
+fn print(context: &Context, view: &AuthorityView) -> Result<(), Failure> {
+    if context.for_people() {
+        context.lines(&view.lines())
+    } else {
+        context.data(view)
+    }
+}
+
+async fn get(reach: &Reach) -> Result<AuthorityView, Failure> {
+    let shown = ask!(reach, cluster.get_authority, GetAuthorityRequest {})?;
+    Ok(AuthorityView::from(shown))
 }
 
 /// Prints what finishing the replacement would make invalid. Changes nothing.
-async fn tell(context: &Context, reach: &Reach, force: bool) -> Result<(), Failure> {
-    let view = show(reach).await?;
+async fn preview_finish(context: &Context, reach: &Reach, force: bool) -> Result<(), Failure> {
+    let view = get(reach).await?;
     let Some(old) = view.other.as_ref().filter(|_| view.phase == "renewing") else {
         return Err(Failure::refused(
             format!("there is nothing to finish: the phase is {:?}", view.phase),
             "start with `fpagent authority replace`, and see `fpagent authority show`",
         ));
     };
-    let listed = reach.call(async |attempt| {
-        let request = attempt.request(ListCertificatesRequest {});
-        attempt.cluster().list_certificates(request).await
-    });
-    let certificates = listed.await?.certificates.into_iter();
+
+    let certificates = certificates_of(reach, &old.fingerprint).await?;
+    let tokens = tokens_of(reach, &old.fingerprint).await?;
+    let nodes: Vec<&str> = view.behind().collect();
+
+    if context.for_people() {
+        say_what_ends(context, &certificates, &tokens, &nodes, force)?;
+    } else {
+        context.data(&serde_json::json!({
+            "done": false, "certificates": certificates, "tokens": tokens, "nodes": nodes,
+        }))?;
+    }
+
+    Err(Failure::refused(
+        format!("the authority {} would no longer be trusted", old.short()),
+        "nothing was changed; read the above, and add --yes to do it",
+    ))
+}
+
+/// Lists the certificates and API keys of an authority, except revoked ones.
+async fn certificates_of(
+    reach: &Reach,
+    fingerprint: &str,
+) -> Result<Vec<CertificateView>, Failure> {
+    let certificates = ask!(reach, cluster.list_certificates, ListCertificatesRequest {})?
+        .certificates
+        .into_iter();
     let listed = reach.call(async |attempt| {
         match attempt
             .gateway()
@@ -106,54 +119,52 @@ async fn tell(context: &Context, reach: &Reach, force: bool) -> Result<(), Failu
             listed => listed,
         }
     });
-    let ending: Vec<CertificateView> = certificates
+
+    Ok(certificates
         .chain(listed.await?.keys)
         .map(CertificateView::from)
-        .filter(|one| one.authority == old.fingerprint && one.revoked_at.is_none())
-        .collect();
-    let listed = reach.call(async |attempt| {
-        let request = attempt.request(ListTokensRequest {});
-        attempt.cluster().list_tokens(request).await
-    });
-    let tokens = listed.await?.tokens.into_iter();
-    let tokens: Vec<TokenView> = tokens
+        .filter(|certificate| {
+            certificate.authority == fingerprint && certificate.revoked_at.is_none()
+        })
+        .collect())
+}
+
+async fn tokens_of(reach: &Reach, fingerprint: &str) -> Result<Vec<TokenView>, Failure> {
+    let tokens = ask!(reach, cluster.list_tokens, ListTokensRequest {})?.tokens;
+    Ok(tokens
+        .into_iter()
         .map(TokenView::from)
-        .filter(|one| one.authority == old.fingerprint)
-        .collect();
-    let behind: Vec<&str> = view.behind().collect();
-    if !context.for_people() {
-        context.data(&serde_json::json!({
-            "done": false,
-            "certificates": ending,
-            "tokens": tokens,
-            "nodes": behind,
-        }))?;
-    } else {
-        for one in &ending {
-            context.say(format_args!(
-                "the certificate {} of {} ({}) will end",
-                one.id, one.name, one.role
-            ))?;
-        }
-        for one in &tokens {
-            context.say(format_args!("the join token {} will end", one.id))?;
-        }
-        for node in &behind {
-            context.say(format_args!(
-                "node {node} is not renewed{}",
-                if force {
-                    ": it will have to join again"
-                } else {
-                    ""
-                }
-            ))?;
-        }
-        if ending.is_empty() && tokens.is_empty() && behind.is_empty() {
-            context.say("nothing uses the old authority any more")?;
-        }
+        .filter(|token| token.authority == fingerprint)
+        .collect())
+}
+
+fn say_what_ends(
+    context: &Context,
+    certificates: &[CertificateView],
+    tokens: &[TokenView],
+    nodes: &[&str],
+    force: bool,
+) -> Result<(), Failure> {
+    if certificates.is_empty() && tokens.is_empty() && nodes.is_empty() {
+        return context.say("nothing uses the old authority any more");
     }
-    Err(Failure::refused(
-        format!("the authority {} would no longer be trusted", old.short()),
-        "nothing was changed; read the above, and add --yes to do it",
-    ))
+
+    for CertificateView { id, name, role, .. } in certificates {
+        context.say(format_args!(
+            "the certificate {id} of {name} ({role}) will end"
+        ))?;
+    }
+    for token in tokens {
+        context.say(format_args!("the join token {} will end", token.id))?;
+    }
+
+    let consequence = if force {
+        ": it will have to join again"
+    } else {
+        ""
+    };
+    for node in nodes {
+        context.say(format_args!("node {node} is not renewed{consequence}"))?;
+    }
+    Ok(())
 }

@@ -18,7 +18,7 @@ use crate::{
     views::recovery::BackupView,
 };
 use agent::backup::Backup;
-use client::{failure::Failure, reach::broken};
+use client::{ask, failure::Failure, reach::broken};
 
 pub(crate) async fn run(context: &Context, args: BackupArgs) -> Result<(), Failure> {
     if let Some(BackupCommand::Check { file }) = args.command {
@@ -45,11 +45,7 @@ pub(crate) async fn run(context: &Context, args: BackupArgs) -> Result<(), Failu
 async fn fetch(context: &Context, with_authority: bool) -> Result<Vec<u8>, Failure> {
     let request = CreateBackupRequest { with_authority };
     let reach = context.reach()?;
-    let begun = reach.call(async |attempt| {
-        let request = attempt.request(request);
-        attempt.cluster().create_backup(request).await
-    });
-    let mut stream = begun.await?;
+    let mut stream = ask!(reach, cluster.create_backup, request)?;
     let mut bytes = Vec::new();
     loop {
         match stream.message().await {
@@ -66,9 +62,10 @@ async fn fetch(context: &Context, with_authority: bool) -> Result<Vec<u8>, Failu
 /// Reads and checks a backup. Returns it with its size in bytes.
 pub(super) fn load(file: &Path) -> Result<(Backup, usize), Failure> {
     let mut bytes = Vec::new();
-    let read = match is_standard(file) {
-        true => io::stdin().lock().read_to_end(&mut bytes),
-        false => std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes)),
+    let read = if is_standard(file) {
+        io::stdin().lock().read_to_end(&mut bytes)
+    } else {
+        std::fs::File::open(file).and_then(|mut file| file.read_to_end(&mut bytes))
     };
     read.map_err(TrustError::file("read", file))?;
     match Backup::read(&bytes) {
@@ -85,8 +82,9 @@ fn is_standard(file: &Path) -> bool {
 }
 
 pub(super) fn show(context: &Context, view: &BackupView) -> Result<(), Failure> {
-    match context.for_people() {
-        true => context.lines(&view.lines()),
-        false => context.data(view),
+    if context.for_people() {
+        context.lines(&view.lines())
+    } else {
+        context.data(view)
     }
 }

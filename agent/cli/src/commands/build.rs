@@ -13,7 +13,7 @@ use client::{failure::Failure, map::lease::Lease};
 use container::dockerfile::{Dockerfile, Scope, Variables};
 
 use crate::{
-    args::build::BuildArgs,
+    args::{build::BuildArgs, choices::accelerator},
     context::Context,
     signals::interruptible,
     text,
@@ -24,6 +24,39 @@ use crate::{
 const LEASE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failure> {
+    let inputs = read_inputs(args)?;
+
+    let lease_reach = context.reach()?;
+    let reach = context.reach_for(CALL_TIMEOUT)?;
+    let lease = Lease::take(&lease_reach, LEASE).await?;
+    let cluster = Cluster {
+        reach: &reach,
+        lease: &lease,
+    };
+    let built = tokio::select! {
+        built = interruptible(dockerfile::build(cluster, &inputs)) => built,
+        lost = lease.keep() => Err(lost),
+    };
+
+    // The lease ends after a failed build too, but the build's failure is the one to report.
+    let ended = lease.end().await;
+    let (snapshot, image) = built?;
+    ended?;
+
+    if !context.for_people() {
+        return context.data(&serde_json::json!({
+            "snapshot": SnapshotView::from(snapshot),
+            "image": ImageView::from(image),
+        }));
+    }
+    let name = &inputs.name;
+    context.say(format_args!(
+        "{name} built: fork it with `fpagent fork @{name}`, or boot it with `fpagent vm create NAME --image {name}`"
+    ))
+}
+
+/// Reads the Dockerfile and all that the options name, before any agent is called.
+fn read_inputs(args: BuildArgs) -> Result<DockerfileBuild, Failure> {
     let path = args
         .file
         .clone()
@@ -35,6 +68,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             "name the Dockerfile with -f",
         ))
     })?;
+
     let file = Dockerfile::parse(&text).map_err(refused).map_err(in_file)?;
     let global = Scope::global(&file, arguments(&args.arguments))
         .map_err(refused)
@@ -45,7 +79,8 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             .stage(name, usize::MAX)
             .ok_or_else(|| in_file(Failure::usage(format!("there is no stage {name:?}"), "")))?,
     };
-    let inputs = DockerfileBuild {
+
+    Ok(DockerfileBuild {
         files: files(&args.context, &path)?.into(),
         secrets: Secrets::read(&args.secrets)?,
         name: name(&args)?,
@@ -59,7 +94,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             cpus: args.cpus,
             memory_bytes: args.memory,
             free_bytes: args.disk,
-            accelerator: args.accel.into(),
+            accelerator: accelerator(args.accel),
             cpu_model: args.cpu_model.unwrap_or_default(),
             publish: args.publish,
             egress: args.policy.policy(),
@@ -69,30 +104,7 @@ pub(super) async fn run(context: &Context, args: BuildArgs) -> Result<(), Failur
             ttl: args.cache_ttl,
         },
         ready_timeout: args.ready_timeout,
-    };
-
-    let (quick, reach) = (context.reach()?, context.reach_for(CALL_TIMEOUT)?);
-    let lease = Lease::take(&quick, LEASE).await?;
-    let cluster = Cluster {
-        reach: &reach,
-        lease: &lease,
-    };
-    let (name, build) = (&inputs.name, dockerfile::build(cluster, &inputs));
-    let built = tokio::select! {
-        built = interruptible(build) => built,
-        lost = lease.keep() => Err(lost),
-    };
-    let ended = lease.end().await;
-    let (snapshot, image) = built?;
-    ended?;
-    if !context.for_people() {
-        return context.data(
-            &serde_json::json!({ "snapshot": SnapshotView::from(snapshot), "image": ImageView::from(image) }),
-        );
-    }
-    context.say(format_args!(
-        "{name} built: fork it with `fpagent fork @{name}`, or boot it with `fpagent vm create NAME --image {name}`"
-    ))
+    })
 }
 
 /// Reads a text file, if it exists.
@@ -103,13 +115,7 @@ fn read(path: &Path) -> Result<Option<String>, Failure> {
             bytes.and_then(|bytes| String::from_utf8(text::clean(bytes)).map_err(io::Error::other))
         }
     };
-    // Some editors end lines with a carriage return alone.
-    let lines = |text: String| match text.contains('\n') {
-        true => text,
-        false => text.replace('\r', "\n"),
-    };
-    text.map(lines)
-        .map(Some)
+    text.map(Some)
         .map_err(|error| about(path.display(), &refused(error)))
 }
 
@@ -122,12 +128,14 @@ fn files(folder: &Path, dockerfile: &Path) -> Result<container::context::Context
         .map_err(|error| about(folder.display(), &refused(error)))
 }
 
-fn arguments(given: &[String]) -> Variables {
-    let pair = |text: &String| match text.split_once('=') {
-        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
-        None => Some((text.clone(), env::var(text).ok()?)),
-    };
-    given.iter().filter_map(pair).collect()
+fn arguments(assignments: &[String]) -> Variables {
+    assignments
+        .iter()
+        .filter_map(|text| match text.split_once('=') {
+            Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+            None => Some((text.clone(), env::var(text).ok()?)),
+        })
+        .collect()
 }
 
 fn name(args: &BuildArgs) -> Result<String, Failure> {

@@ -5,7 +5,7 @@ use std::{fs::DirBuilder, io, os::unix::fs::DirBuilderExt as _, path::Path};
 use proto::v1::{
     self, CreateCertificateRequest, ListCertificatesRequest, RevokeCertificateRequest,
 };
-use rustls::pki_types::CertificateDer;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use trust::{
     TrustError,
     authority::{Credentials, certificate_request, save_certificate},
@@ -17,7 +17,7 @@ use crate::{
     context::Context,
     views::{cluster::CertificateView, time_text},
 };
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: CertCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
@@ -33,18 +33,9 @@ pub(crate) async fn run(context: &Context, command: CertCommand) -> Result<(), F
         } => {
             names::check_name(&name).map_err(|error| Failure::usage(error, ""))?;
             let folder = out.unwrap_or_else(|| (&name).into());
-            // Create the directory before the cluster signs anything. Only its owner can read the
-            // key.
-            DirBuilder::new()
-                .mode(0o700)
-                .create(&folder)
-                .map_err(|error| match error.kind() {
-                    io::ErrorKind::AlreadyExists => Failure::usage(
-                        format!("{} exists already", folder.display()),
-                        "choose another directory with --out",
-                    ),
-                    _ => TrustError::file("make", &folder)(error).into(),
-                })?;
+            // A directory that cannot be created must fail before the cluster signs anything.
+            create_private_folder(&folder)?;
+
             let (key, csr) = certificate_request()?;
             let request = CreateCertificateRequest {
                 name,
@@ -56,47 +47,23 @@ pub(crate) async fn run(context: &Context, command: CertCommand) -> Result<(), F
                 request_id: change.id(),
                 replace,
             };
-            let created = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.cluster().create_certificate(request).await
-            });
-            let created = match created.await {
-                Ok(created) => created,
-                Err(failure) => {
-                    // The directory is still empty. The user needs to know the first failure, not
-                    // that of the cleanup.
+            let created =
+                change!(reach, cluster.create_certificate, request).inspect_err(|_| {
+                    // The user needs to know the first failure, not that of the cleanup.
                     let _empty = std::fs::remove_dir(&folder);
-                    return Err(failure);
-                }
-            };
-            let credentials = Credentials {
-                certificate: CertificateDer::from(created.der.to_vec()),
-                key,
-            };
-            credentials.check()?;
-            let authority = CertificateDer::from(created.authority_certificate.to_vec());
-            save(&folder, &credentials, &authority)?;
-            let view = CertificateView::from(created.certificate.unwrap_or_default());
-            if !context.for_people() {
-                return context.data(&view);
-            }
-            let shown = folder.display();
-            context.say(format_args!(
-                "{} is {} until {}.",
-                view.name,
-                view.role,
-                time_text(view.expires_at)
-            ))?;
-            context.say(format_args!(
-                "  use it              fpagent --addr https://HOST:PORT --certs {shown} …"
-            ))
+                })?;
+
+            save(&folder, &created, key)?;
+            print_created(
+                context,
+                &created.certificate.unwrap_or_default().into(),
+                &folder,
+            )
         }
         CertCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                let request = attempt.request(ListCertificatesRequest {});
-                attempt.cluster().list_certificates(request).await
-            });
-            let certificates = listed.await?.certificates.into_iter();
+            let certificates = ask!(reach, cluster.list_certificates, ListCertificatesRequest {})?
+                .certificates
+                .into_iter();
             let certificates: Vec<_> = certificates.map(CertificateView::from).collect();
             context.list(&certificates)
         }
@@ -108,11 +75,8 @@ pub(crate) async fn run(context: &Context, command: CertCommand) -> Result<(), F
                 certificate,
                 request_id: change.id(),
             };
-            let revoked = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.cluster().revoke_certificate(request).await
-            });
-            let view = CertificateView::from(revoked.await?);
+            let revoked = change!(reach, cluster.revoke_certificate, request)?;
+            let view = CertificateView::from(revoked);
             if context.for_people() {
                 return context.say(format_args!("{} ({}) revoked", view.name, view.id));
             }
@@ -121,11 +85,49 @@ pub(crate) async fn run(context: &Context, command: CertCommand) -> Result<(), F
     }
 }
 
+fn create_private_folder(folder: &Path) -> Result<(), Failure> {
+    DirBuilder::new()
+        .mode(0o700)
+        .create(folder)
+        .map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists => Failure::usage(
+                format!("{} exists already", folder.display()),
+                "choose another directory with --out",
+            ),
+            _ => TrustError::file("make", folder)(error).into(),
+        })
+}
+
+fn print_created(context: &Context, view: &CertificateView, folder: &Path) -> Result<(), Failure> {
+    if !context.for_people() {
+        return context.data(view);
+    }
+
+    context.say(format_args!(
+        "{} is {} until {}.",
+        view.name,
+        view.role,
+        time_text(view.expires_at)
+    ))?;
+    context.say(format_args!(
+        "  use it              fpagent --addr https://HOST:PORT --certs {} …",
+        folder.display()
+    ))
+}
+
+/// Checks that the new certificate belongs to `key`, and writes the files for `--certs`.
 fn save(
     folder: &Path,
-    credentials: &Credentials,
-    authority: &CertificateDer<'_>,
+    created: &v1::CreateCertificateResponse,
+    key: PrivateKeyDer<'static>,
 ) -> Result<(), TrustError> {
-    save_certificate(authority, &folder.join("ca.pem"))?;
+    let credentials = Credentials {
+        certificate: CertificateDer::from(created.der.to_vec()),
+        key,
+    };
+    credentials.check()?;
+
+    let authority = CertificateDer::from(created.authority_certificate.to_vec());
+    save_certificate(&authority, &folder.join("ca.pem"))?;
     credentials.save(&folder.join("cert.pem"), &folder.join("key.pem"))
 }

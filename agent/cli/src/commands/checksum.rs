@@ -20,8 +20,10 @@ pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Fa
     let shown = file.path().display();
     let progress = Progress::bytes(format!("checking {shown}"), file.size);
     let read = Arc::new(AtomicU64::new(0));
-    let (path, count) = (file.path().to_owned(), Arc::clone(&read));
+    let path = file.path().to_owned();
+    let count = Arc::clone(&read);
     let mut hash = spawn_blocking(move || hash(&mut File::open(path)?, &count));
+
     let mut tick = tokio::time::interval(Duration::from_millis(100));
     let found = loop {
         tokio::select! {
@@ -31,11 +33,11 @@ pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Fa
     };
     let found =
         found.map_err(|error| Failure::refused(format!("{shown} cannot be read: {error}"), ""))?;
+
     if found == expected {
         return Ok(());
     }
-    let hex =
-        |hash: [u8; 32]| -> String { hash.iter().map(|byte| format!("{byte:02x}")).collect() };
+
     Err(Failure::refused(
         format!(
             "{shown} has the SHA-256 {}, not {}",
@@ -46,8 +48,13 @@ pub(super) async fn check(file: &LocalFile, expected: [u8; 32]) -> Result<(), Fa
     ))
 }
 
+fn hex(hash: [u8; 32]) -> String {
+    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
 fn hash(file: &mut File, count: &AtomicU64) -> io::Result<[u8; 32]> {
-    let (mut hash, mut buffer) = (Sha256::new(), vec![0; 1 << 20]);
+    let mut hash = Sha256::new();
+    let mut buffer = vec![0; 1 << 20];
     loop {
         match file.read(&mut buffer)? {
             0 => return Ok(hash.finalize().into()),

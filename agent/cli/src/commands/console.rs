@@ -30,11 +30,13 @@ const INPUTS_AHEAD: usize = 4;
 pub(crate) async fn run(context: &Context, args: ConsoleArgs) -> Result<(), Failure> {
     let mut vm = Followed::of(context, &args.vm).await?;
     let (mut sender, mut outputs) = open(context, &vm.id).await?;
+
     let terminal = io::stdin().is_terminal();
     let raw = terminal.then(Raw::enter).transpose()?;
     if raw.is_some() {
         eprint!("console of {}: Ctrl-] leaves\r\n", args.vm);
     }
+
     let mut keys = input();
     let mut leave_at: Option<Instant> = None;
     loop {

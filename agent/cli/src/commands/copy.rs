@@ -50,7 +50,8 @@ const LAST_WORD: Duration = Duration::from_secs(2);
 const RESUME: &str = "run the command again, and it goes on where it was";
 
 pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> {
-    let (source, destination) = (CopySide::of(&args.source), CopySide::of(&args.destination));
+    let source = CopySide::of(&args.source);
+    let destination = CopySide::of(&args.destination);
     let progress = Progress::flow(format!(
         "{} to {}",
         args.source.to_string_lossy(),
@@ -58,6 +59,7 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
     ));
     let to_standard_output = destination == CopySide::Standard;
     let limit = context.global.timeout;
+
     let view = match (source, destination) {
         (CopySide::Here(path), CopySide::In { vm, path: to }) => {
             let name = name_at(path.as_os_str().as_bytes());
@@ -97,6 +99,7 @@ pub(crate) async fn run(context: &Context, args: CpArgs) -> Result<(), Failure> 
         }
     };
     drop(progress);
+
     for warning in view.warnings() {
         eprintln!("fpagent: {warning}");
     }
@@ -166,13 +169,14 @@ async fn copy_in(
         Ok(answer.map(|answers| (sender, answers)))
     });
     let (requests, answers) = opened.await?;
+
     let (mut ends, mover) = files::sender();
     let work = Work::start(move |meter| files::send(source, &mut ends, meter));
     let call = Call {
         requests,
         answers,
-        to_request: |said| CopyInRequest {
-            part: Some(api::copy_in(said)),
+        to_request: |message| CopyInRequest {
+            part: Some(api::copy_in(message)),
         },
         from_answer: |answer: CopyInResponse| answer.part.map(api::reply),
         // The guest has a part of the file, and must know whether to keep it for a later try.
@@ -208,6 +212,7 @@ pub(crate) async fn copy_out(
         Ok(answer.map(|answers| (sender, answers)))
     });
     let (requests, answers) = opened.await?;
+
     let (mut ends, mover) = files::receiver();
     let work = Work::start(move |meter| files::receive(to, Limits::OF_GUESTS, &mut ends, meter));
     let call = Call {
@@ -273,38 +278,17 @@ async fn converse<Q, A, Out, In>(
     mut work: Work,
     progress: &Progress,
 ) -> Result<CopyView, Failure> {
-    let Mover { mut said, heard } = mover;
-    let (last_word, last_heard) = (call.requests.clone(), heard.clone());
-    let (requests, mut answers) = (call.requests, call.answers);
-    let (to_request, from_answer) = (call.to_request, call.from_answer);
-    let mut outward = pin!(async move {
-        while let Some(next) = said.recv().await {
-            if requests.send(to_request(next)).await.is_err() {
-                return;
-            }
-        }
-    });
-    let mut inward = pin!(async move {
-        loop {
-            match answers.message().await {
-                // An unknown message comes from a newer agent. A thread that has ended receives
-                // nothing more.
-                Ok(Some(answer)) => {
-                    if let Some(next) = from_answer(answer) {
-                        drop(heard.send(Ok(next)).await);
-                    }
-                }
-                Ok(None) => return None,
-                Err(status) => return Some(status),
-            }
-        }
-    });
+    let last_word = call.requests.clone();
+    let last_heard = mover.heard.clone();
+    let mut outward = pin!(send_requests(mover.said, call.requests, call.to_request));
+    let mut inward = pin!(receive_answers(call.answers, mover.heard, call.from_answer));
+
     let mut ticks = interval(SHOWN);
-    let mut all_said = false;
+    let mut all_sent = false;
     let outcome = loop {
         tokio::select! {
             outcome = &mut work.outcome => break outcome,
-            () = &mut outward, if !all_said => all_said = true,
+            () = &mut outward, if !all_sent => all_sent = true,
             ended = &mut inward => {
                 // A sender has nothing to clean up after a failure, and may be blocked in a read of
                 // standard input. So only wait for the thread if it receives, or if the call ended
@@ -315,7 +299,7 @@ async fn converse<Q, A, Out, In>(
                 // whether to keep the part of the file.
                 let reported = async {
                     let telling = last_heard.send(Err(reason));
-                    if all_said {
+                    if all_sent {
                         drop(telling.await);
                     } else {
                         drop(tokio::join!(telling, outward));
@@ -334,15 +318,14 @@ async fn converse<Q, A, Out, In>(
             _ = ticks.tick() => show(progress, &work.meter),
         }
     };
-    let outcome = match outcome {
-        Ok(outcome) => outcome,
-        Err(_) => return Err(Failure::refused("the copy failed without a reason", "")),
-    };
+
+    let outcome = outcome.map_err(|_| Failure::refused("the copy failed without a reason", ""))?;
     if let Err(CopyError::Broken(_)) = &outcome {
         // The thread failed because the call ended. The call has the reason.
         let ended = timeout(LAST_WORD, inward).await.unwrap_or(None);
         return Err(ending(ended).1);
     }
+
     if let (Err(error), Some(failed)) = (&outcome, call.failed) {
         // An error means that the call has ended. Then the guest needs no message.
         drop(last_word.send(failed(error.to_string())).await);
@@ -350,7 +333,7 @@ async fn converse<Q, A, Out, In>(
     drop(last_word);
     if outcome.is_ok() || call.failed.is_some() {
         let rest = async {
-            if !all_said {
+            if !all_sent {
                 outward.await;
             }
             drop(inward.await);
@@ -358,6 +341,7 @@ async fn converse<Q, A, Out, In>(
         // The copy is complete. A timeout here does not matter.
         let _in_time = timeout(LAST_WORD, rest).await;
     }
+
     match outcome {
         Ok(()) => Ok(CopyView::from(&*work.meter)),
         Err(CopyError::NoReader) => Err(Failure::new(FailureKind::NoReader, "", "")),
@@ -365,31 +349,63 @@ async fn converse<Q, A, Out, In>(
     }
 }
 
+/// Passes the thread's messages to the call, until either ends.
+async fn send_requests<Q, Out>(
+    mut messages: mpsc::Receiver<Out>,
+    requests: mpsc::Sender<Q>,
+    to_request: fn(Out) -> Q,
+) {
+    while let Some(message) = messages.recv().await {
+        if requests.send(to_request(message)).await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Passes the call's answers to the thread. Returns the status if the call fails.
+async fn receive_answers<A, In>(
+    mut answers: Streaming<A>,
+    messages: mpsc::Sender<Result<In, Broken>>,
+    from_answer: fn(A) -> Option<In>,
+) -> Option<Status> {
+    loop {
+        match answers.message().await {
+            // An unknown message comes from a newer agent. A thread that has ended receives nothing more.
+            Ok(Some(answer)) => {
+                if let Some(message) = from_answer(answer) {
+                    drop(messages.send(Ok(message)).await);
+                }
+            }
+            Ok(None) => return None,
+            Err(status) => return Some(status),
+        }
+    }
+}
+
 fn show(progress: &Progress, meter: &Meter) {
-    let get = |counter: &std::sync::atomic::AtomicU64| counter.load(Relaxed);
-    let done = get(&meter.bytes) + get(&meter.spared) + get(&meter.holes);
-    let files = get(&meter.files) + get(&meter.same);
-    progress.at_of(done, get(&meter.total), format!("{files} files"));
+    let done = meter.bytes.load(Relaxed) + meter.spared.load(Relaxed) + meter.holes.load(Relaxed);
+    let files = meter.files.load(Relaxed) + meter.same.load(Relaxed);
+    progress.at_of(done, meter.total.load(Relaxed), format!("{files} files"));
 }
 
 /// Converts the end of a call to the reason for the thread, and to the failure for the user.
 fn ending(status: Option<Status>) -> (Broken, Failure) {
-    let lost = || Broken::Lost("the call ended".to_owned());
+    let lost = Broken::Lost("the call ended".to_owned());
     let Some(status) = status else {
         let failure = Failure::refused(
             "the agent ended the call before everything was copied",
             RESUME,
         );
-        return (lost(), failure);
+        return (lost, failure);
     };
     if std::error::Error::source(&status).is_some() {
-        return (lost(), broken(&status, RESUME));
+        return (lost, broken(&status, RESUME));
     }
     match status.code() {
-        Code::Aborted | Code::Cancelled => (lost(), Failure::refused(status.message(), RESUME)),
+        Code::Aborted | Code::Cancelled => (lost, Failure::refused(status.message(), RESUME)),
         Code::Unavailable => {
             let failure = Failure::new(FailureKind::Unreachable, status.message(), RESUME);
-            (lost(), failure)
+            (lost, failure)
         }
         _ => (
             Broken::Failed(status.message().to_owned()),

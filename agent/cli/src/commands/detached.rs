@@ -4,7 +4,7 @@
 //! A shell in the guest starts the program, so that this works with every version of the guest
 //! agent, and with QEMU's.
 
-use std::{ffi::OsString, os::unix::ffi::OsStringExt as _};
+use std::{ffi::OsString, os::unix::ffi::OsStringExt as _, time::Duration};
 
 use serde::Serialize;
 use ulid::Ulid;
@@ -12,7 +12,7 @@ use ulid::Ulid;
 use crate::{args::work::ExecArgs, context::Context};
 use client::{
     failure::{Failure, FailureKind},
-    map::program::{Broken, Program},
+    map::program::{Broken, Program, ProgramOutcome},
 };
 
 /// Shell script that starts the program and prints its process id. Its arguments are the log file,
@@ -52,6 +52,28 @@ struct Detached {
 
 pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failure> {
     let log = format!("/tmp/exec-{}.log", Ulid::new().to_string().to_lowercase());
+    let vm = args.vm.clone();
+    let script = start_script(args, &log, context.global.timeout);
+
+    let outcome = script
+        .run(&context.reach()?, &vm)
+        .await
+        .map_err(|broken| match broken {
+            Broken::Again(why) => Failure::refused(why, ""),
+            Broken::Final(failure) => failure,
+        })?;
+    let pid = started_pid(&outcome)?;
+
+    if !context.for_people() {
+        return context.data(&Detached { vm, pid, log });
+    }
+    context.say(format_args!(
+        "process {pid} runs in {vm}; `fpagent exec {vm} -- tail -f {log}` shows its output"
+    ))
+}
+
+/// Wraps the user's program in [`START`].
+fn start_script(args: ExecArgs, log: &str, limit: Option<Duration>) -> Program {
     let folder = args
         .cwd
         .map_or_else(Vec::new, |folder| folder.into_os_string().into_vec());
@@ -64,7 +86,8 @@ pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failu
         &folder,
     ];
     let program = args.command.into_iter().map(OsString::into_vec);
-    let shell = Program {
+
+    Program {
         argv: shell
             .map(<[u8]>::to_vec)
             .into_iter()
@@ -76,36 +99,28 @@ pub(super) async fn start(context: &Context, args: ExecArgs) -> Result<(), Failu
             .map(|(name, value)| format!("{name}={value}"))
             .collect(),
         user: args.user,
-        limit: context.global.timeout,
+        limit,
         input: None,
         most_output: MAX_OUTPUT,
-    };
-    let ran = shell.run(&context.reach()?, &args.vm).await;
-    let ran = ran.map_err(|broken| match broken {
-        Broken::Again(why) => Failure::refused(why, ""),
-        Broken::Final(failure) => failure,
-    })?;
-    let said = String::from_utf8_lossy(&ran.output);
-    let Ok(pid) = said.trim().parse() else {
-        let errors = String::from_utf8_lossy(&ran.errors);
-        let why = match (errors.trim(), ran.error.as_str()) {
-            ("", "") => "the guest's shell did not print the process id",
-            ("", why) | (why, _) => why,
-        };
-        let refusal = Failure::refused(format!("the program was not started: {why}"), "");
-        eprintln!("{}", refusal.line());
-        return Err(Failure::new(FailureKind::Guest(ran.code.max(1)), "", ""));
-    };
-    let started = Detached {
-        vm: args.vm,
-        pid,
-        log,
-    };
-    if !context.for_people() {
-        return context.data(&started);
     }
-    let Detached { vm, pid, log } = started;
-    context.say(format_args!(
-        "process {pid} runs in {vm}; `fpagent exec {vm} -- tail -f {log}` shows its output"
+}
+
+/// Returns the process id that [`START`] has printed. Otherwise prints why the script failed, and keeps its exit code.
+fn started_pid(outcome: &ProgramOutcome) -> Result<u32, Failure> {
+    if let Ok(pid) = String::from_utf8_lossy(&outcome.output).trim().parse() {
+        return Ok(pid);
+    }
+
+    let stderr = String::from_utf8_lossy(&outcome.errors);
+    let why = match (stderr.trim(), outcome.error.as_str()) {
+        ("", "") => "the guest's shell did not print the process id",
+        ("", why) | (why, _) => why,
+    };
+    let refusal = Failure::refused(format!("the program was not started: {why}"), "");
+    eprintln!("{}", refusal.line());
+    Err(Failure::new(
+        FailureKind::Guest(outcome.code.max(1)),
+        "",
+        "",
     ))
 }

@@ -1,6 +1,6 @@
 //! `fpagent device`: lists the devices of hosts, and releases them for VMs.
 
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 use proto::v1::{ListDevicesRequest, ReclaimDeviceRequest, ReleaseDeviceRequest};
 
 use crate::{
@@ -13,13 +13,9 @@ pub(crate) async fn run(context: &Context, command: DeviceCommand) -> Result<(),
     let reach = context.reach()?;
     match command {
         DeviceCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .devices()
-                    .list_devices(attempt.request(ListDevicesRequest {}))
-                    .await
-            });
-            let (mut parts, mut all) = (listed.await?, Vec::new());
+            let listed = ask!(reach, devices.list_devices, ListDevicesRequest {})?;
+            let mut parts = listed;
+            let mut all = Vec::new();
             while let Some(part) = parts.message().await? {
                 all.extend(part.devices.into_iter().map(DeviceView::from));
             }
@@ -32,13 +28,8 @@ pub(crate) async fn run(context: &Context, command: DeviceCommand) -> Result<(),
                 name,
                 request_id: device.change.id(),
             };
-            let released = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .devices()
-                    .release_device(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(DeviceView::from(released.await?))
+            let released = change!(reach, devices.release_device, request)?;
+            context.one(DeviceView::from(released))
         }
         DeviceCommand::Reclaim(DeviceArg {
             node,
@@ -50,13 +41,8 @@ pub(crate) async fn run(context: &Context, command: DeviceCommand) -> Result<(),
                 address,
                 request_id: change.id(),
             };
-            let reclaimed = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .devices()
-                    .reclaim_device(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(DeviceView::from(reclaimed.await?))
+            let reclaimed = change!(reach, devices.reclaim_device, request)?;
+            context.one(DeviceView::from(reclaimed))
         }
     }
 }

@@ -13,6 +13,7 @@ use std::{
 
 use builder::tiny::Tiny;
 use client::{
+    ask,
     failure::Failure,
     progress::Progress,
     reach::{Address, Reach},
@@ -34,9 +35,10 @@ const SOCKET: &str = "agent.sock";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
-    let checks = match args.boot {
-        false => host(&context.reach()?).await?,
-        true => with_boot(context, &args.guest).await?,
+    let checks = if args.boot {
+        with_boot(context, &args.guest).await?
+    } else {
+        host(&context.reach()?).await?
     };
     context.list(&checks)?;
     match checks
@@ -58,18 +60,8 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failu
 
 /// Returns the agent's own checks of its host.
 async fn host(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
-    let answer = reach.call(async |attempt| {
-        attempt
-            .cluster()
-            .check_host(attempt.request(CheckHostRequest {}))
-            .await
-    });
-    Ok(answer
-        .await?
-        .checks
-        .into_iter()
-        .map(CheckView::from)
-        .collect())
+    let answer = ask!(reach, cluster.check_host, CheckHostRequest {})?;
+    Ok(answer.checks.into_iter().map(CheckView::from).collect())
 }
 
 async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Failure> {
@@ -95,8 +87,10 @@ async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Fa
 async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
     let name = format!("doctor-{}", std::process::id());
     let fork = format!("{name}-fork");
-    let file = |path: &Path| path.display().to_string();
-    let (kernel, initrd, disk) = (file(&guest.kernel), file(&guest.initrd), file(&guest.disk));
+
+    let kernel = guest.kernel.to_string_lossy();
+    let initrd = guest.initrd.to_string_lossy();
+    let disk = guest.disk.to_string_lossy();
     let import = [
         "image",
         "import",
@@ -122,6 +116,7 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
         ("boot: fork", &["fork", &name, "--name", &fork]),
         ("boot: exec in fork", &["exec", &fork, "--", "true"]),
     ];
+
     let mut checks = Vec::new();
     for (what, words) in steps {
         let check = fpagent.step(what, words).await;
@@ -131,6 +126,7 @@ async fn try_out(guest: &Tiny, fpagent: &Fpagent) -> Vec<CheckView> {
             break;
         }
     }
+
     // If a step failed, its VM may not exist. Ignore that.
     for vm in [&fork, &name] {
         let _missing = fpagent.call(&["vm", "rm", "--force", vm]).await;
@@ -199,8 +195,8 @@ impl Fpagent {
             Ok(Err(error)) => Err(error.into()),
             Ok(Ok(output)) if output.status.success() => Ok(()),
             Ok(Ok(output)) => {
-                let said = String::from_utf8_lossy(&output.stderr);
-                Err(match said.lines().last() {
+                let stderr = String::from_utf8_lossy(&output.stderr);
+                Err(match stderr.lines().last() {
                     Some(line) => CallError::Failed(line.to_owned()),
                     None => CallError::Silent,
                 })
@@ -229,6 +225,15 @@ impl Fpagent {
     }
 }
 
+/// Deletes the directory of an [`OwnNode`] that did not start, and returns the failure to report.
+fn abandon(folder: &Path, problem: &str) -> Failure {
+    drop(fs::remove_dir_all(folder));
+    Failure::refused(
+        format!("no agent answers, and none could be started for the test: {problem}"),
+        "run it as root, or start the agent first",
+    )
+}
+
 /// A cluster with one node, only for the test.
 struct OwnNode {
     folder: PathBuf,
@@ -243,20 +248,14 @@ impl OwnNode {
         let folder = PathBuf::from(format!("/var/tmp/fpagent-doctor-{}", std::process::id()));
         fs::create_dir(&folder)?;
         fs::set_permissions(&folder, fs::Permissions::from_mode(0o711))?;
-        let (data, socket) = (folder.join("node"), folder.join(SOCKET));
+        let data = folder.join("node").display().to_string();
+        let socket = folder.join(SOCKET).display().to_string();
         let fpagent = Fpagent {
-            address: format!("unix://{}", socket.display()),
+            address: format!("unix://{socket}"),
             certs: None,
             timeout: Duration::from_secs(300),
         };
-        let (data, socket) = (data.display().to_string(), socket.display().to_string());
-        let failed = |problem: String| {
-            drop(fs::remove_dir_all(&folder));
-            Failure::refused(
-                format!("no agent answers, and none could be started for the test: {problem}"),
-                "run it as root, or start the agent first",
-            )
-        };
+
         let port = std::net::TcpListener::bind("127.0.0.1:0")?
             .local_addr()?
             .port();
@@ -273,7 +272,8 @@ impl OwnNode {
         fpagent
             .call(&init)
             .await
-            .map_err(|error| failed(error.to_string()))?;
+            .map_err(|error| abandon(&folder, &error.to_string()))?;
+
         let log = fs::File::create(folder.join("agent.log"))?;
         let agent = fpagent
             .command(&["run", "--data-dir", &data, "--socket", &socket])?
@@ -281,26 +281,29 @@ impl OwnNode {
             // Ctrl-C must only reach this command, which then shuts the agent down.
             .process_group(0)
             .spawn()?;
-        let mut node = Self {
-            folder: folder.clone(),
+
+        let node = Self {
+            folder,
             agent,
             fpagent,
         };
+        node.wait_until_ready().await
+    }
+
+    /// Waits for the agent's first answer. Ends the node if there is none.
+    async fn wait_until_ready(mut self) -> Result<Self, Failure> {
         let deadline = Instant::now() + TIMEOUT;
-        while node.fpagent.call(&["status"]).await.is_err() {
-            if node.agent.try_wait()?.is_some() || Instant::now() > deadline {
-                let log = fs::read_to_string(folder.join("agent.log")).unwrap_or_default();
-                let said = log
-                    .lines()
-                    .last()
-                    .unwrap_or("it does not answer")
-                    .to_owned();
-                node.end().await;
-                return Err(failed(said));
+        while self.fpagent.call(&["status"]).await.is_err() {
+            if self.agent.try_wait()?.is_some() || Instant::now() > deadline {
+                let log = fs::read_to_string(self.folder.join("agent.log")).unwrap_or_default();
+                let last_line = log.lines().last().unwrap_or("it does not answer");
+                let folder = self.folder.clone();
+                self.end().await;
+                return Err(abandon(&folder, last_line));
             }
             sleep(Duration::from_millis(100)).await;
         }
-        Ok(node)
+        Ok(self)
     }
 
     /// Stops the agent and deletes its directory.

@@ -1,6 +1,6 @@
 //! `fpagent vm egress`, `vm connections` and `limit`.
 
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 use proto::v1::{
     GetVmRequest, ListEgressLimitsRequest, ReadConnectionsRequest, SetEgressLimitRequest,
     SetEgressRequest,
@@ -23,19 +23,9 @@ pub(super) async fn policy(context: &Context, args: SetEgressArgs) -> Result<(),
     let vm = match request.policy {
         None => {
             let request = GetVmRequest { vm: request.vm };
-            reach
-                .call(async |attempt| attempt.vms().get_vm(attempt.request(request.clone())).await)
-                .await
+            ask!(reach, vms.get_vm, request.clone())
         }
-        Some(_) => {
-            let set = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .egress()
-                    .set_egress(attempt.request(request.clone()))
-                    .await
-            });
-            set.await
-        }
+        Some(_) => change!(reach, egress.set_egress, request),
     };
     context.one(NamedPolicyView::from(vm?))
 }
@@ -48,9 +38,10 @@ pub(super) async fn connections(context: &Context, args: ConnectionsArgs) -> Res
     let reach = context.reach()?;
     let begun = reach.call(async |attempt| {
         // With `-f` the stream has no deadline.
-        let request = match args.follow {
-            true => Request::new(request.clone()),
-            false => attempt.request(request.clone()),
+        let request = if args.follow {
+            Request::new(request.clone())
+        } else {
+            attempt.request(request.clone())
         };
         attempt.egress().read_connections(request).await
     });
@@ -77,13 +68,10 @@ pub(super) async fn limit(context: &Context, command: LimitCommand) -> Result<()
         } => (owner, Some(reach.policy()), change),
         LimitCommand::Rm { owner, change } => (owner, None, change),
         LimitCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .egress()
-                    .list_egress_limits(attempt.request(ListEgressLimitsRequest {}))
-                    .await
-            });
-            let limits = listed.await?.limits.into_iter().map(NamedPolicyView::from);
+            let limits = ask!(reach, egress.list_egress_limits, ListEgressLimitsRequest {})?
+                .limits
+                .into_iter()
+                .map(NamedPolicyView::from);
             return context.list(&limits.collect::<Vec<_>>());
         }
     };
@@ -92,13 +80,7 @@ pub(super) async fn limit(context: &Context, command: LimitCommand) -> Result<()
         policy,
         request_id: change.id(),
     };
-    let set = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .egress()
-            .set_egress_limit(attempt.request(request.clone()))
-            .await
-    });
-    match set.await? {
+    match change!(reach, egress.set_egress_limit, request)? {
         limit if limit.policy.is_some() => context.one(NamedPolicyView::from(limit)),
         limit if context.for_people() => {
             context.say(format_args!("{} has no limit of its own", limit.owner))

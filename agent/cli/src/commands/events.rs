@@ -11,10 +11,7 @@ use crate::{
     context::Context,
     views::event::EventView,
 };
-use client::{
-    failure::Failure,
-    retry::{CallFailure, classify},
-};
+use client::{failure::Failure, retry::classify};
 
 /// Pause before another agent is asked after a stream broke.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -31,17 +28,20 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
     if context.for_people() {
         context.say(EventView::header(context.format() == Format::Wide))?;
     }
+
     loop {
         // With `-f` there is no deadline on the stream; the time limit applies only to its
         // beginning.
         let begun = reach.call(async |attempt| {
-            let request = match args.follow {
-                true => Request::new(request.clone()),
-                false => attempt.request(request.clone()),
+            let request = if args.follow {
+                Request::new(request.clone())
+            } else {
+                attempt.request(request.clone())
             };
             attempt.events().read_events(request).await
         });
         let mut parts = begun.await.map_err(|failure| resume(failure, &request))?;
+
         loop {
             match parts.message().await {
                 Ok(Some(part)) => {
@@ -52,17 +52,8 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
                     request.since = part.position;
                 }
                 Ok(None) => return Ok(()),
-                Err(status) => match classify(&status) {
-                    CallFailure::Broken | CallFailure::Unavailable | CallFailure::NotConnected => {
-                        break;
-                    }
-                    CallFailure::Distrust
-                    | CallFailure::Pending
-                    | CallFailure::TimedOut
-                    | CallFailure::Final => {
-                        return Err(resume(status.into(), &request));
-                    }
-                },
+                Err(status) if classify(&status).is_transient() => break,
+                Err(status) => return Err(resume(status.into(), &request)),
             }
         }
         sleep(PAUSE).await;
@@ -71,8 +62,9 @@ pub(crate) async fn run(context: &Context, args: EventsArgs) -> Result<(), Failu
 
 /// Adds the position from which the user can continue later.
 fn resume(failure: Failure, request: &ReadEventsRequest) -> Failure {
-    match request.since.contains('.') && failure.reason != proto::v1::Reason::BadPosition {
-        true => failure.and(&format!("to continue later: --since {}", request.since)),
-        false => failure,
+    if request.since.contains('.') && failure.reason != proto::v1::Reason::BadPosition {
+        failure.and(&format!("to continue later: --since {}", request.since))
+    } else {
+        failure
     }
 }

@@ -22,13 +22,14 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
     if args.detach {
         return detached::start(context, args).await;
     }
-    let (input, wants_terminal) = (args.interactive, args.terminal);
+    let wants_terminal = args.terminal;
     if wants_terminal && !io::stdin().is_terminal() {
         return Err(Failure::usage(
             "-t needs a terminal, but standard input is not one",
             "leave out -t",
         ));
     }
+
     // The guest enforces the limit. The call itself has none.
     let limit = context.global.timeout;
     let start = ExecStart {
@@ -50,10 +51,11 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
         user: args.user,
         terminal: wants_terminal.then(size),
         timeout_ms: limit.map_or(0, |limit| limit.as_millis() as u64),
-        input,
+        input: args.interactive,
         // 80 of the 128 bits are random.
         key: Ulid::new().to_bytes().to_vec().into(),
     };
+
     let reach = context.reach()?;
     let (talk, opened) = Talk::start(&reach, start).await?;
     let raw = wants_terminal.then(Raw::enter).transpose()?;
@@ -62,16 +64,19 @@ pub(crate) async fn run(context: &Context, args: ExecArgs) -> Result<(), Failure
     outcome(end?)
 }
 
+/// Ends this command with the program's exit code, and without a message.
+fn exit_with(code: i32) -> Result<(), Failure> {
+    match u8::try_from(code).unwrap_or(u8::MAX) {
+        0 => Ok(()),
+        code => Err(Failure::new(FailureKind::Guest(code), "", "")),
+    }
+}
+
 /// Converts the end of the program to the exit code of this command.
 fn outcome(end: ExecEnd) -> Result<(), Failure> {
-    let as_guest = |code: i32| match u8::try_from(code) {
-        Ok(0) => Ok(()),
-        Ok(code) => Err(Failure::new(FailureKind::Guest(code), "", "")),
-        Err(_) => Err(Failure::new(FailureKind::Guest(u8::MAX), "", "")),
-    };
     match end.how {
-        Some(exec_end::How::Code(code)) => as_guest(code),
-        Some(exec_end::How::Signal(signal)) => as_guest(BY_SIGNAL + signal),
+        Some(exec_end::How::Code(code)) => exit_with(code),
+        Some(exec_end::How::Signal(signal)) => exit_with(BY_SIGNAL + signal),
         Some(exec_end::How::TimedOut(_)) => Err(Failure::new(
             FailureKind::TimedOut,
             "the program took longer than --timeout and was ended",

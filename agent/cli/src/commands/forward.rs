@@ -43,8 +43,7 @@ pub(crate) async fn run(context: &Context, args: ForwardArgs) -> Result<(), Fail
             "forwarding {address} to port {} of {}; Ctrl-C ends it",
             pair.guest, args.vm
         ))?;
-        let (reach, vm) = (Rc::clone(&reach), args.vm.clone());
-        all.spawn_local(listen(reach, vm, pair, listener));
+        all.spawn_local(listen(Rc::clone(&reach), args.vm.clone(), pair, listener));
     }
     all.run_until(async { Ok(ctrl_c().await?) }).await
 }
@@ -60,7 +59,9 @@ async fn listen(reach: Rc<Reach>, vm: String, pair: PortPair, listener: TcpListe
                 continue;
             }
         };
-        let (reach, vm, port) = (Rc::clone(&reach), vm.clone(), pair.guest);
+        let reach = Rc::clone(&reach);
+        let vm = vm.clone();
+        let port = pair.guest;
         tokio::task::spawn_local(async move {
             if let Err(failure) = carry(&reach, &vm, port, connection).await {
                 print_failure(peer, &failure);
@@ -103,6 +104,7 @@ async fn carry(reach: &Reach, vm: &str, port: u16, connection: TcpStream) -> Res
     // Send small writes at once. If the option cannot be set, the connection still works.
     let _as_it_is = connection.set_nodelay(true);
     let (mut from, mut to) = connection.into_split();
+
     let inward = async {
         let mut buffer = vec![0; READ];
         loop {
@@ -120,6 +122,7 @@ async fn carry(reach: &Reach, vm: &str, port: u16, connection: TcpStream) -> Res
         // connection.
         std::future::pending::<Result<(), Failure>>().await
     };
+
     let outward = async {
         loop {
             match answers.message().await {
@@ -135,6 +138,7 @@ async fn carry(reach: &Reach, vm: &str, port: u16, connection: TcpStream) -> Res
             }
         }
     };
+
     let outcome: Result<(), Failure> = tokio::select! {
         result = inward => result,
         result = outward => result,

@@ -1,7 +1,7 @@
 //! Commands for the HTTP gateway: `key`, `open`, `mcp`, `vm expose` and `vm sleep`.
 
 use client::{
-    ask,
+    ask, change,
     failure::{Failure, FailureKind, chain},
 };
 use proto::v1::{
@@ -47,12 +47,14 @@ pub(super) async fn open(context: &Context, url: Option<String>) -> Result<(), F
             "start it with --http, or name another gateway with --url",
         ));
     }
+
     let key = gateway::secret::new_key()?;
     let request = CreateLinkRequest {
         sha256: gateway::secret::sha256(key.as_bytes()).to_vec().into(),
         request_id: Ulid::new().to_string(),
     };
     ask!(reach, sessions.create_link, request.clone())?;
+
     let link = format!("{}/#/?link={key}", url.trim_end_matches('/'));
     if !context.for_people() {
         return context.data(&serde_json::json!({"url": link}));
@@ -80,40 +82,14 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
                 owner: owner.unwrap_or_default(),
                 request_id: Ulid::new().to_string(),
             };
-            let created = reach.call(async |attempt| {
-                attempt
-                    .gateway()
-                    .create_key(attempt.request(request.clone()))
-                    .await
-            });
-            let record = CertificateView::from(created.await?);
-            let key = if e2b.is_some() {
-                gateway::secret::for_e2b(&key)
-            } else {
-                key
-            };
-            if !context.for_people() {
-                return context.data(&NewKey { key, record });
-            }
-            let (role, owner, end) = (record.role, &record.owner, time_text(record.expires_at));
-            eprintln!(
-                "This key is {role} for the owner {owner} until {end}. It cannot be shown again."
-            );
-            match e2b {
-                Some(url) => context.say(format_args!(
-                    "export E2B_API_URL='{url}' E2B_SANDBOX_URL='{url}' E2B_API_KEY={key}"
-                )),
-                None => context.say(key),
-            }
+            let created = ask!(reach, gateway.create_key, request.clone())?;
+            print_new_key(context, key, created.into(), e2b)
         }
         KeyCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .gateway()
-                    .list_keys(attempt.request(ListKeysRequest {}))
-                    .await
-            });
-            let keys = listed.await?.keys.into_iter().map(CertificateView::from);
+            let keys = ask!(reach, gateway.list_keys, ListKeysRequest {})?
+                .keys
+                .into_iter()
+                .map(CertificateView::from);
             context.list(&keys.collect::<Vec<_>>())
         }
         KeyCommand::Revoke { key, change } => {
@@ -121,29 +97,56 @@ pub(super) async fn key(context: &Context, command: KeyCommand) -> Result<(), Fa
                 key,
                 request_id: change.id(),
             };
-            let revoked = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .gateway()
-                    .revoke_key(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(CertificateView::from(revoked.await?))
+            let revoked = change!(reach, gateway.revoke_key, request)?;
+            context.one(CertificateView::from(revoked))
         }
     }
 }
 
+/// With `e2b`, the address of a gateway, prints the key in the form that E2B's clients take.
+fn print_new_key(
+    context: &Context,
+    key: String,
+    record: CertificateView,
+    e2b: Option<String>,
+) -> Result<(), Failure> {
+    let key = if e2b.is_some() {
+        gateway::secret::for_e2b(&key)
+    } else {
+        key
+    };
+    if !context.for_people() {
+        return context.data(&NewKey { key, record });
+    }
+
+    eprintln!(
+        "This key is {} for the owner {} until {}. It cannot be shown again.",
+        record.role,
+        record.owner,
+        time_text(record.expires_at)
+    );
+    match e2b {
+        Some(url) => context.say(format_args!(
+            "export E2B_API_URL='{url}' E2B_SANDBOX_URL='{url}' E2B_API_KEY={key}"
+        )),
+        None => context.say(key),
+    }
+}
+
 pub(super) async fn expose(context: &Context, args: ExposeArgs) -> Result<(), Failure> {
-    let (serving, access) = match args.stop {
-        true => (Serving::Hide(args.port.into()), "needs a key"),
-        false => (Serving::Expose(args.port.into()), "is public"),
+    let (serving, access) = if args.stop {
+        (Serving::Hide(args.port.into()), "needs a key")
+    } else {
+        (Serving::Expose(args.port.into()), "is public")
     };
     let vm = set(context, args.vm, serving, &args.change).await?;
-    match context.for_people() {
-        true => context.say(format_args!(
+    if context.for_people() {
+        context.say(format_args!(
             "{}-{} below the gateway's domain {access}",
             args.port, vm.name
-        )),
-        false => context.data(&vm),
+        ))
+    } else {
+        context.data(&vm)
     }
 }
 
@@ -164,13 +167,8 @@ async fn set(
         request_id: change.id(),
     };
     let reach = context.reach()?;
-    let changed = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .gateway()
-            .set_serving(attempt.request(request.clone()))
-            .await
-    });
-    Ok(changed.await?.into())
+    let changed = change!(reach, gateway.set_serving, request)?;
+    Ok(changed.into())
 }
 
 pub(super) async fn mcp(args: McpArgs) -> Result<(), Failure> {

@@ -9,7 +9,7 @@ use crate::{
     context::Context,
     views::group::{GroupForkView, GroupView},
 };
-use client::{failure::Failure, progress::Progress};
+use client::{ask, change, failure::Failure, progress::Progress};
 
 pub(crate) async fn run(context: &Context, command: GroupCommand) -> Result<(), Failure> {
     match command {
@@ -22,22 +22,16 @@ pub(crate) async fn run(context: &Context, command: GroupCommand) -> Result<(), 
         GroupCommand::Show { group } => {
             let request = GetGroupRequest { group };
             let reach = context.reach()?;
-            let shown = reach.call(async |attempt| {
-                attempt
-                    .vms()
-                    .get_group(attempt.request(request.clone()))
-                    .await
-            });
-            let group = GroupView::from(shown.await?);
-            match context.for_people() {
-                true => {
-                    context.say(format_args!(
-                        "{} of {} on node {}",
-                        group.name, group.owner, group.node
-                    ))?;
-                    context.list(&group.members)
-                }
-                false => context.data(&group),
+            let shown = ask!(reach, vms.get_group, request.clone())?;
+            let group = GroupView::from(shown);
+            if context.for_people() {
+                context.say(format_args!(
+                    "{} of {} on node {}",
+                    group.name, group.owner, group.node
+                ))?;
+                context.list(&group.members)
+            } else {
+                context.data(&group)
             }
         }
         GroupCommand::Rm {
@@ -67,14 +61,10 @@ async fn fork(context: &Context, args: GroupForkArgs) -> Result<(), Failure> {
         request_id: args.change.id(),
     };
     let reach = context.reach()?;
-    let forked = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .fork_group(attempt.request(request.clone()))
-            .await
-    });
-    let fork = GroupForkView::from(forked.await?);
+    let forked = change!(reach, vms.fork_group, request)?;
+    let fork = GroupForkView::from(forked);
     drop(progress);
+
     if context.for_people() {
         context.list(&fork.copies)?;
         context.say(fork.summary())?;
@@ -96,22 +86,18 @@ struct RemovedView {
 async fn remove(context: &Context, request: DeleteGroupRequest) -> Result<(), Failure> {
     let progress = Progress::spinner(format!("deleting group {}", request.group));
     let reach = context.reach()?;
-    let removed = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .delete_group(attempt.request(request.clone()))
-            .await
-    });
-    let removed = removed.await?;
+    let removed = change!(reach, vms.delete_group, request)?;
     drop(progress);
+
     let view = RemovedView {
         name: request.group,
         completed: removed.completed,
     };
     if context.for_people() {
-        let how = match view.completed {
-            true => "deleted",
-            false => "deleted; its node removes the VMs when it is back",
+        let how = if view.completed {
+            "deleted"
+        } else {
+            "deleted; its node removes the VMs when it is back"
         };
         return context.say(format_args!("{} {how}", view.name));
     }

@@ -47,24 +47,26 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         Some(second) => (first, second),
         None => (String::new(), first),
     };
-    let (request, progress) = (
-        DiffRequest {
-            before,
-            after,
-            path,
-            patch,
-        },
-        Progress::spinner("comparing"),
-    );
+    let request = DiffRequest {
+        before,
+        after,
+        path,
+        patch,
+    };
+    let progress = Progress::spinner("comparing");
+
     let reach = context.reach()?;
     let mut parts = reach
         .call(async |attempt| attempt.history().diff(request.clone()).await)
         .await?;
     while let Some(part) = parts.message().await? {
         let mut all = part.differences.into_iter().map(DifferenceView::from);
-        progress.aside(|| match context.for_people() {
-            true => all.try_for_each(|one| context.say(one.text())),
-            false => context.stream(all, DifferenceView::text),
+        progress.aside(|| {
+            if context.for_people() {
+                all.try_for_each(|one| context.say(one.text()))
+            } else {
+                context.stream(all, DifferenceView::text)
+            }
         })?;
     }
     Ok(())

@@ -20,7 +20,7 @@ use crate::{
     signals::interruptible,
     views::image::ImageView,
 };
-use client::{failure::Failure, progress::Progress, reach::Reach};
+use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
 
 /// Time limit for copying an image: long enough for any image, so that only a lost node reaches it.
 pub(super) const COPIED_WITHIN: Duration = Duration::from_secs(24 * 3600);
@@ -39,25 +39,13 @@ pub(super) async fn replicate(
         replicas,
     };
     // The request has no id, because repeating it changes nothing.
-    let copied = reach.call(async |attempt| {
-        attempt
-            .images()
-            .replicate_image(attempt.request(request.clone()))
-            .await
-    });
-    copied.await.map(ImageView::from)
+    ask!(reach, images.replicate_image, request.clone()).map(ImageView::from)
 }
 
 /// Creates an image from the disk of a snapshot. A large disk takes long: give `reach` the time limit
 /// [`COPIED_WITHIN`].
 async fn commit(reach: &Reach, request: CommitImageRequest) -> Result<ImageView, Failure> {
-    let committed = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .images()
-            .commit_image(attempt.request(request.clone()))
-            .await
-    });
-    committed.await.map(ImageView::from)
+    change!(reach, images.commit_image, request).map(ImageView::from)
 }
 
 pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), Failure> {
@@ -81,6 +69,7 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
             drop(progress);
             context.one(image)
         }
+
         ImageCommand::Ls { all } => {
             let images = list(&context.reach()?, false).await?;
             context.list_with_cache(images, all, |image| {
@@ -88,6 +77,7 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
             })
         }
         ImageCommand::Show { image } => context.show(&get(&context.reach()?, image, false).await?),
+
         ImageCommand::Set {
             image,
             boot_timeout,
@@ -99,13 +89,8 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
                 request_id: change.id(),
             };
             let reach = context.reach()?;
-            let updated = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .images()
-                    .update_image(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(ImageView::from(updated.await?))
+            let updated = change!(reach, images.update_image, request)?;
+            context.one(ImageView::from(updated))
         }
         ImageCommand::Replicate {
             image,
@@ -122,30 +107,15 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
 
 /// Lists the images, or the application layers.
 pub(super) async fn list(reach: &Reach, layers: bool) -> Result<Vec<ImageView>, Failure> {
-    let listed = reach.call(async |attempt| {
-        attempt
-            .images()
-            .list_images(attempt.request(ListImagesRequest { layers }))
-            .await
-    });
-    Ok(listed
-        .await?
-        .images
-        .into_iter()
-        .map(ImageView::from)
-        .collect())
+    let listed = ask!(reach, images.list_images, ListImagesRequest { layers })?;
+    Ok(listed.images.into_iter().map(ImageView::from).collect())
 }
 
 /// Finds an image. With `layer`, it must be an application layer.
 pub(super) async fn get(reach: &Reach, image: String, layer: bool) -> Result<ImageView, Failure> {
     let request = GetImageRequest { image, layer };
-    let found = reach.call(async |attempt| {
-        attempt
-            .images()
-            .get_image(attempt.request(request.clone()))
-            .await
-    });
-    Ok(found.await?.into())
+    let found = ask!(reach, images.get_image, request.clone())?;
+    Ok(found.into())
 }
 
 /// Deletes an image or a layer, and says so.
@@ -154,14 +124,9 @@ pub(super) async fn delete(
     image: String,
     request_id: String,
 ) -> Result<(), Failure> {
-    let (request, reach) = (DeleteImageRequest { image, request_id }, context.reach()?);
-    let deleted = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .images()
-            .delete_image(attempt.request(request.clone()))
-            .await
-    });
-    deleted.await?;
+    let request = DeleteImageRequest { image, request_id };
+    let reach = context.reach()?;
+    change!(reach, images.delete_image, request)?;
     if context.for_people() {
         return context.say(format_args!("{} deleted", request.image));
     }
@@ -182,6 +147,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         owner: args.owner.owner,
         request_id: args.change.id(),
     };
+
     let source = args.file.as_ref().and_then(|file| file.to_str());
     if let Some((source, location)) = source.zip(source.and_then(Location::parse)) {
         if args.kernel.is_some()
@@ -196,6 +162,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         let imported = interruptible(import_container(context, header, &location, &args.tiny));
         return context.one(imported.await.map_err(|failure| about(source, &failure))?);
     }
+
     let files = [
         (ImageFileKind::Kernel, &args.kernel),
         (ImageFileKind::Initrd, &args.initrd),
@@ -214,6 +181,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         let disk = disk.ok_or_else(|| Failure::usage("--sha256 needs a disk", ""))?;
         checksum::check(disk, expected).await?;
     }
+
     let image = upload::send(&context.reach_for(COPIED_WITHIN)?, &header, &checked).await?;
     context.one(ImageView::from(image))
 }
@@ -224,7 +192,8 @@ async fn import_container(
     location: &Location,
     options: &crate::args::build::TinyArg,
 ) -> Result<ImageView, Failure> {
-    let (tiny, reach) = (kernel(&options.folder)?, context.reach_for(COPIED_WITHIN)?);
+    let tiny = kernel(&options.folder)?;
+    let reach = context.reach_for(COPIED_WITHIN)?;
     let container = Container::find(location, pull(&options.mirrors, true)).await?;
     let config = &container.image.config;
     let image = container

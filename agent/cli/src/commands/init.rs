@@ -46,16 +46,12 @@ impl PreparedView {
 
 /// Checks the name and the addresses. Returns the address at which other nodes reach this one.
 pub fn check_args(args: &InitArgs) -> Result<String, Failure> {
-    let checked = || {
-        names::check_name(&args.name)?;
-        names::check_address(&args.listen)?;
-        let advertise = args
-            .advertise
-            .clone()
-            .unwrap_or_else(|| args.listen.clone());
-        names::check_advertised(&advertise).map(|()| advertise)
-    };
-    checked().map_err(|error| Failure::usage(error, ""))
+    let advertise = args.advertise.as_ref().unwrap_or(&args.listen);
+    names::check_name(&args.name)
+        .and_then(|()| names::check_address(&args.listen))
+        .and_then(|()| names::check_advertised(advertise))
+        .map_err(|error| Failure::usage(error, ""))?;
+    Ok(advertise.clone())
 }
 
 /// Refuses an address that another program listens on, because the agent could not start there.
@@ -74,13 +70,15 @@ pub(crate) fn run(context: &Context, args: InitArgs) -> Result<(), Failure> {
     let advertise = check_args(&args)?;
     let dir = DataDir::new(&args.data_dir);
     if let Some(identity) = dir.check(None, &args.name)? {
-        return said_already(context, &identity, &dir);
+        return print_unchanged(context, &identity, &dir);
     }
     check_free(&args.listen)?;
+
     let cluster = Ulid::new();
     let authority = Authority::create(cluster)?;
     let credentials = authority.issue_node(1, &args.name)?;
     let admin = authority.issue_admin("admin")?;
+
     let identity = Identity {
         cluster,
         incarnation: cluster,
@@ -100,17 +98,22 @@ pub(crate) fn run(context: &Context, args: InitArgs) -> Result<(), Failure> {
         credentials,
         replacement: None,
     };
+
     match dir.prepare(&node, Some(&admin))? {
-        Prepared::New => {}
-        Prepared::Already(identity) => return said_already(context, &identity, &dir),
+        Prepared::New => print_created(context, &node.identity, &dir),
+        Prepared::Already(identity) => print_unchanged(context, &identity, &dir),
     }
+}
+
+fn print_created(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
     if !context.for_people() {
-        return context.data(&PreparedView::new("new", &node.identity, &dir));
+        return context.data(&PreparedView::new("new", identity, dir));
     }
+
     let shown = dir.root().display();
     context.say(format_args!(
-        "{} is the first node of the new cluster {cluster}.",
-        node.identity.name
+        "{} is the first node of the new cluster {}.",
+        identity.name, identity.cluster
     ))?;
     context.say(format_args!(
         "  start it            fpagent run --data-dir {shown}"
@@ -118,16 +121,16 @@ pub(crate) fn run(context: &Context, args: InitArgs) -> Result<(), Failure> {
     context.say("  let others join     fpagent token create")?;
     context.say(format_args!(
         "  remote access       --addr https://{} --certs {}",
-        node.identity.advertise,
+        identity.advertise,
         dir.admin_certs().display()
     ))
 }
 
-fn said_already(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
+fn print_unchanged(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
     if !context.for_people() {
         return context.data(&PreparedView::new("already", identity, dir));
     }
-    let (name, cluster) = (&identity.name, identity.cluster);
+    let Identity { name, cluster, .. } = identity;
     context.say(format_args!(
         "{} holds the node {name} of the cluster {cluster} already; nothing was changed.",
         dir.root().display()

@@ -3,6 +3,7 @@
 use std::{io::Read as _, time::Duration};
 
 use client::{
+    ask,
     failure::{Failure, FailureKind},
     progress::Progress,
     reach::Reach,
@@ -33,18 +34,20 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
         .parse()
         .map_err(TrustError::Token)?;
     let dir = DataDir::new(&args.node.data_dir);
-    if let Some(identity) = already(&dir, &token)? {
-        return said_already(context, &identity, &dir);
+    if let Some(identity) = existing_node(&dir, &token)? {
+        return print_unchanged(context, &identity, &dir);
     }
+
     // Check this host first, so that the cluster is not asked for a node that could not be stored
     // here.
     dir.check(None, &args.node.name)?;
     check_free(&args.node.listen)?;
     let reserved = dir.reserve()?;
+
     let reach = Reach::for_joiner(&token, context.global.timeout())?;
     let progress = Progress::spinner("joining");
     let joined = tokio::select! {
-        joined = let_in(&reach, &token, args.node, advertise) => joined,
+        joined = request_membership(&reach, &token, args.node, advertise) => joined,
         _ = tokio::signal::ctrl_c() => Err(JoinFailure::Maybe(Failure::refused("interrupted", ""))),
     };
     let prepared = joined.and_then(|node| {
@@ -53,23 +56,26 @@ pub(crate) async fn run(context: &Context, args: JoinArgs) -> Result<(), Failure
         Ok((node, prepared))
     });
     drop(progress);
-    let (node, prepared) = match prepared {
-        Ok(prepared) => prepared,
-        Err(JoinFailure::Refused(failure)) => return Err(failure),
-        Err(JoinFailure::Maybe(failure)) => return Err(withdraw(&token, failure).await),
-    };
-    if let Prepared::Already(identity) = prepared {
-        return said_already(context, &identity, &dir);
+
+    match prepared {
+        Ok((node, Prepared::New)) => print_joined(context, &node.identity, &dir),
+        Ok((_, Prepared::Already(identity))) => print_unchanged(context, &identity, &dir),
+        Err(JoinFailure::Refused(failure)) => Err(failure),
+        Err(JoinFailure::Maybe(failure)) => Err(withdraw(&token, failure).await),
     }
+}
+
+fn print_joined(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
     if !context.for_people() {
-        return context.data(&PreparedView::new("new", &node.identity, &dir));
+        return context.data(&PreparedView::new("new", identity, dir));
     }
+
     let Identity {
         cluster,
         node: number,
         name,
         ..
-    } = &node.identity;
+    } = identity;
     context.say(format_args!(
         "{name} is node {number} of the cluster {cluster}."
     ))?;
@@ -88,14 +94,13 @@ enum JoinFailure {
 }
 
 /// Asks the cluster to add this host.
-async fn let_in(
+async fn request_membership(
     reach: &Reach,
     token: &JoinToken,
     args: InitArgs,
     advertise: String,
 ) -> Result<LocalNode, JoinFailure> {
-    let refused = |error: TrustError| JoinFailure::Refused(error.into());
-    let (key, csr) = certificate_request().map_err(refused)?;
+    let (key, csr) = certificate_request().map_err(|error| JoinFailure::Refused(error.into()))?;
     let request = JoinRequest {
         name: args.name.clone(),
         address: advertise.clone(),
@@ -106,20 +111,15 @@ async fn let_in(
         // get the same number.
         request_id: Ulid::new().to_string(),
     };
-    let answer = reach
-        .call(async |attempt| attempt.join().join(attempt.request(request.clone())).await)
-        .await
-        .map_err(|failure| match failure.kind {
-            FailureKind::Refused => JoinFailure::Refused(failure),
-            _ => JoinFailure::Maybe(failure),
-        })?;
-    let ulid = |text: &str| {
-        let problem = "the cluster answered with an invalid id";
-        Ulid::from_string(text).map_err(|_| JoinFailure::Maybe(Failure::refused(problem, "")))
-    };
+
+    let answer = ask!(reach, join.join, request.clone()).map_err(|failure| match failure.kind {
+        FailureKind::Refused => JoinFailure::Refused(failure),
+        _ => JoinFailure::Maybe(failure),
+    })?;
+
     let identity = Identity {
-        cluster: ulid(&answer.cluster_id)?,
-        incarnation: ulid(&answer.incarnation)?,
+        cluster: parse_id(&answer.cluster_id)?,
+        incarnation: parse_id(&answer.incarnation)?,
         node: answer.node_id,
         name: args.name,
         listen: args.listen,
@@ -129,15 +129,18 @@ async fn let_in(
     accept(answer, identity, key, token).map_err(JoinFailure::Maybe)
 }
 
+fn parse_id(text: &str) -> Result<Ulid, JoinFailure> {
+    let problem = "the cluster answered with an invalid id";
+    Ulid::from_string(text).map_err(|_| JoinFailure::Maybe(Failure::refused(problem, "")))
+}
+
 /// Tells the cluster that this host does not join. If the message is lost, the cluster forgets the
 /// host after a while.
 async fn withdraw(token: &JoinToken, failure: Failure) -> Failure {
     let reported = async {
         let reach = Reach::for_joiner(token, WITHDRAWAL)?;
         let request = WithdrawJoinRequest {};
-        reach
-            .call(async |attempt| attempt.join().withdraw_join(attempt.request(request)).await)
-            .await
+        ask!(reach, join.withdraw_join, request)
     };
     match reported.await {
         Ok(_) => failure,
@@ -149,7 +152,7 @@ async fn withdraw(token: &JoinToken, failure: Failure) -> Failure {
 }
 
 /// Returns the node in the data directory, if it belongs to the token's cluster.
-fn already(dir: &DataDir, token: &JoinToken) -> Result<Option<Identity>, Failure> {
+fn existing_node(dir: &DataDir, token: &JoinToken) -> Result<Option<Identity>, Failure> {
     let Some(identity) = dir.identity()? else {
         return Ok(None);
     };
@@ -159,15 +162,18 @@ fn already(dir: &DataDir, token: &JoinToken) -> Result<Option<Identity>, Failure
     if is_known || node.authority.fingerprint() == token.authority {
         return Ok(Some(identity));
     }
-    let (path, cluster) = (dir.root().to_owned(), identity.cluster.to_string());
+    let path = dir.root().to_owned();
+    let cluster = identity.cluster.to_string();
     Err(TrustError::OtherCluster { path, cluster }.into())
 }
 
-fn said_already(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
+fn print_unchanged(context: &Context, identity: &Identity, dir: &DataDir) -> Result<(), Failure> {
     if !context.for_people() {
         return context.data(&PreparedView::new("already", identity, dir));
     }
-    let (name, number, cluster) = (&identity.name, identity.node, identity.cluster);
+    let name = &identity.name;
+    let number = identity.node;
+    let cluster = identity.cluster;
     context.say(format_args!(
         "{} is node {number} ({name}) of the cluster {cluster} already; nothing was changed.",
         dir.root().display()
@@ -182,14 +188,7 @@ fn accept(
     key: rustls::pki_types::PrivateKeyDer<'static>,
     token: &JoinToken,
 ) -> Result<LocalNode, Failure> {
-    let wrong = |problem: trust::ContentError| {
-        let said = "cannot read the cluster's information about its authority";
-        Failure::refused(format!("{said}: {problem}"), "")
-    };
-    let known = match answer.replacement.is_empty() {
-        true => None,
-        false => Some(Known::read(&answer.replacement).map_err(wrong)?),
-    };
+    let known = read_replacement(&answer.replacement)?;
     let shown = fingerprint(&CertificateDer::from(answer.authority_certificate.as_ref()));
     // While the authority is being replaced, the token may pin the old or the new one.
     let is_replaced = known
@@ -201,6 +200,7 @@ fn accept(
             "",
         ));
     }
+
     let authority = Authority::from_der(
         identity.cluster,
         &answer.authority_certificate,
@@ -211,11 +211,23 @@ fn accept(
         key,
     };
     credentials.check()?;
+
     Ok(LocalNode {
         identity,
         authority,
         credentials,
         replacement: known,
+    })
+}
+
+/// Reads what the cluster knows about the replacement of its authority, if there was one.
+fn read_replacement(bytes: &[u8]) -> Result<Option<Known>, Failure> {
+    if bytes.is_empty() {
+        return Ok(None);
+    }
+    Known::read(bytes).map(Some).map_err(|error| {
+        let problem = "cannot read the cluster's information about its authority";
+        Failure::refused(format!("{problem}: {error}"), "")
     })
 }
 

@@ -1,6 +1,6 @@
 //! `fpagent keep` and `fpagent lease`: set how long objects are kept.
 
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 use proto::v1::{
     CreateLeaseRequest, EndLeaseRequest, ListLeasesRequest, RenewLeaseRequest, SetKeepRequest,
     set_keep_request::Object,
@@ -27,13 +27,8 @@ pub(crate) async fn keep(context: &Context, args: KeepCommand) -> Result<(), Fai
         request_id: args.change.id(),
     };
     let reach = context.reach()?;
-    let kept = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .leases()
-            .set_keep(attempt.request(request.clone()))
-            .await
-    });
-    let view = KeptView::from(kept.await?);
+    let kept = change!(reach, leases.set_keep, request)?;
+    let view = KeptView::from(kept);
     if context.for_people() {
         return context.say(format_args!("{name}: {}", view.text()));
     }
@@ -49,46 +44,28 @@ pub(crate) async fn lease(context: &Context, command: LeaseCommand) -> Result<()
                 owner: owner.owner,
                 request_id: change.id(),
             };
-            let created = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .leases()
-                    .create_lease(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(LeaseView::from(created.await?))
+            let created = change!(reach, leases.create_lease, request)?;
+            context.one(LeaseView::from(created))
         }
         LeaseCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .leases()
-                    .list_leases(attempt.request(ListLeasesRequest {}))
-                    .await
-            });
-            let leases = listed.await?.leases.into_iter().map(LeaseView::from);
+            let leases = ask!(reach, leases.list_leases, ListLeasesRequest {})?
+                .leases
+                .into_iter()
+                .map(LeaseView::from);
             context.list(&leases.collect::<Vec<_>>())
         }
         LeaseCommand::Renew { lease } => {
             let request = RenewLeaseRequest { lease };
-            let renewed = reach.call(async |attempt| {
-                attempt
-                    .leases()
-                    .renew_lease(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(LeaseView::from(renewed.await?))
+            let renewed = ask!(reach, leases.renew_lease, request.clone())?;
+            context.one(LeaseView::from(renewed))
         }
         LeaseCommand::End { lease, change } => {
             let request = EndLeaseRequest {
                 lease,
                 request_id: change.id(),
             };
-            let ended = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .leases()
-                    .end_lease(attempt.request(request.clone()))
-                    .await
-            });
-            let view = EndedLeaseView::from(ended.await?);
+            let ended = change!(reach, leases.end_lease, request)?;
+            let view = EndedLeaseView::from(ended);
             if context.for_people() {
                 return context.say(view.text());
             }

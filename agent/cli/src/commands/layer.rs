@@ -7,7 +7,7 @@ use builder::{
     upload::{self, LocalFile},
     work::{Work, about, refused},
 };
-use client::{failure::Failure, progress::Progress, reach::Reach};
+use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
 use container::application;
 use domain::names;
 use guest::container::BUSYBOX;
@@ -35,9 +35,12 @@ use crate::{
 const MAX_INDEX: usize = 1 << 30;
 
 pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), Failure> {
-    let (reach, patient) = (context.reach()?, context.reach_for(COPIED_WITHIN)?);
+    let reach = context.reach()?;
+    let transfer_reach = context.reach_for(COPIED_WITHIN)?;
     match command {
-        LayerCommand::Build(args) => context.one(interruptible(build(&patient, args)).await?),
+        LayerCommand::Build(args) => {
+            context.one(interruptible(build(&transfer_reach, args)).await?)
+        }
         LayerCommand::Ls => {
             let all = image::list(&reach, true).await?.into_iter();
             context.list(&all.map(LayerView::from).collect::<Vec<_>>())
@@ -46,7 +49,8 @@ pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), 
             context.show(&LayerView::from(image::get(&reach, layer, true).await?))
         }
         LayerCommand::Diff { old, new } => {
-            let (old, new) = (index(&patient, old).await?, index(&patient, new).await?);
+            let old = index(&transfer_reach, old).await?;
+            let new = index(&transfer_reach, new).await?;
             let all = application::compare(&old, &new)
                 .map_err(|error| about("a list of files is damaged", &refused(error)))?;
             context.list(
@@ -55,6 +59,7 @@ pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), 
                     .collect::<Vec<_>>(),
             )
         }
+
         LayerCommand::Mount { vm, layers, change } => {
             context.list(&set(&reach, vm, stacked(layers), change).await?)
         }
@@ -65,10 +70,11 @@ pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), 
             };
             context.list(&set(&reach, vm, vec![none], change).await?)
         }
+
         LayerCommand::Replicate { layer, replicas } => {
             let progress = Progress::spinner(format!("copying {layer}"));
             let id = image::get(&reach, layer, true).await?.id;
-            let copied = image::replicate(&patient, id, Vec::new(), replicas).await?;
+            let copied = image::replicate(&transfer_reach, id, Vec::new(), replicas).await?;
             drop(progress);
             context.one(LayerView::from(copied))
         }
@@ -81,7 +87,8 @@ pub(crate) async fn run(context: &Context, command: LayerCommand) -> Result<(), 
 
 async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
     names::check_name("name", &args.name).map_err(refused)?;
-    let (work, owner) = (Work::new()?, args.chown);
+    let work = Work::new()?;
+    let owner = args.chown;
     let folder = match args.from {
         Some((vm, path)) => {
             let copied = download(&work, &RunningVm::new(reach, vm.clone()), &path).await;
@@ -91,10 +98,12 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
         }
         None => args.folder.unwrap_or_default(),
     };
+
     let layer = work.run("building the layer", move |scratch| {
         application::build(scratch, &folder, owner)
     });
     let file = LocalFile::check(ImageFileKind::Layer, &layer.await?).await?;
+
     let header = ImportImageHeader {
         name: args.name,
         owner: args.owner.owner,
@@ -104,7 +113,8 @@ async fn build(reach: &Reach, args: BuildArgs) -> Result<LayerView, Failure> {
     Ok(ImageView::from(upload::send(reach, &header, &[file]).await?).into())
 }
 
-/// Copies a folder out of a guest. Unlike `cp`, keeps links that point out of it, such as those of a Python environment.
+/// Copies a folder out of a guest. Unlike `cp`, keeps links that point out of it, such as those of a Python
+/// environment.
 async fn download(work: &Work, machine: &RunningVm<'_>, path: &str) -> Result<PathBuf, Failure> {
     let (archive, _) = work.scratch().create()?;
     let mut keep = |bytes: &[u8]| work.scratch().append(&archive, bytes);
@@ -125,13 +135,9 @@ async fn download(work: &Work, machine: &RunningVm<'_>, path: &str) -> Result<Pa
 
 async fn index(reach: &Reach, layer: String) -> Result<Vec<u8>, Failure> {
     let request = ReadLayerIndexRequest { layer };
-    let opened = reach.call(async |attempt| {
-        attempt
-            .layers()
-            .read_layer_index(attempt.request(request.clone()))
-            .await
-    });
-    let (mut parts, mut index) = (opened.await?, Vec::new());
+    let opened = ask!(reach, layers.read_layer_index, request.clone())?;
+    let mut parts = opened;
+    let mut index = Vec::new();
     while let Some(part) = parts.message().await? {
         index.extend_from_slice(&part.chunk);
         if index.len() > MAX_INDEX {
@@ -157,16 +163,6 @@ async fn set(
         layers,
         request_id: change.id(),
     };
-    let changed = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .layers()
-            .set_layers(attempt.request(request.clone()))
-            .await
-    });
-    Ok(changed
-        .await?
-        .layers
-        .into_iter()
-        .map(MountView::from)
-        .collect())
+    let changed = change!(reach, layers.set_layers, request)?;
+    Ok(changed.layers.into_iter().map(MountView::from).collect())
 }

@@ -12,11 +12,7 @@ use crate::{
     map::shown::{Shown, ended_with, items_failed},
     views::map::MapView,
 };
-use client::{
-    failure::Failure,
-    reach::Reach,
-    retry::{CallFailure, classify},
-};
+use client::{ask, change, failure::Failure, reach::Reach, retry::classify};
 
 /// Pause before another agent is asked after a stream broke.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -36,11 +32,8 @@ pub(crate) async fn run(context: &Context, command: MapsCommand) -> Result<(), F
                 map,
                 request_id: change.id(),
             };
-            let cancelled = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.maps().cancel_map(request).await
-            });
-            context.one(MapView::from(cancelled.await?))
+            let cancelled = change!(reach, maps.cancel_map, request)?;
+            context.one(MapView::from(cancelled))
         }
         MapsCommand::Rm {
             maps,
@@ -53,11 +46,7 @@ pub(crate) async fn run(context: &Context, command: MapsCommand) -> Result<(), F
                     force,
                     request_id: change.id_of(index, maps.len()),
                 };
-                let deleted = reach.change(&request.request_id, async |attempt| {
-                    let request = attempt.request(request.clone());
-                    attempt.maps().delete_map(request).await
-                });
-                deleted.await?;
+                change!(reach, maps.delete_map, request)?;
                 if context.for_people() {
                     context.say(format_args!("{map} deleted"))?;
                 }
@@ -69,11 +58,7 @@ pub(crate) async fn run(context: &Context, command: MapsCommand) -> Result<(), F
 
 async fn get(reach: &Reach, map: String) -> Result<Map, Failure> {
     let request = GetMapRequest { map };
-    let shown = reach.call(async |attempt| {
-        let request = attempt.request(request.clone());
-        attempt.maps().get_map(request).await
-    });
-    shown.await
+    ask!(reach, maps.get_map, request.clone())
 }
 
 /// Prints the results of a map from the first on, and returns the exit code that `map` would have.
@@ -104,7 +89,8 @@ async fn wait(context: &Context, reach: &Reach, map: String) -> Result<(), Failu
     context.one(MapView::from(ended.clone()))?;
     went_well(&ended)?;
     if ended.failed > 0 {
-        let (failed, count) = (ended.failed as usize, ended.count as usize);
+        let failed = ended.failed as usize;
+        let count = ended.count as usize;
         return Err(items_failed(failed, count, &ended.first_failure));
     }
     ended_with(ended.reduced.and_then(|one| one.exit_code).unwrap_or(0))
@@ -130,13 +116,12 @@ fn went_well(map: &Map) -> Result<(), Failure> {
 
 /// Returns the time from the creation of the map to its end.
 fn took(map: &Map) -> Duration {
-    let millis = |time: Option<prost_types::Timestamp>| {
-        time.map_or(0, |time| {
-            time.seconds * 1_000 + i64::from(time.nanos) / 1_000_000
-        })
-    };
-    let took = millis(map.ended_at) - millis(map.created_at);
+    let took = map.ended_at.map_or(0, epoch_millis) - map.created_at.map_or(0, epoch_millis);
     Duration::from_millis(u64::try_from(took).unwrap_or_default())
+}
+
+fn epoch_millis(time: prost_types::Timestamp) -> i64 {
+    time.seconds * 1_000 + i64::from(time.nanos) / 1_000_000
 }
 
 /// Reads results until the map has ended. After a broken stream, continues with another agent from
@@ -153,6 +138,7 @@ async fn follow(
             attempt.maps().read_map(request).await
         });
         let mut parts = begun.await?;
+
         loop {
             match parts.message().await {
                 Ok(Some(part)) => {
@@ -163,17 +149,8 @@ async fn follow(
                     }
                 }
                 Ok(None) => break,
-                Err(status) => match classify(&status) {
-                    CallFailure::Broken | CallFailure::Unavailable | CallFailure::NotConnected => {
-                        break;
-                    }
-                    CallFailure::Distrust
-                    | CallFailure::Pending
-                    | CallFailure::TimedOut
-                    | CallFailure::Final => {
-                        return Err(status.into());
-                    }
-                },
+                Err(status) if classify(&status).is_transient() => break,
+                Err(status) => return Err(status.into()),
             }
         }
         sleep(PAUSE).await;

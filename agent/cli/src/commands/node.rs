@@ -18,66 +18,38 @@ use crate::{
     views::node::{NodeView, RemovedNodeView},
 };
 use client::{
+    ask, change,
     failure::{Failure, FailureKind},
     progress::Progress,
+    reach::Reach,
 };
 
 pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
     match command {
         NodeCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .nodes()
-                    .list_nodes(attempt.request(ListNodesRequest {}))
-                    .await
-            });
-            let nodes: Vec<_> = listed
-                .await?
-                .nodes
-                .into_iter()
-                .map(NodeView::from)
-                .collect();
+            let listed = ask!(reach, nodes.list_nodes, ListNodesRequest {})?;
+            let nodes: Vec<_> = listed.nodes.into_iter().map(NodeView::from).collect();
             context.list(&nodes)
         }
         NodeCommand::Show { node } => {
             let request = GetNodeRequest { node };
-            let shown = reach.call(async |attempt| {
-                attempt
-                    .nodes()
-                    .get_node(attempt.request(request.clone()))
-                    .await
-            });
-            context.show(&NodeView::from(shown.await?))
+            let shown = ask!(reach, nodes.get_node, request.clone())?;
+            context.show(&NodeView::from(shown))
         }
+
         NodeCommand::Label {
             node,
             labels,
             change,
         } => {
-            let (mut set, mut remove) = (BTreeMap::new(), Vec::new());
-            for label in labels {
-                match label {
-                    LabelChange::Set(key, value) => drop(set.insert(key, value)),
-                    LabelChange::Remove(key) => remove.push(key),
-                }
-            }
-            let request = LabelNodeRequest {
-                node,
-                set,
-                remove,
-                request_id: change.id(),
-            };
-            let labelled = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .nodes()
-                    .label_node(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(NodeView::from(labelled.await?))
+            let request = label_request(node, labels, &change);
+            let labelled = change!(reach, nodes.label_node, request)?;
+            context.one(NodeView::from(labelled))
         }
         NodeCommand::Cordon { node, change } => cordon(context, node, false, change).await,
         NodeCommand::Uncordon { node, change } => cordon(context, node, true, change).await,
+
         NodeCommand::Drain {
             node,
             force,
@@ -103,23 +75,44 @@ pub(crate) async fn run(context: &Context, command: NodeCommand) -> Result<(), F
                 force,
                 request_id: change.id(),
             };
-            let _progress = Progress::spinner(format!("removing {}", request.node));
-            let removed = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .nodes()
-                    .delete_node(attempt.request(request.clone()))
-                    .await
-            });
-            let removed = RemovedNodeView::from(removed.await?);
-            if !context.for_people() {
-                return context.data(&removed);
-            }
-            removed
-                .lines()
-                .into_iter()
-                .try_for_each(|line| context.say(line))
+            remove(context, &reach, request).await
         }
     }
+}
+
+fn label_request(node: String, labels: Vec<LabelChange>, change: &Change) -> LabelNodeRequest {
+    let mut set = BTreeMap::new();
+    let mut remove = Vec::new();
+    for label in labels {
+        match label {
+            LabelChange::Set(key, value) => drop(set.insert(key, value)),
+            LabelChange::Remove(key) => remove.push(key),
+        }
+    }
+
+    LabelNodeRequest {
+        node,
+        set,
+        remove,
+        request_id: change.id(),
+    }
+}
+
+async fn remove(
+    context: &Context,
+    reach: &Reach,
+    request: DeleteNodeRequest,
+) -> Result<(), Failure> {
+    let _progress = Progress::spinner(format!("removing {}", request.node));
+    let removed = RemovedNodeView::from(change!(reach, nodes.delete_node, request)?);
+
+    if !context.for_people() {
+        return context.data(&removed);
+    }
+    removed
+        .lines()
+        .into_iter()
+        .try_for_each(|line| context.say(line))
 }
 
 /// Pause between two queries of a draining node.
@@ -127,16 +120,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let drained = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .nodes()
-            .drain_node(attempt.request(request.clone()))
-            .await
-    });
-    let mut node = drained.await?;
+    let mut node = change!(reach, nodes.drain_node, request)?;
     if no_wait {
         return context.one(NodeView::from(node));
     }
+
     // No time limit unless the user gives one.
     let deadline = context
         .global
@@ -156,16 +144,11 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
         let request = GetNodeRequest {
             node: node.id.to_string(),
         };
-        let shown = reach.call(async |attempt| {
-            attempt
-                .nodes()
-                .get_node(attempt.request(request.clone()))
-                .await
-        });
-        node = shown.await?;
+        node = ask!(reach, nodes.get_node, request.clone())?;
         progress.at(u64::from(before.saturating_sub(node.vms)));
     }
     drop(progress);
+
     copy_images(context, &node).await?;
     drained_as(context, NodeView::from(node))
 }
@@ -231,11 +214,6 @@ async fn cordon(
         request_id: change.id(),
     };
     let reach = context.reach()?;
-    let cordoned = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .nodes()
-            .cordon_node(attempt.request(request.clone()))
-            .await
-    });
-    context.one(NodeView::from(cordoned.await?))
+    let cordoned = change!(reach, nodes.cordon_node, request)?;
+    context.one(NodeView::from(cordoned))
 }

@@ -3,7 +3,7 @@
 use proto::v1::{CancelOperationRequest, GetOperationRequest};
 
 use crate::{args::watch::OperationCommand, context::Context, views::operation::OperationView};
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: OperationCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
@@ -15,26 +15,16 @@ pub(crate) async fn run(context: &Context, command: OperationCommand) -> Result<
         }
         OperationCommand::Show { operation } => {
             let request = GetOperationRequest { operation };
-            let shown = reach.call(async |attempt| {
-                attempt
-                    .operations()
-                    .get_operation(attempt.request(request.clone()))
-                    .await
-            });
-            context.show(&OperationView::from(shown.await?))
+            let shown = ask!(reach, operations.get_operation, request.clone())?;
+            context.show(&OperationView::from(shown))
         }
         OperationCommand::Cancel { operation, change } => {
             let request = CancelOperationRequest {
                 operation,
                 request_id: change.id(),
             };
-            let cancelled = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .operations()
-                    .cancel_operation(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(OperationView::from(cancelled.await?))
+            let cancelled = change!(reach, operations.cancel_operation, request)?;
+            context.one(OperationView::from(cancelled))
         }
     }
 }

@@ -1,6 +1,6 @@
-//! `fpagent share` and `fpagent quota`: sharing and limits.
+//! `fpagent share`, `unshare` and `quota`: sharing and limits.
 
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 use domain::EVERYONE;
 use proto::v1::{
     DeleteQuotaRequest, GetQuotaRequest, ListQuotasRequest, Quota, SetQuotaRequest, ShareRequest,
@@ -8,12 +8,13 @@ use proto::v1::{
 };
 
 use crate::{
-    args::owner::{QuotaCommand, ShareArgs, Shared},
+    args::owner::{GrantArgs, QuotaCommand, Shared},
     context::Context,
     views::owner::{QuotaView, SharingView},
 };
 
-pub(crate) async fn share(context: &Context, args: ShareArgs) -> Result<(), Failure> {
+/// Shares an object, or with `stop` ends its sharing.
+pub(crate) async fn share(context: &Context, args: GrantArgs, stop: bool) -> Result<(), Failure> {
     let name = args.name.clone();
     let request = ShareRequest {
         object: Some(match args.kind {
@@ -25,17 +26,12 @@ pub(crate) async fn share(context: &Context, args: ShareArgs) -> Result<(), Fail
             everyone if everyone == EVERYONE => With::Everyone(true),
             owner => With::Owner(owner),
         }),
-        stop: args.stop,
+        stop,
         request_id: args.change.id(),
     };
     let reach = context.reach()?;
-    let shared = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .owners()
-            .share(attempt.request(request.clone()))
-            .await
-    });
-    let sharing = SharingView::from(shared.await?.sharing.unwrap_or_default());
+    let shared = change!(reach, owners.share, request)?;
+    let sharing = SharingView::from(shared.sharing.unwrap_or_default());
     if context.for_people() {
         return context.say(format_args!("{name}: {}", sharing.text()));
     }
@@ -60,39 +56,28 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
                 }),
                 request_id: args.change.id(),
             };
-            let set = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.owners().set_quota(request).await
-            });
-            context.one(QuotaView::from(set.await?))
+
+            let set = change!(reach, owners.set_quota, request)?;
+            context.one(QuotaView::from(set))
         }
         QuotaCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                let request = attempt.request(ListQuotasRequest {});
-                attempt.owners().list_quotas(request).await
-            });
-            let quotas = listed.await?.quotas.into_iter();
+            let quotas = ask!(reach, owners.list_quotas, ListQuotasRequest {})?
+                .quotas
+                .into_iter();
             let quotas: Vec<_> = quotas.map(QuotaView::from).collect();
             context.list(&quotas)
         }
         QuotaCommand::Show { owner } => {
             let request = GetQuotaRequest { owner };
-            let shown = reach.call(async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.owners().get_quota(request).await
-            });
-            context.show(&QuotaView::from(shown.await?))
+            let shown = ask!(reach, owners.get_quota, request.clone())?;
+            context.show(&QuotaView::from(shown))
         }
         QuotaCommand::Rm { owner, change } => {
             let request = DeleteQuotaRequest {
                 owner,
                 request_id: change.id(),
             };
-            let deleted = reach.change(&request.request_id, async |attempt| {
-                let request = attempt.request(request.clone());
-                attempt.owners().delete_quota(request).await
-            });
-            deleted.await?;
+            change!(reach, owners.delete_quota, request)?;
             if context.for_people() {
                 return context.say(format_args!("{} has no quota", request.owner));
             }

@@ -57,13 +57,14 @@ fn continue_alone(
     args: &RecoverArgs,
     node: &mut StoppedNode,
 ) -> Result<(), Failure> {
-    let held = node.inspect()?;
-    let view = HeldView::new(&node.identity, &held);
-    let may = node.may_continue_alone(&held);
-    if let (Ok(()), true) = (&may, args.yes) {
-        let incarnation = node.continue_alone(&held)?;
+    let stored = node.inspect()?;
+    let view = HeldView::new(&node.identity, &stored);
+    let allowed = node.may_continue_alone(&stored);
+
+    if let (Ok(()), true) = (&allowed, args.yes) {
+        let incarnation = node.continue_alone(&stored)?;
         if !context.for_people() {
-            return tell(context, Some(&view), true, incarnation);
+            return print_data(context, Some(&view), true, incarnation);
         }
         context.lines(&view.lines())?;
         context.say(format_args!(
@@ -73,15 +74,16 @@ fn continue_alone(
         say_what_is_next(context, &args.data_dir, incarnation)?;
         return context.say("  let others join      fpagent token create");
     }
+
     if !context.for_people() {
-        tell(context, Some(&view), false, node.identity.incarnation)?;
+        print_data(context, Some(&view), false, node.identity.incarnation)?;
     } else {
         context.lines(&view.lines())?;
-        if may.is_ok() {
+        if allowed.is_ok() {
             context.say(format_args!("\n{}", WARNING.replace("NODE", &view.name)))?;
         }
     }
-    may?;
+    allowed?;
     Err(Failure::refused(
         format!("{} would become the only voter", view.name),
         NOT_DONE,
@@ -104,35 +106,38 @@ fn follow(
     incarnation: Ulid,
 ) -> Result<(), Failure> {
     // Only for the output: a node whose log cannot be read may follow, too.
-    let looked = node.inspect();
-    let view = looked
+    let stored = node.inspect();
+    let view = stored
         .as_ref()
         .ok()
-        .map(|held| HeldView::new(&node.identity, held));
+        .map(|stored| HeldView::new(&node.identity, stored));
     let name = node.identity.name.clone();
     if context.for_people() {
-        match (&view, looked) {
+        match (&view, stored) {
             (Some(view), _) => context.lines(&view.lines())?,
             (None, Err(error)) => context.say(Failure::from(error).message())?,
             (None, Ok(_)) => {}
         }
     }
+
     if !args.yes {
-        match context.for_people() {
-            true => context.say(format_args!(
+        if context.for_people() {
+            context.say(format_args!(
                 "\nWith --yes, {name} follows the incarnation {incarnation}. Changes that only its own log has are \
                  lost.\nIts VMs stay, even those that the cluster does not know."
-            ))?,
-            false => tell(context, view.as_ref(), false, node.identity.incarnation)?,
+            ))?
+        } else {
+            print_data(context, view.as_ref(), false, node.identity.incarnation)?
         }
         return Err(Failure::refused(
             format!("{name} would follow {incarnation}"),
             NOT_DONE,
         ));
     }
+
     node.follow(incarnation)?;
     if !context.for_people() {
-        return tell(context, view.as_ref(), true, incarnation);
+        return print_data(context, view.as_ref(), true, incarnation);
     }
     context.say(format_args!(
         "\n{name} follows the incarnation {incarnation}."
@@ -143,7 +148,7 @@ fn follow(
     ))
 }
 
-fn tell(
+fn print_data(
     context: &Context,
     had: Option<&HeldView>,
     done: bool,

@@ -35,13 +35,14 @@ struct Restored<'a> {
 pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
     let (backup, size) = load(&args.file)?;
     let view = BackupView::new(&backup, size);
-    let users = match args.keep_certificates {
-        true => Users::Keep,
-        false => Users::Revoke,
+    let users = if args.keep_certificates {
+        Users::Keep
+    } else {
+        Users::Revoke
     };
     let data = DataDir::new(&args.data_dir);
     match (data.identity()?, &args.name) {
-        (Some(_), None) => here(context, &args, data, &backup, &view, users),
+        (Some(_), None) => on_existing_node(context, &args, data, &backup, &view, users),
         (Some(identity), Some(_)) => Err(Failure::usage(
             format!(
                 "{} holds the node {} already",
@@ -50,7 +51,7 @@ pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
             ),
             "leave out --name and --listen to restore the state there, or choose another --data-dir",
         )),
-        (None, Some(_)) => anew(context, &args, data, &backup, &view, users),
+        (None, Some(_)) => on_new_node(context, &args, data, &backup, &view, users),
         (None, None) => Err(Failure::usage(
             format!("{} holds no node", args.data_dir.display()),
             "give --name and --listen for a new node, or the --data-dir of an existing one",
@@ -59,7 +60,7 @@ pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
 }
 
 /// Restores the state in the directory of an existing node.
-fn here(
+fn on_existing_node(
     context: &Context,
     args: &RestoreArgs,
     data: DataDir,
@@ -68,23 +69,24 @@ fn here(
     users: Users,
 ) -> Result<(), Failure> {
     let mut node = StoppedNode::open(data)?;
-    let (id, name) = (node.identity.node, node.identity.name.clone());
+    let id = node.identity.node;
+    let name = node.identity.name.clone();
     if !args.yes {
-        match context.for_people() {
-            true => {
-                context.lines(&view.lines())?;
-                context.say(format_args!("\n{}", WARNING.replace("NODE", &name)))?;
-            }
-            false => tell(context, view, false, id, &name, node.identity.incarnation)?,
+        if context.for_people() {
+            context.lines(&view.lines())?;
+            context.say(format_args!("\n{}", WARNING.replace("NODE", &name)))?;
+        } else {
+            print_data(context, view, false, id, &name, node.identity.incarnation)?
         }
         return Err(Failure::refused(
             format!("{name} would be restored to this state"),
             "nothing was changed; read the above, and add --yes to do it",
         ));
     }
+
     let incarnation = node.restore(backup, users)?;
     if !context.for_people() {
-        return tell(context, view, true, id, &name, incarnation);
+        return print_data(context, view, true, id, &name, incarnation);
     }
     context.lines(&view.lines())?;
     context.say(format_args!(
@@ -100,7 +102,7 @@ With --yes, NODE continues from this backup as the only voter of the cluster. It
   backup are shown as failed. The current log stays in the data directory, unused.";
 
 /// Restores the state on a new node, in an empty directory.
-fn anew(
+fn on_new_node(
     context: &Context,
     args: &RestoreArgs,
     data: DataDir,
@@ -119,16 +121,20 @@ fn anew(
         name: node.name,
         listen: node.listen,
     };
+
     let authority = authority(args, backup)?;
     let known = match &args.authority {
         Some(certs) => Known::load(certs)?,
         None => None,
     };
+
     data.check(None, &new.name)?;
     let identity = offline::restore_new(&data, new, backup, authority, known, users)?;
+
     if !context.for_people() {
-        let (id, name) = (identity.node, &identity.name);
-        return tell(context, view, true, id, name, identity.incarnation);
+        let id = identity.node;
+        let name = &identity.name;
+        return print_data(context, view, true, id, name, identity.incarnation);
     }
     context.lines(&view.lines())?;
     context.say(format_args!(
@@ -173,7 +179,7 @@ fn say_what_is_next(
     }
 }
 
-fn tell(
+fn print_data(
     context: &Context,
     backup: &BackupView,
     done: bool,

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 use proto::v1::{CreateSecretRequest, DeleteSecretRequest, ListSecretsRequest};
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
@@ -25,35 +25,26 @@ pub(super) async fn run(context: &Context, command: SecretCommand) -> Result<(),
             owner,
             change,
         } => {
-            let unreadable =
-                |error| Failure::refused(format!("cannot read the secret: {error}"), "");
+            let value = read(file.as_deref()).map_err(|error| {
+                Failure::refused(format!("cannot read the secret: {error}"), "")
+            })?;
+
             let request = CreateSecretRequest {
-                value: read(file.as_deref()).map_err(unreadable)?,
+                value,
                 name,
                 replace,
                 labels: Default::default(),
                 owner: owner.owner,
                 request_id: change.id(),
             };
-            let created = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .egress()
-                    .create_secret(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(SecretView::from(created.await?))
+            let created = change!(reach, egress.create_secret, request)?;
+            context.one(SecretView::from(created))
         }
         SecretCommand::Ls { owner } => {
             let request = ListSecretsRequest { owner: owner.owner };
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .egress()
-                    .list_secrets(attempt.request(request.clone()))
-                    .await
-            });
+            let listed = ask!(reach, egress.list_secrets, request.clone())?;
             context.list(
                 &listed
-                    .await?
                     .secrets
                     .into_iter()
                     .map(SecretView::from)
@@ -70,18 +61,12 @@ pub(super) async fn run(context: &Context, command: SecretCommand) -> Result<(),
                 owner: owner.owner,
                 request_id: change.id(),
             };
-            let deleted = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .egress()
-                    .delete_secret(attempt.request(request.clone()))
-                    .await
-            });
-            deleted.await?;
-            match context.for_people() {
-                true => context.say(format_args!("{} deleted", request.name)),
-                false => {
-                    context.data(&serde_json::json!({ "name": request.name, "deleted": true }))
-                }
+            change!(reach, egress.delete_secret, request)?;
+
+            if context.for_people() {
+                context.say(format_args!("{} deleted", request.name))
+            } else {
+                context.data(&serde_json::json!({ "name": request.name, "deleted": true }))
             }
         }
     }

@@ -6,7 +6,7 @@ use proto::v1::{
 };
 
 use crate::{args::snapshot::SnapshotCommand, context::Context, views::snapshot::SnapshotView};
-use client::{failure::Failure, progress::Progress, reach::Reach};
+use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
 
 pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
@@ -35,16 +35,12 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 message: message.unwrap_or_default(),
                 request_id: change.id(),
             };
-            let created = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .snapshots()
-                    .create_snapshot(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(SnapshotView::from(created.await?))
+            let created = change!(reach, snapshots.create_snapshot, request)?;
+            context.one(SnapshotView::from(created))
         }
         SnapshotCommand::Export(args) => super::archive::export(context, args).await,
         SnapshotCommand::Import(args) => super::archive::import(context, args).await,
+
         SnapshotCommand::Ls { all } => {
             let listed = reach.call(async |attempt| attempt.list_snapshots::<SnapshotView>().await);
             context.list_with_cache(listed.await?, all, |snapshot| {
@@ -53,14 +49,10 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         }
         SnapshotCommand::Show { snapshot } => {
             let request = GetSnapshotRequest { snapshot };
-            let shown = reach.call(async |attempt| {
-                attempt
-                    .snapshots()
-                    .get_snapshot(attempt.request(request.clone()))
-                    .await
-            });
-            context.show(&SnapshotView::from(shown.await?))
+            let shown = ask!(reach, snapshots.get_snapshot, request.clone())?;
+            context.show(&SnapshotView::from(shown))
         }
+
         SnapshotCommand::Tag {
             snapshot,
             name,
@@ -71,13 +63,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 name,
                 request_id: change.id(),
             };
-            let tagged = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .snapshots()
-                    .tag_snapshot(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(SnapshotView::from(tagged.await?))
+            let tagged = change!(reach, snapshots.tag_snapshot, request)?;
+            context.one(SnapshotView::from(tagged))
         }
         SnapshotCommand::Ready {
             snapshot,
@@ -89,13 +76,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 count,
                 request_id: change.id(),
             };
-            let warmed = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .snapshots()
-                    .warm_snapshot(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(SnapshotView::from(warmed.await?))
+            let warmed = change!(reach, snapshots.warm_snapshot, request)?;
+            context.one(SnapshotView::from(warmed))
         }
         SnapshotCommand::Replicate {
             snapshot,
@@ -110,13 +92,8 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
                 wait,
                 request_id: change.id(),
             };
-            let replicated = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .snapshots()
-                    .replicate_snapshot(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(SnapshotView::from(replicated.await?))
+            let replicated = change!(reach, snapshots.replicate_snapshot, request)?;
+            context.one(SnapshotView::from(replicated))
         }
         SnapshotCommand::Rm { snapshots, change } => {
             let count = snapshots.len();
@@ -139,18 +116,14 @@ async fn remove(
         snapshot,
         request_id,
     };
-    let deleted = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .snapshots()
-            .delete_snapshot(attempt.request(request.clone()))
-            .await
-    });
-    let completed = deleted.await?.completed;
+    let completed = change!(reach, snapshots.delete_snapshot, request)?.completed;
     drop(progress);
+
     if context.for_people() {
-        let rest = match completed {
-            true => "",
-            false => "; its node removes the rest when it is back",
+        let rest = if completed {
+            ""
+        } else {
+            "; its node removes the rest when it is back"
         };
         return context.say(format_args!("{} deleted{rest}", request.snapshot));
     }

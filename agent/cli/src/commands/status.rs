@@ -3,17 +3,12 @@
 use proto::v1::GetStatusRequest;
 
 use crate::{context::Context, views::cluster::StatusView};
-use client::failure::Failure;
+use client::{ask, failure::Failure};
 
 pub(crate) async fn status(context: &Context) -> Result<(), Failure> {
     let reach = context.reach()?;
-    let answer = reach.call(async |attempt| {
-        attempt
-            .cluster()
-            .get_status(attempt.request(GetStatusRequest {}))
-            .await
-    });
-    let status = StatusView::from(answer.await?);
+    let answer = ask!(reach, cluster.get_status, GetStatusRequest {})?;
+    let status = StatusView::from(answer);
     if !context.for_people() {
         return context.data(&status);
     }

@@ -52,11 +52,13 @@ pub(super) async fn run(context: &Context, command: TemplateCommand) -> Result<(
                     owner: owner.into()
                 }
             )?;
-            match context.for_people() {
-                true => context.say(format_args!("{template} deleted")),
-                false => context.data(&json!({ "name": template, "deleted": true })),
+            if context.for_people() {
+                context.say(format_args!("{template} deleted"))
+            } else {
+                context.data(&json!({ "name": template, "deleted": true }))
             }
         }
+
         TemplateCommand::Builds => {
             let builds = ask!(reach, templates.list_builds, ListBuildsRequest {})?.builds;
             context.list(&builds.into_iter().map(BuildView::from).collect::<Vec<_>>())
@@ -85,7 +87,9 @@ async fn logs(
     loop {
         let read = ask!(reach, templates.read_build, request.clone())?;
         let build = read.build.unwrap_or_default();
-        (request.build, request.offset) = (build.id, request.offset + read.lines.len() as u32);
+        request.build = build.id;
+        request.offset += read.lines.len() as u32;
+
         let lines = read
             .lines
             .iter()
@@ -93,6 +97,7 @@ async fn logs(
         context.stream(lines, |line| {
             line["text"].as_str().unwrap_or_default().to_owned()
         })?;
+
         if !read.lines.is_empty() {
             continue;
         }

@@ -7,7 +7,7 @@ use crate::{
     context::Context,
     views::cluster::{NewTokenView, TokenView},
 };
-use client::failure::Failure;
+use client::{ask, change, failure::Failure};
 
 pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), Failure> {
     let reach = context.reach()?;
@@ -18,14 +18,9 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
                 ttl_seconds: ttl.as_secs().max(1),
                 request_id: change.id(),
             };
-            let id = &request.request_id;
-            let created = reach.change(id, async |attempt| {
-                attempt
-                    .cluster()
-                    .create_token(attempt.request(request.clone()))
-                    .await
-            });
-            let token = NewTokenView::from(created.await?);
+
+            let created = change!(reach, cluster.create_token, request)?;
+            let token = NewTokenView::from(created);
             // Print only the token, so that scripts can use the output directly.
             if context.for_people() {
                 context.say(&token.token)
@@ -34,18 +29,8 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
             }
         }
         TokenCommand::Ls => {
-            let listed = reach.call(async |attempt| {
-                attempt
-                    .cluster()
-                    .list_tokens(attempt.request(ListTokensRequest {}))
-                    .await
-            });
-            let tokens: Vec<_> = listed
-                .await?
-                .tokens
-                .into_iter()
-                .map(TokenView::from)
-                .collect();
+            let listed = ask!(reach, cluster.list_tokens, ListTokensRequest {})?;
+            let tokens: Vec<_> = listed.tokens.into_iter().map(TokenView::from).collect();
             context.list(&tokens)
         }
         TokenCommand::Revoke { id, change } => {
@@ -53,13 +38,7 @@ pub(crate) async fn run(context: &Context, command: TokenCommand) -> Result<(), 
                 id,
                 request_id: change.id(),
             };
-            let revoked = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .cluster()
-                    .revoke_token(attempt.request(request.clone()))
-                    .await
-            });
-            revoked.await?;
+            change!(reach, cluster.revoke_token, request)?;
             if context.for_people() {
                 return context.say(format_args!("{} revoked", request.id));
             }

@@ -44,22 +44,22 @@ pub(super) async fn run(context: &Context) -> Result<(), Failure> {
     }
     let reach = context.reach_for(context.global.timeout.unwrap_or(TIMEOUT))?;
     let frame = read(&reach).await?;
-    match io::stdin().is_terminal() && io::stdout().is_terminal() {
-        true => interruptible(watch(&reach, frame)).await,
-        false => context.say(format_args!("{}\n{}", frame.hosts, frame.tree.trim_end())),
+    if io::stdin().is_terminal() && io::stdout().is_terminal() {
+        interruptible(watch(&reach, frame)).await
+    } else {
+        context.say(format_args!("{}\n{}", frame.hosts, frame.tree.trim_end()))
     }
 }
 
 async fn read(reach: &Reach) -> Result<Frame, Failure> {
-    let (nodes, mut hosts) = (
-        ask!(reach, nodes.list_nodes, ListNodesRequest {})?.nodes,
-        Vec::new(),
-    );
+    let nodes = ask!(reach, nodes.list_nodes, ListNodesRequest {})?.nodes;
+    let mut hosts = Vec::new();
     table(
         &mut hosts,
         &["HOST", "STATE", "VMS", "QUEUE", "MEMORY", "DISK FREE"],
         nodes.into_iter().map(host).collect(),
     )?;
+
     let mut tree = draw(&forest(reach).await?.whole(), LinePieces::for_locale());
     if tree.is_empty() {
         tree += "There are no VMs yet: see `fpagent vm create --help`.";
@@ -96,16 +96,15 @@ fn host(node: Node) -> Vec<String> {
 }
 
 async fn watch(reach: &Reach, mut frame: Frame) -> Result<(), Failure> {
-    let (_screen, mut keys, mut resized) = (
-        FullScreen::enter()?,
-        terminal::input(),
-        signal(SignalKind::window_change())?,
-    );
+    let _screen = FullScreen::enter()?;
+    let mut keys = terminal::input();
+    let mut resized = signal(SignalKind::window_change())?;
     let mut frames = pin!(stream::repeat(()).then(|()| async {
         sleep(INTERVAL).await;
         read(reach).await
     }));
-    let (mut first, mut problem) = (0, None);
+    let mut first = 0;
+    let mut problem = None;
     loop {
         let page = paint(&frame, &mut first, problem.as_deref())?;
         tokio::select! {
@@ -139,7 +138,8 @@ fn scrolled(first: usize, key: &[u8], page: usize) -> usize {
 /// if they would take more than half of the screen.
 fn paint(frame: &Frame, first: &mut usize, problem: Option<&str>) -> io::Result<usize> {
     let (rows, columns) = terminal::size();
-    let (rows, columns) = (rows as usize - 1, columns as usize);
+    let rows = rows as usize - 1;
+    let columns = columns as usize;
     let all: Vec<&str> = frame
         .hosts
         .lines()
@@ -150,6 +150,7 @@ fn paint(frame: &Frame, first: &mut usize, problem: Option<&str>) -> io::Result<
     let (fixed, rest) = all.split_at(if head <= rows / 2 { head } else { 0 });
     let page = rows - fixed.len();
     *first = rest.len().saturating_sub(page).min(*first);
+
     let mut text = "\x1b[H".to_owned();
     for line in fixed
         .iter()
@@ -159,6 +160,7 @@ fn paint(frame: &Frame, first: &mut usize, problem: Option<&str>) -> io::Result<
     {
         text += &format!("{line:columns$.columns$}\r\n");
     }
+
     let help = format!(
         "lines {}-{} of {}   arrows scroll   q quits",
         *first + 1,

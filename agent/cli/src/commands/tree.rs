@@ -12,7 +12,7 @@ use crate::{
     tree::{Forest, LinePieces, RootError, draw},
     views::{snapshot::SnapshotView, vm::VmView},
 };
-use client::{failure::Failure, reach::Reach};
+use client::{ask, failure::Failure, reach::Reach};
 
 pub(super) async fn forest(reach: &Reach) -> Result<Forest, Failure> {
     let vms = reach.call(async |attempt| attempt.list_vms::<VmView>().await);
@@ -28,9 +28,10 @@ pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure
     let (trees, one) = match &args.root {
         Some(root) => {
             // With a single owner, no name can be ambiguous between owners.
-            let own = match forest.owners() > 1 {
-                true => own(&reach).await?,
-                false => String::new(),
+            let own = if forest.owners() > 1 {
+                own(&reach).await?
+            } else {
+                String::new()
             };
             (vec![forest.below(root, &own)?], true)
         }
@@ -51,11 +52,8 @@ pub(crate) async fn run(context: &Context, args: TreeArgs) -> Result<(), Failure
 
 /// Returns the caller's owner, whose objects come first when a bare name matches several.
 async fn own(reach: &Reach) -> Result<String, Failure> {
-    let quota = reach.call(async |attempt| {
-        let request = attempt.request(GetQuotaRequest::default());
-        attempt.owners().get_quota(request).await
-    });
-    Ok(quota.await?.owner)
+    let quota = ask!(reach, owners.get_quota, GetQuotaRequest::default())?;
+    Ok(quota.owner)
 }
 
 impl From<RootError> for Failure {

@@ -2,9 +2,9 @@
 
 use futures::{StreamExt as _, stream};
 use proto::v1::{
-    CreateVmRequest, DeleteVmRequest, Firmware, GetImageRequest, GetVmRequest, MoveVmRequest,
-    OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest, ResizeVmRequest,
-    SetVmPowerRequest, SuspendVmRequest,
+    CreateVmRequest, DeleteVmRequest, DeleteVmResponse, Firmware, GetImageRequest, GetVmRequest,
+    MoveVmRequest, OnHostLoss, PowerAction, ProtectVmRequest, Reason, ResetVmRequest,
+    ResizeVmRequest, SetVmPowerRequest, SuspendVmRequest,
 };
 use serde::Serialize;
 
@@ -20,7 +20,7 @@ use crate::{
     output::Row,
     views::vm::VmView,
 };
-use client::{failure::Failure, progress::Progress, reach::Reach};
+use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
 
 /// Number of VMs that are deleted in parallel. Each deletion waits until the VM's host has removed
 /// its files.
@@ -29,42 +29,28 @@ const REMOVED_AT_ONCE: usize = 256;
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
     match command {
         VmCommand::Create(args) => create(context, *args).await,
-        VmCommand::Ls => {
-            let reach = context.reach()?;
-            let listed = reach.call(async |attempt| attempt.list_vms::<VmView>().await);
-            match listed.await {
-                Ok(all) => context.list(&all),
-                Err(failure) if failure.reason == Reason::NoQuorum => {
-                    let here = reach
-                        .call(async |attempt| attempt.list_local_vms::<VmView>().await)
-                        .await?;
-                    context.list(&here)?;
-                    Err(failure.and("only this node's VMs are listed, as the node knows them"))
-                }
-                Err(failure) => Err(failure),
-            }
-        }
+        VmCommand::Ls => list(context).await,
         VmCommand::Show { vm } => {
             let request = GetVmRequest { vm };
             let reach = context.reach()?;
-            let shown = reach
-                .call(async |attempt| attempt.vms().get_vm(attempt.request(request.clone())).await);
-            context.show(&VmView::from(shown.await?))
+            let shown = ask!(reach, vms.get_vm, request.clone())?;
+            context.show(&VmView::from(shown))
         }
         VmCommand::Expose(args) => super::gateway::expose(context, args).await,
         VmCommand::Sleep(args) => super::gateway::sleep(context, args).await,
         VmCommand::Egress(args) => super::egress::policy(context, args).await,
         VmCommand::Connections(args) => super::egress::connections(context, args).await,
         VmCommand::Wait(args) => super::wait::run(context, args).await,
+
         VmCommand::Start(args) => power(context, args, PowerAction::Start, "starting").await,
-        VmCommand::Stop {
-            power: args,
-            force: false,
-        } => power(context, args, PowerAction::Stop, "stopping").await,
-        VmCommand::Stop {
-            power: args,
-            force: true,
-        } => power(context, args, PowerAction::ForceStop, "stopping").await,
+        VmCommand::Stop { power: args, force } => {
+            let action = if force {
+                PowerAction::ForceStop
+            } else {
+                PowerAction::Stop
+            };
+            power(context, args, action, "stopping").await
+        }
         VmCommand::Pause(args) => power(context, args, PowerAction::Pause, "pausing").await,
         VmCommand::Resume { power: args, queue } => {
             power_queued(
@@ -77,6 +63,7 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             .await
         }
         VmCommand::Restart(args) => power(context, args, PowerAction::Restart, "restarting").await,
+
         VmCommand::Reset {
             vm,
             to,
@@ -99,21 +86,7 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             };
             resize(context, request).await
         }
-        VmCommand::Suspend { vm, change } => {
-            let _progress = Progress::spinner(format!("suspending {vm}"));
-            let request = SuspendVmRequest {
-                vm,
-                request_id: change.id(),
-            };
-            let reach = context.reach()?;
-            let suspended = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .vms()
-                    .suspend_vm(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(VmView::from(suspended.await?))
-        }
+        VmCommand::Suspend { vm, change } => suspend(context, vm, &change).await,
         VmCommand::Move { vm, node, change } => {
             let request = MoveVmRequest {
                 vm,
@@ -137,29 +110,45 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
                 request_id: change.id(),
             };
             let reach = context.reach()?;
-            let protected = reach.change(&request.request_id, async |attempt| {
-                attempt
-                    .vms()
-                    .protect_vm(attempt.request(request.clone()))
-                    .await
-            });
-            context.one(VmView::from(protected.await?))
+            let protected = change!(reach, vms.protect_vm, request)?;
+            context.one(VmView::from(protected))
         }
         VmCommand::Rm { vms, force, change } => remove(context, vms, force, &change).await,
     }
 }
 
+/// Lists all VMs. Without a quorum, lists those of the answering node, and fails.
+async fn list(context: &Context) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let listed = reach.call(async |attempt| attempt.list_vms::<VmView>().await);
+    match listed.await {
+        Ok(all) => context.list(&all),
+        Err(failure) if failure.reason == Reason::NoQuorum => {
+            let local = reach.call(async |attempt| attempt.list_local_vms::<VmView>().await);
+            context.list(&local.await?)?;
+            Err(failure.and("only this node's VMs are listed, as the node knows them"))
+        }
+        Err(failure) => Err(failure),
+    }
+}
+
+async fn suspend(context: &Context, vm: String, change: &Change) -> Result<(), Failure> {
+    let _progress = Progress::spinner(format!("suspending {vm}"));
+    let request = SuspendVmRequest {
+        vm,
+        request_id: change.id(),
+    };
+    let reach = context.reach()?;
+    let suspended = change!(reach, vms.suspend_vm, request)?;
+    context.one(VmView::from(suspended))
+}
+
 async fn resize(context: &Context, request: ResizeVmRequest) -> Result<(), Failure> {
     let progress = Progress::spinner(format!("resizing {}", request.vm));
     let reach = context.reach()?;
-    let resized = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .resize_vm(attempt.request(request.clone()))
-            .await
-    });
-    let resized = resized.await?;
+    let resized = change!(reach, vms.resize_vm, request)?;
     drop(progress);
+
     context.one(VmView::from(resized.vm.unwrap_or_default()))?;
     match resized.file_system_problem.as_str() {
         "" => Ok(()),
@@ -181,6 +170,7 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
         never = boot_progress::show(context, &request.name, &text, &progress), if shows_console => match never {},
     };
     drop(progress);
+
     for warning in created.warnings.iter().filter(|_| request.wait) {
         eprintln!("warning: {}: {warning}", created.name);
     }
@@ -198,13 +188,8 @@ async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
 async fn send_create(context: &Context, request: &CreateVmRequest) -> Result<VmView, Failure> {
     loop {
         let reach = context.reach_queued(request.queue_ms)?;
-        let created = reach.change(&request.request_id, async |attempt| {
-            attempt
-                .vms()
-                .create_vm(attempt.request(request.clone()))
-                .await
-        });
-        match created.await {
+        let created = change!(reach, vms.create_vm, request);
+        match created {
             // A distribution takes longer than the default time limit, and the boot has a limit of its own. The request
             // has an id, so it is safe to repeat.
             Err(failure)
@@ -221,13 +206,8 @@ async fn boots_from_disk(reach: &Reach, image: &str) -> Result<bool, Failure> {
         image: image.to_owned(),
         layer: false,
     };
-    let image = reach.call(async |attempt| {
-        attempt
-            .images()
-            .get_image(attempt.request(request.clone()))
-            .await
-    });
-    Ok(image.await?.firmware() != Firmware::Unspecified)
+    let image = ask!(reach, images.get_image, request.clone())?;
+    Ok(image.firmware() != Firmware::Unspecified)
 }
 
 /// The result of `vm reset`, for JSON and YAML.
@@ -242,21 +222,17 @@ struct ResetView {
 async fn reset(context: &Context, request: ResetVmRequest) -> Result<(), Failure> {
     let progress = Progress::spinner(format!("resetting {}", request.vm));
     let reach = context.reach()?;
-    let answer = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .reset_vm(attempt.request(request.clone()))
-            .await
-    });
-    let answer = answer.await?;
+    let answer = change!(reach, vms.reset_vm, request)?;
     drop(progress);
+
     let view = ResetView {
         operation: answer.operation,
         running_ms: answer.running_ms,
         vm: VmView::from(answer.vm.unwrap_or_default()),
     };
     if context.for_people() {
-        let (vm, ms) = (&view.vm, view.running_ms);
+        let vm = &view.vm;
+        let ms = view.running_ms;
         return context.say(format_args!(
             "{} is {} with the state of {}, after {ms:.1} ms",
             vm.name, vm.state, request.snapshot
@@ -277,14 +253,9 @@ struct MovedView {
 async fn move_to(context: &Context, request: MoveVmRequest) -> Result<(), Failure> {
     let progress = Progress::spinner(format!("moving {}", request.vm));
     let reach = context.reach()?;
-    let answer = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .move_vm(attempt.request(request.clone()))
-            .await
-    });
-    let answer = answer.await?;
+    let answer = change!(reach, vms.move_vm, request)?;
     drop(progress);
+
     let view = MovedView {
         operation: answer.operation,
         pause_ms: answer.pause_ms,
@@ -293,13 +264,15 @@ async fn move_to(context: &Context, request: MoveVmRequest) -> Result<(), Failur
     if !context.for_people() {
         return context.data(&view);
     }
-    let (vm, ms) = (&view.vm, view.pause_ms);
-    match ms > 0.0 {
-        true => context.say(format_args!(
+    let vm = &view.vm;
+    let ms = view.pause_ms;
+    if ms > 0.0 {
+        context.say(format_args!(
             "{} is {} on {}, and stood still for {ms:.1} ms",
             vm.name, vm.state, vm.node
-        )),
-        false => context.say(format_args!("{} is {} on {}", vm.name, vm.state, vm.node)),
+        ))
+    } else {
+        context.say(format_args!("{} is {} on {}", vm.name, vm.state, vm.node))
     }
 }
 
@@ -328,13 +301,8 @@ async fn power_queued(
         queue_ms,
     };
     let reach = context.reach_queued(queue_ms)?;
-    let changed = reach.change(&request.request_id, async |attempt| {
-        attempt
-            .vms()
-            .set_vm_power(attempt.request(request.clone()))
-            .await
-    });
-    context.one(VmView::from(changed.await?))
+    let changed = change!(reach, vms.set_vm_power, request)?;
+    context.one(VmView::from(changed))
 }
 
 /// The result for one VM of `vm rm`.
@@ -344,6 +312,20 @@ struct RemovedView {
     deleted: bool,
     completed: bool,
     error: String,
+}
+
+impl RemovedView {
+    fn new(vm: &str, answer: &Result<DeleteVmResponse, Failure>) -> Self {
+        Self {
+            name: vm.to_owned(),
+            deleted: answer.is_ok(),
+            completed: answer.as_ref().is_ok_and(|answer| answer.completed),
+            error: match answer {
+                Ok(_) => String::new(),
+                Err(failure) => failure.line().trim_start_matches("fpagent: ").to_owned(),
+            },
+        }
+    }
 }
 
 impl Row for RemovedView {
@@ -371,19 +353,14 @@ async fn remove(
     let reach = context.reach()?;
     let count = vms.len();
     let progress = Progress::things("deleting", count as u64);
+
     let removals = vms.into_iter().enumerate().map(async |(index, vm)| {
         let request = DeleteVmRequest {
             vm: vm.clone(),
             force,
             request_id: change.id_of(index, count),
         };
-        let answer = reach.change(&request.request_id, async |attempt| {
-            attempt
-                .vms()
-                .delete_vm(attempt.request(request.clone()))
-                .await
-        });
-        let answer = answer.await;
+        let answer = change!(reach, vms.delete_vm, request);
         progress.another();
         (vm, answer)
     });
@@ -391,32 +368,18 @@ async fn remove(
         .buffered(REMOVED_AT_ONCE)
         .collect()
         .await;
-    let (mut removed, mut first) = (Vec::new(), None);
-    for (vm, answer) in answers {
-        removed.push(match answer {
-            Ok(answer) => RemovedView {
-                name: vm,
-                deleted: true,
-                completed: answer.completed,
-                error: String::new(),
-            },
-            Err(failure) => {
-                let error = failure.line().trim_start_matches("fpagent: ").to_owned();
-                first.get_or_insert(failure);
-                RemovedView {
-                    name: vm,
-                    deleted: false,
-                    completed: false,
-                    error,
-                }
-            }
-        });
-    }
     drop(progress);
+
+    let removed: Vec<_> = answers
+        .iter()
+        .map(|(vm, answer)| RemovedView::new(vm, answer))
+        .collect();
+    let first_failure = answers.into_iter().find_map(|(_, answer)| answer.err());
+
     // If the only VM was not deleted, the error line is enough.
-    if context.for_people() && first.is_some() && count == 1 {
-        return first.map_or(Ok(()), Err);
+    let is_redundant = context.for_people() && first_failure.is_some() && count == 1;
+    if !is_redundant {
+        context.list(&removed)?;
     }
-    context.list(&removed)?;
-    first.map_or(Ok(()), Err)
+    first_failure.map_or(Ok(()), Err)
 }

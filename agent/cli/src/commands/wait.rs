@@ -8,6 +8,7 @@ use crate::{
     views::vm::VmView,
 };
 use client::{
+    ask,
     failure::{Failure, FailureKind},
     progress::Progress,
 };
@@ -21,14 +22,9 @@ pub(crate) async fn run(context: &Context, args: WaitArgs) -> Result<(), Failure
         port,
     };
     let reach = context.reach()?;
-    let waited = reach.call(async |attempt| {
-        attempt
-            .vms()
-            .wait_vm(attempt.request(request.clone()))
-            .await
-    });
-    let vm = waited.await?;
+    let vm = ask!(reach, vms.wait_vm, request.clone())?;
     drop(progress);
+
     let ended = match args.until {
         Wait::Exit => as_it_ended(&vm),
         Wait::Running | Wait::Ready | Wait::Port(_) => Ok(()),
@@ -98,7 +94,8 @@ mod tests {
             };
             as_it_ended(&vm).map_or_else(|failure| failure.kind.exit_code(), |()| 0)
         };
-        let (stopped, failed) = (VmState::Stopped, VmState::Failed);
+        let stopped = VmState::Stopped;
+        let failed = VmState::Failed;
         assert_eq!(code(Some(EndCause::Exited), Some(0), stopped), 0);
         assert_eq!(code(Some(EndCause::Exited), Some(7), failed), 7);
         assert_eq!(code(Some(EndCause::Exited), Some(-1), failed), 255);

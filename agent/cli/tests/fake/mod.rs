@@ -117,7 +117,8 @@ impl Fake {
             name: "host-a".to_owned(),
             address: advertise.clone(),
         }];
-        let (name, listen) = ("host-a".to_owned(), advertise.clone());
+        let name = "host-a".to_owned();
+        let listen = advertise.clone();
         let identity = Identity {
             cluster,
             incarnation: cluster,

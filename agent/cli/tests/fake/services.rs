@@ -250,8 +250,12 @@ impl snapshot_service_server::SnapshotService for Shared {
         }]))
     }
 
-    async fn get_snapshot(&self, _request: Request<GetSnapshotRequest>) -> Answer<Snapshot> {
-        unused()
+    async fn get_snapshot(&self, request: Request<GetSnapshotRequest>) -> Answer<Snapshot> {
+        if request.into_inner().snapshot.contains("golden") {
+            Ok(Response::new(Snapshot::default()))
+        } else {
+            Err(Status::not_found("there is no snapshot"))
+        }
     }
 
     async fn tag_snapshot(&self, _request: Request<TagSnapshotRequest>) -> Answer<Snapshot> {
@@ -402,12 +406,13 @@ impl join_service_server::JoinService for Shared {
         }
         let request = request.into_inner();
         let authority = &self.node.authority;
-        let shown = match lies {
-            true => Authority::create(Ulid::new())
+        let shown = if lies {
+            Authority::create(Ulid::new())
                 .unwrap()
                 .certificate()
-                .to_vec(),
-            false => authority.certificate().to_vec(),
+                .to_vec()
+        } else {
+            authority.certificate().to_vec()
         };
         let certificate = authority
             .sign_node_request(2, &request.name, &request.csr)

@@ -121,45 +121,14 @@ impl<'a> Talk<'a> {
 
     /// Serves one connection. Returns how the program ended.
     async fn attend(&mut self, (requests, mut answers): Opened) -> Result<ExecEnd, Cut> {
-        let (mut out, mut errors) = (io::stdout(), io::stderr());
         loop {
             let has_part = self.has_part();
             tokio::select! {
-                answer = answers.message() => match answer {
-                    Ok(Some(ExecResponse { part })) => match part {
-                        Some(Out::Output(bytes)) => {
-                            out.write_all(&bytes)?;
-                            out.flush()?;
-                            self.received.output += bytes.len() as u64;
-                        }
-                        Some(Out::Errors(bytes)) => {
-                            errors.write_all(&bytes)?;
-                            self.received.errors += bytes.len() as u64;
-                        }
-                        Some(Out::InputTaken(taken)) => {
-                            self.can_resume = true;
-                            self.input.free(taken);
-                        }
-                        Some(Out::End(end)) => return Ok(end),
-                        // A kind of message from a newer agent.
-                        None => {}
-                    },
-                    Ok(None) => return Err(Cut::Lost(Failure::refused(
-                        "the agent ended the call without saying how the program ended",
-                        "",
-                    ))),
-                    Err(status) if std::error::Error::source(&status).is_some() => {
-                        let hint = "the program has been ended, or is being ended";
-                        return Err(Cut::Lost(broken(&status, hint)));
+                answer = answers.message() => {
+                    if let Some(end) = self.receive(answer.map_err(cut_by)?)? {
+                        return Ok(end);
                     }
-                    Err(status) => {
-                        let failure = Failure::from(status);
-                        return Err(match failure.kind {
-                            FailureKind::TimedOut => Cut::Ends(failure),
-                            _ => Cut::Lost(failure),
-                        });
-                    }
-                },
+                }
                 // If the call has ended, `answers` has the reason.
                 Ok(room) = requests.reserve(), if has_part => {
                     if let Some(part) = self.next_part() {
@@ -181,6 +150,36 @@ impl<'a> Talk<'a> {
                 signal = self.ending.next() => return Err(by_signal(signal).into()),
             }
         }
+    }
+
+    /// Handles the next answer of the call. Returns the program's end, if the answer has it.
+    fn receive(&mut self, answer: Option<ExecResponse>) -> Result<Option<ExecEnd>, Cut> {
+        let Some(ExecResponse { part }) = answer else {
+            return Err(Cut::Lost(Failure::refused(
+                "the agent ended the call without saying how the program ended",
+                "",
+            )));
+        };
+
+        match part {
+            Some(Out::Output(bytes)) => {
+                io::stdout().write_all(&bytes)?;
+                io::stdout().flush()?;
+                self.received.output += bytes.len() as u64;
+            }
+            Some(Out::Errors(bytes)) => {
+                io::stderr().write_all(&bytes)?;
+                self.received.errors += bytes.len() as u64;
+            }
+            Some(Out::InputTaken(taken)) => {
+                self.can_resume = true;
+                self.input.free(taken);
+            }
+            Some(Out::End(end)) => return Ok(Some(end)),
+            // A kind of message from a newer agent.
+            None => {}
+        }
+        Ok(None)
     }
 
     /// Returns whether the input waits for the guest's first report.
@@ -217,7 +216,7 @@ impl<'a> Talk<'a> {
     /// Continues the call on another connection. `lost` is the reason why the last one ended.
     async fn resume(&mut self, lost: Failure) -> Result<Opened, Failure> {
         let begun = Instant::now();
-        let asked = ExecContinue {
+        let request = ExecContinue {
             vm: self.vm.clone(),
             key: self.key.clone(),
             received: Some(self.received),
@@ -227,9 +226,10 @@ impl<'a> Talk<'a> {
         if has_terminal {
             eprint!("\r\nfpagent: the connection broke; reconnecting\r\n");
         }
+
         loop {
             let continued = tokio::select! {
-                continued = resume(self.reach, asked.clone()) => continued,
+                continued = resume(self.reach, request.clone()) => continued,
                 signal = self.ending.next() => {
                     self.abort().await;
                     return Err(by_signal(signal));
@@ -247,6 +247,7 @@ impl<'a> Talk<'a> {
                 }
                 Err(failure) => failure,
             };
+
             let is_away = failure.reason == Reason::NodeOffline
                 || matches!(
                     failure.kind,
@@ -266,14 +267,28 @@ impl<'a> Talk<'a> {
 
     /// Ends the program. Without this, it would wait for another connection.
     async fn abort(&self) {
-        let asked = ExecContinue {
+        let request = ExecContinue {
             vm: self.vm.clone(),
             key: self.key.clone(),
             received: None,
             abort: true,
         };
         // The call fails, because the program has ended.
-        let _ended = timeout(ABORT, resume(self.reach, asked)).await;
+        let _ended = timeout(ABORT, resume(self.reach, request)).await;
+    }
+}
+
+/// Decides whether a call that failed with `status` may be continued.
+fn cut_by(status: tonic::Status) -> Cut {
+    if std::error::Error::source(&status).is_some() {
+        let hint = "the program has been ended, or is being ended";
+        return Cut::Lost(broken(&status, hint));
+    }
+
+    let failure = Failure::from(status);
+    match failure.kind {
+        FailureKind::TimedOut => Cut::Ends(failure),
+        _ => Cut::Lost(failure),
     }
 }
 
