@@ -29,7 +29,7 @@ options=("$@")
 hash -r
 image=$repo/.local/image/tiny
 log=$(mktemp)
-say "building fpagent and the guest image: takes about eight minutes on two processors the first time, then seconds"
+say "building fpagent and the guest image: takes minutes the first time, then seconds"
 # At the same time, because large crates keep only one processor busy. Job control gives the build of the image a process
 # group of its own, which can be ended as a whole.
 set -m

@@ -31,9 +31,12 @@ impl Cause {
 
     /// Returns the cause that is marked in `reason`. With several marks, the first variant counts.
     pub fn of(reason: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|cause| match cause.is_prefix() {
-            true => reason.starts_with(cause.mark()),
-            false => reason.contains(cause.mark()),
+        Self::ALL.into_iter().find(|cause| {
+            if cause.is_prefix() {
+                reason.starts_with(cause.mark())
+            } else {
+                reason.contains(cause.mark())
+            }
         })
     }
 

@@ -7,6 +7,7 @@ pub use cause::Cause;
 pub use forkypig::{peer::v1 as peer, v1};
 
 mod cause;
+pub mod rpc;
 mod secret;
 
 /// The generated modules, nested like their packages, because generated code refers to other packages by these paths.

@@ -18,7 +18,6 @@ use proto::v1::{ConsoleRequest, ListVmsRequest, Vm, VmState, vm_service_client::
 use qemu::{layout::Layout, names::VmName};
 use serde_json::json;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::transport::Channel;
 use trust::tls::connect::{Target, channel};
 
 use crate::{
@@ -280,17 +279,14 @@ impl Traces {
 }
 
 /// Lists all VMs with one call of the API.
-pub async fn all_vms(service: &VmServiceClient<Channel>) -> anyhow::Result<Vec<Vm>> {
+pub async fn all_vms(service: &VmServiceClient) -> anyhow::Result<Vec<Vm>> {
     let parts = service.clone().list_vms(ListVmsRequest::default()).await?;
     let parts: Vec<_> = parts.into_inner().try_collect().await?;
     Ok(parts.into_iter().flat_map(|part| part.vms).collect())
 }
 
 /// Returns the names of the VMs that are not listed as running.
-async fn not_running(
-    service: &VmServiceClient<Channel>,
-    names: &[String],
-) -> anyhow::Result<Vec<String>> {
+async fn not_running(service: &VmServiceClient, names: &[String]) -> anyhow::Result<Vec<String>> {
     let names: BTreeSet<&String> = names.iter().collect();
     let mut missing: BTreeSet<String> = names.iter().map(|name| (*name).clone()).collect();
     let listed = all_vms(service).await?;
@@ -303,10 +299,7 @@ async fn not_running(
 }
 
 /// Checks that every guest's shell runs: it must print a random text on its console.
-async fn all_answer(
-    connect: impl Fn() -> VmServiceClient<Channel>,
-    names: &[String],
-) -> anyhow::Result<()> {
+async fn all_answer(connect: impl Fn() -> VmServiceClient, names: &[String]) -> anyhow::Result<()> {
     let parts = names.chunks(ASKED_TOGETHER).map(|part| (connect(), part));
     let asked = parts.flat_map(|(service, part)| {
         part.iter().map(move |name| {
@@ -322,7 +315,7 @@ async fn all_answer(
     try_join_all(asked).await.map(drop)
 }
 
-async fn answer(mut service: VmServiceClient<Channel>, vm: &str) -> anyhow::Result<()> {
+async fn answer(mut service: VmServiceClient, vm: &str) -> anyhow::Result<()> {
     let mut nonce = [0; 8];
     io::Read::read_exact(&mut fs::File::open("/dev/urandom")?, &mut nonce)?;
     let nonce = format!("{:016x}", u64::from_ne_bytes(nonce));

@@ -300,7 +300,7 @@ impl World {
         let (by, labels) = (Actor::cluster(), Labels::new());
         for round in 1..=rounds {
             let vm = format!("vm-of-{}", round * NODES / rounds);
-            let wanted = Wanted {
+            let wanted = PlacementRequest {
                 by: &by,
                 labels: &labels,
                 constraints,

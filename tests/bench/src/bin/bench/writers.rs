@@ -12,7 +12,6 @@ use anyhow::Context as _;
 use futures::future::try_join_all;
 use prost::Message as _;
 use proto::v1::{LabelNodeRequest, node_service_client::NodeServiceClient};
-use tonic::transport::Channel;
 
 use crate::etcd::{self, PutRequest};
 
@@ -24,7 +23,7 @@ const VALUE: usize = 255;
 pub enum Writer {
     /// Connection to an agent. A write sets a label of a node.
     Agent {
-        client: NodeServiceClient<Channel>,
+        client: NodeServiceClient,
         /// Name of the node that gets the label.
         node: String,
     },

@@ -1,5 +1,7 @@
 //! Compiles the `.proto` files with protox, so that no system `protoc` is needed.
 
+mod services;
+
 use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
@@ -35,12 +37,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
+
     // Generate `Bytes` for `bytes` fields, so that chunks of images and snapshots are forwarded without a copy.
     // Generate ordered maps, because requests are identified by the hash of their encoding. Omit `Debug` for messages
     // with secrets: `src/secret.rs` implements it.
-    tonic_prost_build::configure()
-        .bytes(".")
-        .btree_map(".")
+    prost_build::Config::new()
+        .service_generator(Box::new(services::Generator::default()))
+        .bytes(["."])
+        .btree_map(["."])
         .skip_debug([
             ".forkypig.v1.CreateSecretRequest",
             ".forkypig.v1.ForkRequest",
