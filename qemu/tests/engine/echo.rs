@@ -10,6 +10,7 @@ use qemu::{
     machine::capture::{AfterCapture, Expected, Mode},
     port,
 };
+use tokio::sync::mpsc;
 
 use crate::support::{
     Host, Shape,
@@ -39,6 +40,13 @@ fn print(what: &str, gaps: &[Gap]) {
     );
 }
 
+/// Returns the connection to the newest process. A boot that was repeated leaves closed connections before it.
+fn newest(connections: &mut mpsc::Receiver<port::Connection>) -> anyhow::Result<port::Connection> {
+    std::iter::from_fn(|| connections.try_recv().ok())
+        .last()
+        .context("no port")
+}
+
 async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
     let mut host = Host::new()?;
     let (line, mut connections) = port::line();
@@ -48,7 +56,7 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
     let mut parent = host
         .boot("parent", shape.clone(), "fp.echo fp.pulse")
         .await?;
-    let mut at_parent = Witness::start(connections.recv().await.context("no port")?, "parent");
+    let mut at_parent = Witness::start(newest(&mut connections)?, "parent");
     at_parent.answered(Instant::now()).await?;
     let mut captures = Vec::new();
     for round in 0..ROUNDS {
@@ -71,7 +79,7 @@ async fn a_capture_is_seen(machine: MachineType) -> anyhow::Result<()> {
         hardware: captured.hardware.clone(),
     };
     let mut child = host.wait("child", &made_of, shape).await?;
-    let mut at_child = Witness::start(connections.recv().await.context("no port")?, "child");
+    let mut at_child = Witness::start(newest(&mut connections)?, "child");
     let stream = host.checked("held", &captured).await?;
     child.load(&stream).await?;
     child.resume().await?;
