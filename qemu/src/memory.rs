@@ -184,12 +184,13 @@ impl Memory {
     }
 
     /// Returns at least the changes since the last call, and adds them to the delta. With [`Tracking::Protection`] the
-    /// written pages are protected again. With [`Tracking::Marks`], every call returns all pages that were written since
-    /// [`Self::scan_paused`]; without tracking, all private pages.
+    /// written pages are protected again. With [`Tracking::Marks`], every call returns all pages that were written
+    /// since [`Self::scan_paused`]; without tracking, all private pages.
     pub fn scan(&mut self) -> io::Result<Changes> {
         // An error may lose results, so the delta is put back only at the end.
         let known = self.delta.take();
         self.is_guessed |= known.is_none();
+
         let status = self
             .balloon
             .as_ref()
@@ -199,6 +200,7 @@ impl Memory {
             Some(_) => status.newly_freed(),
             None => status.freed(),
         });
+
         // Freed pages may be new mappings. One that is created from here on is skipped, and found by the next scan.
         if let Some(uffd) = self
             .uffd
@@ -208,6 +210,7 @@ impl Memory {
             uffd::register(uffd, self.range())?;
             self.is_registered = true;
         }
+
         let mut written = match self.tracking {
             Some(Tracking::Protection) => {
                 page_scan::written_then_protect(&self.pagemap, self.range())?
@@ -215,9 +218,10 @@ impl Memory {
             Some(Tracking::Marks) => pagemap::marked(&self.pagemap, self.range())?,
             None => self.own_pages()?,
         };
-        // Adds the private pages where earlier scans do not count: everywhere if their results are lost, otherwise where
-        // the guest has freed memory. They are listed after the protecting scan, so that the next scan finds what is
-        // written between the two.
+
+        // Adds the private pages where earlier scans do not count: everywhere if their results are lost, otherwise
+        // where the guest has freed memory. They are listed after the protecting scan, so that the next scan finds what
+        // is written between the two.
         if known.is_none() {
             written = PageSet::of(&[written, self.own_pages()?].concat()).runs();
         } else if !freed.is_empty() {
@@ -227,6 +231,7 @@ impl Memory {
             }
             written = all.runs();
         }
+
         let changes = Changes { freed, written };
         self.delta.insert(known.unwrap_or_default()).add(&changes);
         Ok(changes)
@@ -264,14 +269,14 @@ impl Memory {
     }
 
     /// Must be called when mappings of the memory are replaced.
-    pub fn is_mapped_again(&mut self) {
+    pub fn note_new_mappings(&mut self) {
         self.is_registered = false;
     }
 
     /// Records pages that are, or will be, mapped from the page file.
     pub fn add_paged_out(&mut self, runs: &[Range<u32>]) {
         self.paged_out.extend(runs);
-        self.is_mapped_again();
+        self.note_new_mappings();
     }
 
     /// Makes the next capture read these pages, because the file that it builds on loses them.
@@ -409,45 +414,47 @@ const SHOWN: usize = 2048;
 /// Parses QEMU's table of RAM blocks. Its columns are name, page size and unit, offset, used, total, and host address.
 /// The table is untrusted: a guest may control the QEMU process.
 fn parse_blocks(table: &str) -> io::Result<(RamBlock, Vec<RamBlock>)> {
-    let broken = || {
+    parse_rows(table).ok_or_else(|| {
+        let shown = &table[..table.floor_char_boundary(SHOWN)];
         io::Error::new(
             io::ErrorKind::InvalidData,
-            format!(
-                "cannot parse QEMU's table of memory blocks: {:?}",
-                &table[..table.floor_char_boundary(SHOWN)]
-            ),
+            format!("cannot parse QEMU's table of memory blocks: {shown:?}"),
         )
-    };
-    let number = |text: Option<&&str>| {
-        text.and_then(|text| u64::from_str_radix(text.trim_start_matches("0x"), 16).ok())
-            .ok_or_else(broken)
-    };
+    })
+}
+
+/// Returns the block of main memory, and the others that a snapshot includes.
+fn parse_rows(table: &str) -> Option<(RamBlock, Vec<RamBlock>)> {
     let mut main = None;
     let mut others = Vec::new();
     let mut room = MAX_OTHERS;
     for row in table.lines().skip(1).filter(|row| !row.trim().is_empty()) {
-        let columns: Vec<&str> = row.split_whitespace().collect();
-        let name = (*columns.first().ok_or_else(broken)?).to_owned();
-        let used = number(columns.get(4))?;
-        let address = number(columns.get(6))?;
-        address.checked_add(used).ok_or_else(broken)?;
-        let block = RamBlock {
-            block: Block {
-                name: name.clone(),
-                used,
-            },
-            address,
-        };
-        if name == crate::spec::MAIN_MEMORY
-            || name == format!("/objects/{}", crate::spec::MAIN_MEMORY)
-        {
-            main = Some(block);
-        } else if !crate::spec::is_boot_rom(&name) {
-            room = room.checked_sub(used).ok_or_else(broken)?;
-            others.push(block);
+        let ram = parse_row(row)?;
+        let name = ram.block.name.as_str();
+        if name.strip_prefix("/objects/").unwrap_or(name) == crate::spec::MAIN_MEMORY {
+            main = Some(ram);
+        } else if !crate::spec::is_boot_rom(name) {
+            room = room.checked_sub(ram.block.used)?;
+            others.push(ram);
         }
     }
-    Ok((main.ok_or_else(broken)?, others))
+    Some((main?, others))
+}
+
+fn parse_row(row: &str) -> Option<RamBlock> {
+    let columns: Vec<&str> = row.split_whitespace().collect();
+    let name = (*columns.first()?).to_owned();
+    let used = parse_hex(columns.get(4)?)?;
+    let address = parse_hex(columns.get(6)?)?;
+    address.checked_add(used)?;
+    Some(RamBlock {
+        block: Block { name, used },
+        address,
+    })
+}
+
+fn parse_hex(text: &str) -> Option<u64> {
+    u64::from_str_radix(text.trim_start_matches("0x"), 16).ok()
 }
 
 #[cfg(test)]

@@ -112,6 +112,13 @@ pub struct Merge {
     pub layers: Vec<LayerName>,
 }
 
+impl Merge {
+    /// Id of QEMU's job that creates the layer.
+    pub(crate) fn job_id(&self) -> String {
+        format!("merge-{}", self.into)
+    }
+}
+
 /// Says that a process has become the VM. Written before the guest starts; the record follows later.
 ///
 /// A client waits for the guest at this point, and saving the record would take longer: replacing a file makes ext4
@@ -197,13 +204,13 @@ impl VmRecord {
             && record.stage == Stage::Preparing
             && record.process == Some(claim.process)
         {
-            record.take(&claim);
+            record.apply_claim(&claim);
         }
         Ok(Some(record))
     }
 
     /// Marks the process as the VM.
-    pub(crate) fn take(&mut self, claim: &Claim) {
+    pub(crate) fn apply_claim(&mut self, claim: &Claim) {
         self.stage = Stage::Running;
         self.boot = claim.boot;
         self.has_run = true;
@@ -226,6 +233,11 @@ impl VmRecord {
             .into_iter()
             .chain(merge)
             .chain(self.replaced.clone())
+    }
+
+    /// Returns all layers of the disk except the writable one.
+    pub(crate) fn frozen_layers(&self) -> &[LayerName] {
+        self.layers.get(1..).unwrap_or_default()
     }
 
     /// Returns the layers as they are if [`Self::next_layer`] is in use.
@@ -318,7 +330,7 @@ mod tests {
 
         claim(70).write(&dir).unwrap();
         let claimed = load();
-        saved.take(&claim(70));
+        saved.apply_claim(&claim(70));
         assert_eq!(claimed, saved);
         assert_eq!((saved.boot, &saved.stage), (3, &Stage::Running));
 

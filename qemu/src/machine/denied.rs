@@ -26,10 +26,11 @@ pub(super) fn advice(program: &Path) -> String {
 
 /// Returns the first part of `path`, from the root on, that other users cannot enter or execute.
 fn outermost_closed(path: &Path) -> Option<&Path> {
-    let is_closed = |part: &&Path| {
-        fs::metadata(part).is_ok_and(|found| found.permissions().mode() & OTHERS_EXECUTE == 0)
-    };
-    path.ancestors().filter(is_closed).last()
+    path.ancestors().filter(|part| is_closed(part)).last()
+}
+
+fn is_closed(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.permissions().mode() & OTHERS_EXECUTE == 0)
 }
 
 #[cfg(test)]

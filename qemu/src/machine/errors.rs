@@ -29,7 +29,7 @@ pub enum MachineError {
     },
     /// The migration stream could not be loaded.
     #[error("the snapshot did not load: {0}")]
-    Load(String),
+    Load(LoadProblem),
     /// The QEMU process ended during an operation.
     #[error("QEMU ended ({exit}) during {what}{}{log}", if log.is_empty() { "" } else { ": " })]
     Ended {
@@ -44,11 +44,14 @@ pub enum MachineError {
     #[error("QEMU did not complete {0} in time")]
     TimedOut(&'static str),
     /// The guest has not ejected a device.
-    #[error("its kernel has not ejected them within {} s: unload their drivers in a hook in /etc/forkypig/detach.d", .0.as_secs())]
+    #[error(
+        "its kernel has not ejected them within {} s: unload their drivers in a hook in /etc/forkypig/detach.d",
+        .0.as_secs()
+    )]
     DeviceKept(Duration),
     /// A precondition is not met.
-    #[error("{0}")]
-    NotReady(&'static str),
+    #[error(transparent)]
+    NotReady(#[from] NotReady),
     /// QEMU cannot be used on this host.
     #[error(transparent)]
     Qemu(#[from] QemuProblem),
@@ -73,6 +76,80 @@ pub enum MachineError {
     },
 }
 
+impl MachineError {
+    /// True if QEMU does not answer. The state of the machine is then unknown until it is adopted again.
+    pub fn is_unresponsive(&self) -> bool {
+        matches!(
+            self,
+            Self::Qmp(QmpError::Connection { .. } | QmpError::TimedOut { .. })
+        )
+    }
+}
+
+/// A precondition of an operation on a machine that is not met.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NotReady {
+    #[error("it has no process")]
+    NoProcess,
+    #[error("the machine has no disk")]
+    NoDisk,
+    #[error("the machine has no card for a group's network")]
+    NoGroupCard,
+    #[error("the guest was paused before its kernel started; resume it and try again")]
+    PausedInFirmware,
+    #[error("the guest's firmware did not start a kernel within 60 s")]
+    NoKernel,
+    #[error(
+        "the guest still uses the disk with the settings for its first boot; unmount the disk labelled CIDATA in the \
+         guest and try again"
+    )]
+    SeedInUse,
+    #[error("devices of the host are plugged in")]
+    HasDevices,
+    #[error("another process of the host has its device")]
+    DeviceBusy,
+    #[error("the preparation of the capture was discarded")]
+    PreparationDiscarded,
+    #[error("the guest's memory was not opened")]
+    MemoryNotOpened,
+    #[error("no overlay was prepared")]
+    NoNextOverlay,
+    #[error("an overlay with this name exists already")]
+    OverlayExists,
+    #[error("a layer with this name exists already")]
+    LayerExists,
+    #[error("QEMU has no job for the merge")]
+    NoMergeJob,
+    #[error("the merged layers are not in the chain")]
+    MergedLayersMissing,
+}
+
+/// Why a snapshot did not load.
+#[derive(Debug, thiserror::Error)]
+pub enum LoadProblem {
+    #[error("its memory has another size")]
+    OtherMemorySize,
+    #[error("the process has the memory of another snapshot")]
+    OtherMemory,
+    /// The stream has not passed its check, for this reason.
+    #[error("{0}")]
+    BadStream(String),
+    /// QEMU's own message.
+    #[error("{0}")]
+    Refused(String),
+}
+
 pub(crate) fn system(what: &'static str) -> impl FnOnce(io::Error) -> MachineError {
     move |source| MachineError::System { what, source }
+}
+
+/// Runs blocking system calls on a separate thread. `what` describes their failure.
+pub(crate) async fn in_thread<T: Send + 'static>(
+    what: &'static str,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> Result<T, MachineError> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.map_err(io::Error::other)
+        .flatten()
+        .map_err(system(what))
 }

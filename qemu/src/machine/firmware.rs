@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{GuestState, Machine, MachineError};
-use crate::qmp::{HumanMonitorCommand, QmpError};
+use super::{
+    errors::{MachineError, NotReady},
+    instance::Instance,
+};
+use crate::qmp::{HumanMonitorCommand, Qmp, QmpError};
 
 /// How long to wait for the kernel. Without KVM the firmware takes 1 to 3 s on a host without other load.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -17,40 +20,28 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// The bit of the control register CR0 that turns paging on. Kernels do this early, SeaBIOS never does.
 const PAGING: u32 = 1 << 31;
 
-impl Machine {
-    /// Waits until the kernel runs. Returns immediately for machines that were started from a snapshot.
-    pub async fn kernel_runs(&mut self) -> Result<(), MachineError> {
-        if self.kernel_ran {
-            return Ok(());
+pub(super) async fn wait_for_kernel(vm: &Instance) -> Result<(), MachineError> {
+    let deadline = Instant::now() + TIMEOUT;
+    while !is_paging_on(&vm.qmp).await? {
+        if !vm.is_running().await? {
+            return Err(NotReady::PausedInFirmware.into());
         }
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
-            let command_line = "info registers".to_owned();
-            let question = HumanMonitorCommand { command_line };
-            let registers = self.qmp.run(question).await?;
-            let Some(cr0) = control_register(&registers) else {
-                return Err(MachineError::Qmp(QmpError::Refused {
-                    command: "info registers",
-                    reason: format!("it answered {registers:?}"),
-                }));
-            };
-            if cr0 & PAGING != 0 {
-                self.kernel_ran = true;
-                return Ok(());
-            }
-            if self.state().await? != GuestState::Running {
-                return Err(MachineError::NotReady(
-                    "the guest was paused before its kernel started; resume it and try again",
-                ));
-            }
-            if Instant::now() > deadline {
-                return Err(MachineError::NotReady(
-                    "the guest's firmware did not start a kernel within 60 s",
-                ));
-            }
-            sleep(PAUSE).await;
+        if Instant::now() > deadline {
+            return Err(NotReady::NoKernel.into());
         }
+        sleep(PAUSE).await;
     }
+    Ok(())
+}
+
+async fn is_paging_on(qmp: &Qmp) -> Result<bool, QmpError> {
+    let command_line = "info registers".to_owned();
+    let registers = qmp.run(HumanMonitorCommand { command_line }).await?;
+    let cr0 = control_register(&registers).ok_or_else(|| QmpError::Refused {
+        command: "info registers",
+        reason: format!("it answered {registers:?}"),
+    })?;
+    Ok(cr0 & PAGING != 0)
 }
 
 /// Returns the register CR0 from the output of QEMU's command `info registers`.

@@ -1,8 +1,8 @@
 //! Keeps the initrd of a `microvm` away from its ACPI tables.
 //!
-//! QEMU loads the initrd at the highest page at which it ends below the last byte of low memory. The firmware has put the
-//! tables at the end of the last page. So an initrd that nearly fills its own last page overwrites them, and the kernel
-//! hangs without output. An initrd of whole pages leaves that page free. Linux skips zeros after an archive.
+//! QEMU loads the initrd at the highest page at which it ends below the last byte of low memory. The firmware has put
+//! the tables at the end of the last page. So an initrd that nearly fills its own last page overwrites them, and the
+//! kernel hangs without output. An initrd of whole pages leaves that page free. Linux skips zeros after an archive.
 
 use std::{
     fs::{self, File},
@@ -13,7 +13,10 @@ use std::{
 
 use tokio::task::spawn_blocking;
 
-use super::{Launch, MachineError, system};
+use super::{
+    Launch,
+    errors::{MachineError, system},
+};
 use crate::{
     hardware::MachineType,
     layout::{Layout, VmDir},
@@ -33,8 +36,10 @@ pub(super) async fn pad(
     } = &mut launch.start
         && launch.hardware.machine == MachineType::Microvm
     {
-        let (copy, user) = (dir.initrd_for_qemu(), launch.user);
-        let (from, to) = (layout.root().join(&path), layout.root().join(&copy));
+        let copy = dir.initrd_for_qemu();
+        let user = launch.user;
+        let from = layout.root().join(&path);
+        let to = layout.root().join(&copy);
         let copied = spawn_blocking(move || copy_padded(&from, &to, user)).await;
         if copied
             .map_err(io::Error::other)

@@ -1,32 +1,29 @@
-//! Loads migration streams, and turns a waiting process into a running VM.
+//! Gives a waiting process its disk, maps the memory of a snapshot, and loads its stream.
 
-use std::{
-    fs,
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::time::Duration;
 
-use os::{failpoint, oom, sys::spawn::set_oom_score};
+use os::failpoint;
 use serde_json::Value;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
-use super::{Machine, MachineError, in_thread, log_tail, system};
+use super::{
+    errors::{LoadProblem, MachineError, in_thread},
+    instance::{Instance, log_tail},
+};
 use crate::{
     checksum::CheckedStream,
     disk, layout,
     memory_map::MemoryMap,
-    names::{LayerName, StreamName, VmName},
+    names::{LayerName, StreamName},
     qmp::{
-        BlockdevAdd, BlockdevSetActive, Capability, Cont, Event, ExitPreconfig, MigrateIncoming,
+        BlockdevAdd, BlockdevSetActive, Capability, Event, ExitPreconfig, MigrateIncoming,
         MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate,
     },
-    record::{Claim, Stage},
     spec,
 };
 
 /// Limit for loading a stream.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a guest that moved here keeps its raised priority after it has started.
-const ARRIVAL: Duration = Duration::from_millis(300);
 
 /// The disk for a machine that was started without one ([`spec::Start::Shapeless`]).
 #[derive(Debug, Clone)]
@@ -40,280 +37,215 @@ pub struct Shape {
     pub stream: Option<StreamName>,
 }
 
-impl Machine {
-    /// Adds the disk to a machine that was started without one, and creates its devices. After this the machine can
-    /// load a stream.
-    pub async fn shape(&mut self, shape: Shape) -> Result<(), MachineError> {
-        let begun = Instant::now();
-        self.raised_priority = Some(self.raise_priority());
-        let shaped = self.take_shape(shape).await;
-        self.explained(shaped, "the setup of the disk").await?;
-        tracing::debug!(
-            dir = %self.dir.path().display(), took = ?begun.elapsed(),
-            "added disk and devices to a waiting machine"
-        );
-        Ok(())
-    }
+/// Loads a snapshot into a new process.
+#[derive(Debug, Default)]
+pub(super) struct Loader {
+    /// The memory that was mapped before the stream is loaded: see [`Shape::stream`].
+    mapped_ahead: Option<MemoryMap>,
+}
 
-    async fn take_shape(&mut self, shape: Shape) -> Result<(), MachineError> {
-        self.record.layers.extend(shape.below);
-        self.known_disk_bytes = Some(shape.disk_bytes);
-        // Save the record before creating the overlay: it shows that the file belongs to this VM.
-        self.record.save(&self.dir)?;
-        failpoint::reached("shape.saved");
-        let added = match self.record.layers.first() {
-            Some(top) => Some(self.new_disk(top, shape.disk_bytes).await?),
-            None => None,
-        };
-        let add = async {
-            match added {
-                Some(chain) => self.qmp.run(BlockdevAdd(chain)).await.map(drop),
-                None => Ok(()),
-            }
-        };
-        let create_devices = async {
-            // QEMU reads the second command while it executes the first. The first error causes the second.
-            let (added, created) = tokio::join!(biased; add, self.qmp.run(ExitPreconfig));
-            added.and(created).map_err(MachineError::from)
-        };
-
-        // The library answers only once the devices exist, so a failure of QMP must end the wait for it.
-        (_, self.mapped_ahead) =
-            tokio::try_join!(biased; create_devices, self.map_ahead(shape.stream))?;
-        failpoint::reached("shape.taken");
-        Ok(())
-    }
-
-    /// Maps the memory of a stream, and returns its map. Leaves flat and unreadable streams to [`Self::load`].
-    async fn map_ahead(
-        &self,
-        stream: Option<StreamName>,
-    ) -> Result<Option<MemoryMap>, MachineError> {
-        let Some(stream) = stream else {
-            return Ok(None);
-        };
-        let (bases, library) = (self.engine.bases.clone(), self.library());
-        in_thread("cannot map the snapshot's memory", move || {
-            let Ok(Some(map)) = bases.map_of(&stream) else {
-                return Ok(None);
-            };
-            library.map(&map, &bases.read_all(&map)?)?;
-            Ok(Some(map))
-        })
-        .await
-    }
-
-    /// Creates the machine's own overlay. Returns the block nodes of its disk.
-    async fn new_disk(&self, top: &LayerName, bytes: u64) -> Result<Value, MachineError> {
-        let overlays = &self.engine.overlays;
-        overlays.prepare(bytes).await?;
-        overlays.create(top, bytes, self.record.user)?;
-        failpoint::reached("shape.overlay-made");
-        let image = disk::image_node(self.record.image_disk.as_deref());
-        let below = image.as_ref().map(|image| image.node.as_str());
-        Ok(spec::disk_chain(
-            &disk::layer_nodes(&self.record.layers),
-            below,
-        ))
-    }
-
+impl Loader {
     /// Loads a stream. The machine must have been started for one.
-    pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+    pub async fn load(
+        &mut self,
+        vm: &mut Instance,
+        stream: &CheckedStream,
+    ) -> Result<(), MachineError> {
         let begun = Instant::now();
-        self.raised_priority = Some(self.raise_priority());
-        let loaded = self.load_stream(stream).await;
-        self.explained(loaded, "the load of a snapshot").await?;
-        tracing::debug!(dir = %self.dir.path().display(), took = ?begun.elapsed(), "loaded a stream");
+        vm.raised_priority = Some(vm.raise_priority());
+        let loaded = self.load_stream(vm, stream).await;
+        vm.explained(loaded, "the load of a snapshot").await?;
+        tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "loaded a stream");
+        Ok(())
+    }
+
+    async fn load_stream(
+        &mut self,
+        vm: &mut Instance,
+        stream: &CheckedStream,
+    ) -> Result<(), MachineError> {
+        let begun = Instant::now();
+        self.map_memory(vm, stream).await?;
+        tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
+
+        start_migration(vm, stream.name()).await?;
+        // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
+        vm.save_record()?;
+        failpoint::reached_by("restore.loading", vm.pid());
+
+        wait_for_migration(vm).await?;
+        failpoint::reached_by("restore.loaded", vm.pid());
+
+        if vm.supports.set_active && !vm.record.layers.is_empty() {
+            activate_disk(&vm.qmp).await?;
+        }
         Ok(())
     }
 
     /// Maps the files of a snapshot as the guest's memory.
-    async fn map_memory(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
-        self.record.base = Some(stream.base.clone());
-        self.record.delta_base = Some(stream.base.clone());
-        self.record.mapped = stream.map.clone();
-        let map = self
+    async fn map_memory(
+        &mut self,
+        vm: &mut Instance,
+        stream: &CheckedStream,
+    ) -> Result<(), MachineError> {
+        vm.record.base = Some(stream.base.clone());
+        vm.record.delta_base = Some(stream.base.clone());
+        vm.record.mapped = stream.map.clone();
+
+        let map = vm
             .record
             .builds_on()
-            .filter(|map| map.pages() == self.record.memory_pages());
-        let map =
-            map.ok_or_else(|| MachineError::Load("its memory has another size".to_owned()))?;
+            .filter(|map| map.pages() == vm.record.memory_pages())
+            .ok_or(MachineError::Load(LoadProblem::OtherMemorySize))?;
+
         match self.mapped_ahead.take() {
             Some(mapped) if mapped == map => {}
-            Some(_) => {
-                let problem = "the process has the memory of another snapshot";
-                return Err(MachineError::Load(problem.to_owned()));
-            }
+            Some(_) => return Err(MachineError::Load(LoadProblem::OtherMemory)),
             None => {
-                let (bases, library) = (self.engine.bases.clone(), self.library());
+                let bases = vm.engine.bases.clone();
+                let library = vm.library();
                 in_thread("cannot map the snapshot's memory", move || {
                     library.map(&map, &bases.read_all(&map)?)
                 })
                 .await?;
             }
         }
-        failpoint::reached_by("restore.mapped", self.process.id().pid);
+        failpoint::reached_by("restore.mapped", vm.pid());
         Ok(())
     }
 
-    async fn load_stream(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+    /// Adds the disk to a machine that was started without one, and creates its devices. After this the machine can
+    /// load a stream.
+    pub async fn attach_disk(
+        &mut self,
+        vm: &mut Instance,
+        shape: Shape,
+    ) -> Result<(), MachineError> {
         let begun = Instant::now();
-        self.map_memory(stream).await?;
-        tracing::debug!(dir = %self.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
-        let uri = format!("file:{}", layout::stream(stream.name()));
-        // QEMU reports the end of a load as an event only with this capability.
-        let events = MigrateSetCapabilities {
-            capabilities: vec![Capability {
-                capability: "events",
-                state: true,
-            }],
-        };
-        let load = MigrateIncoming {
-            uri,
-            exit_on_error: self.supports.exit_on_error.then_some(false),
-        };
-        let (events, loading) = tokio::join!(biased; self.qmp.run(events), self.qmp.run(load));
-        events?;
-        loading?;
-        // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
-        self.record.save(&self.dir)?;
-        failpoint::reached_by("restore.loading", self.process.id().pid);
-        let deadline = Instant::now() + LOAD_TIMEOUT;
-        loop {
-            match self.event(deadline, "the load of a snapshot").await? {
-                Event::Migration { status } => match status {
-                    MigrationStatus::Completed => {
-                        failpoint::reached_by("restore.loaded", self.process.id().pid);
-                        if self.supports.set_active && !self.record.layers.is_empty() {
-                            activate_disk(&self.qmp).await?;
-                        }
-                        return Ok(());
-                    }
-                    MigrationStatus::Failed | MigrationStatus::Cancelled => {
-                        return Err(MachineError::Load(self.load_problem().await));
-                    }
-                    MigrationStatus::Other => {}
-                },
-                other => self.note(&other),
-            }
-        }
-    }
-
-    async fn load_problem(&self) -> String {
-        let said = match self.qmp.run(QueryMigrate).await {
-            Ok(info) => info.error_desc,
-            Err(error) => Some(error.to_string()),
-        };
-        said.filter(|text| !text.is_empty())
-            .unwrap_or_else(|| log_tail(&self.dir))
-    }
-
-    /// Renames the VM: a process from the pool becomes the VM `vm`. This renames its folder. The QEMU process is not
-    /// affected, since it does not use the folder's path: it received its sockets as open descriptors.
-    pub fn rename(&mut self, vm: &VmName) -> Result<(), MachineError> {
-        let dir = self.engine.layout.vm(vm);
-        let _nobody_looks = self.engine.naming.write();
-        fs::rename(self.dir.path(), dir.path()).map_err(system("cannot rename a VM's folder"))?;
-        failpoint::reached("restore.folder-renamed");
-        self.dir = dir;
-        Ok(())
-    }
-
-    /// Sets the boot number of a process from the pool. The number is saved when the process is claimed.
-    pub fn set_boot(&mut self, boot: u64) {
-        self.record.boot = boot;
-    }
-
-    /// Starts the guest. From now on the process is the VM, and an agent that restarts keeps it. Returns the time at
-    /// which the guest started.
-    pub async fn resume(&mut self) -> Result<Instant, MachineError> {
-        self.raised_priority = Some(self.raise_priority());
-        let runs = self.claim_and_resume().await;
-        self.raised_priority = None;
-        runs
-    }
-
-    /// Starts a guest that ran on another node until now. Like [`Self::resume`], but the process keeps its raised priority
-    /// for a moment longer, because clients wait for the guest's first response.
-    pub async fn arrive(&mut self) -> Result<Instant, MachineError> {
-        let runs = self.claim_and_resume().await?;
-        if let Some(raised_priority) = self.raised_priority.take() {
-            raised_priority.for_longer(ARRIVAL);
-        }
-        Ok(runs)
-    }
-
-    async fn claim_and_resume(&mut self) -> Result<Instant, MachineError> {
-        let begun = Instant::now();
-        let claim = self.new_claim();
-        if let Some(claim) = &claim {
-            claim.write(&self.dir)?;
-            failpoint::reached_by("restore.claimed", self.process.id().pid);
-        }
-        let claimed = Instant::now();
-        let resumed = self.cont().await;
-        let runs = Instant::now();
-        self.explained(resumed, "cont").await?;
-        failpoint::reached("restore.resumed");
+        vm.raised_priority = Some(vm.raise_priority());
+        let attached = self.add_disk_and_devices(vm, shape).await;
+        vm.explained(attached, "the setup of the disk").await?;
         tracing::debug!(
-            dir = %self.dir.path().display(), claim = ?claimed - begun, cont = ?runs - claimed,
-            "started the guest"
+            dir = %vm.dir.path().display(), took = ?begun.elapsed(),
+            "added disk and devices to a waiting machine"
         );
-        let was_held = std::mem::take(&mut self.record.held);
-        if let Some(claim) = claim {
-            self.record_claim(&claim)?;
-            failpoint::reached("restore.recorded");
-        } else if was_held {
-            self.record.save(&self.dir)?;
-        }
-        Ok(runs)
+        Ok(())
     }
 
-    /// Makes the process the VM without starting its guest.
-    pub fn claim(&mut self) -> Result<(), MachineError> {
-        self.raised_priority = None;
-        match self.new_claim() {
-            Some(claim) => self.record_claim(&claim),
+    async fn add_disk_and_devices(
+        &mut self,
+        vm: &mut Instance,
+        shape: Shape,
+    ) -> Result<(), MachineError> {
+        vm.record.layers.extend(shape.below);
+        // Save the record before creating the overlay: it shows that the file belongs to this VM.
+        vm.save_record()?;
+        failpoint::reached("shape.saved");
+
+        let chain = match vm.record.layers.first() {
+            Some(top) => Some(new_disk(vm, top, shape.disk_bytes).await?),
+            None => None,
+        };
+
+        // The library answers only once the devices exist, so a failure of QMP must end the wait for it.
+        (_, self.mapped_ahead) =
+            tokio::try_join!(biased; create_devices(&vm.qmp, chain), map_ahead(vm, shape.stream))?;
+        failpoint::reached("shape.taken");
+        Ok(())
+    }
+}
+
+/// Adds the block nodes of the disk, if there is one, and lets QEMU leave its `-preconfig` state.
+async fn create_devices(qmp: &Qmp, chain: Option<Value>) -> Result<(), MachineError> {
+    let add_disk = async {
+        match chain {
+            Some(chain) => qmp.run(BlockdevAdd(chain)).await.map(drop),
             None => Ok(()),
         }
-    }
+    };
 
-    /// Returns the claim for a process that is not the VM yet, otherwise `None`.
-    fn new_claim(&self) -> Option<Claim> {
-        (self.record.stage != Stage::Running).then(|| Claim {
-            process: self.process.id(),
-            boot: self.record.boot,
-            at: now_ms(),
-        })
-    }
+    // QEMU reads the second command while it executes the first. The first error causes the second.
+    let (added, created) = tokio::join!(biased; add_disk, qmp.run(ExitPreconfig));
+    added.and(created)?;
+    Ok(())
+}
 
-    fn record_claim(&mut self, claim: &Claim) -> Result<(), MachineError> {
-        self.record.take(claim);
-        self.record.save(&self.dir)?;
-        let score = match self.record.base {
-            None => oom::BOOTED,
-            Some(_) => oom::FORK,
+/// Maps the memory of a stream, and returns its map. Leaves flat and unreadable streams to [`Loader::load`].
+async fn map_ahead(
+    vm: &Instance,
+    stream: Option<StreamName>,
+) -> Result<Option<MemoryMap>, MachineError> {
+    let Some(stream) = stream else {
+        return Ok(None);
+    };
+    let bases = vm.engine.bases.clone();
+    let library = vm.library();
+    in_thread("cannot map the snapshot's memory", move || {
+        let Ok(Some(map)) = bases.map_of(&stream) else {
+            return Ok(None);
         };
-        set_oom_score(claim.process.pid, score)
-            .map_err(system("cannot set the out-of-memory score of QEMU"))
-    }
+        library.map(&map, &bases.read_all(&map)?)?;
+        Ok(Some(map))
+    })
+    .await
+}
 
-    /// Sends `cont`. Right after a load QEMU may reject the command until it has finished its cleanup, so this retries
-    /// for up to 2 s.
-    pub(crate) async fn cont(&self) -> Result<(), MachineError> {
-        let deadline = Instant::now() + Duration::from_secs(2);
-        loop {
-            match self.qmp.run(Cont).await {
-                Ok(_) => return Ok(()),
-                Err(QmpError::Refused { reason, .. })
-                    if Instant::now() < deadline && reason.contains("not finalized") =>
-                {
-                    sleep(Duration::from_micros(200)).await;
+/// Creates the machine's own overlay. Returns the block nodes of its disk.
+async fn new_disk(vm: &Instance, top: &LayerName, bytes: u64) -> Result<Value, MachineError> {
+    let overlays = &vm.engine.overlays;
+    overlays.prepare(bytes).await?;
+    overlays.create(top, bytes, vm.record.user)?;
+    failpoint::reached("shape.overlay-made");
+    let image = disk::image_node(vm.record.image_disk.as_deref());
+    let below = image.as_ref().map(|image| image.node.as_str());
+    Ok(spec::disk_chain(
+        &disk::layer_nodes(&vm.record.layers),
+        below,
+    ))
+}
+
+async fn start_migration(vm: &Instance, stream: &StreamName) -> Result<(), QmpError> {
+    // QEMU reports the end of a load as an event only with this capability.
+    let events = MigrateSetCapabilities {
+        capabilities: vec![Capability {
+            capability: "events",
+            state: true,
+        }],
+    };
+    let load = MigrateIncoming {
+        uri: format!("file:{}", layout::stream(stream)),
+        exit_on_error: vm.supports.exit_on_error.then_some(false),
+    };
+
+    let (events, loading) = tokio::join!(biased; vm.qmp.run(events), vm.qmp.run(load));
+    events.and(loading).map(drop)
+}
+
+async fn wait_for_migration(vm: &mut Instance) -> Result<(), MachineError> {
+    let deadline = Instant::now() + LOAD_TIMEOUT;
+    loop {
+        match vm.event(deadline, "the load of a snapshot").await? {
+            Event::Migration { status } => match status {
+                MigrationStatus::Completed => return Ok(()),
+                MigrationStatus::Failed | MigrationStatus::Cancelled => {
+                    let reason = load_problem(vm).await;
+                    return Err(MachineError::Load(LoadProblem::Refused(reason)));
                 }
-                Err(error) => return Err(error.into()),
-            }
+                MigrationStatus::Other => {}
+            },
+            other => vm.note(&other),
         }
     }
+}
+
+async fn load_problem(vm: &Instance) -> String {
+    let reason = match vm.qmp.run(QueryMigrate).await {
+        Ok(info) => info.error_desc,
+        Err(error) => Some(error.to_string()),
+    };
+    reason
+        .filter(|text| !text.is_empty())
+        .unwrap_or_else(|| log_tail(&vm.dir))
 }
 
 /// Activates the disk's block nodes: all of them after a stream was loaded, or only the image's disk in a process that
@@ -325,11 +257,4 @@ pub(super) async fn activate_disk(qmp: &Qmp) -> Result<(), QmpError> {
     qmp.run(BlockdevSetActive { active: true }).await?;
     failpoint::reached("restore.disk-active");
     Ok(())
-}
-
-/// Current time, milliseconds since the epoch.
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    // A clock before the epoch counts as 0.
-    since.map_or(0, |since| since.as_millis() as u64)
 }

@@ -1,295 +1,221 @@
-//! One machine: a QEMU process with its QMP session, console and disk chain. The owner of a [`Machine`] is the only one
-//! that changes it.
+//! One machine: a QEMU process with its memory and its disk. The owner of a [`Machine`] is the only one that changes
+//! it.
+//!
+//! A machine consists of parts that each keep their own state. All of them act on the `Instance`, which is the process
+//! with its connections and its record. This file only passes requests to the parts.
 
 pub mod capture;
+mod chain;
+mod claim;
 mod denied;
 mod devices;
 mod end;
+mod engine;
 mod errors;
-mod events;
 mod firmware;
 mod initrd;
+mod instance;
 mod launch;
 mod layer_disk;
 mod load;
 pub mod merge;
 mod network;
+mod nodes;
 mod rescue;
-mod resize;
 mod rest;
 mod seed;
+mod spawn;
 mod start;
 
-use std::{
-    collections::BTreeSet,
-    fs::File,
-    io::{self, Read as _, Seek as _, SeekFrom},
-    path::PathBuf,
-    sync::{Arc, atomic::AtomicBool},
-    time::Duration,
-};
+use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc};
 
-use os::{
-    cgroups::Cgroups,
-    jail::NetworkJail,
-    priority::{Priorities, RaisedPriority},
-    process::{Process, ProcessId},
-};
-use parking_lot::{Mutex, RwLock};
+use os::{priority::RaisedPriority, process::ProcessId, vfio::Passed};
 use tokio::{
-    sync::{broadcast, mpsc, watch},
-    time::{Instant, timeout, timeout_at},
+    sync::{broadcast, watch},
+    time::Instant,
 };
 
 use self::{
-    capture::{Early, EarlyBases, Freeing, prepared::Prepared},
+    capture::{
+        CaptureError, CaptureRequest, Captured, Capturer, Expected, MemoryWork, Mode, PageOut,
+    },
+    chain::DiskChain,
     errors::system,
-    merge::progress::Merging,
+    instance::Instance,
+    layer_disk::LayerFiles,
+    load::Loader,
+    merge::Merger,
 };
 use crate::{
-    bases::Bases,
-    console::Console,
-    disk::Overlays,
-    layout::{Layout, VmDir},
-    memory::{MainMemory, Memory, Tracking},
-    names::LayerName,
-    port::{Port, PortHold},
-    preload::Library,
-    program::{Qemu, features::Supports},
-    qmp::{
-        Event, Qmp, QmpError, QueryBlock, QueryBlockstats, QueryRamblock, QueryStatus, RunState,
-        ShutdownCause, Stop, SystemPowerdown,
-    },
+    checksum::CheckedStream,
+    console::Wire,
+    hardware::Device,
+    layer_disk::LayerDisk,
+    memory::MainMemory,
+    names::{BaseName, LayerName, StreamName, VmName},
+    page_set::page_count,
+    port::Line,
+    qmp::{QueryRamblock, SystemPowerdown},
     record::VmRecord,
-    shared_memory::{SharedMemory, Tmpfs},
+    sparse,
+    spec::Start,
 };
 
-pub use self::errors::MachineError;
-
 pub use self::{
-    end::Ending,
+    end::{Ending, kill_unclaimed},
+    engine::Engine,
+    errors::{LoadProblem, MachineError, NotReady},
+    instance::GuestState,
     launch::{Launch, StartPriority},
     load::Shape,
     rescue::{Rescue, RescueOutcome},
     rest::freeze_disk,
 };
 
-/// How long to wait for the process to end after its QMP session has failed.
-const ENDING_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to wait until the traffic of the port has stopped. It takes a few milliseconds.
-const PORT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of bytes from the end of QEMU's log that are added to an error.
-const LOG_TAIL: u64 = 600;
-
-/// Runs blocking system calls on a separate thread. `what` describes their failure.
-pub(crate) async fn in_thread<T: Send + 'static>(
-    what: &'static str,
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Result<T, MachineError> {
-    let done = tokio::task::spawn_blocking(work).await;
-    done.map_err(io::Error::other)
-        .flatten()
-        .map_err(system(what))
-}
-
-/// State of a guest.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum GuestState {
-    /// The guest runs.
-    Running,
-    /// The guest is paused or was not started yet.
-    Paused,
-    /// QEMU paused the guest because the host's disk is full. `cont` repeats the failed write.
-    DiskFull,
-    /// QEMU paused the guest after an internal KVM error. The guest cannot continue. Contains the end of QEMU's log.
-    Broken(String),
-}
-
-/// State that all machines of a node share.
-#[derive(Debug)]
-pub struct Engine {
-    /// Paths in the data directory.
-    pub layout: Layout,
-    /// The files of guests' memory.
-    pub bases: Bases,
-    /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
-    pub memory_layers: AtomicBool,
-    /// Provides the memory of booted guests. `None` if they get anonymous memory.
-    pub tmpfs: Option<Tmpfs>,
-    pub overlays: Overlays,
-    /// The QEMU binary.
-    pub qemu: Qemu,
-    /// How the kernel tracks writes to guests' memory. `None` if it does not.
-    pub tracking: Option<Tracking>,
-    /// Whether the kernel may merge equal pages of processes that are started from now on.
-    pub merge_memory: bool,
-    /// Whether processes that are started from now on have a randomised address space.
-    pub aslr: bool,
-    /// Creates the control groups of QEMU processes.
-    pub cgroups: Cgroups,
-    /// The network namespace of QEMU processes. `None` if the host lets the agent create none.
-    pub jail: Option<NetworkJail>,
-    /// The DNS search domains of guests that are started from now on.
-    pub search: RwLock<Vec<String>>,
-    /// Sets the scheduling priorities of QEMU processes.
-    pub priorities: Arc<Priorities>,
-    /// How the bases of booted machines are created before a capture needs them. `None` to create none.
-    pub early_bases: Option<EarlyBases>,
-    /// Boot id of the host.
-    pub host_boot: String,
-    /// Locked for writing while a VM's folder is renamed, and for reading while all VM folders are listed.
-    pub naming: RwLock<()>,
-}
-
 /// A machine with a running QEMU process.
 pub struct Machine {
-    pub(crate) engine: Arc<Engine>,
-    pub(crate) dir: VmDir,
-    pub(crate) record: VmRecord,
-    pub(crate) process: Process,
-    pub(crate) qmp: Qmp,
-    pub(crate) events: mpsc::Receiver<Event>,
-    pub(crate) memory: Option<Arc<Mutex<Memory>>>,
-    /// The memory that was mapped before the stream is loaded: see [`Shape::stream`].
-    mapped_ahead: Option<crate::memory_map::MemoryMap>,
-    /// The memory that the guest was booted on, once it was needed.
-    pub(crate) shared_memory: Option<Arc<SharedMemory>>,
-    /// When to search that memory for unused pages.
-    pub(crate) freeing: Freeing,
-    /// An overlay that is open in QEMU but not in use yet.
-    pub(crate) spare: Option<LayerName>,
-    /// Size of the disk, bytes. `None` if QEMU must be asked.
-    known_disk_bytes: Option<u64>,
-    /// Work done ahead for a capture.
-    pub(crate) prepared: Option<Prepared>,
-    /// State of the base that is created before a capture needs it.
-    pub(crate) early: Early,
-    /// State of merging the disk's layers.
-    pub(crate) merging: Merging,
-    console: Console,
-    /// The port of the agent in the guest, if it is connected.
-    port: Option<Port>,
-    cause: Option<ShutdownCause>,
-    /// Path of the process's control group.
-    group: Option<PathBuf>,
-    /// Raises the priority of the process. Held while a stream is loaded, since a client waits for that.
-    raised_priority: Option<RaisedPriority>,
-    /// Whether the agent has killed the process.
-    asked_to_end: bool,
-    /// True if this agent started the process, so no earlier agent can have scanned its memory.
-    pub(crate) fresh: bool,
+    vm: Instance,
+    disk: DiskChain,
+    loader: Loader,
+    capturer: Capturer,
+    merger: Merger,
+    layer_files: LayerFiles,
     /// Whether the guest's kernel is known to have started, or needs nothing from QEMU to start.
     kernel_ran: bool,
-    /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
-    /// load streams, so the features are not needed.
-    supports: Supports,
-    /// Whether QEMU has reported that the guest was stopped, and [`Machine::happened`] has not returned that yet.
-    pub(crate) stood_still: bool,
-    /// Whether the guest has released the disk for the first boot.
-    seed_is_gone: bool,
-    /// The files on the disk for layers. `None` if they are unknown.
-    layer_disk: Option<crate::layer_disk::LayerDisk>,
 }
 
+/// Events for the machine's owner.
+#[derive(Debug)]
+pub enum MachineEvent {
+    /// The QEMU process has ended.
+    Ended(Result<Ending, MachineError>),
+    /// A merge can continue.
+    Merge,
+    /// A part of the guest's memory can be copied to its early base.
+    CopyEarly,
+    /// It is time for `Machine::free_sealed_pages`.
+    FreeSealed,
+    /// The guest was stopped. [`Machine::state`] returns whether QEMU did this by itself.
+    GuestStopped,
+}
+
+/// The process, from its start to its end.
 impl Machine {
+    /// Starts a QEMU process and connects to it. The guest is not started yet.
+    pub async fn launch(engine: &Arc<Engine>, mut launch: Launch) -> Result<Self, MachineError> {
+        let vm = start::launch(engine, &mut launch).await?;
+        Ok(Self {
+            disk: DiskChain::new(&launch),
+            loader: Loader::default(),
+            capturer: Capturer::new(&vm, &launch.start),
+            merger: Merger::default(),
+            layer_files: LayerFiles::Known(LayerDisk::default()),
+            kernel_ran: !matches!(launch.start, Start::Boot { .. }),
+            vm,
+        })
+    }
+
+    /// Connects to a process that an earlier agent started. Does not affect the guest. Returns `None` if the process
+    /// has ended.
+    pub async fn adopt(
+        engine: &Arc<Engine>,
+        name: &VmName,
+        record: VmRecord,
+        console: Wire,
+        port: Option<&Line>,
+    ) -> Result<Option<Self>, MachineError> {
+        let Some(mut vm) = start::adopt(engine, name, record, console, port).await? else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            disk: DiskChain::adopt(&mut vm).await?,
+            loader: Loader::default(),
+            capturer: Capturer::adopt(&vm),
+            merger: Merger::adopt(&mut vm).await?,
+            layer_files: LayerFiles::Unknown,
+            // A snapshot is only created when the kernel runs.
+            kernel_ran: vm.record.base.is_some(),
+            vm,
+        }))
+    }
+
+    /// Waits until the machine needs its owner. Cancellation safe.
+    pub async fn next_event(&mut self) -> MachineEvent {
+        loop {
+            // Do not change the chain while a capture is prepared: forks may have been started with the current chain.
+            if self.vm.reported.merge_job_ended && !self.capturer.is_prepared() {
+                return MachineEvent::Merge;
+            }
+            if std::mem::take(&mut self.vm.reported.guest_stopped) {
+                return MachineEvent::GuestStopped;
+            }
+
+            tokio::select! {
+                event = self.vm.events.recv() => match event {
+                    Some(event) => self.vm.note(&event),
+                    // QEMU closes the session when it ends.
+                    None => return MachineEvent::Ended(self.ended().await),
+                },
+                () = self.merger.wait_for_turn(&self.vm.engine) => return MachineEvent::Merge,
+                work = self.capturer.next_work(&self.vm.engine, &self.vm.record) => match work {
+                    MemoryWork::CheckEarlyBase => self.capturer.check_early_base(&self.vm),
+                    MemoryWork::CopyEarly => return MachineEvent::CopyEarly,
+                    MemoryWork::FreeSealed => return MachineEvent::FreeSealed,
+                },
+            }
+        }
+    }
+
+    /// Kills the process and waits until it has ended.
+    pub async fn kill(&mut self) -> Result<Ending, MachineError> {
+        self.start_kill()?;
+        self.ended().await
+    }
+
+    /// Sends `SIGKILL` to the process without waiting until it has ended. The guest stops at once, but the kernel may
+    /// still be releasing the process's resources when this returns.
+    pub fn start_kill(&mut self) -> Result<(), MachineError> {
+        end::start_kill(&mut self.vm)
+    }
+
+    /// Waits until the process has ended. Cancellation safe: dropping the future loses nothing.
+    pub async fn ended(&mut self) -> Result<Ending, MachineError> {
+        end::wait(&mut self.vm).await
+    }
+
+    /// Writes the rest of the console output to the log. Call this after the process has ended.
+    pub async fn drain_console(&mut self) {
+        self.vm.console.drain().await;
+    }
+
     /// The VM's record in its current state.
     pub fn record(&self) -> &VmRecord {
-        &self.record
+        &self.vm.record
     }
 
     /// Identity of the QEMU process.
     pub fn process(&self) -> ProcessId {
-        self.process.id()
+        self.vm.process.id()
     }
 
     /// Version of QEMU, such as "10.0.2".
     pub fn qemu_version(&self) -> &str {
-        self.qmp.version()
+        self.vm.qmp.version()
     }
 
     /// Becomes true when the guest has printed its ready line.
     pub fn ready(&self) -> watch::Receiver<bool> {
-        self.console.ready()
+        self.vm.console.ready()
     }
 
     /// Subscribes to the guest's console output from now on.
     pub fn follow_console(&self) -> broadcast::Receiver<Vec<u8>> {
-        self.console.follow()
-    }
-
-    /// Pauses the guest.
-    pub async fn pause(&self) -> Result<(), MachineError> {
-        let _priority = self.raise_priority();
-        self.qmp.run(Stop).await?;
-        Ok(())
-    }
-
-    /// Asks QEMU whether the guest runs, and if not, whether QEMU itself stopped it.
-    pub async fn state(&self) -> Result<GuestState, MachineError> {
-        Ok(match self.qmp.run(QueryStatus).await?.status {
-            RunState::Running => GuestState::Running,
-            // By default QEMU stops a guest on a write error only if the host's disk is full. It reports other errors
-            // to the guest.
-            RunState::IoError => GuestState::DiskFull,
-            RunState::InternalError => GuestState::Broken(log_tail(&self.dir)),
-            _ => GuestState::Paused,
-        })
-    }
-
-    /// Asks QEMU whether the guest runs.
-    pub async fn is_running(&self) -> Result<bool, MachineError> {
-        Ok(self.state().await? == GuestState::Running)
-    }
-
-    /// Presses the VM's power button (ACPI).
-    pub async fn press_power_button(&self) -> Result<(), MachineError> {
-        self.qmp.run(SystemPowerdown).await?;
-        Ok(())
-    }
-
-    /// Opens the guest's main memory for reading.
-    pub async fn main_memory(&self) -> Result<MainMemory, MachineError> {
-        let blocks = self.qmp.run(QueryRamblock).await?;
-        MainMemory::open(&self.process, &blocks.human_readable_text)
-            .map_err(system("cannot open the guest's memory"))
-    }
-
-    /// The library that is preloaded into the process. Processes of released agents do not answer.
-    pub(crate) fn library(&self) -> Library {
-        Library::new(self.dir.clone(), self.record.hardware.memory_bytes)
-    }
-
-    /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
-    /// longer writes to the guest's memory because of it.
-    pub(crate) async fn hold_port(&self) -> Result<Option<PortHold>, MachineError> {
-        let Some(port) = &self.port else {
-            return Ok(None);
-        };
-        let held = port.hold();
-        let on_the_way = || {
-            port.on_the_way()
-                .map_err(system("cannot read a port's state"))
-        };
-        let deadline = Instant::now() + PORT_TIMEOUT;
-        let mut before = on_the_way()?;
-        // A guest that keeps writing fills the socket, and then waits.
-        while Instant::now() < deadline {
-            // QEMU answers after it has handled what is ready. Data moves in two steps.
-            self.qmp.run(QueryStatus).await?;
-            self.qmp.run(QueryStatus).await?;
-            let now = on_the_way()?;
-            if now == before {
-                break;
-            }
-            before = now;
-        }
-        Ok(Some(held))
+        self.vm.console.follow()
     }
 
     /// Gives the process priority over those of other guests until the result is dropped.
     pub fn raise_priority(&self) -> RaisedPriority {
-        let group = self.group.as_deref();
-        self.engine.priorities.first(self.process.id(), group)
+        self.vm.raise_priority()
     }
 
     /// Changes the record and saves it.
@@ -297,115 +223,229 @@ impl Machine {
         &mut self,
         change: impl FnOnce(&mut VmRecord),
     ) -> Result<(), MachineError> {
-        change(&mut self.record);
-        Ok(self.record.save(&self.dir)?)
+        self.vm.update_record(change)
+    }
+}
+
+/// Loading, starting and pausing the guest.
+impl Machine {
+    /// Adds the disk to a machine that was started without one, and creates its devices. After this the machine can
+    /// load a stream.
+    pub async fn attach_disk(&mut self, shape: Shape) -> Result<(), MachineError> {
+        self.disk.note_size(shape.disk_bytes);
+        self.loader.attach_disk(&mut self.vm, shape).await
     }
 
-    /// Returns the next QMP event. Fails when the process ends or the deadline passes.
-    pub(crate) async fn event(
+    /// Loads a stream. The machine must have been started for one.
+    pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
+        self.loader.load(&mut self.vm, stream).await
+    }
+
+    /// Gives a process from the pool the name of its VM.
+    pub fn rename(&mut self, name: &VmName) -> Result<(), MachineError> {
+        claim::rename(&mut self.vm, name)
+    }
+
+    /// Sets the boot number of a process from the pool. The number is saved when the process is claimed.
+    pub fn set_boot(&mut self, boot: u64) {
+        self.vm.record.boot = boot;
+    }
+
+    /// Makes the process the VM without starting its guest.
+    pub fn claim(&mut self) -> Result<(), MachineError> {
+        self.vm.raised_priority = None;
+        claim::claim(&mut self.vm)
+    }
+
+    /// Starts the guest. From now on the process is the VM, and an agent that restarts keeps it. Returns the time at
+    /// which the guest started.
+    pub async fn resume(&mut self) -> Result<Instant, MachineError> {
+        self.vm.raised_priority = Some(self.raise_priority());
+        let started_at = claim::claim_and_resume(&mut self.vm).await;
+        self.vm.raised_priority = None;
+        started_at
+    }
+
+    /// Starts a guest that ran on another node until now. Like [`Self::resume`], but the process keeps its raised
+    /// priority for a moment longer, because clients wait for the guest's first response.
+    pub async fn arrive(&mut self) -> Result<Instant, MachineError> {
+        let started_at = claim::claim_and_resume(&mut self.vm).await?;
+        if let Some(raised_priority) = self.vm.raised_priority.take() {
+            raised_priority.for_longer(claim::ARRIVAL);
+        }
+        Ok(started_at)
+    }
+
+    /// Pauses the guest.
+    pub async fn pause(&self) -> Result<(), MachineError> {
+        self.vm.pause().await
+    }
+
+    /// Asks QEMU whether the guest runs, and if not, whether QEMU itself stopped it.
+    pub async fn state(&self) -> Result<GuestState, MachineError> {
+        self.vm.state().await
+    }
+
+    /// Asks QEMU whether the guest runs.
+    pub async fn is_running(&self) -> Result<bool, MachineError> {
+        self.vm.is_running().await
+    }
+
+    /// Waits until the kernel runs. Returns immediately for machines that were started from a snapshot.
+    pub async fn wait_for_kernel(&mut self) -> Result<(), MachineError> {
+        if !self.kernel_ran {
+            firmware::wait_for_kernel(&self.vm).await?;
+            self.kernel_ran = true;
+        }
+        Ok(())
+    }
+
+    /// Presses the VM's power button (ACPI).
+    pub async fn press_power_button(&self) -> Result<(), MachineError> {
+        self.vm.qmp.run(SystemPowerdown).await?;
+        Ok(())
+    }
+}
+
+/// Captures, and the guest's memory.
+impl Machine {
+    /// Returns the expected result of a capture. Returns quickly.
+    pub fn expected_capture(&self) -> Result<Expected, CaptureError> {
+        capture::expected(&self.vm)
+    }
+
+    /// Does the work for a capture that can be done before it is certain that the capture is wanted.
+    ///
+    /// The parameters are those of [`CaptureRequest`]. Calling this again for the same snapshot has no effect.
+    pub async fn prepare(
         &mut self,
-        deadline: Instant,
-        what: &'static str,
-    ) -> Result<Event, MachineError> {
-        let next = async {
-            tokio::select! {
-                biased;
-                event = self.events.recv() => match event {
-                    Some(event) => Ok(event),
-                    // QEMU closes the session when it ends.
-                    None => Err(self.process.wait().await),
-                },
-                exit = self.process.wait() => Err(exit),
-            }
-        };
-        match timeout_at(deadline, next).await {
-            Err(_) => Err(MachineError::TimedOut(what)),
-            Ok(Ok(event)) => Ok(event),
-            Ok(Err(exit)) => {
-                let exit = exit.map_err(system("cannot wait for QEMU"))?;
-                Err(MachineError::Ended {
-                    what,
-                    exit,
-                    log: log_tail(&self.dir),
-                })
-            }
-        }
+        stream: &StreamName,
+        layer: &LayerName,
+        mode: Mode,
+    ) -> Result<(), CaptureError> {
+        self.capturer
+            .prepare(&mut self.vm, &mut self.disk, stream, layer, mode)
+            .await
     }
 
-    /// Replaces the error of a failed connection by the exit status, if it failed because the process ended.
-    async fn explained<T>(
-        &self,
-        result: Result<T, MachineError>,
-        what: &'static str,
-    ) -> Result<T, MachineError> {
-        let Err(MachineError::Qmp(QmpError::Connection { .. }) | MachineError::System { .. }) =
-            &result
-        else {
-            return result;
-        };
-        match timeout(ENDING_TIMEOUT, self.process.wait()).await {
-            Ok(Ok(exit)) => Err(MachineError::Ended {
-                what,
-                exit,
-                log: log_tail(&self.dir),
-            }),
-            // The process is still running, or its exit status cannot be read.
-            Ok(Err(_)) | Err(_) => result,
-        }
+    /// Captures the machine. `is_running` says whether the guest runs now. A fork can boot only if the guest's kernel
+    /// ran: see [`Self::wait_for_kernel`].
+    pub async fn capture(
+        &mut self,
+        request: CaptureRequest,
+        is_running: bool,
+    ) -> Result<Captured, CaptureError> {
+        let stream = request.stream.clone();
+        let captured = self
+            .capturer
+            .capture(&mut self.vm, &mut self.disk, request, is_running)
+            .await?;
+        self.merger.pin(stream, captured.layer_bytes > 0);
+        Ok(captured)
     }
 
-    pub(crate) fn note(&mut self, event: &Event) {
-        match event {
-            Event::Shutdown { reason } => self.cause = Some(*reason),
-            Event::Stop { .. } => self.stood_still = true,
-            Event::Resume { .. } => self.stood_still = false,
-            Event::DeviceDeleted { .. }
-            | Event::JobStatusChange { .. }
-            | Event::Migration { .. } => {}
-        }
-        self.note_seed(event);
-        self.merging.note(event, self.record.merge.as_ref());
+    /// Discards the preparation of a capture, and ends the protection of its layers. Call this once the snapshot is in
+    /// the replicated state, or if it will never be.
+    pub fn release(&mut self, stream: &StreamName) -> Result<(), MachineError> {
+        self.capturer.forget_prepared(stream);
+        self.merger.unpin(&mut self.vm, stream)
+    }
+
+    /// Copies the next part of the guest's memory. `name` is the name for the base, and must never have been used.
+    pub async fn copy_early(&mut self, name: BaseName) -> Result<(), CaptureError> {
+        self.capturer.copy_early(&mut self.vm, name).await
+    }
+
+    /// Returns pages of the sealed memory to the host that the guest has overwritten, freed or paged out, if there are
+    /// many.
+    pub async fn free_sealed_pages(&mut self) -> Result<(), CaptureError> {
+        self.capturer.free_sealed_pages(&self.vm).await
+    }
+
+    /// Moves the next part of the guest's private memory to disk. Leaves `disk_reserve` bytes of the disk free.
+    pub async fn page_out(&mut self, disk_reserve: u64) -> Result<PageOut, CaptureError> {
+        self.capturer.page_out(&mut self.vm, disk_reserve).await
+    }
+
+    /// Size of the memory in the page file, bytes.
+    pub fn paged_out_bytes(&self) -> u64 {
+        sparse::bytes(page_count(&self.vm.record.paged_out) as u32)
+    }
+
+    /// Opens the guest's main memory for reading.
+    pub async fn main_memory(&self) -> Result<MainMemory, MachineError> {
+        let blocks = self.vm.qmp.run(QueryRamblock).await?;
+        MainMemory::open(&self.vm.process, &blocks.human_readable_text)
+            .map_err(system("cannot open the guest's memory"))
     }
 }
 
-/// Returns the names of all block nodes.
-///
-/// The names are taken from the nodes' statistics. `query-named-block-nodes` crashes QEMU 10.0 between the end of a
-/// `block-stream` job and its `job-dismiss`, since the job's filter node then has no child.
-pub(crate) async fn block_nodes(qmp: &Qmp) -> Result<BTreeSet<String>, QmpError> {
-    let query_nodes = true;
-    let nodes = qmp.run(QueryBlockstats { query_nodes }).await?;
-    Ok(nodes
-        .into_iter()
-        .filter_map(|node| node.node_name)
-        .collect())
-}
+/// Disks, devices and networks.
+impl Machine {
+    /// Grows the disk if the machine has one that is smaller than `bytes`.
+    pub async fn ensure_disk_size(&mut self, bytes: u64) -> Result<(), MachineError> {
+        self.disk.ensure_size(&mut self.vm, bytes).await
+    }
 
-/// Returns the block node that a device uses, among the nodes whose names begin with `prefix`.
-async fn used_node(qmp: &Qmp, prefix: &str) -> Result<Option<String>, QmpError> {
-    let devices = qmp.run(QueryBlock).await?.into_iter();
-    let mut nodes = devices.filter_map(|device| device.inserted?.node_name);
-    Ok(nodes.find(|node| node.starts_with(prefix)))
-}
+    /// Grows the disk to at least `bytes`. Notifies the guest even if the size is unchanged.
+    pub async fn grow_disk(&mut self, bytes: u64) -> Result<(), MachineError> {
+        self.disk.grow(&mut self.vm, bytes).await
+    }
 
-/// Returns the end of QEMU's log on one line.
-fn log_tail(dir: &VmDir) -> String {
-    // If the log cannot be read, the error just lacks this part. Read only the end: QEMU can write any amount to its
-    // log.
-    let tail = || -> io::Result<Vec<u8>> {
-        let mut log = File::open(dir.qemu_log())?;
-        let length = log.metadata()?.len();
-        log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL)))?;
-        let mut bytes = Vec::new();
-        log.take(LOG_TAIL).read_to_end(&mut bytes)?;
-        Ok(bytes)
-    };
-    let text = String::from_utf8_lossy(&tail().unwrap_or_default()).into_owned();
-    text.trim()
-        .lines()
-        .map(str::trim)
-        // Every process says this at its start.
-        .filter(|line| !line.contains("QEMU waiting for connection"))
-        .collect::<Vec<_>>()
-        .join("; ")
+    /// Requests a merge if the chain is too long, unless merging the same chain has failed. Returns quickly.
+    pub fn request_merge(&mut self) {
+        self.merger.request(&self.vm.record);
+    }
+
+    /// Returns whether a merge is running or waits for its turn.
+    pub fn is_merging(&self) -> bool {
+        !self.merger.is_idle()
+    }
+
+    /// Performs the next step of a merge: starts the job, or puts the merged layer into the chain. `name` is the name
+    /// for a new layer, and must never have been used. After a failure the machine continues with the old chain.
+    pub async fn continue_merge(&mut self, name: LayerName) -> Result<(), MachineError> {
+        self.merger.step(&mut self.vm, &mut self.disk, name).await
+    }
+
+    /// Puts files on the layer disk. A guest that has mounted layers needs them before it continues.
+    pub async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), MachineError> {
+        self.layer_files.set(&self.vm, files).await
+    }
+
+    /// Removes the disk with the settings for the first boot, if the machine has one. The guest must run.
+    pub async fn detach_seed(&mut self) -> Result<(), MachineError> {
+        seed::detach(&mut self.vm).await
+    }
+
+    /// Plugs in the devices of the host that are missing. Returns false if none was missing.
+    pub async fn plug(&mut self, devices: &[Passed]) -> Result<bool, MachineError> {
+        devices::plug(&mut self.vm, &mut self.capturer, devices).await
+    }
+
+    /// Returns the ids of the devices of the host that are plugged in.
+    pub async fn plugged(&self) -> Result<BTreeSet<String>, MachineError> {
+        devices::plugged(&self.vm).await
+    }
+
+    /// Unplugs all devices of the host. The guest must run.
+    pub async fn unplug(&mut self) -> Result<(), MachineError> {
+        devices::unplug(&mut self.vm).await
+    }
+
+    /// Whether the machine has a card on its group's network.
+    pub fn has_group_card(&self) -> bool {
+        self.vm.has_device(Device::GroupNetwork)
+    }
+
+    /// Whether the process has a network that does not lead through the egress proxy.
+    pub fn bypasses_proxy(&self) -> bool {
+        !self.vm.record.uses_proxy && self.vm.has_device(Device::Network)
+    }
+
+    /// Takes the switch's end of the group network from the QEMU process. Each message is one frame. The data is
+    /// untrusted, since a guest may control the process.
+    pub fn group_end(&self) -> Result<OwnedFd, MachineError> {
+        network::switch_end(&self.vm)
+    }
 }

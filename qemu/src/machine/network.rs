@@ -12,7 +12,10 @@ use rustix::{
     process::{PidfdGetfdFlags, pidfd_getfd},
 };
 
-use super::{Machine, MachineError, system};
+use super::{
+    errors::{MachineError, NotReady, system},
+    instance::Instance,
+};
 use crate::hardware::{Device, Hardware};
 
 /// Creates the socket pair for a machine with a group network card. Returns the card's end first.
@@ -32,29 +35,14 @@ pub(super) fn card_end(hardware: &Hardware) -> i32 {
     FIRST_FD + 2 + i32::from(hardware.has_port())
 }
 
-impl Machine {
-    /// Whether the machine has a card on its group's network.
-    pub fn has_group_card(&self) -> bool {
-        self.record.hardware.devices.contains(&Device::GroupNetwork)
+/// Takes a copy of the switch's end from the QEMU process.
+pub(super) fn switch_end(vm: &Instance) -> Result<OwnedFd, MachineError> {
+    if !vm.has_device(Device::GroupNetwork) {
+        return Err(NotReady::NoGroupCard.into());
     }
 
-    /// Whether the process has a network that does not lead through the egress proxy.
-    pub fn bypasses_proxy(&self) -> bool {
-        !self.record.uses_proxy && self.record.hardware.devices.contains(&Device::Network)
-    }
-
-    /// Takes the switch's end of the group network from the QEMU process. Each message is one frame. The data is
-    /// untrusted, since a guest may control the process.
-    pub fn group_end(&self) -> Result<OwnedFd, MachineError> {
-        if !self.has_group_card() {
-            return Err(MachineError::NotReady(
-                "the machine has no card for a group's network",
-            ));
-        }
-        let number = card_end(&self.record.hardware) + 1;
-        let cannot = "cannot take the socket of the group's network";
-        let pidfd = self.process.pidfd();
-        let end = pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty());
-        end.map_err(io::Error::from).map_err(system(cannot))
-    }
+    let number = card_end(&vm.record.hardware) + 1;
+    pidfd_getfd(vm.process.pidfd(), number, PidfdGetfdFlags::empty())
+        .map_err(io::Error::from)
+        .map_err(system("cannot take the socket of the group's network"))
 }

@@ -1,4 +1,5 @@
-//! Runs a kernel of our own on a VM's disk, before the VM boots. So the host changes a guest's files without mounting them.
+//! Runs a kernel of our own on a VM's disk, before the VM boots. So the host changes a guest's files without mounting
+//! them.
 
 use std::{
     fs::{self, File},
@@ -11,7 +12,10 @@ use std::{
 
 use tokio::time::timeout;
 
-use super::{Engine, Launch, Machine, MachineError, in_thread, system};
+use super::{
+    Engine, Launch, Machine,
+    errors::{MachineError, in_thread, system},
+};
 use crate::{
     console::ReadyLine,
     hardware::{Device, Hardware},
@@ -50,18 +54,21 @@ pub enum RescueOutcome {
 }
 
 impl Rescue {
-    /// Runs the system with the disk and the console of `launch`, and no other device. Creates the disk's first layer if
-    /// it is new. The process never becomes the VM, so an agent that restarts kills it.
+    /// Runs the system with the disk and the console of `launch`, and no other device. Creates the disk's first layer
+    /// if it is new. The process never becomes the VM, so an agent that restarts kills it.
     pub async fn run(
         self,
         engine: &Arc<Engine>,
         launch: &Launch,
     ) -> Result<RescueOutcome, MachineError> {
-        let (dir, user) = (engine.layout.vm(&launch.vm), launch.user);
+        let dir = engine.layout.vm(&launch.vm);
+        let user = launch.user;
         dir.create(user)
             .map_err(system("cannot create the VM's folder"))?;
+
         // QEMU's user may not be able to read the originals.
-        let (kernel, initrd) = (dir.kernel_for_qemu(), dir.initrd_for_qemu());
+        let kernel = dir.kernel_for_qemu();
+        let initrd = dir.initrd_for_qemu();
         let copies = [&kernel, &initrd].map(|path| engine.layout.root().join(path));
         let [kernel_copy, initrd_copy] = copies.clone();
         in_thread("cannot copy the kernel of the tiny image", move || {
@@ -69,6 +76,7 @@ impl Rescue {
             copy(&self.initrd, &self.archive, &initrd_copy, user)
         })
         .await?;
+
         // A microvm needs its timers to boot.
         let mut devices = launch.hardware.devices.clone();
         devices.retain(|device| [Device::Disk, Device::Pit, Device::Rtc].contains(device));
@@ -88,12 +96,14 @@ impl Rescue {
             ready_line: ReadyLine::Text(self.done_line),
             ..launch.clone()
         };
+
         let launched = Machine::launch(engine, launch).await;
         let removed = copies.iter().try_for_each(|copy| remove_if_there(copy));
         let mut machine = launched?;
+
         let job = async {
             removed.map_err(system("cannot remove the copy of a kernel"))?;
-            machine.cont().await?;
+            machine.vm.cont().await?;
             timeout(TIMEOUT, machine.ended()).await.ok().transpose()
         };
         let ended = job.await;

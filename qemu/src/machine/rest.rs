@@ -1,6 +1,9 @@
 //! Freezes the disk of a VM that has no process.
 
-use super::{Engine, MachineError, system};
+use super::{
+    Engine,
+    errors::{MachineError, system},
+};
 use crate::{
     names::{LayerName, VmName},
     record::VmRecord,
@@ -24,10 +27,12 @@ pub async fn freeze_disk(
     if layers.is_empty() {
         return Ok(Some(layers));
     }
+
     engine.overlays.prepare(disk_bytes).await?;
     engine.overlays.create(next, disk_bytes, record.user)?;
     record.layers = std::iter::once(next).chain(&layers).cloned().collect();
     record.next_layer = None;
+
     // Save the record before freezing: otherwise a VM that is started after a crash of the agent would have no writable
     // layer.
     record.save(&dir)?;

@@ -14,9 +14,9 @@ use anyhow::{Context as _, ensure};
 use qemu::{
     disk,
     machine::{
-        Machine,
+        Machine, MachineEvent,
         capture::{AfterCapture, Captured, Mode},
-        merge::{INHERITED_LIMIT, MachineEvent, OWN_LIMIT},
+        merge::{INHERITED_LIMIT, OWN_LIMIT},
     },
     names::{LayerName, StreamName, VmName},
     record::VmRecord,
@@ -64,10 +64,10 @@ fn same(host: &Host, one: &[LayerName], other: &[LayerName]) -> anyhow::Result<(
 
 /// Starts a merge without waiting for its end.
 async fn begin(machine: &mut Machine, into: &str) -> anyhow::Result<()> {
-    machine.want_merge();
+    machine.request_merge();
     ensure!(machine.is_merging(), "the chain is too short to merge");
     // The guest may be stopped meanwhile because its disk is full.
-    while !matches!(machine.happened().await, MachineEvent::Merge) {}
+    while !matches!(machine.next_event().await, MachineEvent::Merge) {}
     machine.continue_merge(LayerName(into.into())).await?;
     ensure!(machine.record().merge.is_some());
     Ok(())
@@ -353,7 +353,7 @@ async fn a_full_disk_fails_the_merge_and_nothing_else() -> anyhow::Result<()> {
     assert!(!host.engine.layout.layer(&LayerName("m1".into())).exists());
     only_the_chain_is_open(&vm)?;
     // A failed merge is not repeated as long as the chain is the same.
-    vm.want_merge();
+    vm.request_merge();
     assert!(!vm.is_merging());
 
     filler.set_len(0)?;

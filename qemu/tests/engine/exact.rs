@@ -191,8 +191,8 @@ async fn exact(parent: &mut Machine, child: &mut Machine) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Captures a guest [`rounds`] times, and more often if fewer than `bases` of its captures created a new base: on a slow
-/// host the guest writes less between two captures.
+/// Captures a guest [`rounds`] times, and more often if fewer than `bases` of its captures created a new base: on a
+/// slow host the guest writes less between two captures.
 async fn exact_at_random_moments(
     shape: Shape,
     flags: &str,

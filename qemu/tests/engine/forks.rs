@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use qemu::{
     machine::{
-        capture::{AfterCapture, Mode},
-        merge::MachineEvent,
+        MachineEvent,
+        capture::{AfterCapture, Captured, Mode},
     },
     names::{BaseName, LayerName, StreamName},
 };
@@ -56,11 +56,11 @@ async fn a_child_is_exact_while_the_guest_writes_with_four_vcpus() -> anyhow::Re
 async fn a_child_of_a_guest_that_just_started_boots() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut parent = host.start("parent", 1.into(), "fp.pulse", true).await?;
-    let early = parent.kernel_runs().await;
+    let early = parent.wait_for_kernel().await;
     let error = early.expect_err("the guest has no kernel yet").to_string();
     assert!(error.contains("resume it"), "{error}");
     parent.resume().await?;
-    parent.kernel_runs().await?;
+    parent.wait_for_kernel().await?;
     let captured = host
         .capture(&mut parent, "early", Mode::Auto, true, AfterCapture::Hold)
         .await?;
@@ -72,13 +72,15 @@ async fn a_child_of_a_guest_that_just_started_boots() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Forks a fork of a fork, and then forks one parent repeatedly. Every fork is exact, and the streams stay small.
+/// Forks a fork of a fork, and then forks one parent repeatedly. Every fork is exact, streams keep to their documented
+/// size, and deep or late captures store no more than early ones.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
     let host = Host::new()?;
     let mut vm = host.boot("vm0", 1, "fp.pulse").await?;
-    let mut sizes = Vec::new();
-    for depth in 1..=5 {
+
+    let mut by_depth = Vec::new();
+    for depth in 1..=7 {
         tokio::time::sleep(Duration::from_millis(300)).await;
         let name = format!("depth{depth}");
         let captured = host
@@ -93,8 +95,12 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
         vm.kill().await?;
         child.resume().await?;
         vm = child;
-        sizes.push(captured.stream_bytes);
+        by_depth.push(stored_bytes(&captured));
     }
+    // The first capture stores the base.
+    assert_no_growth("depth", &by_depth[1..]);
+
+    let mut by_repetition = Vec::new();
     for again in 0..6 {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let name = format!("again{again}");
@@ -104,14 +110,30 @@ async fn depth_and_repetition_cost_nothing() -> anyhow::Result<()> {
         eprintln!("repetition {again}: {:?}", captured.report);
         assert!(captured.new_memory_bytes < 8 << 20, "little was written");
         assert!(captured.report.pause > Duration::ZERO);
-        sizes.push(captured.stream_bytes);
+        by_repetition.push(stored_bytes(&captured));
     }
-    assert!(
-        sizes.iter().all(|size| *size < 16 << 20),
-        "streams are too large: {sizes:?}"
-    );
+    assert_no_growth("repetition", &by_repetition);
+
     vm.kill().await?;
     Ok(())
+}
+
+/// Returns the bytes of memory and devices that a capture has stored. Checks the size of its stream.
+fn stored_bytes(captured: &Captured) -> u64 {
+    assert!(captured.stream_bytes <= 6 << 20, "{captured:?}");
+    captured.stream_bytes + captured.new_memory_bytes
+}
+
+/// Compares the cheapest capture of the second half with the dearest of the first. Single captures differ, because
+/// changed pages collect in the stream until they are worth a layer. The guest may also touch some new pages.
+fn assert_no_growth(with: &str, bytes: &[u64]) {
+    const NEW_PAGES: u64 = 1 << 20;
+    let (early, late) = bytes.split_at(bytes.len() / 2);
+    let limit = early.iter().copied().fold(0, u64::max) + NEW_PAGES;
+    assert!(
+        late.iter().any(|bytes| *bytes <= limit),
+        "captures grow with {with}: {bytes:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -121,7 +143,7 @@ async fn the_first_capture_uses_a_base_that_was_created_early() -> anyhow::Resul
     let mut vm = host.boot("vm", 1, "fp.churn=1").await?;
     let copied = async {
         while vm.record().delta_base.is_none() {
-            if matches!(vm.happened().await, MachineEvent::CopyEarly) {
+            if matches!(vm.next_event().await, MachineEvent::CopyEarly) {
                 vm.copy_early(BaseName("early".into())).await?;
             }
         }
@@ -179,7 +201,7 @@ async fn a_child_that_waits_maps_the_base_of_its_capture() -> anyhow::Result<()>
     let host = Host::new()?;
     let mut parent = host.boot("parent", 1, "fp.pulse").await?;
     let (one, other) = (StreamName("one".into()), StreamName("other".into()));
-    let expected = parent.expect()?;
+    let expected = parent.expected_capture()?;
     let mut child = host.wait("child", &expected, 1).await?;
     for (stream, layer) in [(&one, "after-one"), (&other, "after-other")] {
         parent

@@ -122,8 +122,8 @@ pub enum VmCommand {
     },
     /// Kill the process and end the task. Only files are left.
     Destroy,
-    /// As [`VmCommand::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest can
-    /// no longer run and the VM's folder is gone, while the kernel is still removing the old process.
+    /// As [`VmCommand::Destroy`], for a process that takes the VM's place. The answer comes as soon as the old guest
+    /// can no longer run and the VM's folder is gone, while the kernel is still removing the old process.
     Replace {
         done: oneshot::Sender<Result<(), CommandError>>,
     },
@@ -246,4 +246,20 @@ pub enum VmCommand {
         /// Answered when the snapshot's files are written.
         done: oneshot::Sender<Result<Captured, CaptureError>>,
     },
+}
+
+impl VmCommand {
+    /// True for the reconciler's actions on a VM that stays. They have no answer: the VM is busy until they are done.
+    pub(super) fn is_action(&self) -> bool {
+        matches!(
+            self,
+            Self::Boot { .. }
+                | Self::CannotStart { .. }
+                | Self::Restore { .. }
+                | Self::Pause
+                | Self::Resume
+                | Self::Stop
+                | Self::Kill
+        )
+    }
 }

@@ -1,8 +1,15 @@
 //! Copies a guest's memory for one capture, in rounds until few pages are left for the pause.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
-use super::{CaptureError, memory, prepared::Prepared, write};
+use parking_lot::Mutex;
+
+use super::{
+    errors::{CaptureError, memory, write},
+    prepared::Prepared,
+    seal::MemoryPlan,
+    tasks::blocking,
+};
 use crate::{
     memory::{Changes, Memory},
     page_set::{PageSet, page_count},
@@ -13,15 +20,45 @@ const FEW_PAGES: usize = 512;
 /// Maximum number of copy rounds. After that the guest is paused, no matter how many pages are left.
 const MAX_ROUNDS: u32 = 8;
 
+/// Steps of copying memory. [`Copier`] has a function for each.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Step {
+    Begin,
+    CatchUp,
+    Last,
+}
+
+/// Performs a step on a blocking thread.
+pub(super) async fn copy(
+    guest: Arc<Mutex<Memory>>,
+    prepared: Prepared,
+    step: Step,
+) -> Result<Prepared, CaptureError> {
+    blocking(move || {
+        let mut guest = guest.lock();
+        let mut copier = Copier {
+            guest: &mut guest,
+            prepared,
+        };
+        match step {
+            Step::Begin => copier.begin()?,
+            Step::CatchUp => copier.catch_up()?,
+            Step::Last => copier.last()?,
+        }
+        Ok(copier.prepared)
+    })
+    .await
+}
+
 /// Copies memory for one capture.
-pub(super) struct Copier<'a> {
-    pub(super) guest: &'a mut Memory,
-    pub(super) prepared: Prepared,
+struct Copier<'a> {
+    guest: &'a mut Memory,
+    prepared: Prepared,
 }
 
 impl Copier<'_> {
     /// First step, while the guest runs: copies everything that has changed since the previous capture.
-    pub(super) fn begin(&mut self) -> Result<(), CaptureError> {
+    fn begin(&mut self) -> Result<(), CaptureError> {
         self.guest
             .scan()
             .map_err(memory("scan the guest's memory"))?;
@@ -31,10 +68,7 @@ impl Copier<'_> {
     }
 
     /// Second step, while the guest runs, immediately before the pause: copies newly written pages until few are left.
-    pub(super) fn catch_up(&mut self) -> Result<(), CaptureError> {
-        if self.prepared.seal.is_some() {
-            return Ok(());
-        }
+    fn catch_up(&mut self) -> Result<(), CaptureError> {
         let mut before = usize::MAX;
         for _ in 0..MAX_ROUNDS {
             let changes = self
@@ -45,6 +79,7 @@ impl Copier<'_> {
             let count = page_count(&changes.written);
             let copied = self.store(changes, self.guest.is_merged())?;
             self.count_round(copied);
+
             // The guest may write as fast as its memory is copied, or the pages may stay marked.
             if count <= FEW_PAGES || count >= before {
                 break;
@@ -55,20 +90,23 @@ impl Copier<'_> {
     }
 
     /// Last step, during the pause: reads the remaining pages.
-    pub(super) fn last(&mut self) -> Result<(), CaptureError> {
+    fn last(&mut self) -> Result<(), CaptureError> {
         let begun = Instant::now();
-        if let Some(seal) = self.prepared.seal.take() {
+        if let MemoryPlan::Seal(seal) = std::mem::replace(&mut self.prepared.plan, MemoryPlan::Copy)
+        {
             self.prepared.draft.map = seal
                 .complete(self.guest)
                 .map_err(memory("seal the guest's memory"))?;
             self.prepared.report.copy = begun.elapsed();
             return Ok(());
         }
+
         let changes = self
             .guest
             .scan_paused()
             .map_err(memory("scan the guest's memory"))?;
         self.prepared.report.scan = begun.elapsed();
+
         let begun = Instant::now();
         if self.prepared.report.live {
             let held = self.prepared.draft.hold(self.guest, &changes);
@@ -88,6 +126,7 @@ impl Copier<'_> {
         if !lost.is_empty() {
             changes.written = PageSet::of(&[lost, changes.written].concat()).runs();
         }
+
         let draft = &self.prepared.draft;
         // Pages that were only read for the first time can count as written. Comparing is cheaper than a new base.
         let sift = !self.guest.is_delta_exact() || draft.needs_flat_base(&changes.written);

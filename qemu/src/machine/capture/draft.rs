@@ -20,8 +20,8 @@ use crate::{
 
 /// Changed pages up to this number stay in the stream: 4 MiB. The next capture stores them again.
 const STREAM_PAGES: usize = 1024;
-/// The same for flat snapshots, where the alternative is a whole new base: 32 MiB. Every fork has to load the stream, at
-/// about 3 GiB/s.
+/// The same for flat snapshots, where the alternative is a whole new base: 32 MiB. Every fork has to load the stream,
+/// at about 3 GiB/s.
 pub(super) const FLAT_STREAM_PAGES: usize = 8192;
 /// Maximum number of holes of a base that become extents of zeros.
 const MAX_HOLES: usize = 4096;
@@ -98,25 +98,29 @@ impl Draft {
         lost
     }
 
-    /// Takes in the changes of a guest. Writes them to the file, unless they are few. Returns the number of bytes copied.
+    /// Takes in the changes of a guest. Writes them to the file, unless they are few. Returns the number of bytes
+    /// copied.
     pub(super) fn store(&mut self, guest: &Memory, changes: &Changes) -> io::Result<u64> {
         self.zero(&changes.freed);
-        let mut read = |page: u32, content: &mut [u8]| guest.read(page, content);
-        let mut copied = self.rewrite(&changes.written, &mut read)?;
-        let most = if self.target.has_layers {
+        let from = PageReader::Guest(guest);
+        let mut copied = self.rewrite(&changes.written, from)?;
+
+        let stream_limit = if self.target.has_layers {
             STREAM_PAGES
         } else {
             FLAT_STREAM_PAGES
         };
         if self.file.is_none()
-            && (self.map.files().is_empty() || !self.target.has_layers && self.pending.len() > most)
+            && (self.map.files().is_empty()
+                || !self.target.has_layers && self.pending.len() > stream_limit)
         {
-            copied += self.begin_base(&mut read)?;
-        } else if self.pending.len() > most {
+            copied += self.begin_base(from)?;
+        } else if self.pending.len() > stream_limit {
             let allowance = if self.has_file() { 0 } else { ALLOWANCE };
             let runs = plan::plan_layer(&self.map, &self.pending.runs(), allowance);
-            copied += self.add(&runs, &mut read)?;
+            copied += self.add(&runs, from)?;
         }
+
         let for_stream = self.pending.within(&changes.written);
         Ok(copied + guest.read_into(&mut self.pages, &for_stream)?)
     }
@@ -131,7 +135,7 @@ impl Draft {
     /// Removes pages from the stream, among `runs`, that equal the map.
     pub(super) fn sift_held(&mut self, runs: &[Range<u32>]) -> io::Result<()> {
         let pages = std::mem::take(&mut self.pages);
-        let compared = self.compare(runs, |page, content| pages.read(page, content));
+        let compared = self.compare(runs, PageReader::Held(&pages));
         self.pages = pages;
         self.settle(&compared?.equal);
         Ok(())
@@ -143,7 +147,7 @@ impl Draft {
         guest: &Memory,
         runs: &[Range<u32>],
     ) -> io::Result<Vec<Range<u32>>> {
-        let compared = self.compare(runs, |page, content| guest.read(page, content))?;
+        let compared = self.compare(runs, PageReader::Guest(guest))?;
         self.settle(&compared.equal);
         Ok(compared.different)
     }
@@ -154,18 +158,9 @@ impl Draft {
         if !self.target.has_layers {
             return Ok(());
         }
+
         if self.pending.len() > STREAM_PAGES {
-            let (pages, runs) = (std::mem::take(&mut self.pages), self.pending.runs());
-            let mut read = |page: u32, content: &mut [u8]| pages.read(page, content);
-            self.pending = PageSet::default();
-            self.rewrite(&runs, &mut read)?;
-            self.add(
-                &plan::plan_long_runs(&self.map, &self.pending.runs()),
-                &mut read,
-            )?;
-            for (page, place) in self.pages.places_for(&self.pending.runs()) {
-                pages.read(page, place)?;
-            }
+            self.move_held_pages_to_file()?;
         }
         if let Some(NewFile::Base(file)) = &self.file {
             self.map
@@ -174,6 +169,21 @@ impl Draft {
         if self.map.files().is_empty() {
             // A snapshot has at least one file, also if its guest has never run.
             self.map.put(&self.target.name, &[(0..1, 0)]);
+        }
+        Ok(())
+    }
+
+    /// Leaves only those pages in the stream that the file cannot take without reading the guest again.
+    fn move_held_pages_to_file(&mut self) -> io::Result<()> {
+        let pages = std::mem::take(&mut self.pages);
+        let runs = std::mem::take(&mut self.pending).runs();
+
+        self.rewrite(&runs, PageReader::Held(&pages))?;
+        let long_runs = plan::plan_long_runs(&self.map, &self.pending.runs());
+        self.add(&long_runs, PageReader::Held(&pages))?;
+
+        for (page, place) in self.pages.places_for(&self.pending.runs()) {
+            pages.read(page, place)?;
         }
         Ok(())
     }
@@ -199,7 +209,7 @@ impl Draft {
     }
 
     /// Writes those of `runs` again that are in the new file. The others become pending.
-    fn rewrite(&mut self, runs: &[Range<u32>], read: &mut impl ReadPages) -> io::Result<u64> {
+    fn rewrite(&mut self, runs: &[Range<u32>], from: PageReader<'_>) -> io::Result<u64> {
         let own = self
             .map
             .position(&self.target.name)
@@ -213,14 +223,15 @@ impl Draft {
                 _ => self.pending.extend(&[extent.pages]),
             }
         }
-        self.write(&placed, false, read)
+        self.write(&placed, false, from)
     }
 
     /// Adds pages to the new file, and creates it as a layer if there is none.
-    fn add(&mut self, runs: &[Range<u32>], read: &mut impl ReadPages) -> io::Result<u64> {
+    fn add(&mut self, runs: &[Range<u32>], from: PageReader<'_>) -> io::Result<u64> {
         if runs.is_empty() {
             return Ok(0);
         }
+
         let file = match self.file.take() {
             Some(file) => file,
             None => NewFile::Layer(self.create()?, 0),
@@ -237,7 +248,8 @@ impl Draft {
                 true
             }
         };
-        let copied = self.write(&placed, is_hole, read)?;
+
+        let copied = self.write(&placed, is_hole, from)?;
         failpoint::write("capture.layer-written")?;
         self.map.put(&self.target.name, &placed);
         self.settle(runs);
@@ -245,10 +257,14 @@ impl Draft {
     }
 
     /// Creates a base from the pending pages and from the flat base before it, if there is one.
-    fn begin_base(&mut self, read: &mut impl ReadPages) -> io::Result<u64> {
-        let (file, pages, name) = (self.create()?, self.map.pages(), self.target.name.clone());
+    fn begin_base(&mut self, from: PageReader<'_>) -> io::Result<u64> {
+        let file = self.create()?;
+        let pages = self.map.pages();
+        let name = self.target.name.clone();
         file.set_len(sparse::bytes(pages))?;
-        let (runs, mut copied) = (self.pending.runs(), 0);
+
+        let runs = self.pending.runs();
+        let mut copied = 0;
         if let Some(old) = self.map.files().first() {
             let old = self.target.bases.read(old)?;
             let mut unchanged = PageSet::default();
@@ -256,13 +272,16 @@ impl Draft {
             unchanged.subtract(&self.pending);
             copied += sparse::copy(&old, &file, &unchanged.runs())?;
         }
+
         self.file = Some(NewFile::Base(file));
         let placed: Vec<_> = runs.iter().map(|run| (run.clone(), run.start)).collect();
-        copied += self.write(&placed, true, read)?;
+        copied += self.write(&placed, true, from)?;
         failpoint::write("capture.base-copied")?;
-        self.map = match self.target.has_layers {
-            true => MemoryMap::of_base(name, pages),
-            false => MemoryMap::flat(name, pages),
+
+        self.map = if self.target.has_layers {
+            MemoryMap::of_base(name, pages)
+        } else {
+            MemoryMap::flat(name, pages)
         };
         self.settle(&runs);
         Ok(copied)
@@ -287,33 +306,36 @@ impl Draft {
         &self,
         placed: &[(Range<u32>, u32)],
         is_hole: bool,
-        read: &mut impl ReadPages,
+        from: PageReader<'_>,
     ) -> io::Result<u64> {
         match &self.file {
             Some(NewFile::Base(file) | NewFile::Layer(file, _)) => {
-                copy_pages(read, file, placed, is_hole)
+                copy_pages(from, file, placed, is_hole)
             }
             None => Ok(0),
         }
     }
 
-    fn compare(&self, runs: &[Range<u32>], mut read: impl ReadPages) -> io::Result<Compared> {
+    fn compare(&self, runs: &[Range<u32>], from: PageReader<'_>) -> io::Result<Compared> {
         let mut compared = Compared::default();
         if runs.is_empty() {
             return Ok(compared);
         }
+
         let files = self.target.bases.read_all(&self.map)?;
         let [mut now, mut then] = [(); 2].map(|()| vec![0; CHUNK_PAGES as usize * PAGE]);
         for extent in split(runs, CHUNK_PAGES).flat_map(|chunk| self.map.within(chunk)) {
             let length = extent.pages.len() * PAGE;
-            let (now, then) = (&mut now[..length], &mut then[..length]);
-            read(extent.pages.start, now)?;
+            let now = &mut now[..length];
+            let then = &mut then[..length];
+            from.read(extent.pages.start, now)?;
             match extent.source {
                 Some(source) => {
                     files[source.file as usize].read_exact_at(then, sparse::bytes(source.page))?
                 }
                 None => then.fill(0),
             }
+
             for (page, (now, then)) in extent.pages.zip(now.chunks(PAGE).zip(then.chunks(PAGE))) {
                 let runs = if now == then {
                     &mut compared.equal
@@ -333,40 +355,55 @@ struct Compared {
     different: Vec<Range<u32>>,
 }
 
-/// Fills a buffer with the guest's memory from a page on.
-pub(super) trait ReadPages: FnMut(u32, &mut [u8]) -> io::Result<()> {}
-impl<F: FnMut(u32, &mut [u8]) -> io::Result<()>> ReadPages for F {}
+/// Where the content of the guest's pages is read.
+#[derive(Clone, Copy)]
+pub(super) enum PageReader<'a> {
+    Guest(&'a Memory),
+    /// Copies from the instant of the capture, for a guest that has continued.
+    Held(&'a Pages),
+}
 
-/// Copies ranges of the guest to places in a file. Returns the number of bytes written. If the places are holes, pages of
-/// zeros are skipped.
+impl PageReader<'_> {
+    /// Fills a buffer with the guest's memory from a page on.
+    fn read(self, first: u32, content: &mut [u8]) -> io::Result<()> {
+        match self {
+            Self::Guest(guest) => guest.read(first, content),
+            Self::Held(pages) => pages.read(first, content),
+        }
+    }
+}
+
+/// Copies ranges of the guest to places in a file. Returns the number of bytes written. If the places are holes, pages
+/// of zeros are skipped.
 pub(super) fn copy_pages(
-    read: &mut impl ReadPages,
+    from: PageReader<'_>,
     file: &File,
     placed: &[(Range<u32>, u32)],
     is_hole: bool,
 ) -> io::Result<u64> {
-    let (mut buffer, mut written) = (Vec::new(), 0);
+    let mut buffer = Vec::new();
+    let mut written = 0;
     for (run, place) in placed {
         for chunk in split(std::slice::from_ref(run), CHUNK_PAGES) {
-            let (length, place) = (chunk.len() * PAGE, place + (chunk.start - run.start));
+            let length = chunk.len() * PAGE;
+            let place = place + (chunk.start - run.start);
             if buffer.len() < length {
                 buffer = vec![0; length];
             }
             let content = &mut buffer[..length];
-            read(chunk.start, content)?;
-            written += match is_hole {
-                true => sparse::fill(file, content, place)?,
-                false => {
-                    sparse::write(file, content, sparse::bytes(place)).map(|()| length as u64)?
-                }
+            from.read(chunk.start, content)?;
+            written += if is_hole {
+                sparse::fill(file, content, place)?
+            } else {
+                sparse::write(file, content, sparse::bytes(place)).map(|()| length as u64)?
             };
         }
     }
     Ok(written)
 }
 
-/// Chooses the holes of a base that become extents of zeros. These are anonymous memory in a process, which needs no page
-/// of the file.
+/// Chooses the holes of a base that become extents of zeros. These are anonymous memory in a process, which needs no
+/// page of the file.
 pub(super) fn large_holes(mut holes: Vec<Range<u32>>) -> Vec<Range<u32>> {
     holes.retain(|hole| hole.len() >= BLOCK_PAGES as usize);
     holes.sort_by_key(|hole| std::cmp::Reverse(hole.len()));

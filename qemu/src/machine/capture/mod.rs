@@ -1,284 +1,239 @@
 //! Captures a running machine: memory, devices and disk at one instant, with a pause of a few milliseconds.
 //!
-//! Most of the work is done before the pause, by [`Machine::prepare`]: it opens the next overlay, flushes the disk, and
-//! copies memory. Pages that the guest writes meanwhile are copied again until few are left. During the pause the disk
-//! switches to the new overlay, the device state is saved, and the pages written since the last round are read. The
-//! stream is written after the guest continues.
+//! 1. `prepare`, while the guest runs: opens the next overlay, flushes the disk, and copies memory. Pages that the
+//!    guest writes meanwhile are copied again until few are left.
+//! 2. `pause`: stops the guest, switches the disk to the new overlay, saves the devices, reads the pages written since
+//!    the last round, and lets the guest continue.
+//! 3. `snapshot`: writes the stream.
+//!
+//! The other work on a guest's memory is here too, because it must not disturb a prepared capture: `early` bases,
+//! `page_out`, and `free` for sealed memory.
 
 mod copier;
 mod draft;
 mod early;
 mod errors;
+mod free;
+mod guest_memory;
+mod overlay;
 mod page_out;
 mod pause;
 mod plan;
 mod prepare;
-pub(super) mod prepared;
+mod prepared;
 mod report;
+mod request;
 mod seal;
 mod snapshot;
 mod tasks;
 mod together;
 
-use std::{sync::Arc, time::Duration};
-
-use os::failpoint;
-use parking_lot::Mutex;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep_until;
 
 use self::{
-    copier::Copier,
-    errors::{memory, write},
+    early::EarlyBase,
+    free::Freeing,
+    guest_memory::GuestMemory,
+    pause::Pause,
     prepared::Prepared,
-    tasks::{blocking, lock},
-    together::Stage,
+    together::{Stage, wait_for_others},
 };
-use super::{Machine, MachineError};
+use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
 use crate::{
-    checksum::Checksum,
-    hardware::Hardware,
-    layout::remove_if_there,
-    memory::Memory,
     names::{BaseName, LayerName, StreamName},
+    record::VmRecord,
+    spec::Start,
 };
 
-pub(crate) use self::{early::Early, seal::Freeing};
+pub(super) use self::overlay::expected;
 pub use self::{
-    early::EarlyBases,
-    errors::CaptureError,
+    early::settings::EarlyBases,
+    errors::{CaptureError, MemberFailure},
     page_out::PageOut,
     report::Report,
+    request::{AfterCapture, CaptureRequest, Captured, Expected, Mode},
     together::{Ticket, together},
 };
 
-/// Delay between `cont` and writing the snapshot. The guest has the processors to itself in this time, so that it can
-/// answer its clients: without the delay its first response came up to 5 ms after `cont`, with it within 2 ms. The
-/// processes of the forks also start in this time.
-const WRITE_DELAY: Duration = Duration::from_millis(2);
-
-/// How to copy memory.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
-    /// Copies memory while the guest runs if writes are tracked, otherwise during the pause.
-    Auto,
-    /// Copies all memory during the pause.
-    Paused,
-    /// Copies memory while the guest runs. Fails if writes are not tracked.
-    Live,
+/// What a machine keeps for its captures.
+pub(super) struct Capturer {
+    memory: GuestMemory,
+    /// Work done ahead for the next capture.
+    prepared: Option<Prepared>,
+    early_base: EarlyBase,
+    freeing: Freeing,
 }
 
-/// The expected result of a capture. Forks may be started with it before the capture. Afterwards it must be compared
-/// with [`Captured`], since the guest may have changed the result meanwhile.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Expected {
-    /// Layers of the disk, newest first.
-    pub layers: Vec<LayerName>,
-    /// Machine type, processors, memory and devices.
-    pub hardware: Hardware,
+/// Work on the guest's memory between captures.
+pub(super) enum MemoryWork {
+    CheckEarlyBase,
+    CopyEarly,
+    FreeSealed,
 }
 
-/// Result of a capture: the content of the snapshot.
-#[derive(Debug, Clone)]
-pub struct Captured {
-    /// The files of the memory, oldest first, with the bytes that the snapshot uses of each. Never empty.
-    pub memory: Vec<(BaseName, u64)>,
-    /// Whether the memory is one flat base, and the stream has no memory map.
-    pub is_flat: bool,
-    /// Layers of the disk, newest first.
-    pub layers: Vec<LayerName>,
-    /// Disk space of each of `layers`, bytes.
-    pub layer_sizes: Vec<u64>,
-    /// Machine type, processors, memory and devices.
-    pub hardware: Hardware,
-    pub qemu_version: String,
-    /// Size of the base or memory layer that this capture created, bytes.
-    pub new_memory_bytes: u64,
-    /// Size of the stream, bytes.
-    pub stream_bytes: u64,
-    pub stream_checksum: Checksum,
-    /// Size of the newest layer, bytes. 0 if nothing was written to the disk since the previous capture.
-    pub layer_bytes: u64,
-    /// Statistics of the capture.
-    pub report: Report,
-}
+impl Capturer {
+    /// For a process that this agent has started.
+    pub fn new(vm: &Instance, start: &Start) -> Self {
+        Self {
+            memory: GuestMemory::fresh(),
+            prepared: None,
+            early_base: if start.boots() {
+                EarlyBase::new(vm)
+            } else {
+                EarlyBase::off()
+            },
+            freeing: Freeing::default(),
+        }
+    }
 
-/// What the guest does after a capture.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AfterCapture {
-    /// The guest continues if it ran before.
-    Resume,
-    /// The guest stays paused until [`Machine::resume`].
-    Hold,
-}
+    /// For a process of an earlier agent.
+    pub fn adopt(vm: &Instance) -> Self {
+        Self {
+            memory: GuestMemory::default(),
+            prepared: None,
+            early_base: EarlyBase::new(vm),
+            freeing: Freeing::default(),
+        }
+    }
 
-/// Steps of copying memory. [`Copier`] has a function for each.
-#[derive(Debug, Clone, Copy)]
-enum Step {
-    /// While the guest runs, in [`Machine::prepare`].
-    Begin,
-    /// While the guest runs, immediately before the pause.
-    CatchUp,
-    /// During the pause.
-    Last,
-}
-
-impl Machine {
-    /// Captures the machine. A fork can boot only if the guest's kernel ran: see [`Machine::kernel_runs`].
-    ///
-    /// `running` says whether the guest runs now. If so, it continues afterwards, unless `after_capture` is
-    /// [`AfterCapture::Hold`]. `with` is the machine's part in a joint capture: either all its machines are captured at
-    /// the same instant, or none. `disk_bytes` is the disk size of the snapshot; a smaller disk grows first.
-    #[allow(clippy::too_many_arguments)] // The parameters are unrelated.
+    /// Captures the machine. After a failure no file of the snapshot is left.
     pub async fn capture(
         &mut self,
+        vm: &mut Instance,
+        disk: &mut DiskChain,
+        request: CaptureRequest,
+        is_running: bool,
+    ) -> Result<Captured, CaptureError> {
+        disk.ensure_size(vm, request.disk_bytes).await?;
+        self.prepare(vm, disk, &request.stream, &request.layer, request.mode)
+            .await?;
+        wait_for_others(request.ticket.as_ref(), Stage::Prepared).await?;
+
+        let prepared = self.prepared.take().ok_or(NotReady::PreparationDiscarded)?;
+        if request.after_capture == AfterCapture::Hold {
+            vm.update_record(|record| record.held = true)?;
+        }
+        let pause = Pause {
+            ticket: request.ticket,
+            resumes: is_running && request.after_capture == AfterCapture::Resume,
+        };
+
+        let captured = self.complete(vm, disk, prepared, pause).await;
+        if captured.is_err() {
+            snapshot::discard(vm, &request.stream);
+            // The disk may have switched to the new overlay.
+            vm.save_record()?;
+        }
+        captured
+    }
+
+    /// Turns a prepared capture into a snapshot.
+    async fn complete(
+        &mut self,
+        vm: &mut Instance,
+        disk: &mut DiskChain,
+        prepared: Prepared,
+        pause: Pause,
+    ) -> Result<Captured, CaptureError> {
+        let (prepared, port) = prepare::catch_up(vm, &self.memory, prepared).await?;
+        wait_for_others(pause.ticket.as_ref(), Stage::Ready).await?;
+
+        let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
+
+        let captured = snapshot::save(vm, &self.memory, state).await?;
+        self.early_base.note_capture(&vm.record);
+        Ok(captured)
+    }
+
+    /// Prepares the capture of `stream`, unless that was done. Replaces the preparation of another capture.
+    pub async fn prepare(
+        &mut self,
+        vm: &mut Instance,
+        disk: &mut DiskChain,
         stream: &StreamName,
         layer: &LayerName,
-        disk_bytes: u64,
         mode: Mode,
-        running: bool,
-        after_capture: AfterCapture,
-        with: Option<Ticket>,
-    ) -> Result<Captured, CaptureError> {
-        self.ensure_disk_size(disk_bytes).await?;
-        self.prepare(stream, layer, mode).await?;
-        wait_for_others(with.as_ref(), Stage::Prepared).await?;
-        let Some(prepared) = self.prepared.take() else {
-            return Err(CaptureError::Machine(MachineError::NotReady(
-                "the preparation of the capture was discarded",
-            )));
-        };
-        if after_capture == AfterCapture::Hold {
-            self.record.held = true;
-            self.record.save(&self.dir).map_err(MachineError::from)?;
+    ) -> Result<(), CaptureError> {
+        if matches!(&self.prepared, Some(prepared) if prepared.stream == *stream) {
+            return Ok(());
         }
-        let result = self
-            .pause_and_capture(prepared, running, after_capture, with)
-            .await;
-        if let Ok(captured) = &result {
-            self.merging.captured(stream, captured.layer_bytes > 0);
+        if vm.record.has_devices {
+            return Err(NotReady::HasDevices.into());
         }
-        if result.is_err() {
-            self.discard(stream);
-            // Save the record even after a failure, since the disk may have switched to the new overlay.
-            self.record.save(&self.dir).map_err(MachineError::from)?;
-        }
-        result
+
+        self.prepared = None;
+        self.early_base.discard();
+
+        let early_map = self.early_base.map();
+        let prepared =
+            prepare::begin(vm, disk, &mut self.memory, early_map, stream, layer, mode).await?;
+        self.prepared = Some(prepared);
+        Ok(())
     }
 
-    /// Pauses the guest, captures its state, lets it continue, and writes the snapshot.
-    async fn pause_and_capture(
+    pub fn is_prepared(&self) -> bool {
+        self.prepared.is_some()
+    }
+
+    /// Discards the work done in advance for a snapshot. No written page is lost by this, since `delta` includes the
+    /// results of all scans. The garbage collection removes the file of its memory.
+    pub fn forget_prepared(&mut self, stream: &StreamName) {
+        self.prepared.take_if(|prepared| prepared.stream == *stream);
+    }
+
+    /// Drops all work that scans the guest's memory, because a device of the host will write to it.
+    pub fn stop_scanning(&mut self) {
+        self.early_base = EarlyBase::off();
+        self.prepared = None;
+    }
+
+    /// Waits until work on the guest's memory is due. Cancellation safe.
+    pub async fn next_work(&mut self, engine: &Engine, record: &VmRecord) -> MemoryWork {
+        loop {
+            let is_copying = self.early_base.is_copying() && !self.is_prepared();
+            let can_free = record.sealed_as.is_some() && !self.is_prepared();
+
+            tokio::select! {
+                () = self.early_base.next_check() => return MemoryWork::CheckEarlyBase,
+                Some(turn) = self.early_base.next_turn(engine) => self.early_base.begin(turn),
+                () = std::future::ready(()), if is_copying => return MemoryWork::CopyEarly,
+                () = sleep_until(self.freeing.check_at), if can_free => return MemoryWork::FreeSealed,
+            }
+        }
+    }
+
+    pub fn check_early_base(&mut self, vm: &Instance) {
+        self.early_base.check(vm, self.prepared.is_some());
+    }
+
+    pub async fn copy_early(
         &mut self,
-        mut prepared: Prepared,
-        running: bool,
-        after_capture: AfterCapture,
-        with: Option<Ticket>,
-    ) -> Result<Captured, CaptureError> {
-        let begun = Instant::now();
-        if prepared.report.live && prepared.seal.is_none() {
-            prepared.unread = self.remove_many_marks().await?;
-        }
-        let (flushed, held) = tokio::join!(self.flush_disk(), self.hold_port());
-        flushed?;
-        let held = held?;
-        if prepared.report.live {
-            prepared = self.copy(prepared, Step::CatchUp)?.await?;
-        }
-        let devices = self.engine.layout.root().join(self.dir.device_state());
-        // Remove the file instead of overwriting it: a file system writes a file to disk on close if its old content
-        // was replaced.
-        remove_if_there(&devices).map_err(write("devices' state"))?;
-        prepared.report.ahead += begun.elapsed();
-        wait_for_others(with.as_ref(), Stage::Ready).await?;
-        while let Ok(event) = self.events.try_recv() {
-            self.note(&event);
-        }
-        let raised_priority = self.raise_priority();
-        let begun = Instant::now();
-        let resume = running && after_capture == AfterCapture::Resume;
-        let taken = self.take(prepared).await;
-        drop(held);
-        let before_others = Instant::now();
-        let all_taken = match &taken {
-            Ok(_) => wait_for_others(with.as_ref(), Stage::Taken).await,
-            Err(_) => Ok(()),
-        };
-        // Drop the ticket before `cont`: if this capture failed, the other machines learn it at once.
-        drop(with);
-        failpoint::reached("capture.all-taken");
-        let before_cont = Instant::now();
-        // Continue the guest even after a failure.
-        let resumed = match resume {
-            true => self.cont().await,
-            false => Ok(()),
-        };
-        drop(raised_priority);
-        failpoint::reached("capture.resumed");
-        // Return the first error, since the others may be its consequences.
-        let (mut prepared, moment) = taken?;
-        all_taken?;
-        resumed?;
-        prepared.report.others = before_cont - before_others;
-        prepared.report.cont = before_cont.elapsed();
-        prepared.report.agent_pause = begun.elapsed();
-        if resume {
-            prepared.report.pause = self.pause_by_events().await?;
-            sleep(WRITE_DELAY).await;
-        }
-        self.write_snapshot(prepared, moment).await
+        vm: &mut Instance,
+        name: BaseName,
+    ) -> Result<(), CaptureError> {
+        self.early_base.step(vm, &mut self.memory, name).await
     }
 
-    /// Removes the files of a failed capture. The operation fails as well, and so do the forks that wait for it.
-    fn discard(&self, stream: &StreamName) {
-        let layout = &self.engine.layout;
-        for path in [
-            layout.base(&BaseName(stream.0.clone())),
-            layout.stream(stream),
-        ] {
-            if let Err(error) = remove_if_there(&path) {
-                tracing::warn!(
-                    %error, path = %path.display(),
-                    "cannot remove a file of a failed capture; the garbage collection will remove it"
-                );
-            }
+    pub async fn free_sealed_pages(&mut self, vm: &Instance) -> Result<(), CaptureError> {
+        self.freeing.run(vm, &mut self.memory).await
+    }
+
+    pub async fn page_out(
+        &mut self,
+        vm: &mut Instance,
+        disk_reserve: u64,
+    ) -> Result<PageOut, CaptureError> {
+        // Devices of the host pin the memory.
+        if vm.record.has_devices {
+            return Ok(PageOut::Nothing);
         }
-    }
 
-    /// Returns the guest's memory, which [`Machine::prepare`] has opened.
-    fn memory_ref(&self) -> Result<Arc<Mutex<Memory>>, CaptureError> {
-        self.memory
-            .clone()
-            .ok_or(CaptureError::Machine(MachineError::NotReady(
-                "the guest's memory was not opened",
-            )))
-    }
+        // Prepared captures and early bases rely on seeing the result of every scan.
+        if self.is_prepared() {
+            return Ok(PageOut::Busy);
+        }
+        self.early_base.discard();
 
-    /// Copies memory on a blocking thread.
-    fn copy(
-        &self,
-        prepared: Prepared,
-        step: Step,
-    ) -> Result<impl Future<Output = Result<Prepared, CaptureError>> + use<>, CaptureError> {
-        let guest = self.memory_ref()?;
-        Ok(blocking(move || {
-            let mut guest = lock(&guest);
-            let mut copier = Copier {
-                guest: &mut guest,
-                prepared,
-            };
-            match step {
-                Step::Begin => copier.begin()?,
-                Step::CatchUp => copier.catch_up()?,
-                Step::Last => copier.last()?,
-            }
-            Ok(copier.prepared)
-        }))
-    }
-}
-
-/// Waits for the other machines of a joint capture, if there are any.
-async fn wait_for_others(with: Option<&Ticket>, stage: Stage) -> Result<(), CaptureError> {
-    match with {
-        Some(ticket) => ticket.come_to(stage).await,
-        None => Ok(()),
+        page_out::step(vm, &mut self.memory, &mut self.freeing, disk_reserve).await
     }
 }

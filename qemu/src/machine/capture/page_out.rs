@@ -10,13 +10,14 @@ use os::failpoint;
 use tokio::time::Instant;
 
 use super::{
-    draft::copy_pages,
+    draft::{PageReader, copy_pages},
     errors::{CaptureError, memory},
-    tasks::lock,
+    free::Freeing,
+    guest_memory::GuestMemory,
 };
 use crate::{
     host,
-    machine::{Machine, in_thread},
+    machine::{errors::in_thread, instance::Instance},
     page_set::{PageSet, page_count, push},
     preload::BLOCK_PAGES,
     shared_memory::SharedMemory,
@@ -30,7 +31,7 @@ const FEWEST_PAGES: u32 = 32;
 /// A step that frees fewer pages is not worth a pause: 4 MiB. A running guest would write as many again at once.
 const SMALLEST_GAIN: u32 = 1024;
 
-/// The result of [`Machine::page_out`].
+/// The result of `Machine::page_out`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PageOut {
     /// This many bytes were moved to disk.
@@ -43,169 +44,169 @@ pub enum PageOut {
     DiskFull,
 }
 
-impl Machine {
-    /// Moves the next part of the guest's private memory to disk. Leaves `disk_reserve` bytes of the disk free.
-    pub async fn page_out(&mut self, disk_reserve: u64) -> Result<PageOut, CaptureError> {
-        // Devices of the host pin the memory.
-        if self.record.has_devices {
-            return Ok(PageOut::Nothing);
-        }
-        // Prepared captures and early bases rely on seeing the result of every scan.
-        if self.prepared.is_some() {
-            return Ok(PageOut::Busy);
-        }
-        self.early.discard();
-
-        let blocks = self.blocks_to_page_out().await?;
-        if blocks.is_empty() {
-            return Ok(PageOut::Nothing);
-        }
-        let bytes = sparse::bytes(page_count(&blocks) as u32);
-        let rewritten = sparse::bytes(page_count(&self.freeing.paged_out.within(&blocks)) as u32);
-        let free = host::free_bytes(self.engine.layout.root())
-            .map_err(memory("read the free disk space"))?;
-        if free.saturating_sub(disk_reserve) < bytes - rewritten {
-            return Ok(PageOut::DiskFull);
-        }
-
-        match self.move_to_page_file(blocks).await {
-            Ok(()) => Ok(PageOut::Moved(bytes)),
-            Err(error) if error.is_disk_full() => Ok(PageOut::DiskFull),
-            Err(error) => Err(error),
-        }
+/// Moves the next part of the guest's private memory to disk. Leaves `disk_reserve` bytes of the disk free.
+pub(super) async fn step(
+    vm: &mut Instance,
+    guest: &mut GuestMemory,
+    freeing: &mut Freeing,
+    disk_reserve: u64,
+) -> Result<PageOut, CaptureError> {
+    let blocks = blocks_to_page_out(vm, guest, freeing).await?;
+    if blocks.is_empty() {
+        return Ok(PageOut::Nothing);
     }
 
-    /// Size of the memory in the page file, bytes.
-    pub fn paged_out_bytes(&self) -> u64 {
-        sparse::bytes(page_count(&self.record.paged_out) as u32)
+    let bytes = sparse::bytes(page_count(&blocks) as u32);
+    let rewritten = sparse::bytes(page_count(&freeing.paged_out.within(&blocks)) as u32);
+    let free =
+        host::free_bytes(vm.engine.layout.root()).map_err(memory("read the free disk space"))?;
+    if free.saturating_sub(disk_reserve) < bytes - rewritten {
+        return Ok(PageOut::DiskFull);
     }
 
-    async fn blocks_to_page_out(&mut self) -> Result<Vec<Range<u32>>, CaptureError> {
-        let _priority = self.raise_priority();
-        self.open_memory().await?;
-        let guest = self.memory_ref()?;
-        let shared = self
-            .record
-            .has_shared_memory
-            .then(|| self.open_shared_memory())
-            .transpose()?;
-        let paged_out = self.freeing.paged_out.runs();
-        let pages = self.record.memory_pages();
+    match move_to_page_file(vm, guest, freeing, blocks).await {
+        Ok(()) => Ok(PageOut::Moved(bytes)),
+        Err(error) if error.is_disk_full() => Ok(PageOut::DiskFull),
+        Err(error) => Err(error),
+    }
+}
 
-        Ok(in_thread("cannot list the guest's private pages", move || {
-            let mut resident = PageSet::default();
-            if let Some(shared) = shared {
-                resident.extend(&sparse::data(&shared, 0..pages)?);
-                resident.remove_all(&paged_out);
-            }
-            resident.extend(&lock(&guest).resident_pages()?);
-            Ok(fullest_blocks(&resident.runs(), pages))
+async fn blocks_to_page_out(
+    vm: &Instance,
+    guest: &mut GuestMemory,
+    freeing: &Freeing,
+) -> Result<Vec<Range<u32>>, CaptureError> {
+    let _priority = vm.raise_priority();
+    let opened = guest.open(vm).await?;
+    let shared = vm
+        .record
+        .has_shared_memory
+        .then(|| guest.open_shared(vm))
+        .transpose()?;
+    let paged_out = freeing.paged_out.runs();
+    let pages = vm.record.memory_pages();
+
+    Ok(in_thread("cannot list the guest's private pages", move || {
+        let mut resident = PageSet::default();
+        if let Some(shared) = shared {
+            resident.extend(&sparse::data(&shared, 0..pages)?);
+            resident.remove_all(&paged_out);
+        }
+        resident.extend(&opened.lock().resident_pages()?);
+        Ok(fullest_blocks(&resident.runs(), pages))
+    })
+    .await?)
+}
+
+async fn move_to_page_file(
+    vm: &mut Instance,
+    guest: &mut GuestMemory,
+    freeing: &mut Freeing,
+    blocks: Vec<Range<u32>>,
+) -> Result<(), CaptureError> {
+    let file = Arc::new(open_page_file(vm).await?);
+
+    // The record comes first. A later agent could not tell these pages from unchanged pages of the snapshot.
+    vm.update_record(|record| {
+        record.paged_out = PageSet::of(&[&record.paged_out[..], &blocks].concat()).runs()
+    })?;
+    failpoint::reached("paging.saved");
+
+    let priority = vm.raise_priority();
+    let was_running = vm.is_running().await?;
+    let port = vm.hold_port().await?;
+    vm.pause().await?;
+    let replaced = replace_blocks(vm, guest, Arc::clone(&file), blocks.clone()).await;
+    // Continue the guest even after a failure.
+    if was_running {
+        vm.cont().await?;
+    }
+    drop((priority, port));
+    replaced?;
+
+    freeing.paged_out.extend(&blocks);
+    freeing.check_at = Instant::now();
+
+    // The kernel can evict the pages only once they are on disk.
+    Ok(in_thread("cannot write the page file", move || file.sync_data()).await?)
+}
+
+/// Opens the page file for writing, and checks that the process can map it.
+async fn open_page_file(vm: &Instance) -> Result<File, CaptureError> {
+    let path = vm.dir.page_file();
+    let library = vm.library();
+
+    Ok(in_thread(
+        "cannot use a page file; a VM that an older agent has started needs a restart for it",
+        move || {
+            let file = File::options()
+                .write(true)
+                .create(true)
+                .truncate(false)
+                .open(&path)?;
+            library.overlay(&File::open(&path)?, &[])?;
+            Ok(file)
+        },
+    )
+    .await?)
+}
+
+/// Copies blocks to the page file, and maps it over them. The guest must be paused.
+async fn replace_blocks(
+    vm: &Instance,
+    guest: &mut GuestMemory,
+    file: Arc<File>,
+    blocks: Vec<Range<u32>>,
+) -> Result<(), CaptureError> {
+    let unshared = seal_uncaptured_memory(vm, guest).await?;
+    let guest = guest.opened()?;
+    let library = vm.library();
+    let path = vm.dir.page_file();
+
+    Ok(in_thread("cannot page out the guest's memory", move || {
+        let mut guest = guest.lock();
+        guest.add_paged_out(&blocks);
+        // New mappings forget which pages were written, so the next capture must learn it now.
+        guest.scan()?;
+
+        let places: Vec<_> = blocks.iter().map(|run| (run.clone(), run.start)).collect();
+        copy_pages(PageReader::Guest(&guest), &file, &places, false)?;
+        failpoint::write("paging.written")?;
+
+        guest.note_new_mappings();
+        library.overlay(&File::open(path)?, &blocks)?;
+        failpoint::reached("paging.mapped");
+
+        if let Some(shared) = unshared {
+            guest.mark_written(&blocks);
+            sparse::punch(&shared, &blocks)?;
+        }
+        Ok(())
+    })
+    .await?)
+}
+
+/// Seals and returns the shared memory of a booted guest, if no snapshot has it. The guest must be paused.
+/// `Machine::free_sealed_pages` frees shared memory that is a base.
+async fn seal_uncaptured_memory(
+    vm: &Instance,
+    guest: &mut GuestMemory,
+) -> Result<Option<Arc<SharedMemory>>, CaptureError> {
+    if !vm.record.has_shared_memory || vm.record.captured.is_some() {
+        return Ok(None);
+    }
+
+    let shared = guest.open_shared(vm)?;
+    let (is_shared, holes) = guest.examine_shared(vm).await?;
+    if is_shared {
+        let library = vm.library();
+        let shared = Arc::clone(&shared);
+        in_thread("cannot seal the guest's memory", move || {
+            library.seal(&shared.reader()?, &holes)
         })
-        .await?)
+        .await?;
     }
-
-    async fn move_to_page_file(&mut self, blocks: Vec<Range<u32>>) -> Result<(), CaptureError> {
-        let file = Arc::new(self.open_page_file().await?);
-
-        // The record comes first. A later agent could not tell these pages from unchanged pages of the snapshot.
-        self.update_record(|record| {
-            record.paged_out = PageSet::of(&[&record.paged_out[..], &blocks].concat()).runs()
-        })?;
-        failpoint::reached("paging.saved");
-
-        let priority = self.raise_priority();
-        let was_running = self.is_running().await?;
-        let port = self.hold_port().await?;
-        self.pause().await?;
-        let replaced = self.replace_blocks(Arc::clone(&file), blocks.clone()).await;
-        // Continue the guest even after a failure.
-        if was_running {
-            self.cont().await?;
-        }
-        drop((priority, port));
-        replaced?;
-
-        self.freeing.paged_out.extend(&blocks);
-        self.freeing.look_at = Instant::now();
-
-        // The kernel can evict the pages only once they are on disk.
-        Ok(in_thread("cannot write the page file", move || file.sync_data()).await?)
-    }
-
-    /// Opens the page file for writing, and checks that the process can map it.
-    async fn open_page_file(&self) -> Result<File, CaptureError> {
-        let path = self.dir.page_file();
-        let library = self.library();
-
-        Ok(in_thread(
-            "cannot use a page file; a VM that an older agent has started needs a restart for it",
-            move || {
-                let file = File::options()
-                    .write(true)
-                    .create(true)
-                    .truncate(false)
-                    .open(&path)?;
-                library.overlay(&File::open(&path)?, &[])?;
-                Ok(file)
-            },
-        )
-        .await?)
-    }
-
-    /// Copies blocks to the page file, and maps it over them. The guest must be paused.
-    async fn replace_blocks(
-        &mut self,
-        file: Arc<File>,
-        blocks: Vec<Range<u32>>,
-    ) -> Result<(), CaptureError> {
-        let unshared = self.seal_uncaptured_memory().await?;
-        let guest = self.memory_ref()?;
-        let library = self.library();
-        let path = self.dir.page_file();
-
-        Ok(in_thread("cannot page out the guest's memory", move || {
-            let mut guest = lock(&guest);
-            guest.add_paged_out(&blocks);
-            // New mappings forget which pages were written, so the next capture must learn it now.
-            guest.scan()?;
-
-            let places: Vec<_> = blocks.iter().map(|run| (run.clone(), run.start)).collect();
-            let mut read = |page: u32, content: &mut [u8]| guest.read(page, content);
-            copy_pages(&mut read, &file, &places, false)?;
-            failpoint::write("paging.written")?;
-
-            guest.is_mapped_again();
-            library.overlay(&File::open(path)?, &blocks)?;
-            failpoint::reached("paging.mapped");
-
-            if let Some(shared) = unshared {
-                guest.mark_written(&blocks);
-                sparse::punch(&shared, &blocks)?;
-            }
-            Ok(())
-        })
-        .await?)
-    }
-
-    /// Seals and returns the shared memory of a booted guest, if no snapshot has it. The guest must be paused.
-    /// [`Machine::free_sealed_pages`] frees shared memory that is a base.
-    async fn seal_uncaptured_memory(&mut self) -> Result<Option<Arc<SharedMemory>>, CaptureError> {
-        if !self.record.has_shared_memory || self.record.captured.is_some() {
-            return Ok(None);
-        }
-
-        let shared = self.open_shared_memory()?;
-        let (is_shared, holes) = self.examine_shared_memory().await?;
-        if is_shared {
-            let library = self.library();
-            let shared = Arc::clone(&shared);
-            in_thread("cannot seal the guest's memory", move || {
-                library.seal(&shared.reader()?, &holes)
-            })
-            .await?;
-        }
-        Ok(Some(shared))
-    }
+    Ok(Some(shared))
 }
 
 /// Returns the pages of the blocks with the most `resident` pages, ascending. The memory has `pages` pages.

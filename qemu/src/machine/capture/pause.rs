@@ -1,182 +1,246 @@
 //! The part of a capture during the pause: switches the disk to a new overlay, saves the device state, and reads the
 //! remaining memory.
 
-use std::{path::PathBuf, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use os::failpoint;
-use tokio::{sync::oneshot, time::Instant};
+use parking_lot::Mutex;
+use tokio::{
+    sync::oneshot,
+    time::{Instant, sleep},
+};
 
 use super::{
-    CaptureError, Step, memory,
+    copier::{Step, copy},
+    errors::{CaptureError, memory},
+    guest_memory::GuestMemory,
+    overlay,
     prepared::Prepared,
-    tasks::{blocking, lock},
+    tasks::blocking,
+    together::{Stage, Ticket, wait_for_others},
 };
 use crate::{
-    disk,
-    machine::{Machine, MachineError},
+    machine::{chain::DiskChain, errors::MachineError, instance::Instance},
+    memory::Memory,
     names::LayerName,
-    qmp::{BlockdevSnapshot, Event, SaveDevicesState, Stop},
+    port::PortHold,
+    qmp::{Event, SaveDevicesState, Stop},
     stream::Block,
 };
 
-/// State that was captured during the pause.
+/// Delay between `cont` and writing the snapshot. The guest has the processors to itself in this time, so that it can
+/// answer its clients: without the delay its first response came up to 5 ms after `cont`, with it within 2 ms. The
+/// processes of the forks also start in this time.
+const WRITE_DELAY: Duration = Duration::from_millis(2);
+
+/// How the pause of a capture ends.
+pub(super) struct Pause {
+    /// The guest stays paused until the other machines of this joint capture are captured.
+    pub ticket: Option<Ticket>,
+    /// Whether the guest continues afterwards.
+    pub resumes: bool,
+}
+
+/// The state of a machine at the instant of its capture.
 pub(super) struct PausedState {
+    /// Has the main memory.
+    pub prepared: Prepared,
     /// Path of the device state. The next capture removes the file.
-    pub(super) devices: PathBuf,
-    pub(super) others: Vec<(Block, Vec<u8>)>,
-    pub(super) layers: Vec<LayerName>,
-    pub(super) layer_moved: bool,
+    pub devices: PathBuf,
+    /// The other RAM blocks.
+    pub firmware: Vec<(Block, Vec<u8>)>,
+    /// Layers of the snapshot, newest first.
+    pub layers: Vec<LayerName>,
+    /// Whether the guest wrote the first of `layers` until now.
+    pub has_new_layer: bool,
 }
 
-/// Results of saving the disk and the devices.
-struct Saved {
-    moved_on: Result<bool, CaptureError>,
-    disk_at: Instant,
-    devices: Result<Instant, CaptureError>,
+/// Result of [`stop_and_read_memory`].
+struct SavedMemory {
+    prepared: Prepared,
+    firmware: Vec<(Block, Vec<u8>)>,
+    stopped_at: Instant,
 }
 
-impl Machine {
-    /// Pauses the guest and captures its state. The guest is still paused when this returns, also after a failure.
-    pub(super) async fn take(
-        &mut self,
-        mut prepared: Prepared,
-    ) -> Result<(Prepared, PausedState), CaptureError> {
+/// Results of [`switch_disk_and_save_devices`].
+struct SavedDevices {
+    has_switched: Result<bool, CaptureError>,
+    switched_at: Instant,
+    saved_at: Result<Instant, MachineError>,
+}
+
+impl Pause {
+    /// Stops the guest, saves its state, waits for the rest of its group, and lets it continue.
+    pub async fn run(
+        self,
+        vm: &mut Instance,
+        disk: &mut DiskChain,
+        guest: &GuestMemory,
+        prepared: Prepared,
+        port: Option<PortHold>,
+    ) -> Result<PausedState, CaptureError> {
+        // The events of an earlier pause must not be taken for those of this one.
+        vm.drain_events();
+        let raised_priority = vm.raise_priority();
+
         let begun = Instant::now();
-        // Send the following commands together with `stop` if they are certainly needed: QEMU reads them while it
-        // executes `stop`.
-        let certain = !self.record.layers.is_empty() && !self.disk_is_untouched()?;
-        let copying = self.copy(prepared, Step::Last)?;
-        let memory_ref = self.memory_ref()?;
-        let (tell_stopped, stopped) = oneshot::channel();
-        let stopping = async {
-            let result = self.qmp.run(Stop).await;
-            let at = Instant::now();
-            failpoint::reached("capture.stopped");
-            // The send fails if the commands were sent without waiting for `stop`.
-            let _unheard = tell_stopped.send(());
-            result.map_err(MachineError::from)?;
-            // Main memory does not change any more, so it is read while the disk and the devices are saved.
-            let reading = blocking(move || {
-                lock(&memory_ref)
-                    .read_others()
-                    .map_err(memory("read the guest's firmware"))
-            });
-            let (copied, others) = tokio::join!(copying, reading);
-            failpoint::reached("capture.memory-read");
-            Ok::<_, CaptureError>((copied?, others?, at))
-        };
-        let state = self.dir.device_state();
-        let saving = async {
-            if !certain {
-                // This also returns if `stop` failed. The following commands then fail as well.
-                let _sent = stopped.await;
-            }
-            self.save(&state).await
-        };
-        // Complete all parts even if one fails: the guest must not continue while its memory is being read. `stopping`
-        // is first, so that `stop` is sent first.
-        let (stopped, saved) = tokio::join!(biased; stopping, saving);
-        let Saved {
-            moved_on,
-            disk_at,
-            devices,
-        } = saved;
-        // Update the record even if a later step failed, since the disk uses the new overlay.
-        let layers = match moved_on {
-            Ok(true) => {
-                let layers = self.record.layers.clone();
-                self.record.layers = self.record.layers_with_next();
-                self.record.next_layer = None;
-                self.spare = None;
-                Ok((layers, true))
-            }
-            Ok(false) => Ok((
-                self.record.layers.get(1..).unwrap_or_default().to_vec(),
-                false,
-            )),
-            Err(error) => Err(error),
-        };
-        let (copied, others, stopped_at) = stopped?;
-        let (layers, layer_moved) = layers?;
-        let devices_at = devices?;
-        prepared = copied;
-        prepared.report.stop = stopped_at - begun;
-        prepared.report.disk = disk_at.saturating_duration_since(stopped_at);
-        prepared.report.devices = devices_at.saturating_duration_since(disk_at.max(stopped_at));
-        Ok((
-            prepared,
-            PausedState {
-                devices: self.engine.layout.root().join(state),
-                others,
-                layers,
-                layer_moved,
-            },
-        ))
-    }
+        let state = stop_and_save(vm, disk, guest, prepared).await;
+        drop(port);
 
-    /// Returns the duration of the pause according to QEMU's events.
-    pub(super) async fn pause_by_events(&mut self) -> Result<Duration, MachineError> {
-        let deadline = Instant::now() + Duration::from_secs(5);
-        let mut stopped = None;
-        loop {
-            match self.event(deadline, "a capture").await? {
-                Event::Stop { at } => stopped = Some(at),
-                Event::Resume { at } => {
-                    return Ok(stopped
-                        .and_then(|stopped| at.checked_sub(stopped))
-                        .unwrap_or_default());
-                }
-                other => self.note(&other),
+        let before_others = Instant::now();
+        let others = match &state {
+            Ok(_) => wait_for_others(self.ticket.as_ref(), Stage::Captured).await,
+            Err(_) => Ok(()),
+        };
+        // Drop the ticket before `cont`: if this capture failed, the other machines learn it at once.
+        drop(self.ticket);
+        failpoint::reached("capture.all-taken");
+
+        // Continue the guest even after a failure.
+        let before_cont = Instant::now();
+        let resumed = if self.resumes {
+            vm.cont().await
+        } else {
+            Ok(())
+        };
+        drop(raised_priority);
+        failpoint::reached("capture.resumed");
+
+        // Return the first error, since the others may be its consequences.
+        let mut state = state?;
+        others?;
+        resumed?;
+
+        let report = &mut state.prepared.report;
+        report.others = before_cont - before_others;
+        report.cont = before_cont.elapsed();
+        report.agent_pause = begun.elapsed();
+        if self.resumes {
+            report.pause = pause_by_events(vm).await?;
+            sleep(WRITE_DELAY).await;
+        }
+        Ok(state)
+    }
+}
+
+/// Pauses the guest and captures its state. The guest is still paused when this returns, also after a failure.
+async fn stop_and_save(
+    vm: &mut Instance,
+    disk: &mut DiskChain,
+    guest: &GuestMemory,
+    prepared: Prepared,
+) -> Result<PausedState, CaptureError> {
+    let begun = Instant::now();
+    let must_switch = !vm.record.layers.is_empty() && !overlay::is_untouched(vm)?;
+
+    let (notify_stopped, stopped) = oneshot::channel();
+    let reading = stop_and_read_memory(vm, guest.opened()?, prepared, notify_stopped);
+    let saving = async {
+        // Commands that are certainly needed are sent together with `stop`: QEMU reads them while it executes `stop`.
+        if !must_switch {
+            // This also returns if `stop` failed. The following commands then fail as well.
+            let _sent = stopped.await;
+        }
+        switch_disk_and_save_devices(vm, disk).await
+    };
+    // Complete all parts even if one fails: the guest must not continue while its memory is being read. `reading` is
+    // first, so that `stop` is sent first.
+    let (memory, devices) = tokio::join!(biased; reading, saving);
+
+    // Update the record even if another step failed, since the disk uses the new overlay.
+    if matches!(devices.has_switched, Ok(true)) {
+        disk.note_switch(&mut vm.record);
+    }
+    let mut memory = memory?;
+    let has_new_layer = devices.has_switched?;
+    let saved_at = devices.saved_at?;
+
+    let switched_at = devices.switched_at.max(memory.stopped_at);
+    let report = &mut memory.prepared.report;
+    report.stop = memory.stopped_at - begun;
+    report.disk = switched_at - memory.stopped_at;
+    report.devices = saved_at.saturating_duration_since(switched_at);
+
+    Ok(PausedState {
+        prepared: memory.prepared,
+        devices: vm.engine.layout.root().join(vm.dir.device_state()),
+        firmware: memory.firmware,
+        layers: vm.record.frozen_layers().to_vec(),
+        has_new_layer,
+    })
+}
+
+async fn stop_and_read_memory(
+    vm: &Instance,
+    guest: Arc<Mutex<Memory>>,
+    prepared: Prepared,
+    notify_stopped: oneshot::Sender<()>,
+) -> Result<SavedMemory, CaptureError> {
+    let stopped = vm.qmp.run(Stop).await;
+    let stopped_at = Instant::now();
+    failpoint::reached("capture.stopped");
+    // The send fails if the other commands did not wait for `stop`.
+    let _unheard = notify_stopped.send(());
+    stopped.map_err(MachineError::from)?;
+
+    // Main memory does not change any more, so it is read while the disk and the devices are saved.
+    let main = copy(Arc::clone(&guest), prepared, Step::Last);
+    let firmware = blocking(move || {
+        guest
+            .lock()
+            .read_others()
+            .map_err(memory("read the guest's firmware"))
+    });
+    let (prepared, firmware) = tokio::join!(main, firmware);
+    failpoint::reached("capture.memory-read");
+
+    Ok(SavedMemory {
+        prepared: prepared?,
+        firmware: firmware?,
+        stopped_at,
+    })
+}
+
+async fn switch_disk_and_save_devices(vm: &Instance, disk: &DiskChain) -> SavedDevices {
+    let switching = async {
+        let has_switched = overlay::switch_if_written(vm, disk).await;
+        failpoint::reached("capture.disk-moved");
+        (has_switched, Instant::now())
+    };
+
+    // The command for the disk is sent first, the one for the devices immediately after it.
+    let ((has_switched, switched_at), saved_at) = tokio::join!(biased; switching, save_devices(vm));
+    SavedDevices {
+        has_switched,
+        switched_at,
+        saved_at,
+    }
+}
+
+/// Returns the time at which the state was saved.
+async fn save_devices(vm: &Instance) -> Result<Instant, MachineError> {
+    let save = SaveDevicesState {
+        filename: vm.dir.device_state(),
+        live: false,
+    };
+    vm.qmp.run(save).await?;
+    failpoint::reached("capture.devices-saved");
+    Ok(Instant::now())
+}
+
+/// Returns the duration of the pause according to QEMU's events.
+async fn pause_by_events(vm: &mut Instance) -> Result<Duration, MachineError> {
+    let deadline = Instant::now() + Duration::from_secs(5);
+    let mut stopped = None;
+    loop {
+        match vm.event(deadline, "a capture").await? {
+            Event::Stop { at } => stopped = Some(at),
+            Event::Resume { at } => {
+                return Ok(stopped
+                    .and_then(|stopped| at.checked_sub(stopped))
+                    .unwrap_or_default());
             }
+            other => vm.note(&other),
         }
-    }
-
-    /// Switches the disk to the spare overlay, unless nothing was written to the current one, and saves the device
-    /// state.
-    async fn save(&self, state: &str) -> Saved {
-        let devices = async {
-            self.qmp
-                .run(SaveDevicesState {
-                    filename: state.to_owned(),
-                    live: false,
-                })
-                .await
-                .map_err(MachineError::from)?;
-            failpoint::reached("capture.devices-saved");
-            Ok::<_, CaptureError>(Instant::now())
-        };
-        let disk = async {
-            let moved_on = self.move_disk_on().await;
-            failpoint::reached("capture.disk-moved");
-            (moved_on, Instant::now())
-        };
-        // The command for the disk is sent first, the one for the devices immediately after it.
-        let ((moved_on, disk_at), devices) = tokio::join!(biased; disk, devices);
-        Saved {
-            moved_on,
-            disk_at,
-            devices,
-        }
-    }
-
-    /// Switches the disk to the spare overlay if the current one was written. Returns whether it did. Call this while
-    /// the guest is paused, or once it is certain that it has written to the disk.
-    async fn move_disk_on(&self) -> Result<bool, CaptureError> {
-        let Some(top) = self.record.layers.first() else {
-            return Ok(false);
-        };
-        if self.disk_is_untouched()? {
-            return Ok(false);
-        }
-        let Some(next) = &self.spare else {
-            return Err(MachineError::NotReady("no overlay was prepared").into());
-        };
-        let snapshot = BlockdevSnapshot {
-            node: disk::layer_node(top).node,
-            overlay: disk::layer_node(next).node,
-        };
-        let switched = self.qmp.run(snapshot).await;
-        switched.map_err(MachineError::from)?;
-        Ok(true)
     }
 }

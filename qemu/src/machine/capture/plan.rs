@@ -33,6 +33,20 @@ struct Piece {
     is_taken: bool,
 }
 
+impl Piece {
+    /// Number of pages that taking the piece adds to the layer.
+    fn cost(&self) -> usize {
+        if self.is_taken { 0 } else { self.pages.len() }
+    }
+}
+
+/// Counts the pieces at `positions` that form one extent with the piece before them.
+fn joints(pieces: &[Piece], positions: Range<usize>) -> usize {
+    positions
+        .filter(|&at| at > 0 && pieces[at - 1].is_taken && pieces[at].is_taken)
+        .count()
+}
+
 /// Returns the pages for a layer on top of `map`, in ascending order. Those of `changed` that are not among them belong
 /// into the stream.
 pub(super) fn plan_layer(
@@ -45,6 +59,7 @@ pub(super) fn plan_layer(
     budget -= merge_files(&mut pieces, map.files().len(), budget / 2).min(budget);
     merge_extents(&mut pieces, FEW_EXTENTS, budget);
     merge_extents(&mut pieces, MAX_EXTENTS, usize::MAX);
+
     let mut layer = Vec::new();
     for piece in pieces.into_iter().filter(|piece| piece.is_taken) {
         push(&mut layer, piece.pages);
@@ -61,24 +76,29 @@ pub(super) fn plan_long_runs(map: &MemoryMap, changed: &[Range<u32>]) -> Vec<Ran
     long.take(room).cloned().collect()
 }
 
+/// Returns the number of pages between a run and its nearest neighbour.
+fn distance(runs: &[Range<u32>], at: usize) -> Option<u32> {
+    let before = at
+        .checked_sub(1)
+        .map(|before| runs[at].start - runs[before].end);
+    let after = runs.get(at + 1).map(|after| after.start - runs[at].end);
+    before.into_iter().chain(after).min()
+}
+
 /// Removes the shortest runs, and among equal ones those that are farthest from others.
 fn without_scattered(runs: &[Range<u32>]) -> Vec<Range<u32>> {
-    let distance = |at: usize| {
-        let before = at
-            .checked_sub(1)
-            .map(|before| runs[at].start - runs[before].end);
-        let after = runs.get(at + 1).map(|after| after.start - runs[at].end);
-        before.into_iter().chain(after).min()
-    };
     let mut short: Vec<usize> = (0..runs.len())
         .filter(|at| runs[*at].len() < SHORT_RUN)
         .collect();
-    short.sort_by_key(|at| (runs[*at].len(), Reverse(distance(*at))));
-    let (mut stays, mut pages) = (vec![true; runs.len()], 0);
+    short.sort_by_key(|at| (runs[*at].len(), Reverse(distance(runs, *at))));
+
+    let mut stays = vec![true; runs.len()];
+    let mut pages = 0;
     for at in short {
         pages += runs[at].len();
         stays[at] = pages > SCATTERED_PAGES;
     }
+
     runs.iter()
         .zip(stays)
         .filter(|(_, stays)| *stays)
@@ -116,7 +136,9 @@ fn merge_files(pieces: &mut [Piece], files: usize, budget: usize) -> usize {
         }
     }
     left.sort_unstable();
-    let (mut is_merged, mut spent) = (vec![false; files], 0);
+
+    let mut is_merged = vec![false; files];
+    let mut spent = 0;
     for (merged, (pages, file)) in left.into_iter().enumerate() {
         let count = files + 1 - merged;
         if count <= FEW_FILES || (count <= MAX_FILES && spent + pages > budget) {
@@ -125,36 +147,33 @@ fn merge_files(pieces: &mut [Piece], files: usize, budget: usize) -> usize {
         is_merged[file] = true;
         spent += pages;
     }
+
     for piece in pieces {
         piece.is_taken |= piece.file.is_some_and(|file| is_merged[file as usize]);
     }
     spent
 }
 
-/// Joins neighbours, the shortest first, until there are at most `wanted` extents or `budget` pages are spent.
-fn merge_extents(pieces: &mut [Piece], wanted: usize, mut budget: usize) {
-    let is_joined =
-        |pieces: &[Piece], at: usize| at > 0 && pieces[at - 1].is_taken && pieces[at].is_taken;
-    let cost = |piece: &Piece| if piece.is_taken { 0 } else { piece.pages.len() };
-    let mut count = (0..pieces.len())
-        .filter(|at| !is_joined(pieces, *at))
-        .count();
+/// Joins neighbours, the shortest first, until there are at most `max_extents` extents or `budget` pages are spent.
+fn merge_extents(pieces: &mut [Piece], max_extents: usize, mut budget: usize) {
+    let mut count = pieces.len() - joints(pieces, 0..pieces.len());
     for longest in (0..u32::BITS).map(|bits| 1 << bits) {
         for at in 1..pieces.len() {
-            if count <= wanted || longest > budget {
+            if count <= max_extents || longest > budget {
                 return;
             }
-            let costs = [cost(&pieces[at - 1]), cost(&pieces[at])];
+
+            let costs = [pieces[at - 1].cost(), pieces[at].cost()];
             let both = costs[0] + costs[1];
             if both == 0 || both > budget || costs.iter().any(|cost| *cost > longest) {
                 continue;
             }
+
             let around = at - 1..pieces.len().min(at + 2);
-            let joints =
-                |pieces: &[Piece]| around.clone().filter(|at| is_joined(pieces, *at)).count();
-            count += joints(pieces);
-            (pieces[at - 1].is_taken, pieces[at].is_taken) = (true, true);
-            count -= joints(pieces);
+            count += joints(pieces, around.clone());
+            pieces[at - 1].is_taken = true;
+            pieces[at].is_taken = true;
+            count -= joints(pieces, around);
             budget -= both;
         }
     }

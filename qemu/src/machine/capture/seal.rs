@@ -1,50 +1,32 @@
-//! Makes the [shared memory](crate::shared_memory) of a booted machine its first base, and later frees the pages of it
-//! that the guest no longer uses.
+//! Makes the [shared memory](crate::shared_memory) of a booted machine its first base.
 
-mod free;
-
-use std::{io, ops::Range, sync::Arc, time::Duration};
+use std::{io, ops::Range, sync::Arc};
 
 use os::failpoint;
-use tokio::time::Instant;
+use ulid::Ulid;
 
-use super::draft::large_holes;
+use super::{
+    draft::large_holes,
+    errors::{CaptureError, write},
+    guest_memory::GuestMemory,
+};
 use crate::{
-    memory::Memory, memory_map::MemoryMap, page_set::PageSet, preload::Library,
-    shared_memory::SharedMemory, sparse,
+    machine::instance::Instance, memory::Memory, memory_map::MemoryMap, names::BaseName,
+    preload::Library, shared_memory::SharedMemory, sparse,
 };
 
-/// Pages of sealed memory are freed when there are this many, and at least a sixteenth of it: 32 MiB. Later forks then
-/// share their pages with each other, but no longer with this VM.
-const WORTH_FREEING: usize = 8192;
-
-/// Time between two looks for such pages.
-const FREEING_INTERVAL: Duration = Duration::from_secs(20);
-
-/// When to search a machine's sealed memory for unused pages.
+/// How the guest's memory gets into a snapshot.
 #[derive(Debug)]
-pub(crate) struct Freeing {
-    pub(crate) look_at: Instant,
-    /// The process's private and freed pages at the last search that left nothing to do. A search takes 10 ms per GiB in
-    /// use, so the next one waits until they have changed.
-    settled: [usize; 2],
-    /// Pages over which this agent has mapped the page file. The VM's record may name more: it is saved first.
-    pub(super) paged_out: PageSet,
-}
-
-impl Default for Freeing {
-    fn default() -> Self {
-        Self {
-            look_at: Instant::now(),
-            settled: [0; 2],
-            paged_out: PageSet::default(),
-        }
-    }
+pub(super) enum MemoryPlan {
+    /// The changed pages are copied.
+    Copy,
+    /// The guest's shared memory becomes the snapshot's memory, so that nothing is copied.
+    Seal(Seal),
 }
 
 /// Shared memory that is sealed during the pause.
 #[derive(Debug)]
-pub(crate) struct Seal {
+pub(super) struct Seal {
     memory: Arc<SharedMemory>,
     library: Library,
     map: MemoryMap,
@@ -60,10 +42,57 @@ impl Seal {
             holes.extend(sparse::holes(&self.memory, hole)?);
         }
         let holes = large_holes(holes);
-        guest.is_mapped_again();
+
+        guest.note_new_mappings();
         self.library.seal(&self.memory.reader()?, &holes)?;
         failpoint::reached("capture.sealed");
         self.map.zero(&holes);
         Ok(self.map)
     }
+}
+
+/// Makes the shared memory a base. Returns its map, and what is left to do in the pause. `name` is the name for the
+/// capture's new file.
+pub(super) async fn begin(
+    vm: &mut Instance,
+    guest: &mut GuestMemory,
+    name: &BaseName,
+) -> Result<(MemoryMap, MemoryPlan), CaptureError> {
+    let shared = guest.open_shared(vm)?;
+    let (is_shared, holes) = guest.examine_shared(vm).await?;
+    if !is_shared {
+        return Ok((name_sealed_memory(vm, &shared, &holes)?, MemoryPlan::Copy));
+    }
+
+    vm.engine.bases.keep(name, &shared).map_err(write("base"))?;
+    failpoint::write("capture.base-kept").map_err(write("base"))?;
+
+    let map = MemoryMap::of_base(name.clone(), vm.record.memory_pages());
+    let seal = Seal {
+        memory: shared,
+        library: vm.library(),
+        map: map.clone(),
+        holes,
+    };
+    Ok((map, MemoryPlan::Seal(seal)))
+}
+
+/// Makes memory a base that was sealed without a complete capture. The base gets a name of its own, because the
+/// capture needs its name for a layer with the guest's later writes.
+fn name_sealed_memory(
+    vm: &mut Instance,
+    shared: &Arc<SharedMemory>,
+    holes: &[Range<u32>],
+) -> Result<MemoryMap, CaptureError> {
+    let name = BaseName(Ulid::new().to_string());
+    let mut map = MemoryMap::of_base(name.clone(), vm.record.memory_pages());
+    map.zero(holes);
+
+    // The record comes first: the garbage collection would remove a base that nothing refers to.
+    vm.update_record(|record| {
+        record.sealed_as = Some(name.clone());
+        record.captured = Some(map.clone());
+    })?;
+    vm.engine.bases.keep(&name, shared).map_err(write("base"))?;
+    Ok(map)
 }

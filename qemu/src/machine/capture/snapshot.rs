@@ -11,145 +11,184 @@ use os::{failpoint, untrusted};
 use tokio::time::Instant;
 
 use super::{
-    CaptureError, Captured,
     draft::Draft,
-    memory,
+    errors::{CaptureError, memory, write},
+    guest_memory::GuestMemory,
     pause::PausedState,
-    prepared::Prepared,
     report::explain,
-    tasks::{blocking, lock},
-    write,
+    request::Captured,
+    tasks::blocking,
 };
 use crate::{
     checksum::{self, Checksum},
-    layout::share,
-    machine::{Machine, MachineError},
-    memory::Delta,
-    names::BaseName,
+    hardware::Hardware,
+    layout::{remove_if_there, share},
+    machine::{engine::Engine, errors::MachineError, instance::Instance},
+    memory::{Delta, Memory},
+    names::{BaseName, LayerName, StreamName},
     page_set::page_count,
     sparse::{self, allocated_bytes},
-    stream,
+    stream::{self, Block},
 };
 
 /// Upper limit for the size of the device state, bytes. Typical are a few hundred KiB.
 const MAX_DEVICE_STATE: u64 = 64 << 20;
 
-impl Machine {
-    /// Writes the stream. Then makes the files of the snapshot readable for the lineage.
-    pub(super) async fn write_snapshot(
-        &mut self,
-        prepared: Prepared,
-        moment: PausedState,
-    ) -> Result<Captured, CaptureError> {
-        let begun = Instant::now();
-        let Prepared {
-            stream,
-            mut draft,
-            unsifted,
-            mut report,
-            ..
-        } = prepared;
-        let guest = self.memory_ref()?;
-        let (main, is_merged) = {
-            let guest = lock(&guest);
-            (guest.main().clone(), guest.is_merged())
-        };
-        let (engine, record) = (Arc::clone(&self.engine), &self.record);
-        let (machine, lineage) = (record.hardware.machine.clone(), record.lineage());
-        let owner = record.user.map(|(uid, _)| uid);
-        let (hardware, qemu_version) = (record.hardware.clone(), self.qemu_version().to_owned());
-        let (mut captured, draft) = blocking(move || {
-            if is_merged {
-                let sifted = draft.sift_held(&unsifted);
-                sifted.map_err(memory("compare the guest's memory with its files"))?;
-            }
-            draft.finish().map_err(write("memory"))?;
-            let devices = untrusted::read(&moment.devices, owner, MAX_DEVICE_STATE)
-                .map_err(memory("read the devices' state"))?;
-            let mut content = stream::assemble(
-                machine.name(),
-                &main,
-                &draft.pages,
-                &moment.others,
-                &devices,
-            )?;
-            if draft.target.has_layers {
-                content.add_map(&draft.map);
-            }
-            let path = engine.layout.stream(&stream);
-            let stream_checksum = write_stream(&path, &content).map_err(write("stream"))?;
-            failpoint::write("capture.stream-written").map_err(write("stream"))?;
-            share(&path, lineage).map_err(write("stream"))?;
-            failpoint::reached("capture.stream-shared");
-            // Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that only
-            // the VM's own process can read.
-            let mut layer_sizes = Vec::new();
-            for layer in &moment.layers {
-                let frozen = engine
-                    .overlays
-                    .freeze(layer)
-                    .and_then(|()| fs::metadata(engine.layout.layer(layer)));
-                layer_sizes.push(allocated_bytes(&frozen.map_err(write("disk layer"))?));
-            }
-            failpoint::write("capture.layers-frozen").map_err(write("disk layer"))?;
-            let memory = used_bytes(&draft).map_err(write("memory"))?;
-            let new_memory = memory.iter().find(|(name, _)| *name == draft.target.name);
-            report.new_base = new_memory.is_some();
-            let captured = Captured {
-                new_memory_bytes: new_memory.map_or(0, |(_, bytes)| *bytes),
-                memory,
-                is_flat: !draft.target.has_layers,
-                layer_bytes: layer_sizes
-                    .first()
-                    .filter(|_| moment.layer_moved)
-                    .map_or(0, |bytes| *bytes),
-                layers: moment.layers,
-                layer_sizes,
-                hardware,
-                qemu_version,
-                stream_bytes: content.len(),
-                stream_checksum,
-                report,
-            };
-            Ok((captured, draft))
-        })
-        .await?;
+/// Writes the files of a snapshot, and records that the next capture builds on it.
+pub(super) async fn save(
+    vm: &mut Instance,
+    guest: &GuestMemory,
+    state: PausedState,
+) -> Result<Captured, CaptureError> {
+    let begun = Instant::now();
+    let guest = guest.opened()?;
+    let writer = SnapshotWriter::new(vm, &guest.lock());
+    let (mut captured, draft) = blocking(move || writer.write_files(state)).await?;
 
-        let mut record = self.record.clone();
-        if record.has_shared_memory && record.captured.is_none() {
-            record.sealed_as = Some(draft.target.name);
+    let mut record = vm.record.clone();
+    if record.has_shared_memory && record.captured.is_none() {
+        record.sealed_as = Some(draft.target.name);
+    }
+    record.delta_base = draft.map.files().first().cloned();
+    record.captured = draft.target.has_layers.then_some(draft.map);
+
+    // If this fails, the capture's files are removed, and the next one must build on the previous map.
+    record.save(&vm.dir).map_err(MachineError::from)?;
+    vm.record = record;
+    guest.lock().set_delta(Delta::written(draft.pending));
+    failpoint::reached("capture.saved");
+
+    captured.report.write = begun.elapsed();
+    captured.report.note = explain(&captured.report);
+    Ok(captured)
+}
+
+/// Removes the files of a failed capture. The operation fails as well, and so do the forks that wait for it.
+pub(super) fn discard(vm: &Instance, stream: &StreamName) {
+    let layout = &vm.engine.layout;
+    for path in [
+        layout.base(&BaseName(stream.0.clone())),
+        layout.stream(stream),
+    ] {
+        if let Err(error) = remove_if_there(&path) {
+            tracing::warn!(
+                %error, path = %path.display(),
+                "cannot remove a file of a failed capture; the garbage collection will remove it"
+            );
         }
-        record.delta_base = draft.map.files().first().cloned();
-        record.captured = draft.target.has_layers.then_some(draft.map);
-        // If this fails, the capture's files are removed, and the next one must build on the previous map.
-        record.save(&self.dir).map_err(MachineError::from)?;
-        self.record = record;
-        self.early.was_captured(&self.record);
-        lock(&guest).set_delta(Delta::written(draft.pending));
-        failpoint::reached("capture.saved");
-        captured.report.write = begun.elapsed();
-        captured.report.note = explain(&captured.report);
-        Ok(captured)
+    }
+}
+
+/// What the thread that writes a snapshot knows of the machine.
+struct SnapshotWriter {
+    engine: Arc<Engine>,
+    hardware: Hardware,
+    qemu_version: String,
+    /// User id of the process.
+    owner: Option<u32>,
+    main_memory: Block,
+    /// Whether KSM may have merged pages, which then seem to be written.
+    is_merged: bool,
+}
+
+impl SnapshotWriter {
+    fn new(vm: &Instance, guest: &Memory) -> Self {
+        Self {
+            engine: Arc::clone(&vm.engine),
+            hardware: vm.record.hardware.clone(),
+            qemu_version: vm.qmp.version().to_owned(),
+            owner: vm.record.user.map(|(uid, _)| uid),
+            main_memory: guest.main().clone(),
+            is_merged: guest.is_merged(),
+        }
+    }
+
+    /// Completes the memory, writes the stream, and freezes the disk's layers.
+    fn write_files(self, mut state: PausedState) -> Result<(Captured, Draft), CaptureError> {
+        let draft = &mut state.prepared.draft;
+        if self.is_merged {
+            draft
+                .sift_held(&state.prepared.unsifted)
+                .map_err(memory("compare the guest's memory with its files"))?;
+        }
+        draft.finish().map_err(write("memory"))?;
+
+        let (stream_bytes, stream_checksum) = self.save_stream(&state)?;
+        let layer_sizes = self
+            .freeze_layers(&state.layers)
+            .map_err(write("disk layer"))?;
+
+        let draft = state.prepared.draft;
+        let memory = used_bytes(&draft).map_err(write("memory"))?;
+        let new_memory = memory.iter().find(|(name, _)| *name == draft.target.name);
+        let new_layer = layer_sizes.first().filter(|_| state.has_new_layer);
+        state.prepared.report.new_base = new_memory.is_some();
+
+        let captured = Captured {
+            new_memory_bytes: new_memory.map_or(0, |(_, bytes)| *bytes),
+            memory,
+            is_flat: !draft.target.has_layers,
+            layer_bytes: new_layer.map_or(0, |bytes| *bytes),
+            layers: state.layers,
+            layer_sizes,
+            hardware: self.hardware,
+            qemu_version: self.qemu_version,
+            stream_bytes,
+            stream_checksum,
+            report: state.prepared.report,
+        };
+        Ok((captured, draft))
+    }
+
+    /// Writes the stream, and lets the lineage read it. Returns its size and its checksum.
+    fn save_stream(&self, state: &PausedState) -> Result<(u64, Checksum), CaptureError> {
+        let draft = &state.prepared.draft;
+        let devices = untrusted::read(&state.devices, self.owner, MAX_DEVICE_STATE)
+            .map_err(memory("read the devices' state"))?;
+        let mut content = stream::assemble(
+            self.hardware.machine.name(),
+            &self.main_memory,
+            &draft.pages,
+            &state.firmware,
+            &devices,
+        )?;
+        if draft.target.has_layers {
+            content.add_map(&draft.map);
+        }
+
+        let path = self.engine.layout.stream(&state.prepared.stream);
+        let checksum = write_stream(&path, &content).map_err(write("stream"))?;
+        failpoint::write("capture.stream-written").map_err(write("stream"))?;
+
+        share(&path, draft.target.lineage).map_err(write("stream"))?;
+        failpoint::reached("capture.stream-shared");
+        Ok((content.len(), checksum))
+    }
+
+    /// Freezes all layers, not only the newest: an earlier capture that failed may have left a layer that only the VM's
+    /// own process can read. Returns the disk space of each, bytes.
+    fn freeze_layers(&self, layers: &[LayerName]) -> io::Result<Vec<u64>> {
+        let mut sizes = Vec::new();
+        for layer in layers {
+            self.engine.overlays.freeze(layer)?;
+            let file = fs::metadata(self.engine.layout.layer(layer))?;
+            sizes.push(allocated_bytes(&file));
+        }
+        failpoint::write("capture.layers-frozen")?;
+        Ok(sizes)
     }
 }
 
 /// Returns the files of the memory, each with the bytes that the snapshot uses of it. Holes count as used, as far as
 /// the file's size allows.
 fn used_bytes(draft: &Draft) -> io::Result<Vec<(BaseName, u64)>> {
-    let of_file = |(name, used): (&BaseName, Vec<_>)| {
+    let mut files = Vec::new();
+    for (name, used) in draft.map.files().iter().zip(draft.map.used_pages()) {
         let stored = allocated_bytes(&fs::metadata(draft.target.layout.base(name))?);
-        Ok((
-            name.clone(),
-            stored.min(sparse::bytes(page_count(&used) as u32)),
-        ))
-    };
-    draft
-        .map
-        .files()
-        .iter()
-        .zip(draft.map.used_pages())
-        .map(of_file)
-        .collect()
+        let used = sparse::bytes(page_count(&used) as u32);
+        files.push((name.clone(), stored.min(used)));
+    }
+    Ok(files)
 }
 
 /// Writes a stream and computes its checksum. The checksum is computed from memory, not from the file, so it detects

@@ -2,16 +2,10 @@
 
 use std::io;
 
-use parking_lot::{Mutex, MutexGuard};
 use tokio::task::spawn_blocking;
 
 use super::errors::CaptureError;
-use crate::{machine::system, memory::Memory};
-
-pub(super) fn lock(memory: &Mutex<Memory>) -> MutexGuard<'_, Memory> {
-    // A panic while the lock was held can only leave `delta` too large.
-    memory.lock()
-}
+use crate::machine::errors::system;
 
 /// Runs blocking work on a separate thread.
 pub(super) async fn blocking<T: Send + 'static>(

@@ -11,7 +11,7 @@ use std::{
 
 use tokio::{sync::watch, time::timeout};
 
-use super::CaptureError;
+use super::errors::{CaptureError, MemberFailure};
 
 /// Points at which the machines wait for each other, in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub(super) enum Stage {
     /// The last copy round before the pause is finished.
     Ready,
     /// The guest is paused, and its complete state was read.
-    Taken,
+    Captured,
 }
 
 impl Stage {
@@ -30,7 +30,7 @@ impl Stage {
         match self {
             Self::Prepared => Duration::from_secs(60),
             Self::Ready => Duration::from_secs(10),
-            Self::Taken => Duration::from_secs(5),
+            Self::Captured => Duration::from_secs(5),
         }
     }
 }
@@ -38,7 +38,7 @@ impl Stage {
 /// Number of machines that have reached each stage.
 #[derive(Debug, Default)]
 struct Progress {
-    came: [usize; 3],
+    arrived: [usize; 3],
     is_broken: bool,
 }
 
@@ -53,7 +53,7 @@ struct Shared {
 #[derive(Debug)]
 pub struct Ticket {
     shared: Arc<Shared>,
-    has_taken: AtomicBool,
+    is_captured: AtomicBool,
 }
 
 /// Creates the tickets for a joint capture of `members` machines.
@@ -62,36 +62,51 @@ pub fn together(members: usize) -> Vec<Ticket> {
         members,
         progress: watch::Sender::new(Progress::default()),
     });
-    let ticket = |_| Ticket {
-        shared: Arc::clone(&shared),
-        has_taken: AtomicBool::new(false),
-    };
-    (0..members).map(ticket).collect()
+    (0..members)
+        .map(|_| Ticket {
+            shared: Arc::clone(&shared),
+            is_captured: AtomicBool::new(false),
+        })
+        .collect()
+}
+
+/// Waits for the other machines of a joint capture, if there are any.
+pub(super) async fn wait_for_others(
+    ticket: Option<&Ticket>,
+    stage: Stage,
+) -> Result<(), CaptureError> {
+    match ticket {
+        Some(ticket) => ticket.reach(stage).await,
+        None => Ok(()),
+    }
 }
 
 impl Ticket {
     /// Reports that this machine has reached `stage`, and waits until all have. Fails if another machine failed or took
     /// too long.
-    pub(super) async fn come_to(&self, stage: Stage) -> Result<(), CaptureError> {
+    pub(super) async fn reach(&self, stage: Stage) -> Result<(), CaptureError> {
         let Shared { members, progress } = &*self.shared;
-        progress.send_modify(|progress| progress.came[stage as usize] += 1);
+        progress.send_modify(|progress| progress.arrived[stage as usize] += 1);
+
         let mut watched = progress.subscribe();
-        let all =
-            |progress: &Progress| progress.is_broken || progress.came[stage as usize] >= *members;
-        let came = timeout(stage.timeout(), watched.wait_for(all)).await;
-        let is_broken = match came {
+        let all = watched.wait_for(|progress| {
+            progress.is_broken || progress.arrived[stage as usize] >= *members
+        });
+        let arrived = timeout(stage.timeout(), all).await;
+        let is_broken = match arrived {
             // The sender cannot be dropped here, since `self` holds it.
             Ok(progress) => progress.map_or(true, |progress| progress.is_broken),
             Err(_) => {
                 progress.send_modify(|progress| progress.is_broken = true);
-                return Err(CaptureError::Together("was not ready in time"));
+                return Err(CaptureError::Together(MemberFailure::TimedOut));
             }
         };
         if is_broken {
-            return Err(CaptureError::Together("could not be captured"));
+            return Err(CaptureError::Together(MemberFailure::Failed));
         }
-        if stage == Stage::Taken {
-            self.has_taken.store(true, Ordering::Relaxed);
+
+        if stage == Stage::Captured {
+            self.is_captured.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -99,7 +114,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        if !self.has_taken.load(Ordering::Relaxed) {
+        if !self.is_captured.load(Ordering::Relaxed) {
             self.shared
                 .progress
                 .send_modify(|progress| progress.is_broken = true);
@@ -122,12 +137,12 @@ mod tests {
     async fn nobody_goes_on_before_all_have_come() {
         let (one, other) = two();
         let first = tokio::spawn(async move {
-            one.come_to(Stage::Ready).await.unwrap();
-            one.come_to(Stage::Taken).await
+            one.reach(Stage::Ready).await.unwrap();
+            one.reach(Stage::Captured).await
         });
         yield_now().await;
         assert!(!first.is_finished());
-        other.come_to(Stage::Ready).await.unwrap();
+        other.reach(Stage::Ready).await.unwrap();
         for _ in 0..9 {
             yield_now().await;
         }
@@ -135,14 +150,14 @@ mod tests {
             !first.is_finished(),
             "it stays paused until the other is captured"
         );
-        other.come_to(Stage::Taken).await.unwrap();
+        other.reach(Stage::Captured).await.unwrap();
         first.await.unwrap().unwrap();
     }
 
     #[tokio::test]
     async fn one_that_fails_lets_the_others_go_on_and_fail() {
         let (one, other) = two();
-        let first = tokio::spawn(async move { one.come_to(Stage::Taken).await });
+        let first = tokio::spawn(async move { one.reach(Stage::Captured).await });
         yield_now().await;
         drop(other);
         let failed = first.await.unwrap().unwrap_err().to_string();
@@ -153,8 +168,8 @@ mod tests {
     async fn one_that_is_done_breaks_nothing_when_it_goes() {
         let (one, other) = two();
         let first =
-            tokio::spawn(async move { one.come_to(Stage::Taken).await.map(|()| drop(one)) });
-        other.come_to(Stage::Taken).await.unwrap();
+            tokio::spawn(async move { one.reach(Stage::Captured).await.map(|()| drop(one)) });
+        other.reach(Stage::Captured).await.unwrap();
         first.await.unwrap().unwrap();
         assert!(!other.shared.progress.borrow().is_broken);
     }

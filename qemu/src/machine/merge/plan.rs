@@ -21,7 +21,8 @@ pub fn plan_merge(sizes: &[u64], limit: usize) -> Option<Range<usize>> {
     }
     let mut best: Option<(Range<usize>, u128, u128)> = None;
     for start in 0..sizes.len() {
-        let (mut total, mut largest) = (0u128, 0u128);
+        let mut total = 0u128;
+        let mut largest = 0u128;
         for (at, size) in sizes.iter().enumerate().skip(start) {
             let size = u128::from((*size).max(LEAST));
             total += size;
@@ -32,7 +33,8 @@ pub fn plan_merge(sizes: &[u64], limit: usize) -> Option<Range<usize>> {
                 && best
                     .as_ref()
                     .is_none_or(|(range, best_total, best_gained)| {
-                        let (this, other) = (total * best_gained, best_total * gained);
+                        let this = total * best_gained;
+                        let other = best_total * gained;
                         this < other || (this == other && range.start == start)
                     });
             if better {

@@ -27,9 +27,8 @@ use qemu::{
     kvm,
     layout::Layout,
     machine::{
-        Engine, Launch, Machine,
-        capture::{AfterCapture, Captured, EarlyBases, Expected, Mode},
-        merge::MachineEvent,
+        Engine, Launch, Machine, MachineEvent,
+        capture::{AfterCapture, CaptureRequest, Captured, EarlyBases, Expected, Mode},
     },
     memory::Tracking,
     names::{BaseName, LayerName, StreamName, VmName},
@@ -260,6 +259,7 @@ impl Host {
             {
                 return Ok(machine);
             }
+            eprintln!("{name} did not boot in attempt {attempt}");
             machine.kill().await?;
         }
         anyhow::bail!("the guest did not boot in three attempts")
@@ -292,17 +292,15 @@ impl Host {
         running: bool,
         after_capture: AfterCapture,
     ) -> Result<Captured, qemu::machine::capture::CaptureError> {
-        machine
-            .capture(
-                &StreamName(name.into()),
-                &LayerName(format!("after-{name}")),
-                self.disk,
-                mode,
-                running,
-                after_capture,
-                None,
-            )
-            .await
+        let request = CaptureRequest {
+            stream: StreamName(name.into()),
+            layer: LayerName(format!("after-{name}")),
+            disk_bytes: self.disk,
+            mode,
+            after_capture,
+            ticket: None,
+        };
+        machine.capture(request, running).await
     }
 
     pub async fn load(
@@ -415,11 +413,11 @@ pub async fn merge(
     let deadline = until.unwrap_or_else(|| Instant::now() + MERGE_TIMEOUT);
     let mut steps = 0;
     loop {
-        machine.want_merge();
+        machine.request_merge();
         if until.is_none() && !machine.is_merging() {
             return Ok(steps);
         }
-        match timeout_at(deadline, machine.happened()).await {
+        match timeout_at(deadline, machine.next_event()).await {
             Ok(MachineEvent::Merge) => {
                 *name += 1;
                 steps += 1;
@@ -432,7 +430,7 @@ pub async fn merge(
                 machine.copy_early(BaseName(format!("early{name}"))).await?;
             }
             Ok(MachineEvent::FreeSealed) => machine.free_sealed_pages().await?,
-            Ok(MachineEvent::StoodStill) => {}
+            Ok(MachineEvent::GuestStopped) => {}
             Ok(MachineEvent::Ended(ending)) => anyhow::bail!("the machine ended: {ending:?}"),
             Err(_) if until.is_some() => return Ok(steps),
             Err(_) => anyhow::bail!("a merge did not end in time"),

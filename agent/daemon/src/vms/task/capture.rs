@@ -1,63 +1,66 @@
 //! Captures the VM, copies its memory in advance, and merges layers of its disk.
 
 use client::failure::chain;
+use os::priority::RaisedPriority;
 use qemu::{
-    machine::capture::{AfterCapture, CaptureError, Captured, Mode, Ticket},
+    machine::{
+        Machine, MachineError, NotReady,
+        capture::{AfterCapture, CaptureError, CaptureRequest, Captured, Expected, Mode},
+    },
     names::{LayerName, StreamName},
 };
 use ulid::Ulid;
 
-use super::{VmTask, no_process};
+use super::VmTask;
 use crate::{
     storage::names,
     vms::status::{Throttle, VmPhase},
 };
 
+/// Waits until forks of the guest could run without its kernel's file and its disk for the first boot. Returns the
+/// priority for the capture.
+async fn make_capturable(machine: &mut Machine) -> Result<RaisedPriority, MachineError> {
+    machine.wait_for_kernel().await?;
+    let priority = machine.raise_priority();
+    machine.detach_seed().await?;
+    Ok(priority)
+}
+
 impl VmTask {
-    /// Prepares a capture that may still be cancelled.
-    pub(super) async fn prepare(
-        &mut self,
-        stream: StreamName,
-        layer: LayerName,
-        mode: Mode,
-    ) -> Result<(), CaptureError> {
-        let machine = self.machine.as_mut().ok_or_else(no_process)?;
-        machine.kernel_runs().await?;
-        let _priority = machine.raise_priority();
-        machine.detach_seed().await?;
-        machine.prepare(&stream, &layer, mode).await
+    pub(super) fn expected_capture(&self) -> Result<(Expected, RaisedPriority), CaptureError> {
+        let machine = self.machine.as_ref().ok_or(NotReady::NoProcess)?;
+        Ok((machine.expected_capture()?, machine.raise_priority()))
+    }
+
+    /// Prepares a capture that may still be cancelled. If this fails, the capture tries again.
+    pub(super) async fn prepare(&mut self, stream: &StreamName, layer: &LayerName, mode: Mode) {
+        let preparing = async {
+            let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
+            let _priority = make_capturable(machine).await?;
+            machine.prepare(stream, layer, mode).await
+        };
+        if let Err(error) = preparing.await {
+            tracing::debug!(vm = %self.name, error = %chain(&error), "cannot prepare a capture");
+        }
     }
 
     pub(super) async fn capture(
         &mut self,
-        stream: StreamName,
-        layer: LayerName,
-        disk_bytes: u64,
-        mode: Mode,
-        after_capture: AfterCapture,
-        with: Option<Ticket>,
+        request: CaptureRequest,
     ) -> Result<Captured, CaptureError> {
         let seen = self.seen.borrow().clone();
         let running =
             matches!(seen.phase, VmPhase::Running { .. }) && seen.paging.throttle == Throttle::Off;
-        let machine = self.machine.as_mut().ok_or_else(no_process)?;
-        machine.kernel_runs().await?;
-        let _priority = machine.raise_priority();
-        machine.detach_seed().await?;
+        let after_capture = request.after_capture;
+
+        let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
+        let _priority = make_capturable(machine).await?;
+
         if after_capture == AfterCapture::Hold {
             self.seen.send_modify(|seen| seen.held = true);
         }
-        let result = machine
-            .capture(
-                &stream,
-                &layer,
-                disk_bytes,
-                mode,
-                running,
-                after_capture,
-                with,
-            )
-            .await;
+        let result = machine.capture(request, running).await;
+
         let boot = machine.record().boot;
         if running && after_capture == AfterCapture::Resume {
             self.guest.send_time();
@@ -66,9 +69,17 @@ impl VmTask {
             self.publish(VmPhase::Paused { boot });
         }
         if let Err(CaptureError::Machine(error)) = &result {
-            self.lost_touch(error);
+            self.disconnect_if_silent(error);
         }
         result
+    }
+
+    pub(super) fn release_capture(&mut self, stream: &StreamName) {
+        if let Some(machine) = &mut self.machine
+            && let Err(error) = machine.release(stream)
+        {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "cannot save a VM's record");
+        }
     }
 
     /// Removes the disk for the first boot. If this fails, the next capture tries again.
@@ -77,7 +88,7 @@ impl VmTask {
             && let Err(error) = machine.detach_seed().await
         {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot remove the disk for the first boot");
-            self.lost_touch(&error);
+            self.disconnect_if_silent(&error);
         }
     }
 
@@ -89,7 +100,7 @@ impl VmTask {
         if let Err(error) = machine.continue_merge(name).await {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot merge layers of a VM's disk; \
              its chain is unchanged");
-            self.lost_touch(&error);
+            self.disconnect_if_silent(&error);
         }
     }
 
@@ -99,7 +110,7 @@ impl VmTask {
         {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot return a VM's unused memory to the host");
             if let CaptureError::Machine(error) = &error {
-                self.lost_touch(error);
+                self.disconnect_if_silent(error);
             }
         }
     }
@@ -112,7 +123,7 @@ impl VmTask {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot copy a VM's memory in advance; \
              its next fork does it");
             if let CaptureError::Machine(error) = &error {
-                self.lost_touch(error);
+                self.disconnect_if_silent(error);
             }
         }
     }

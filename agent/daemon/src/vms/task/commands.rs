@@ -1,13 +1,18 @@
 //! Carries out the commands to a VM.
 
+use std::os::fd::OwnedFd;
+
 use client::failure::chain;
 use qemu::{
+    checksum::CheckedStream,
     exits::Cause,
-    machine::{MachineError, freeze_disk},
+    layer_disk::LayerDisk,
+    machine::{MachineError, Shape, capture::CaptureRequest, freeze_disk},
+    names::LayerName,
 };
 use tokio::time::Instant;
 
-use super::{Next, STOP_GRACE, VmTask, answer, devices, no_process};
+use super::{Next, STOP_GRACE, VmTask, answer};
 use crate::vms::{
     command::{CommandError, VmCommand},
     status::VmPhase,
@@ -16,20 +21,17 @@ use crate::vms::{
 impl VmTask {
     /// Carries out a command, and sends the answer if the caller expects one.
     pub(super) async fn carry_out(&mut self, command: VmCommand) -> Next {
-        let result = match command {
+        let is_action = command.is_action();
+        let mut result = Ok(());
+
+        match command {
             VmCommand::Boot {
                 launch,
                 timeout,
                 equipment,
             } => {
-                let launch = self.begin(*launch);
+                let launch = self.note_start(*launch);
                 self.begin_boot(launch, equipment, timeout, 1).await;
-                Ok(())
-            }
-            VmCommand::CannotStart { boot, problem } => {
-                self.seen.send_modify(|seen| seen.exits.begin(boot));
-                self.has_ended(boot, Cause::StartFailed, problem);
-                Ok(())
             }
             VmCommand::Restore {
                 launch,
@@ -37,169 +39,133 @@ impl VmTask {
                 layer_disk,
                 paused,
             } => {
-                let launch = self.begin(*launch);
+                let launch = self.note_start(*launch);
                 self.restore(launch, stream, &layer_disk, paused).await;
-                Ok(())
             }
-            VmCommand::Pause => self.pause().await,
-            VmCommand::Resume => self.resume().await,
-            VmCommand::Stop => self.stop().await,
-            VmCommand::Kill => {
-                self.kill("it was stopped").await;
-                Ok(())
-            }
+            VmCommand::CannotStart { boot, problem } => self.record_failed_start(boot, problem),
+            VmCommand::Pause => result = self.pause().await,
+            VmCommand::Resume => result = self.resume().await,
+            VmCommand::Stop => result = self.stop().await,
+
+            VmCommand::Kill => self.kill("it was stopped").await,
             VmCommand::Exit { code, done } => {
                 self.exit(code).await;
                 answer(done, ());
-                return Next::Stay;
             }
-            VmCommand::Destroy => return self.destroy().await,
-            VmCommand::Replace { done } => return self.replace(done).await,
             VmCommand::EndSuspended { done } => {
                 self.kill("it is suspended").await;
                 answer(done, ());
-                return Next::Stay;
             }
-            VmCommand::FreezeDisk {
-                layer,
-                disk_bytes,
-                done,
-            } => {
-                let frozen = match self.machine {
-                    Some(_) => Err(CommandError::HasProcess),
-                    None => freeze_disk(&self.engine, &self.name, &layer, disk_bytes)
-                        .await
-                        .map_err(CommandError::from),
-                };
-                answer(done, frozen);
-                return Next::Stay;
-            }
-            VmCommand::Throttle(throttle) => {
-                self.throttle(throttle).await;
-                return Next::Stay;
-            }
-            VmCommand::PageOut { disk_reserve, done } => {
-                answer(done, self.page_out(disk_reserve).await);
-                return Next::Stay;
-            }
-            VmCommand::GrowDisk { disk_bytes, done } => {
-                answer(done, self.grow_disk(disk_bytes).await);
-                return Next::Stay;
-            }
-            VmCommand::SetLayerDisk { layer_disk, done } => {
-                let result =
-                    self.with_machine(async |machine| machine.set_layer_disk(&layer_disk).await);
-                answer(done, result.await);
-                return Next::Stay;
-            }
-            VmCommand::Plug { devices, done } => {
-                let result = match &mut self.machine {
-                    Some(machine) => devices::plug(&self.engine, machine, &devices).await,
-                    None => Err(CommandError::NoProcess),
-                };
-                if let Err(CommandError::Machine(error)) = &result {
-                    self.lost_touch(error);
-                }
-                answer(done, result);
-                return Next::Stay;
-            }
-            VmCommand::HasDevices { done } => {
-                let result = self.with_machine(async |machine| machine.plugged().await);
-                answer(done, result.await.map(|all| !all.is_empty()));
-                return Next::Stay;
-            }
-            VmCommand::Unplug { done } => {
-                answer(
-                    done,
-                    self.with_machine(async |machine| machine.unplug().await)
-                        .await,
-                );
-                return Next::Stay;
-            }
-            VmCommand::Prestart { launch, done } => {
-                answer(done, self.prestart(*launch).await);
-                return Next::Stay;
-            }
-            VmCommand::Shape { shape, done } => {
-                let result = self
-                    .with_machine(async |machine| machine.shape(*shape).await)
-                    .await;
-                answer(done, result);
-                return Next::Stay;
-            }
-            VmCommand::Load { stream, done } => {
-                let result = self
-                    .with_machine(async |machine| machine.load(&stream).await)
-                    .await;
-                answer(done, result);
-                return Next::Stay;
-            }
-            VmCommand::Go {
-                name,
-                boot,
-                then,
-                layer_disk,
-                done,
-            } => {
-                answer(done, self.go(name, boot, &layer_disk, then).await);
-                return Next::Stay;
-            }
-            VmCommand::GroupEnd { done } => {
-                let result = self
-                    .with_machine(async |machine| Ok((machine.group_end()?, machine.process().pid)))
-                    .await;
-                answer(done, result);
-                return Next::Stay;
-            }
-            VmCommand::Expect { done } => {
-                let machine = self.machine.as_mut().ok_or_else(no_process);
-                answer(
-                    done,
-                    machine.and_then(|machine| Ok((machine.expect()?, machine.raise_priority()))),
-                );
-                return Next::Stay;
-            }
+            VmCommand::Destroy => return self.destroy().await,
+            VmCommand::Replace { done } => return self.replace(done).await,
+
+            // The parent's part of a fork, in order.
+            VmCommand::Expect { done } => answer(done, self.expected_capture()),
             VmCommand::Prepare {
                 stream,
                 layer,
                 mode,
-            } => {
-                let prepared = self.prepare(stream, layer, mode).await;
-                if let Err(error) = prepared {
-                    tracing::debug!(vm = %self.name, error = %chain(&error), "cannot prepare a capture");
-                }
-                return Next::Stay;
-            }
-            VmCommand::Unprepare(stream) => {
-                let released = self
-                    .machine
-                    .as_mut()
-                    .map(|machine| machine.release(&stream));
-                if let Some(Err(error)) = released {
-                    tracing::warn!(vm = %self.name, error = %chain(&error), "cannot save a VM's record");
-                }
-                return Next::Stay;
-            }
+            } => self.prepare(&stream, &layer, mode).await,
             VmCommand::Capture {
                 stream,
                 layer,
                 disk_bytes,
                 mode,
                 after_capture,
-                with,
+                with: ticket,
                 done,
             } => {
-                let captured = self.capture(stream, layer, disk_bytes, mode, after_capture, with);
-                answer(done, captured.await);
-                return Next::Stay;
+                let request = CaptureRequest {
+                    stream,
+                    layer,
+                    disk_bytes,
+                    mode,
+                    after_capture,
+                    ticket,
+                };
+                answer(done, self.capture(request).await);
             }
-        };
+            VmCommand::Unprepare(stream) => self.release_capture(&stream),
+
+            // The child's part, in order.
+            VmCommand::Prestart { launch, done } => answer(done, self.prestart(*launch).await),
+            VmCommand::Shape { shape, done } => answer(done, self.attach_disk(*shape).await),
+            VmCommand::Load { stream, done } => answer(done, self.load(&stream).await),
+            VmCommand::GroupEnd { done } => answer(done, self.group_end()),
+            VmCommand::Go {
+                name,
+                boot,
+                then,
+                layer_disk,
+                done,
+            } => answer(done, self.become_vm(name, boot, &layer_disk, then).await),
+
+            VmCommand::Throttle(throttle) => self.throttle(throttle).await,
+            VmCommand::PageOut { disk_reserve, done } => {
+                answer(done, self.page_out(disk_reserve).await)
+            }
+
+            VmCommand::FreezeDisk {
+                layer,
+                disk_bytes,
+                done,
+            } => answer(done, self.freeze_disk(&layer, disk_bytes).await),
+            VmCommand::GrowDisk { disk_bytes, done } => {
+                answer(done, self.grow_disk(disk_bytes).await)
+            }
+            VmCommand::SetLayerDisk { layer_disk, done } => {
+                answer(done, self.set_layer_disk(&layer_disk).await)
+            }
+            VmCommand::Plug { devices, done } => answer(done, self.plug_devices(&devices).await),
+            VmCommand::HasDevices { done } => answer(done, self.has_devices().await),
+            VmCommand::Unplug { done } => answer(done, self.unplug_devices().await),
+        }
+
+        if is_action {
+            self.finish_action(result);
+        }
+        Next::Stay
+    }
+
+    fn finish_action(&mut self, result: Result<(), MachineError>) {
         if let Err(error) = result {
             tracing::warn!(vm = %self.name, error = %chain(&error), "a command to a VM failed");
-            self.lost_touch(&error);
+            self.disconnect_if_silent(&error);
         }
-        self.not_busy();
-        Next::Stay
+        self.clear_busy();
+    }
+
+    fn record_failed_start(&self, boot: u64, problem: String) {
+        self.seen.send_modify(|seen| seen.exits.begin(boot));
+        self.record_end(boot, Cause::StartFailed, problem);
+    }
+
+    async fn attach_disk(&mut self, shape: Shape) -> Result<(), CommandError> {
+        Ok(self.machine()?.attach_disk(shape).await?)
+    }
+
+    async fn load(&mut self, stream: &CheckedStream) -> Result<(), CommandError> {
+        Ok(self.machine()?.load(stream).await?)
+    }
+
+    fn group_end(&mut self) -> Result<(OwnedFd, u32), CommandError> {
+        let machine = self.machine()?;
+        Ok((machine.group_end()?, machine.process().pid))
+    }
+
+    async fn set_layer_disk(&mut self, files: &LayerDisk) -> Result<(), CommandError> {
+        Ok(self.machine()?.set_layer_disk(files).await?)
+    }
+
+    async fn freeze_disk(
+        &self,
+        next: &LayerName,
+        disk_bytes: u64,
+    ) -> Result<Option<Vec<LayerName>>, CommandError> {
+        if self.machine.is_some() {
+            return Err(CommandError::HasProcess);
+        }
+        Ok(freeze_disk(&self.engine, &self.name, next, disk_bytes).await?)
     }
 
     async fn grow_disk(&mut self, bytes: u64) -> Result<(), CommandError> {
@@ -207,9 +173,8 @@ impl VmTask {
         if !matches!(self.seen.borrow().phase, VmPhase::Running { .. }) {
             return Err(CommandError::NotRunning);
         }
-        let machine = self.machine.as_mut().ok_or(CommandError::NoProcess)?;
-        let grown = machine.grow_disk(bytes).await;
-        Ok(grown.inspect_err(|error| self.lost_touch(error))?)
+        let grown = self.machine()?.grow_disk(bytes).await;
+        Ok(grown.inspect_err(|error| self.disconnect_if_silent(error))?)
     }
 
     async fn pause(&mut self) -> Result<(), MachineError> {
@@ -232,9 +197,11 @@ impl VmTask {
             tracing::warn!(vm = %self.name, %problem, "cannot resume a VM yet");
             return Ok(());
         }
+
         machine.resume().await?;
         self.guest.send_time();
         self.seen.send_modify(|seen| seen.held = false);
+
         match &mut self.boot {
             // The guest had stopped for lack of disk space during its boot.
             Some(under_way) => {
@@ -248,9 +215,9 @@ impl VmTask {
     }
 
     async fn stop(&mut self) -> Result<(), MachineError> {
-        if let (Some(machine), None) = (&self.machine, self.stopping) {
+        if let (Some(machine), None) = (&self.machine, self.kill_at) {
             machine.press_power_button().await?;
-            self.stopping = Some(Instant::now() + STOP_GRACE);
+            self.kill_at = Some(Instant::now() + STOP_GRACE);
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! Handles the end of a VM's process, and records it.
 
+use std::{fs, io};
+
 use client::failure::chain;
 use os::failpoint;
 use qemu::{
@@ -17,13 +19,23 @@ use crate::{
     vms::{command::CommandError, ending, status::VmPhase},
 };
 
+/// An end without an exit code, at the present time.
+pub(super) fn end_now(cause: Cause, detail: String) -> End {
+    End {
+        cause,
+        detail,
+        at: clock::of_host(),
+        exit_code: None,
+    }
+}
+
 impl VmTask {
-    pub(super) async fn ended(&mut self, ending: Result<Ending, MachineError>) {
+    pub(super) async fn handle_end(&mut self, ending: Result<Ending, MachineError>) {
         if let Some(machine) = &mut self.machine {
             machine.drain_console().await;
         }
         let (cause, detail) = match ending {
-            Ok(ending) => ending::explain(&ending, self.stopping.is_some(), &self.console_log()),
+            Ok(ending) => ending::explain(&ending, self.kill_at.is_some(), &self.console_log()),
             Err(error) => (Cause::Crash, chain(&error)),
         };
         self.process_ended(cause, detail).await;
@@ -35,26 +47,23 @@ impl VmTask {
         let boot = record.map_or(0, |record| record.boot);
         let preparing = record.is_some_and(|record| record.stage == Stage::Preparing);
         self.drop_machine();
-        let stopping = self.stopping.take().is_some();
+
+        let was_stopping = self.kill_at.take().is_some();
         if let Some(under_way) = self.boot.take()
-            && !stopping
+            && !was_stopping
         {
             let problem = format!("{detail} before the guest was up");
             let cause = ending::of_boot(cause);
             return self.boot_failed(under_way, cause, &problem).await;
         }
+
         if preparing {
             // The process never became a VM, so there is no end to record.
-            self.keep_none();
-            let end = End {
-                cause,
-                detail,
-                at: clock::of_host(),
-                exit_code: None,
-            };
+            self.update_ended_record(|record| record.stage = Stage::Preparing);
+            let end = end_now(cause, detail);
             return self.publish(VmPhase::Ended { boot, end });
         }
-        self.has_ended(boot, cause, detail);
+        self.record_end(boot, cause, detail);
     }
 
     /// The stored console output of the guest.
@@ -77,7 +86,7 @@ impl VmTask {
             .as_ref()
             .map_or(0, |machine| machine.record().boot);
         self.end_process().await;
-        self.has_ended(boot, Cause::Stopped, reason.to_owned());
+        self.record_end(boot, Cause::Stopped, reason.to_owned());
     }
 
     /// Ends the VM at its guest's request.
@@ -86,7 +95,7 @@ impl VmTask {
         let boot = machine.record().boot;
         self.boot = None;
         self.end_process().await;
-        self.has_ended_with(
+        self.save_end(
             boot,
             End {
                 cause: Cause::Exited,
@@ -99,25 +108,27 @@ impl VmTask {
 
     pub(super) async fn destroy(&mut self) -> Next {
         self.boot = None;
-        let scrap = self.unused_layer();
+        let unused_layer = self.unused_layer();
         self.end_process().await;
         failpoint::reached("remove.process-ended");
-        if let Some(layer) = scrap
-            && let Err(error) = std::fs::remove_file(self.engine.layout.layer(&layer))
+
+        if let Some(layer) = unused_layer
+            && let Err(error) = fs::remove_file(self.engine.layout.layer(&layer))
         {
             tracing::debug!(vm = %self.name, %error, "cannot remove an unused overlay; \
              it stays until unused files are collected");
         }
         failpoint::reached("remove.overlay-deleted");
-        let deleted = std::fs::remove_dir_all(self.engine.layout.vm(&self.name).path());
+
+        let deleted = self.delete_folder();
         failpoint::reached("remove.folder-deleted");
         match deleted {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+            Err(error) => {
                 tracing::warn!(vm = %self.name, %error, "cannot delete a VM's folder; trying again later");
-                self.not_busy();
+                self.clear_busy();
                 Next::Stay
             }
-            _ => Next::Leave,
+            Ok(()) => Next::Leave,
         }
     }
 
@@ -126,24 +137,20 @@ impl VmTask {
         done: oneshot::Sender<Result<(), CommandError>>,
     ) -> Next {
         self.boot = None;
-        let struck = match &mut self.machine {
-            Some(machine) => machine.strike().map_err(CommandError::from),
+        let killed = match &mut self.machine {
+            Some(machine) => machine.start_kill().map_err(CommandError::from),
             None => Ok(()),
         };
         failpoint::reached("reset.struck");
-        let gone = struck.and_then(|()| {
-            match std::fs::remove_dir_all(self.engine.layout.vm(&self.name).path()) {
-                Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    Err(CommandError::Folder(error))
-                }
-                _ => Ok(()),
-            }
-        });
+
+        let gone = killed.and_then(|()| self.delete_folder().map_err(CommandError::Folder));
         let next = match gone {
             Ok(()) => Next::Leave,
             Err(_) => Next::Stay,
         };
         answer(done, gone);
+
+        // The caller does not wait while the kernel frees the process's memory.
         if next == Next::Leave {
             self.end_process().await;
         }
@@ -159,7 +166,7 @@ impl VmTask {
     }
 
     pub(super) async fn end_process(&mut self) {
-        self.stopping = None;
+        self.kill_at = None;
         if let Some(machine) = &mut self.machine
             && let Err(error) = machine.kill().await
         {
@@ -167,21 +174,16 @@ impl VmTask {
         }
         self.drop_machine();
     }
+
     /// Records that the VM's process has ended and why, so that a later agent can report it.
-    pub(super) fn has_ended(&self, boot: u64, cause: Cause, detail: String) {
-        let end = End {
-            cause,
-            detail,
-            at: clock::of_host(),
-            exit_code: None,
-        };
-        self.has_ended_with(boot, end);
+    pub(super) fn record_end(&self, boot: u64, cause: Cause, detail: String) {
+        self.save_end(boot, end_now(cause, detail));
     }
 
-    fn has_ended_with(&self, boot: u64, end: End) {
+    fn save_end(&self, boot: u64, end: End) {
         let mut exits = self.seen.borrow().exits.clone();
         exits.end(boot, end.clone());
-        self.keep(|record| {
+        self.update_ended_record(|record| {
             record.stage = Stage::Ended;
             record.exits = exits.clone();
         });
@@ -189,19 +191,22 @@ impl VmTask {
         self.publish(VmPhase::Ended { boot, end });
     }
 
-    /// Records that a process which was not a VM yet has ended.
-    pub(super) fn keep_none(&self) {
-        self.keep(|record| record.stage = Stage::Preparing);
+    /// Succeeds also if the folder is gone already.
+    fn delete_folder(&self) -> io::Result<()> {
+        match fs::remove_dir_all(self.engine.layout.vm(&self.name).path()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
     }
 
     /// Records in the VM's record, if there is one, that the VM has no process, and applies `change`.
-    pub(super) fn keep(&self, change: impl FnOnce(&mut VmRecord)) {
+    pub(super) fn update_ended_record(&self, change: impl FnOnce(&mut VmRecord)) {
         let dir = self.engine.layout.vm(&self.name);
         if let Err(error) = qemu::layout::remove_if_there(&dir.page_file()) {
             tracing::warn!(vm = %self.name, %error, "cannot remove a VM's page file");
         }
 
-        let kept = VmRecord::load(&dir).and_then(|record| match record {
+        let saved = VmRecord::load(&dir).and_then(|record| match record {
             Some(mut record) => {
                 record.process = None;
                 record.paged_out.clear();
@@ -210,7 +215,7 @@ impl VmTask {
             }
             None => Ok(()),
         });
-        if let Err(error) = kept {
+        if let Err(error) = saved {
             tracing::warn!(vm = %self.name, error = %chain(&error), "cannot record how a VM ended");
         }
     }

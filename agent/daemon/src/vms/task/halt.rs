@@ -17,36 +17,36 @@ const ENOUGH: u64 = 64 << 20;
 
 impl VmTask {
     /// Handles QEMU's event that the guest has stopped, and finds out why.
-    pub(super) async fn stood_still(&mut self) {
+    pub(super) async fn handle_guest_stop(&mut self) {
         let Some(machine) = &self.machine else { return };
         let boot = machine.record().boot;
         match machine.state().await {
             Ok(GuestState::DiskFull) => {
                 tracing::warn!(vm = %self.name, "a VM is stopped: its host's disk is full");
-                self.waits_for_disk = Some(Instant::now() + POLL_INTERVAL);
+                self.check_disk_at = Some(Instant::now() + POLL_INTERVAL);
                 self.seen.send_modify(|seen| seen.disk_full = true);
                 self.publish(VmPhase::Paused { boot });
             }
-            Ok(GuestState::Broken(log)) => self.broke(&log).await,
+            Ok(GuestState::Broken(log)) => self.kill_broken(&log).await,
             Ok(GuestState::Running | GuestState::Paused) => {}
-            Err(error) => self.lost_touch(&error),
+            Err(error) => self.disconnect_if_silent(&error),
         }
     }
 
     /// Checks whether the host's disk has space again. If so, the reconciler resumes the guest, unless a user has
     /// paused it.
-    pub(super) fn look_for_space(&mut self) {
+    pub(super) fn check_disk_space(&mut self) {
         let root = self.engine.layout.root();
         let has_space =
             host::disk_space(root).is_ok_and(|space| space.free >= ENOUGH.min(space.total / 20));
-        self.waits_for_disk = (!has_space).then(|| Instant::now() + POLL_INTERVAL);
+        self.check_disk_at = (!has_space).then(|| Instant::now() + POLL_INTERVAL);
         if has_space {
             self.seen.send_modify(|seen| seen.disk_full = false);
         }
     }
 
     /// Kills a process whose guest can never continue. The restart policy then applies, as after a crash.
-    async fn broke(&mut self, log: &str) {
+    async fn kill_broken(&mut self, log: &str) {
         let detail = match log {
             "" => "QEMU could not continue the guest".to_owned(),
             log => format!("QEMU could not continue the guest: {log}"),

@@ -1,6 +1,8 @@
 //! The task that owns one VM's machine. Other tasks never access the machine: they send a [`VmCommand`], and read the
 //! VM's condition from [`VmStatus`].
 
+mod adopt;
+mod boot;
 mod capture;
 mod commands;
 mod devices;
@@ -13,18 +15,19 @@ use std::{future::pending, sync::Arc, time::Duration};
 
 use os::process::ProcessId;
 use qemu::{
-    console::{self, Wire},
-    machine::{Engine, Launch, Machine, MachineError, capture::CaptureError, merge::MachineEvent},
+    console::Wire,
+    machine::{Engine, Machine, MachineError, MachineEvent},
     names::VmName,
 };
 use tokio::{
     sync::{mpsc, oneshot, watch},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep_until},
 };
 
+use self::boot::Boot;
 use super::{
-    command::{BootAttachments, CommandError, VmCommand},
-    guest::{Contact, Guest},
+    command::{CommandError, VmCommand},
+    guest::Guest,
     status::{Paging, Throttle, VmPhase, VmStatus},
 };
 use crate::{cluster::clock, helpers::fence::Fence, host::fitness::RunsOn};
@@ -42,11 +45,11 @@ pub struct VmTask {
     /// Set while the VM boots.
     boot: Option<Boot>,
     /// Set after the power button event: the time at which the process is killed.
-    stopping: Option<Instant>,
+    kill_at: Option<Instant>,
     /// Set if the process exists but did not answer: the time of the next attempt.
-    silent: Option<Instant>,
+    reconnect_at: Option<Instant>,
     /// Set if the guest waits for disk space: the time of the next check.
-    waits_for_disk: Option<Instant>,
+    check_disk_at: Option<Instant>,
     /// The condition of the VM, for other tasks.
     seen: Arc<watch::Sender<VmStatus>>,
     process: Arc<watch::Sender<Option<ProcessId>>>,
@@ -80,9 +83,9 @@ impl VmTask {
             name,
             machine: None,
             boot: None,
-            stopping: None,
-            silent: None,
-            waits_for_disk: None,
+            kill_at: None,
+            reconnect_at: None,
+            check_disk_at: None,
             seen,
             process,
             console,
@@ -93,62 +96,51 @@ impl VmTask {
 
     /// Runs the task until the VM is destroyed or all handles are dropped. The VM's process outlives the task.
     ///
-    /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a process.
+    /// Large futures are boxed, so that a dormant VM takes little memory. The agent's size delays each start of a
+    /// process.
     pub async fn run(&mut self, mut commands: mpsc::Receiver<VmCommand>) {
         loop {
-            let (stopping, silent, waits_for_disk) =
-                (self.stopping, self.silent, self.waits_for_disk);
-            // Time in which the guest waits for disk space does not count as boot time.
-            let boot = self.boot.as_ref().filter(|_| waits_for_disk.is_none());
-            let boot_deadline = boot.map(|boot| boot.deadline);
             if let Some(machine) = &mut self.machine {
-                machine.want_merge();
+                machine.request_merge();
             }
-            let next = tokio::select! {
+
+            // Time in which the guest waits for disk space does not count as boot time.
+            let boot = self.boot.as_ref().filter(|_| self.check_disk_at.is_none());
+            let boot_deadline = boot.map(|boot| boot.deadline);
+
+            let mut next = Next::Stay;
+            tokio::select! {
                 command = commands.recv() => match command {
-                    Some(command) => Box::pin(self.carry_out(command)).await,
+                    Some(command) => next = Box::pin(self.carry_out(command)).await,
                     None => return,
                 },
-                what = happened(self.machine.as_mut()) => {
-                    match what {
-                        MachineEvent::Ended(ending) => Box::pin(self.ended(ending)).await,
-                        MachineEvent::Merge => Box::pin(self.merge()).await,
-                        MachineEvent::CopyEarly => Box::pin(self.copy_early()).await,
-                        MachineEvent::FreeSealed => Box::pin(self.free_sealed_pages()).await,
-                        MachineEvent::StoodStill => Box::pin(self.stood_still()).await,
-                    }
-                    Next::Stay
-                }
-                () = ready(self.boot.as_mut()) => {
-                    if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
-                        self.guest.expect_agent(self.guest.answers());
-                    }
-                    Box::pin(self.detach_seed()).await;
-                    self.publish_running();
-                    Next::Stay
-                }
-                () = at(boot_deadline) => {
-                    Box::pin(self.boot_timed_out()).await;
-                    Next::Stay
-                }
-                () = at(stopping) => {
+                event = next_event(self.machine.as_mut()) => Box::pin(self.handle_event(event)).await,
+                () = booted(self.boot.as_mut()) => Box::pin(self.finish_boot()).await,
+                () = at(boot_deadline) => Box::pin(self.boot_timed_out()).await,
+                () = at(self.kill_at) => {
                     self.kill("its guest did not end within 30 s after its power button was pressed").await;
-                    Next::Stay
                 }
-                () = at(waits_for_disk) => {
-                    self.look_for_space();
-                    Next::Stay
-                }
-                () = at(silent) => Box::pin(self.adopt()).await,
-            };
+                () = at(self.check_disk_at) => self.check_disk_space(),
+                () = at(self.reconnect_at) => next = Box::pin(self.adopt()).await,
+            }
             if next == Next::Leave {
                 return;
             }
         }
     }
 
+    async fn handle_event(&mut self, event: MachineEvent) {
+        match event {
+            MachineEvent::Ended(ending) => self.handle_end(ending).await,
+            MachineEvent::Merge => self.merge().await,
+            MachineEvent::CopyEarly => self.copy_early().await,
+            MachineEvent::FreeSealed => self.free_sealed_pages().await,
+            MachineEvent::GuestStopped => self.handle_guest_stop().await,
+        }
+    }
+
     /// Takes over a process, and publishes it.
-    fn take_machine(&mut self, machine: Machine) {
+    fn set_machine(&mut self, machine: Machine) {
         self.process.send_replace(Some(machine.process()));
         let runs_on = RunsOn {
             qemu: machine.qemu_version().to_owned(),
@@ -163,12 +155,12 @@ impl VmTask {
             seen.bypasses_proxy = bypasses_proxy;
         });
         self.machine = Some(machine);
-        self.stopping = None;
+        self.kill_at = None;
     }
 
     /// Forgets the process, without ending it.
     fn drop_machine(&mut self) {
-        self.waits_for_disk = None;
+        self.check_disk_at = None;
         self.seen.send_modify(|seen| {
             seen.disk_full = false;
             seen.runs_on = None;
@@ -178,27 +170,16 @@ impl VmTask {
         self.machine = None;
     }
 
-    async fn with_machine<T>(
-        &mut self,
-        work: impl AsyncFnOnce(&mut Machine) -> Result<T, MachineError>,
-    ) -> Result<T, CommandError> {
-        match &mut self.machine {
-            Some(machine) => Ok(work(machine).await?),
-            None => Err(CommandError::NoProcess),
-        }
+    fn machine(&mut self) -> Result<&mut Machine, CommandError> {
+        self.machine.as_mut().ok_or(CommandError::NoProcess)
     }
 
     /// If the error means that the process does not answer, disconnects and tries again later. Until then, the VM's
     /// condition is unknown.
-    fn lost_touch(&mut self, error: &MachineError) {
-        if matches!(
-            error,
-            MachineError::Qmp(
-                qemu::qmp::QmpError::Connection { .. } | qemu::qmp::QmpError::TimedOut { .. }
-            )
-        ) {
+    fn disconnect_if_silent(&mut self, error: &MachineError) {
+        if error.is_unresponsive() {
             self.drop_machine();
-            self.silent = Some(Instant::now() + ASK_AGAIN);
+            self.reconnect_at = Some(Instant::now() + ASK_AGAIN);
             self.publish(VmPhase::Unknown);
         }
     }
@@ -231,13 +212,9 @@ impl VmTask {
         });
     }
 
-    fn not_busy(&self) {
+    fn clear_busy(&self) {
         self.seen.send_modify(|seen| seen.busy = false);
     }
-}
-
-fn no_process() -> CaptureError {
-    CaptureError::Machine(MachineError::NotReady("it has no process"))
 }
 
 /// Sends an answer. Does nothing if the caller no longer waits.
@@ -246,17 +223,17 @@ fn answer<T>(done: oneshot::Sender<T>, result: T) {
 }
 
 /// Waits for the next event of the machine.
-async fn happened(machine: Option<&mut Machine>) -> MachineEvent {
+async fn next_event(machine: Option<&mut Machine>) -> MachineEvent {
     match machine {
-        Some(machine) => Box::pin(machine.happened()).await,
+        Some(machine) => Box::pin(machine.next_event()).await,
         None => pending().await,
     }
 }
 
 /// Waits until the guest has booted.
-async fn ready(boot: Option<&mut Boot>) {
+async fn booted(boot: Option<&mut Boot>) {
     match boot {
-        Some(boot) => boot.ready().await,
+        Some(boot) => boot.wait().await,
         None => pending().await,
     }
 }
@@ -268,66 +245,3 @@ async fn at(deadline: Option<Instant>) {
         None => pending().await,
     }
 }
-
-/// A boot in progress.
-#[derive(Debug)]
-pub(super) struct Boot {
-    pub(super) launch: Launch,
-    equipment: BootAttachments,
-    pub(super) timeout: Duration,
-    pub(super) attempt: u32,
-    pub(super) deadline: Instant,
-    pub(super) ready: watch::Receiver<bool>,
-    /// The contact with the guest's agent, if its answer ends the boot.
-    pub(super) contact: Option<watch::Receiver<Contact>>,
-    /// The contact with an agent that was just installed, if the boot also needs its answer.
-    pub(super) new_agent: Option<watch::Receiver<Contact>>,
-}
-
-impl Boot {
-    /// True if a login prompt ends the boot. `fpguest` would have answered before it.
-    pub(super) fn ends_at_login(&self) -> bool {
-        match &self.launch.ready_line {
-            console::ReadyLine::Login => true,
-            console::ReadyLine::Text(line) => self.contact.is_some() && line == console::LOGIN,
-            console::ReadyLine::None => false,
-        }
-    }
-
-    /// Waits until the guest has printed its ready line, or its agent answers.
-    pub(super) async fn ready(&mut self) {
-        let answers = async {
-            match &mut self.contact {
-                Some(contact) => contact
-                    .wait_for(|contact| matches!(contact, Contact::Speaking(_) | Contact::Qemu(_)))
-                    .await
-                    .is_ok(),
-                None => pending().await,
-            }
-        };
-        let says = async {
-            let says = self.ready.wait_for(|ready| *ready).await.is_ok();
-            if says && self.launch.ready_line == console::ReadyLine::Login {
-                sleep(AGENT_AFTER_LOGIN).await;
-            }
-            match &mut self.new_agent {
-                Some(agent) if says => agent
-                    .wait_for(|contact| matches!(contact, Contact::Speaking(_)))
-                    .await
-                    .is_ok(),
-                _ => says,
-            }
-        };
-        let is_ready = tokio::select! {
-            says = says => says,
-            answers = answers => answers,
-        };
-        if !is_ready {
-            // The console is closed, so the process has ended, which is handled separately.
-            pending().await
-        }
-    }
-}
-
-/// How long after a login prompt a new guest agent may answer. OpenRC starts it just before the prompt.
-const AGENT_AFTER_LOGIN: Duration = Duration::from_secs(15);

@@ -27,7 +27,7 @@ impl VmTask {
                 .send_modify(|seen| seen.paging.throttle = throttle),
             Err(error) => {
                 tracing::warn!(vm = %self.name, ?throttle, error = %chain(&error), "cannot hold or release a guest");
-                self.lost_touch(&error);
+                self.disconnect_if_silent(&error);
             }
         }
     }
@@ -43,7 +43,7 @@ impl VmTask {
 
         match &result {
             Ok(PageOut::Moved(_)) => self.guest.send_time(),
-            Err(CaptureError::Machine(error)) => self.lost_touch(error),
+            Err(CaptureError::Machine(error)) => self.disconnect_if_silent(error),
             Ok(_) | Err(_) => {}
         }
         result

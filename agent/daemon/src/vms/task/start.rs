@@ -1,4 +1,4 @@
-//! How a VM gets its process: from a boot, from a snapshot, or from an earlier agent.
+//! How a VM gets its process: from a boot, or from a snapshot.
 
 use std::time::Duration;
 
@@ -6,18 +6,21 @@ use client::failure::chain;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
     console,
-    exits::{Cause, End},
+    exits::Cause,
     layer_disk::LayerDisk,
-    machine::{GuestState, Launch, Machine, MachineError, RescueOutcome},
+    machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome},
     names::VmName,
-    record::{Stage, VmRecord},
+    record::Stage,
     spec::Start,
 };
 use tokio::time::Instant;
 
-use super::{ASK_AGAIN, Boot, Next, VmTask, devices};
+use super::{
+    VmTask,
+    boot::{AgentAnswer, Boot},
+    devices,
+};
 use crate::{
-    cluster::clock,
     helpers::fence::FenceError,
     vms::{
         command::{AfterLoad, BootAttachments, CommandError},
@@ -44,7 +47,7 @@ enum CannotRun {
 
 impl VmTask {
     /// Records that a process is about to start. Copies the VM's past into the new process's record.
-    pub(super) fn begin(&self, mut launch: Launch) -> Launch {
+    pub(super) fn note_start(&self, mut launch: Launch) -> Launch {
         self.seen.send_modify(|seen| {
             seen.exits.begin(launch.boot);
             launch.exits = seen.exits.clone();
@@ -53,7 +56,7 @@ impl VmTask {
     }
 
     /// Starts the guest of a new process. If the fencing does not allow that, kills the process.
-    async fn let_run(&self, machine: &mut Machine) -> Result<(), CannotRun> {
+    async fn admit_and_resume(&self, machine: &mut Machine) -> Result<(), CannotRun> {
         if let Err(problem) = self.fence.admit(&self.name, machine.process()).await {
             machine.kill().await?;
             return Err(CannotRun::Fenced(problem));
@@ -71,61 +74,98 @@ impl VmTask {
     ) {
         let boot = launch.boot;
         self.publish(VmPhase::Booting { boot });
-        let mut has_new_agent = false;
-        let started = async {
-            if let Some(installer) = equipment.installer.take() {
-                let outcome = installer.run(&self.engine, &launch).await?;
-                has_new_agent = outcome == RescueOutcome::Done;
-                if outcome == RescueOutcome::TimedOut {
-                    tracing::warn!(vm = %self.name, "the installer of the guest agent did not end; booting anyway");
-                }
-                launch.new_layer = false;
-            }
-            let mut machine = Machine::launch(&self.engine, launch.clone()).await?;
-            let equipped = async {
-                // The VM may have been resized while it was stopped.
-                machine.ensure_disk_size(launch.disk_bytes).await?;
-                machine.set_layer_disk(&equipment.layer_disk).await?;
-                devices::plug(&self.engine, &mut machine, &equipment.devices).await
-            };
-            if let Err(error) = equipped.await {
-                machine.kill().await?;
-                return Err(error.into());
-            }
-            self.let_run(&mut machine).await?;
-            Ok::<_, CannotRun>(machine)
-        };
-        match started.await {
-            Ok(machine) => {
+
+        match self.boot_machine(&mut launch, &mut equipment).await {
+            Ok((machine, agent)) => {
                 let ready = machine.ready();
-                let contact = (launch.start == Start::Firmware).then(|| self.guest.watch());
-                let new_agent = (has_new_agent && contact.is_none()).then(|| self.guest.watch());
-                self.take_machine(machine);
-                let deadline = Instant::now() + timeout;
+                self.set_machine(machine);
                 self.boot = Some(Boot {
                     launch,
                     equipment,
                     timeout,
                     attempt,
-                    deadline,
+                    deadline: Instant::now() + timeout,
                     ready,
-                    contact,
-                    new_agent,
+                    contact: self.guest.watch(),
+                    agent,
                 });
             }
-            Err(error) => self.has_ended(boot, Cause::StartFailed, chain(&error)),
+            Err(error) => self.record_end(boot, Cause::StartFailed, chain(&error)),
         }
+    }
+
+    /// Installs the guest agent if necessary, starts a process, gives it its attachments, and starts its guest.
+    async fn boot_machine(
+        &self,
+        launch: &mut Launch,
+        equipment: &mut BootAttachments,
+    ) -> Result<(Machine, AgentAnswer), CannotRun> {
+        let has_new_agent = match equipment.installer.take() {
+            Some(installer) => self.install_agent(installer, launch).await?,
+            None => false,
+        };
+        let agent = match launch.start {
+            Start::Firmware => AgentAnswer::Sufficient,
+            _ if has_new_agent => AgentAnswer::Required,
+            _ => AgentAnswer::Ignored,
+        };
+
+        let mut machine = Machine::launch(&self.engine, launch.clone()).await?;
+        if let Err(error) = self.equip(&mut machine, launch.disk_bytes, equipment).await {
+            machine.kill().await?;
+            return Err(error.into());
+        }
+
+        self.admit_and_resume(&mut machine).await?;
+        Ok((machine, agent))
+    }
+
+    /// Returns whether the installer has put a new agent on the disk.
+    async fn install_agent(
+        &self,
+        installer: Rescue,
+        launch: &mut Launch,
+    ) -> Result<bool, MachineError> {
+        let outcome = installer.run(&self.engine, launch).await?;
+        if outcome == RescueOutcome::TimedOut {
+            tracing::warn!(vm = %self.name, "the installer of the guest agent did not end; booting anyway");
+        }
+        launch.new_layer = false;
+        Ok(outcome == RescueOutcome::Done)
+    }
+
+    async fn equip(
+        &self,
+        machine: &mut Machine,
+        disk_bytes: u64,
+        equipment: &BootAttachments,
+    ) -> Result<(), CommandError> {
+        // The VM may have been resized while it was stopped.
+        machine.ensure_disk_size(disk_bytes).await?;
+        machine.set_layer_disk(&equipment.layer_disk).await?;
+        devices::plug(&self.engine, machine, &equipment.devices).await?;
+        Ok(())
+    }
+
+    pub(super) async fn finish_boot(&mut self) {
+        if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
+            self.guest.expect_agent(self.guest.answers());
+        }
+        self.detach_seed().await;
+        self.publish_running();
     }
 
     pub(super) async fn boot_timed_out(&mut self) {
         let Some(boot) = self.boot.take() else { return };
         let waited = boot.timeout.as_secs_f64();
-        let lacks_only_agent = boot.new_agent.is_some() && *boot.ready.borrow();
-        if lacks_only_agent || (boot.launch.start == Start::Firmware && self.asks_for_login()) {
+        if boot.lacks_only_agent()
+            || (boot.launch.start == Start::Firmware && self.asks_for_login())
+        {
             tracing::warn!(vm = %self.name, "the guest has booted, but its agent does not answer");
             self.guest.expect_agent(false);
             return self.publish_running();
         }
+
         self.end_process().await;
         let problem = format!("the guest did not say that it is ready within {waited} s");
         self.boot_failed(boot, Cause::BootFailed, &problem).await;
@@ -152,12 +192,10 @@ impl VmTask {
                 .begin_boot(launch, boot.equipment, boot.timeout, boot.attempt + 1)
                 .await;
         }
-        let (number, times) = (boot.launch.boot, boot.attempt);
-        self.has_ended(
-            number,
-            cause,
-            format!("{}{problem}, {times} times", proto::Cause::BootTimeout),
-        );
+
+        let times = boot.attempt;
+        let detail = format!("{}{problem}, {times} times", proto::Cause::BootTimeout);
+        self.record_end(boot.launch.boot, cause, detail);
     }
 
     pub(super) async fn restore(
@@ -168,175 +206,96 @@ impl VmTask {
         paused: bool,
     ) {
         let boot = launch.boot;
-        let started = async {
-            // The stream is verified while the process starts.
-            let checked = CheckedStream::check(&self.engine.bases, stream);
-            let launched = Machine::launch(&self.engine, launch);
-            let (checked, launched) = tokio::join!(checked, launched);
-            let mut machine = launched?;
-            let loaded = match &checked {
-                Ok(stream) => match machine.load(stream).await {
-                    Ok(()) => machine.set_layer_disk(layer_disk).await,
-                    failed => failed,
-                },
-                Err(incompatible) => Err(MachineError::Load(chain(incompatible))),
-            };
-            if let Err(error) = loaded {
-                machine.kill().await?;
-                return Err(error.into());
-            }
-            if paused {
-                machine.claim()?;
-            } else {
-                self.let_run(&mut machine).await?;
-            }
-            Ok::<_, CannotRun>(machine)
-        };
-        match started.await {
+        let restored = self.restore_machine(launch, stream, layer_disk, paused);
+        match restored.await {
             Ok(machine) => {
-                self.take_machine(machine);
+                self.set_machine(machine);
                 self.publish(if paused {
                     VmPhase::Paused { boot }
                 } else {
                     VmPhase::Running { boot }
                 });
             }
-            Err(error) => self.has_ended(boot, Cause::StartFailed, chain(&error)),
+            Err(error) => self.record_end(boot, Cause::StartFailed, chain(&error)),
         }
     }
 
-    pub(super) async fn prestart(&mut self, launch: Launch) -> Result<(), CommandError> {
-        let runs = |machine: &Machine| machine.record().stage == Stage::Running;
-        if self.machine.as_ref().is_some_and(runs) {
-            return Err(CommandError::Runs);
+    /// Starts a process, loads the snapshot, and makes the process the VM.
+    async fn restore_machine(
+        &self,
+        launch: Launch,
+        stream: StreamRef,
+        layer_disk: &LayerDisk,
+        paused: bool,
+    ) -> Result<Machine, CannotRun> {
+        let (checked, launched) = tokio::join!(
+            CheckedStream::check(&self.engine.bases, stream),
+            Machine::launch(&self.engine, launch)
+        );
+        let mut machine = launched?;
+
+        let loading = async {
+            let stream = checked
+                .map_err(|error| MachineError::Load(LoadProblem::BadStream(chain(&error))))?;
+            machine.load(&stream).await?;
+            machine.set_layer_disk(layer_disk).await
+        };
+        if let Err(error) = loading.await {
+            machine.kill().await?;
+            return Err(error.into());
         }
-        if self.machine.is_some() {
+
+        if paused {
+            machine.claim()?;
+        } else {
+            self.admit_and_resume(&mut machine).await?;
+        }
+        Ok(machine)
+    }
+
+    /// Starts a process that waits for a stream, in place of an earlier one whose guest never ran.
+    pub(super) async fn prestart(&mut self, launch: Launch) -> Result<(), CommandError> {
+        if let Some(machine) = &self.machine {
+            if machine.record().stage == Stage::Running {
+                return Err(CommandError::Runs);
+            }
             self.end_process().await;
         }
-        match Machine::launch(&self.engine, launch).await {
-            Ok(machine) => {
-                self.take_machine(machine);
-                Ok(())
-            }
-            Err(error) => Err(error.into()),
-        }
+
+        let machine = Machine::launch(&self.engine, launch).await?;
+        self.set_machine(machine);
+        Ok(())
     }
 
-    pub(super) async fn go(
+    /// Turns a loaded process into the VM `name`. Returns the time at which its guest started.
+    pub(super) async fn become_vm(
         &mut self,
         name: VmName,
         boot: u64,
         layer_disk: &LayerDisk,
         then: AfterLoad,
     ) -> Result<Instant, CommandError> {
+        let machine = self.machine.as_mut().ok_or(CommandError::NoProcess)?;
         if name != self.name {
-            self.with_machine(async |machine| machine.rename(&name))
-                .await?;
+            machine.rename(&name)?;
             self.name = name;
         }
-        if then != AfterLoad::Pause
-            && let Some(machine) = &self.machine
-        {
+        if then != AfterLoad::Pause {
             self.fence.admit(&self.name, machine.process()).await?;
         }
-        let since = self
-            .with_machine(async |machine| {
-                machine.set_boot(boot);
-                machine.set_layer_disk(layer_disk).await?;
-                match then {
-                    AfterLoad::Pause => machine.claim().map(|()| Instant::now()),
-                    AfterLoad::Run => machine.resume().await,
-                    AfterLoad::Arrive => machine.arrive().await,
-                }
-            })
-            .await?;
+
+        machine.set_boot(boot);
+        machine.set_layer_disk(layer_disk).await?;
+        let since = match then {
+            AfterLoad::Pause => machine.claim().map(|()| Instant::now())?,
+            AfterLoad::Run => machine.resume().await?,
+            AfterLoad::Arrive => machine.arrive().await?,
+        };
+
         self.publish(match then {
             AfterLoad::Pause => VmPhase::Paused { boot },
             AfterLoad::Run | AfterLoad::Arrive => VmPhase::Running { boot },
         });
         Ok(since)
-    }
-
-    /// Connects to the process in the VM's record, if it still exists. Called when the agent starts, and again while
-    /// the process does not answer.
-    pub async fn adopt(&mut self) -> Next {
-        self.silent = None;
-        let dir = self.engine.layout.vm(&self.name);
-        let record = match VmRecord::load(&dir) {
-            Ok(Some(record)) => record,
-            // The folder is new or partly deleted. In both cases, no process runs under this name, and the VM may never
-            // be requested again.
-            Ok(None) => return self.destroy().await,
-            Err(error) => {
-                // Without a readable record, the VM's process must not be touched.
-                tracing::error!(vm = %self.name, error = %chain(&error), "cannot read a VM's record");
-                return self.stay(VmPhase::Unknown);
-            }
-        };
-        self.seen.send_modify(|seen| {
-            seen.has_run = record.has_run;
-            seen.held = record.held;
-            seen.exits = record.exits.clone();
-        });
-        if record.stage == Stage::Ended {
-            let end = record.exits.last.unwrap_or_else(|| End {
-                cause: Cause::Unseen,
-                detail: "it ended".to_owned(),
-                at: clock::of_host(),
-                exit_code: None,
-            });
-            // If the last start failed, the record still describes the process before it, so take the later boot.
-            let boot = record.boot.max(record.exits.boot);
-            return self.stay(VmPhase::Ended { boot, end });
-        }
-        let (boot, has_run) = (record.boot, record.has_run);
-        if record.stage == Stage::Preparing {
-            // The process never ran its guest, so nothing is lost if it is started again.
-            if let Err(error) = Machine::end_unfinished(&self.engine, &record).await {
-                tracing::warn!(vm = %self.name, error = %chain(&error), "cannot kill a process that was being started");
-            }
-            self.publish(VmPhase::Absent);
-            return match has_run {
-                true => Next::Stay,
-                // The process may have waited for a fork without ever belonging to a VM. If a VM was intended, the
-                // reconciler starts it again.
-                false => self.destroy().await,
-            };
-        }
-        let other_host_boot = record.host_boot != self.engine.host_boot;
-        let line = self.guest.line();
-        let console = self.console.clone();
-        let adopted = Machine::adopt(&self.engine, &self.name, record, console, Some(&line));
-        match adopted.await {
-            Ok(Some(machine)) => {
-                let state = machine.state().await;
-                self.take_machine(machine);
-                match state {
-                    Ok(GuestState::Running) => self.publish(VmPhase::Running { boot }),
-                    Ok(GuestState::Paused) => self.publish(VmPhase::Paused { boot }),
-                    Ok(GuestState::DiskFull | GuestState::Broken(_)) => self.stood_still().await,
-                    Err(error) => self.lost_touch(&error),
-                }
-            }
-            Ok(None) => {
-                let (cause, detail) = if other_host_boot {
-                    (Cause::HostLost, "its host was restarted")
-                } else {
-                    (Cause::Unseen, "QEMU ended while the agent was away")
-                };
-                self.has_ended(boot, cause, detail.to_owned());
-            }
-            Err(error) => {
-                tracing::warn!(vm = %self.name, error = %chain(&error), "a VM's process does not answer");
-                self.publish(VmPhase::Unknown);
-                self.silent = Some(Instant::now() + ASK_AGAIN);
-            }
-        }
-        Next::Stay
-    }
-
-    pub(super) fn stay(&self, phase: VmPhase) -> Next {
-        self.publish(phase);
-        Next::Stay
     }
 }

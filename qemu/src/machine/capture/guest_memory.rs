@@ -1,0 +1,138 @@
+//! Opens the memory of a machine's guest when it is first needed, and shares it with the threads that copy it.
+
+use std::{io, ops::Range, sync::Arc};
+
+use parking_lot::Mutex;
+
+use super::{
+    draft::large_holes,
+    errors::{CaptureError, memory},
+    tasks::blocking,
+};
+use crate::{
+    hardware::Device,
+    machine::{
+        errors::{MachineError, NotReady, in_thread},
+        instance::Instance,
+    },
+    memory::{Changes, Memory, Tracking},
+    qmp::QueryRamblock,
+    shared_memory::SharedMemory,
+    sparse,
+};
+
+/// Access to the memory of one process.
+#[derive(Debug, Default)]
+pub(super) struct GuestMemory {
+    /// A panic while the lock is held can only leave the delta too large.
+    memory: Option<Arc<Mutex<Memory>>>,
+    /// The memory that the guest was booted on, once it was needed.
+    shared_memory: Option<Arc<SharedMemory>>,
+    /// True if this agent started the process, so no earlier agent can have scanned its memory.
+    is_fresh: bool,
+}
+
+impl GuestMemory {
+    /// For a process that this agent has started.
+    pub fn fresh() -> Self {
+        Self {
+            is_fresh: true,
+            ..Self::default()
+        }
+    }
+
+    /// Opens the guest's memory, once per process.
+    pub async fn open(&mut self, vm: &Instance) -> Result<Arc<Mutex<Memory>>, CaptureError> {
+        if let Some(opened) = &self.memory {
+            return Ok(Arc::clone(opened));
+        }
+
+        let blocks = vm
+            .qmp
+            .run(QueryRamblock)
+            .await
+            .map_err(MachineError::from)?;
+        let mut opened = Memory::open(
+            &vm.process,
+            &blocks.human_readable_text,
+            vm.engine.tracking,
+            vm.has_device(Device::Balloon).then(|| vm.library()),
+            vm.record.merge_memory,
+            self.is_fresh,
+        )
+        .map_err(memory("open the guest's memory"))?;
+        if opened.main().used != vm.record.hardware.memory_bytes {
+            let mismatch = io::Error::other("QEMU reports a different memory size");
+            return Err(memory("open the guest's memory")(mismatch));
+        }
+
+        opened.add_paged_out(&vm.record.paged_out);
+        Ok(Arc::clone(self.memory.insert(Arc::new(Mutex::new(opened)))))
+    }
+
+    /// Returns the memory that [`Self::open`] has opened.
+    pub fn opened(&self) -> Result<Arc<Mutex<Memory>>, NotReady> {
+        self.memory.clone().ok_or(NotReady::MemoryNotOpened)
+    }
+
+    pub fn open_shared(&mut self, vm: &Instance) -> Result<Arc<SharedMemory>, CaptureError> {
+        if let Some(shared) = &self.shared_memory {
+            return Ok(Arc::clone(shared));
+        }
+        let opened = SharedMemory::of(&vm.process, vm.record.hardware.memory_bytes);
+        let opened = opened.map_err(memory("open the guest's shared memory"))?;
+        Ok(Arc::clone(self.shared_memory.insert(Arc::new(opened))))
+    }
+
+    /// Returns whether the guest still writes to its shared memory, and the large holes of that memory.
+    pub async fn examine_shared(
+        &mut self,
+        vm: &Instance,
+    ) -> Result<(bool, Vec<Range<u32>>), CaptureError> {
+        let shared = self.open_shared(vm)?;
+        let library = vm.library();
+        let pages = vm.record.memory_pages();
+
+        Ok(
+            in_thread("cannot examine the guest's shared memory", move || {
+                let is_shared = library.status()?.is_shared;
+                Ok((is_shared, large_holes(sparse::holes(&shared, 0..pages)?)))
+            })
+            .await?,
+        )
+    }
+
+    /// Pauses the guest for a moment if many of its pages are marked as written: see [`Tracking::Marks`]. Otherwise all
+    /// of these pages would have to be copied during the pause. Returns the changes until then.
+    pub async fn remove_many_marks(&self, vm: &Instance) -> Result<Changes, CaptureError> {
+        if vm.engine.tracking != Some(Tracking::Marks) {
+            return Ok(Changes::default());
+        }
+
+        let guest = self.opened()?;
+        let scan = memory("scan the guest's memory");
+        let has_many = {
+            let guest = Arc::clone(&guest);
+            blocking(move || guest.lock().has_many_marks().map_err(scan)).await?
+        };
+        if !has_many {
+            return Ok(Changes::default());
+        }
+
+        let was_running = vm.is_running().await?;
+        let port = vm.hold_port().await?;
+        let raised_priority = vm.raise_priority();
+        if was_running {
+            vm.pause().await?;
+        }
+        let scan = memory("scan the guest's memory");
+        let scanned = blocking(move || guest.lock().scan_paused().map_err(scan)).await;
+
+        // Continue the guest even after a failure.
+        if was_running {
+            vm.cont().await?;
+        }
+        drop((raised_priority, port));
+        scanned
+    }
+}

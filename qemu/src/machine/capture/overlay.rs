@@ -1,0 +1,70 @@
+//! The writable layer of the disk, as a capture sees it. A layer that the guest has not written stays in use.
+
+use std::fs::File;
+
+use super::{
+    errors::{CaptureError, memory},
+    request::Expected,
+    tasks::blocking,
+};
+use crate::machine::{chain::DiskChain, instance::Instance};
+
+/// Returns the expected result of a capture. Returns quickly.
+pub(in crate::machine) fn expected(vm: &Instance) -> Result<Expected, CaptureError> {
+    let layers = if is_untouched(vm)? {
+        vm.record.layers[1..].to_vec()
+    } else {
+        if let Some(top) = vm.record.layers.first() {
+            let shared = vm.engine.overlays.share(top);
+            shared.map_err(memory("make the VM's disk readable for its forks"))?;
+        }
+        vm.record.layers.clone()
+    };
+    let hardware = vm.record.hardware.clone();
+    Ok(Expected { layers, hardware })
+}
+
+/// Returns whether nothing was written to the topmost layer. The layer can then be left out of the snapshot.
+pub(super) fn is_untouched(vm: &Instance) -> Result<bool, CaptureError> {
+    let Some(top) = vm.record.layers.first() else {
+        return Ok(false);
+    };
+    let has_layer_below = vm.record.layers.len() > 1 || vm.record.image_disk.is_some();
+    Ok(has_layer_below
+        && vm
+            .engine
+            .overlays
+            .is_untouched(top)
+            .map_err(memory("read the size of the VM's disk"))?)
+}
+
+/// Flushes the disk's file from the page cache. Otherwise `stop` would do this during the pause.
+pub(super) async fn flush(vm: &Instance) -> Result<(), CaptureError> {
+    let Some(top) = vm.record.layers.first() else {
+        return Ok(());
+    };
+    let path = vm.engine.layout.layer(top);
+    blocking(move || {
+        File::open(&path)
+            .and_then(|file| file.sync_data())
+            .map_err(memory("flush the VM's disk"))
+    })
+    .await
+}
+
+/// Switches the disk to the next overlay if the current one was written. Returns whether it did. Call this while the
+/// guest is paused, or once it is certain that it has written to the disk.
+pub(super) async fn switch_if_written(
+    vm: &Instance,
+    disk: &DiskChain,
+) -> Result<bool, CaptureError> {
+    let Some(top) = vm.record.layers.first() else {
+        return Ok(false);
+    };
+    if is_untouched(vm)? {
+        return Ok(false);
+    }
+
+    disk.switch(vm, top).await?;
+    Ok(true)
+}

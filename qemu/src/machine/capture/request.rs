@@ -1,0 +1,78 @@
+//! What a caller asks of a capture, and what it gets.
+
+use super::{report::Report, together::Ticket};
+use crate::{
+    checksum::Checksum,
+    hardware::Hardware,
+    names::{BaseName, LayerName, StreamName},
+};
+
+/// Parameters of a capture.
+#[derive(Debug)]
+pub struct CaptureRequest {
+    /// Name of the snapshot.
+    pub stream: StreamName,
+    /// Name of the overlay that the disk uses after the capture. Must never have been used.
+    pub layer: LayerName,
+    /// Disk size of the snapshot, bytes. A smaller disk grows first.
+    pub disk_bytes: u64,
+    pub mode: Mode,
+    pub after_capture: AfterCapture,
+    /// The machine's part in a joint capture: either all its machines are captured at the same instant, or none.
+    pub ticket: Option<Ticket>,
+}
+
+/// How to copy memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Copies memory while the guest runs if writes are tracked, otherwise during the pause.
+    Auto,
+    /// Copies all memory during the pause.
+    Paused,
+    /// Copies memory while the guest runs. Fails if writes are not tracked.
+    Live,
+}
+
+/// What the guest does after a capture.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AfterCapture {
+    /// The guest continues if it ran before.
+    Resume,
+    /// The guest stays paused until [`Machine::resume`].
+    Hold,
+}
+
+/// The expected result of a capture. Forks may be started with it before the capture. Afterwards it must be compared
+/// with [`Captured`], since the guest may have changed the result meanwhile.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expected {
+    /// Layers of the disk, newest first.
+    pub layers: Vec<LayerName>,
+    /// Machine type, processors, memory and devices.
+    pub hardware: Hardware,
+}
+
+/// Result of a capture: the content of the snapshot.
+#[derive(Debug, Clone)]
+pub struct Captured {
+    /// The files of the memory, oldest first, with the bytes that the snapshot uses of each. Never empty.
+    pub memory: Vec<(BaseName, u64)>,
+    /// Whether the memory is one flat base, and the stream has no memory map.
+    pub is_flat: bool,
+    /// Layers of the disk, newest first.
+    pub layers: Vec<LayerName>,
+    /// Disk space of each of `layers`, bytes.
+    pub layer_sizes: Vec<u64>,
+    /// Machine type, processors, memory and devices.
+    pub hardware: Hardware,
+    pub qemu_version: String,
+    /// Size of the base or memory layer that this capture created, bytes.
+    pub new_memory_bytes: u64,
+    /// Size of the stream, bytes.
+    pub stream_bytes: u64,
+    pub stream_checksum: Checksum,
+    /// Size of the newest layer, bytes. 0 if nothing was written to the disk since the previous capture.
+    pub layer_bytes: u64,
+    /// Statistics of the capture.
+    pub report: Report,
+}

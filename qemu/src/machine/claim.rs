@@ -1,0 +1,97 @@
+//! Turns a process into a VM: gives it the VM's name, claims it, and starts its guest.
+
+use std::{
+    fs,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use os::{failpoint, oom, sys::spawn::set_oom_score};
+use tokio::time::Instant;
+
+use super::{
+    errors::{MachineError, system},
+    instance::Instance,
+};
+use crate::{
+    names::VmName,
+    record::{Claim, Stage},
+};
+
+/// How long a guest that moved here keeps its raised priority after it has started.
+pub(super) const ARRIVAL: Duration = Duration::from_millis(300);
+
+/// Renames the VM's folder. The QEMU process is not affected, since it does not use the folder's path: it received its
+/// sockets as open descriptors.
+pub(super) fn rename(vm: &mut Instance, name: &VmName) -> Result<(), MachineError> {
+    let dir = vm.engine.layout.vm(name);
+    let _no_listing = vm.engine.naming.write();
+    fs::rename(vm.dir.path(), dir.path()).map_err(system("cannot rename a VM's folder"))?;
+    failpoint::reached("restore.folder-renamed");
+    vm.dir = dir;
+    Ok(())
+}
+
+/// Makes the process the VM unless it is that already, and lets the guest run. Returns the time at which it started.
+pub(super) async fn claim_and_resume(vm: &mut Instance) -> Result<Instant, MachineError> {
+    let begun = Instant::now();
+    let claim = new_claim(vm);
+    if let Some(claim) = &claim {
+        claim.write(&vm.dir)?;
+        failpoint::reached_by("restore.claimed", vm.pid());
+    }
+
+    let claimed = Instant::now();
+    let resumed = vm.cont().await;
+    let started_at = Instant::now();
+    vm.explained(resumed, "cont").await?;
+    failpoint::reached("restore.resumed");
+    tracing::debug!(
+        dir = %vm.dir.path().display(), claim = ?claimed - begun, cont = ?started_at - claimed,
+        "started the guest"
+    );
+
+    let was_held = std::mem::take(&mut vm.record.held);
+    if let Some(claim) = claim {
+        record_claim(vm, &claim)?;
+        failpoint::reached("restore.recorded");
+    } else if was_held {
+        vm.save_record()?;
+    }
+    Ok(started_at)
+}
+
+/// Makes the process the VM without starting its guest.
+pub(super) fn claim(vm: &mut Instance) -> Result<(), MachineError> {
+    match new_claim(vm) {
+        Some(claim) => record_claim(vm, &claim),
+        None => Ok(()),
+    }
+}
+
+/// Returns the claim for a process that is not the VM yet, otherwise `None`.
+fn new_claim(vm: &Instance) -> Option<Claim> {
+    (vm.record.stage != Stage::Running).then(|| Claim {
+        process: vm.process.id(),
+        boot: vm.record.boot,
+        at: now_ms(),
+    })
+}
+
+fn record_claim(vm: &mut Instance, claim: &Claim) -> Result<(), MachineError> {
+    vm.record.apply_claim(claim);
+    vm.save_record()?;
+
+    let score = match vm.record.base {
+        None => oom::BOOTED,
+        Some(_) => oom::FORK,
+    };
+    set_oom_score(claim.process.pid, score)
+        .map_err(system("cannot set the out-of-memory score of QEMU"))
+}
+
+/// Current time, milliseconds since the epoch.
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    // A clock before the epoch counts as 0.
+    since.map_or(0, |since| since.as_millis() as u64)
+}

@@ -1,0 +1,326 @@
+//! A QEMU process with its connections and its record. All other parts of a machine act through it.
+
+use std::{
+    fs::File,
+    io::{self, Read as _, Seek as _, SeekFrom},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use os::{priority::RaisedPriority, process::Process};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep, timeout, timeout_at},
+};
+
+use super::{
+    engine::Engine,
+    errors::{MachineError, system},
+};
+use crate::{
+    console::Console,
+    hardware::Device,
+    layout::VmDir,
+    port::{Port, PortHold},
+    preload::Library,
+    program::features::Supports,
+    qmp::{Cont, Event, JobStatus, Qmp, QmpError, QueryStatus, RunState, ShutdownCause, Stop},
+    record::VmRecord,
+    spec::SEED,
+};
+
+/// How long to wait for the process to end after its QMP session has failed.
+const ENDING_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long to wait until the traffic of the port has stopped. It takes a few milliseconds.
+const PORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of bytes from the end of QEMU's log that are added to an error.
+const LOG_TAIL: u64 = 600;
+
+/// State of a guest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GuestState {
+    /// The guest runs.
+    Running,
+    /// The guest is paused or was not started yet.
+    Paused,
+    /// QEMU paused the guest because the host's disk is full. `cont` repeats the failed write.
+    DiskFull,
+    /// QEMU paused the guest after an internal KVM error. The guest cannot continue. Contains the end of QEMU's log.
+    Broken(String),
+}
+
+/// Connections to a QEMU process.
+pub(super) struct Connections {
+    pub console: Console,
+    pub port: Option<Port>,
+    pub qmp: Qmp,
+    pub events: mpsc::Receiver<Event>,
+}
+
+/// What QEMU's events have reported. Any part of the machine may receive an event that another part needs.
+#[derive(Debug, Default)]
+pub(super) struct Reported {
+    pub shutdown: Option<ShutdownCause>,
+    /// The guest was stopped, and the machine's owner does not know that yet.
+    pub guest_stopped: bool,
+    /// The guest has released the disk for the first boot.
+    pub seed_released: bool,
+    /// The job of the current merge has copied all data, or has failed.
+    pub merge_job_ended: bool,
+}
+
+/// A running QEMU process.
+pub(super) struct Instance {
+    pub engine: Arc<Engine>,
+    pub dir: VmDir,
+    pub record: VmRecord,
+    pub process: Process,
+    pub qmp: Qmp,
+    pub events: mpsc::Receiver<Event>,
+    pub reported: Reported,
+    pub console: Console,
+    /// The port of the agent in the guest, if it is connected.
+    port: Option<Port>,
+    /// Path of the process's control group.
+    pub cgroup: Option<PathBuf>,
+    /// Raises the priority of the process. Held while a stream is loaded, since a client waits for that.
+    pub raised_priority: Option<RaisedPriority>,
+    /// Whether the agent has killed the process.
+    pub was_killed: bool,
+    /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
+    /// load streams, so the features are not needed.
+    pub supports: Supports,
+}
+
+impl Instance {
+    pub fn new(
+        engine: &Arc<Engine>,
+        dir: VmDir,
+        record: VmRecord,
+        process: Process,
+        connections: Connections,
+        cgroup: Option<PathBuf>,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            dir,
+            record,
+            process,
+            qmp: connections.qmp,
+            events: connections.events,
+            reported: Reported::default(),
+            console: connections.console,
+            port: connections.port,
+            cgroup,
+            raised_priority: None,
+            was_killed: false,
+            supports: Supports::default(),
+        }
+    }
+
+    pub fn pid(&self) -> u32 {
+        self.process.id().pid
+    }
+
+    pub fn has_device(&self, device: Device) -> bool {
+        self.record.hardware.devices.contains(&device)
+    }
+
+    pub fn save_record(&self) -> Result<(), MachineError> {
+        Ok(self.record.save(&self.dir)?)
+    }
+
+    /// Changes the record and saves it.
+    pub fn update_record(
+        &mut self,
+        change: impl FnOnce(&mut VmRecord),
+    ) -> Result<(), MachineError> {
+        change(&mut self.record);
+        self.save_record()
+    }
+
+    /// The library that is preloaded into the process. Processes of released agents do not answer.
+    pub fn library(&self) -> Library {
+        Library::new(self.dir.clone(), self.record.hardware.memory_bytes)
+    }
+
+    /// Gives the process priority over those of other guests until the result is dropped.
+    pub fn raise_priority(&self) -> RaisedPriority {
+        let cgroup = self.cgroup.as_deref();
+        self.engine.priorities.first(self.process.id(), cgroup)
+    }
+
+    /// Pauses the guest.
+    pub async fn pause(&self) -> Result<(), MachineError> {
+        let _priority = self.raise_priority();
+        self.qmp.run(Stop).await?;
+        Ok(())
+    }
+
+    /// Sends `cont`. Right after a load QEMU may reject the command until it has finished its cleanup, so this retries
+    /// for up to 2 s.
+    pub async fn cont(&self) -> Result<(), MachineError> {
+        let deadline = Instant::now() + Duration::from_secs(2);
+        loop {
+            match self.qmp.run(Cont).await {
+                Ok(_) => return Ok(()),
+                Err(QmpError::Refused { reason, .. })
+                    if Instant::now() < deadline && reason.contains("not finalized") =>
+                {
+                    sleep(Duration::from_micros(200)).await;
+                }
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+
+    /// Asks QEMU whether the guest runs, and if not, whether QEMU itself stopped it.
+    pub async fn state(&self) -> Result<GuestState, MachineError> {
+        Ok(match self.qmp.run(QueryStatus).await?.status {
+            RunState::Running => GuestState::Running,
+            // By default QEMU stops a guest on a write error only if the host's disk is full. It reports other errors
+            // to the guest.
+            RunState::IoError => GuestState::DiskFull,
+            RunState::InternalError => GuestState::Broken(log_tail(&self.dir)),
+            _ => GuestState::Paused,
+        })
+    }
+
+    /// Asks QEMU whether the guest runs.
+    pub async fn is_running(&self) -> Result<bool, MachineError> {
+        Ok(self.state().await? == GuestState::Running)
+    }
+
+    /// Stops the traffic between the host and the agent in the guest until the result is dropped. Returns once QEMU no
+    /// longer writes to the guest's memory because of it.
+    pub async fn hold_port(&self) -> Result<Option<PortHold>, MachineError> {
+        let Some(port) = &self.port else {
+            return Ok(None);
+        };
+        let held = port.hold();
+
+        let failure = "cannot read a port's state";
+        let deadline = Instant::now() + PORT_TIMEOUT;
+        let mut before = port.on_the_way().map_err(system(failure))?;
+        // A guest that keeps writing fills the socket, and then waits.
+        while Instant::now() < deadline {
+            // QEMU answers after it has handled what is ready. Data moves in two steps.
+            self.qmp.run(QueryStatus).await?;
+            self.qmp.run(QueryStatus).await?;
+            let now = port.on_the_way().map_err(system(failure))?;
+            if now == before {
+                break;
+            }
+            before = now;
+        }
+        Ok(Some(held))
+    }
+
+    /// Returns the next QMP event. Fails when the process ends or the deadline passes.
+    pub async fn event(
+        &mut self,
+        deadline: Instant,
+        what: &'static str,
+    ) -> Result<Event, MachineError> {
+        let next = async {
+            tokio::select! {
+                biased;
+                event = self.events.recv() => match event {
+                    Some(event) => Ok(event),
+                    // QEMU closes the session when it ends.
+                    None => Err(self.process.wait().await),
+                },
+                exit = self.process.wait() => Err(exit),
+            }
+        };
+
+        match timeout_at(deadline, next).await {
+            Err(_) => Err(MachineError::TimedOut(what)),
+            Ok(Ok(event)) => Ok(event),
+            Ok(Err(exit)) => {
+                let exit = exit.map_err(system("cannot wait for QEMU"))?;
+                Err(MachineError::Ended {
+                    what,
+                    exit,
+                    log: log_tail(&self.dir),
+                })
+            }
+        }
+    }
+
+    /// Replaces the error of a failed connection by the exit status, if it failed because the process ended.
+    pub async fn explained(
+        &self,
+        result: Result<(), MachineError>,
+        what: &'static str,
+    ) -> Result<(), MachineError> {
+        let Err(MachineError::Qmp(QmpError::Connection { .. }) | MachineError::System { .. }) =
+            &result
+        else {
+            return result;
+        };
+
+        match timeout(ENDING_TIMEOUT, self.process.wait()).await {
+            Ok(Ok(exit)) => Err(MachineError::Ended {
+                what,
+                exit,
+                log: log_tail(&self.dir),
+            }),
+            // The process is still running, or its exit status cannot be read.
+            Ok(Err(_)) | Err(_) => result,
+        }
+    }
+
+    /// Keeps what an event reports.
+    pub fn note(&mut self, event: &Event) {
+        let reported = &mut self.reported;
+        match event {
+            Event::Shutdown { reason } => reported.shutdown = Some(*reason),
+            Event::Stop { .. } => reported.guest_stopped = true,
+            Event::Resume { .. } => reported.guest_stopped = false,
+            Event::DeviceDeleted { device } => {
+                reported.seed_released |= device.as_deref() == Some(SEED)
+            }
+            Event::JobStatusChange { id, status } => {
+                if let Some(merge) = &self.record.merge {
+                    reported.merge_job_ended |=
+                        *status != JobStatus::Other && *id == merge.job_id();
+                }
+            }
+            Event::Migration { .. } => {}
+        }
+    }
+
+    /// Notes all events that have arrived.
+    pub fn drain_events(&mut self) {
+        while let Ok(event) = self.events.try_recv() {
+            self.note(&event);
+        }
+    }
+}
+
+/// Returns the end of QEMU's log on one line.
+pub(super) fn log_tail(dir: &VmDir) -> String {
+    // If the log cannot be read, the error just lacks this part.
+    let tail = read_log_end(dir).unwrap_or_default();
+    String::from_utf8_lossy(&tail)
+        .trim()
+        .lines()
+        .map(str::trim)
+        // Every process says this at its start.
+        .filter(|line| !line.contains("QEMU waiting for connection"))
+        .collect::<Vec<_>>()
+        .join("; ")
+}
+
+/// Reads only the end, because QEMU can write any amount to its log.
+fn read_log_end(dir: &VmDir) -> io::Result<Vec<u8>> {
+    let mut log = File::open(dir.qemu_log())?;
+    let length = log.metadata()?.len();
+    log.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL)))?;
+
+    let mut bytes = Vec::new();
+    log.take(LOG_TAIL).read_to_end(&mut bytes)?;
+    Ok(bytes)
+}
