@@ -104,13 +104,14 @@ impl Bases {
 
     /// Opens the files of a map, in its order.
     pub fn read_all(&self, map: &MemoryMap) -> io::Result<Vec<File>> {
-        let read = |name| {
-            let named = |error: io::Error| {
-                io::Error::new(error.kind(), format!("{}: {error}", layout::base(name)))
-            };
-            self.read(name).map_err(named)
-        };
-        map.files().iter().map(read).collect()
+        map.files()
+            .iter()
+            .map(|name| {
+                self.read(name).map_err(|error| {
+                    io::Error::new(error.kind(), format!("{}: {error}", layout::base(name)))
+                })
+            })
+            .collect()
     }
 
     /// Whether a base is only in shared memory, and not on disk yet.
@@ -123,6 +124,7 @@ impl Bases {
         let path = self.layout.base(name);
         // The keeper ends if there is no link.
         link(&path, "/proc/0/fd/0")?;
+
         let output = File::options().write(true).open("/dev/null")?;
         let keeper = Process::start(Spawn {
             directory: self.layout.root().to_owned(),
@@ -132,6 +134,7 @@ impl Bases {
         let target = format!("/proc/{}/fd/{FIRST_FD}", keeper.id().pid);
         tokio::spawn(async move { keeper.wait().await });
         link(&path, &target)?;
+
         let mut sealed = self.sealed.lock();
         sealed.retain(|_, memory| memory.strong_count() > 0);
         sealed.insert(name.clone(), Arc::downgrade(memory));
@@ -272,6 +275,7 @@ impl Saving {
         let data = sparse::data(&from, 0..sparse::length(&from)?)?;
         let mut left: Vec<_> = split(&data, STEP_PAGES).collect();
         left.reverse();
+
         let path = bases.layout.base(name);
         let part = path.with_extension(format!("{}.part", COUNT.fetch_add(1, Ordering::Relaxed)));
         let saving = Self {
@@ -290,14 +294,13 @@ impl Saving {
     /// Copies the next piece. Returns true once the copy is on disk and has replaced the link.
     pub fn step(&mut self) -> io::Result<bool> {
         if let Some(piece) = self.left.pop() {
-            let (at, length) = (
-                sparse::bytes(piece.start),
-                sparse::bytes(piece.end - piece.start),
-            );
+            let at = sparse::bytes(piece.start);
+            let length = sparse::bytes(piece.end - piece.start);
             sparse::copy(&self.from, &self.to, std::slice::from_ref(&piece))?;
             write_back(&self.to, at as i64, length as i64)?;
             return Ok(false);
         }
+
         failpoint::write("secure.base-copied")?;
         // Huge pages contain zeros, for which space was reserved in vain.
         sparse::punch(

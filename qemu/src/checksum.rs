@@ -118,6 +118,7 @@ impl Sparse {
         let Some(data) = data else {
             return Ok(Some(self.hasher.clone().finalize()));
         };
+
         // Rounds down to a page: a file system may report data from any offset, but page numbers must not depend on
         // that.
         let from = data - data % PAGE as u64;
@@ -158,17 +159,10 @@ impl PageSums {
     /// Reads the next pieces of the file.
     pub fn add(&mut self, file: &File, pieces: &[Range<u32>]) -> io::Result<()> {
         sparse::read(file, pieces, |first, content| {
-            let sum = |(page, content): (u32, &[u8])| match is_zero(content) {
-                true => 0,
-                // A CRC is linear. Without the multiplication, two pages could change places unnoticed.
-                false => crc32fast::hash(content)
-                    .wrapping_add(page)
-                    .wrapping_mul(page.wrapping_mul(0x9e37_79b2) | 1),
-            };
-            self.chunks.push((
-                first,
-                (first..).zip(content.chunks(PAGE)).map(sum).collect(),
-            ));
+            let sums = (first..)
+                .zip(content.chunks(PAGE))
+                .map(|(page, content)| of_page(page, content));
+            self.chunks.push((first, sums.collect()));
             Ok(())
         })
     }
@@ -205,6 +199,16 @@ impl PageSums {
     }
 }
 
+fn of_page(page: u32, content: &[u8]) -> Checksum {
+    if is_zero(content) {
+        return 0;
+    }
+    // A CRC is linear. Without the multiplication, two pages could change places unnoticed.
+    crc32fast::hash(content)
+        .wrapping_add(page)
+        .wrapping_mul(page.wrapping_mul(0x9e37_79b2) | 1)
+}
+
 /// A stream whose checksum was verified. Only such streams can be loaded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckedStream {
@@ -219,7 +223,8 @@ pub struct CheckedStream {
 pub enum BadStream {
     /// The stream's checksum is wrong.
     #[error(
-        "the snapshot's file streams/{name} is damaged: its checksum is {found:08x} and was {written:08x} when it was written"
+        "the snapshot's file streams/{name} is damaged: its checksum is {found:08x} and was {written:08x} \
+         when it was written"
     )]
     Damaged {
         name: StreamName,
@@ -244,14 +249,15 @@ impl CheckedStream {
             checksum: written,
             base,
         } = stream;
-        let (bases, stream) = (bases.clone(), name.clone());
-        let read = move || {
-            Ok((
-                of_file(&bases.layout().stream(&stream))?,
-                bases.map_of(&stream),
-            ))
-        };
-        match spawn_blocking(read)
+
+        let bases = bases.clone();
+        let stream = name.clone();
+        let reading = spawn_blocking(move || {
+            let found = of_file(&bases.layout().stream(&stream))?;
+            Ok((found, bases.map_of(&stream)))
+        });
+
+        match reading
             .await
             .unwrap_or_else(|panic| Err(io::Error::other(panic)))
         {

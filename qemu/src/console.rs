@@ -254,11 +254,20 @@ fn older(path: &Path) -> PathBuf {
 
 /// Reads the whole log, oldest output first.
 pub fn read_log(path: &Path) -> io::Result<Vec<u8>> {
-    let read = |path: &Path| match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        other => other,
-    };
-    Ok([read(&older(path))?, read(path)?].concat())
+    let mut printed = Vec::new();
+    for path in [older(path).as_path(), path] {
+        if let Some(mut file) = open_if_there(path)? {
+            file.read_to_end(&mut printed)?;
+        }
+    }
+    Ok(printed)
+}
+
+fn open_if_there(path: &Path) -> io::Result<Option<File>> {
+    match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
 }
 
 /// Position in a console's log up to which a reader has read.
@@ -271,14 +280,10 @@ pub struct Mark {
 /// Reads the output that was logged since `mark`, oldest first, and advances `mark`. Returns at most the last
 /// `KEPT_BYTES` bytes.
 pub fn read_log_since(path: &Path, mark: &mut Mark) -> io::Result<Vec<u8>> {
-    let open = |path: &Path| match File::open(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
-    };
+    let files = [open_if_there(&older(path))?, open_if_there(path)?];
     let mut printed = Vec::new();
     let mut last = *mark;
-    for file in [open(&older(path))?, open(path)?].into_iter().flatten() {
-        let mut file = file;
+    for mut file in files.into_iter().flatten() {
         let inode = file.metadata()?.ino();
         if inode == mark.inode {
             // Everything before the mark has been read already.
@@ -291,6 +296,7 @@ pub fn read_log_since(path: &Path, mark: &mut Mark) -> io::Result<Vec<u8>> {
             bytes: file.stream_position()?,
         };
     }
+
     *mark = last;
     printed.drain(..printed.len().saturating_sub(KEPT_BYTES as usize));
     Ok(printed)
@@ -354,15 +360,15 @@ impl Watcher {
 /// Searches for a text in output that arrives in pieces.
 #[derive(Debug)]
 struct LineWatcher {
-    wanted: Vec<u8>,
+    needle: Vec<u8>,
     tail: Vec<u8>,
     has_seen: bool,
 }
 
 impl LineWatcher {
-    fn new(wanted: &str) -> Self {
+    fn new(needle: &str) -> Self {
         Self {
-            wanted: wanted.as_bytes().to_vec(),
+            needle: needle.as_bytes().to_vec(),
             tail: Vec::new(),
             has_seen: false,
         }
@@ -372,9 +378,9 @@ impl LineWatcher {
         self.tail.extend_from_slice(bytes);
         let found = self
             .tail
-            .windows(self.wanted.len().max(1))
-            .any(|window| window == self.wanted);
-        let keep = self.wanted.len().saturating_sub(1).min(self.tail.len());
+            .windows(self.needle.len().max(1))
+            .any(|window| window == self.needle);
+        let keep = self.needle.len().saturating_sub(1).min(self.tail.len());
         self.tail.drain(..self.tail.len() - keep);
         self.has_seen |= found;
         found

@@ -33,7 +33,8 @@ use crate::{
 /// Lets QEMU allocate 2 KiB instead of 64 KiB for a small write, and copy nothing from the layers below.
 const SUBCLUSTERS: &str = "extended_l2=on";
 
-/// Position of the L1 table in a new overlay: behind the clusters of the header, the refcount table and its first block.
+/// Position of the L1 table in a new overlay: behind the clusters of the header, the refcount table and its first
+/// block.
 const NEW_L1_OFFSET: u64 = 3 << 16;
 
 /// Mode of a frozen layer: a layer that is never written again.
@@ -70,13 +71,17 @@ fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> DiskError {
 
 /// Runs a subcommand of `qemu-img`, and returns its output if that is piped.
 async fn run(mut command: Command, what: &str) -> Result<Vec<u8>, DiskError> {
-    let failed = || io_error(format!("cannot run qemu-img {what}"));
-    let child = command.kill_on_drop(true).stderr(Stdio::piped()).spawn();
-    let output = child.map_err(failed())?.wait_with_output().await;
-    let output = output.map_err(failed())?;
+    let failure = format!("cannot run qemu-img {what}");
+    let child = command
+        .kill_on_drop(true)
+        .stderr(Stdio::piped())
+        .spawn()
+        .map_err(io_error(&failure))?;
+    let output = child.wait_with_output().await.map_err(io_error(&failure))?;
     if output.status.success() {
         return Ok(output.stdout);
     }
+
     let message = String::from_utf8_lossy(&output.stderr);
     Err(DiskError::QemuImg {
         what: what.to_owned(),
@@ -86,7 +91,8 @@ async fn run(mut command: Command, what: &str) -> Result<Vec<u8>, DiskError> {
 
 /// Copies a small file. Pages of zeros become holes.
 fn copy_sparse(from: &Path, to: &Path) -> io::Result<()> {
-    let (content, copy) = (fs::read(from)?, File::create(to)?);
+    let content = fs::read(from)?;
+    let copy = File::create(to)?;
     copy.set_len(content.len() as u64)?;
     for (number, page) in content.chunks(PAGE).enumerate() {
         if page != &[0; PAGE][..page.len()] {
@@ -179,7 +185,8 @@ impl Overlays {
     pub fn is_untouched(&self, name: &LayerName) -> io::Result<bool> {
         let file = File::open(self.layout.layer(name))?;
         // `l1_size` and `l1_table_offset` in the header (docs/interop/qcow2.rst in QEMU).
-        let (mut entries, mut offset) = ([0; 4], [0; 8]);
+        let mut entries = [0; 4];
+        let mut offset = [0; 8];
         file.read_exact_at(&mut entries, 36)?;
         file.read_exact_at(&mut offset, 40)?;
         let table_bytes = 8 * u64::from(u32::from_be_bytes(entries));
@@ -196,7 +203,8 @@ impl Overlays {
     /// more. Freezing a frozen layer has no effect.
     pub fn freeze(&self, name: &LayerName) -> io::Result<()> {
         let path = self.layout.layer(name);
-        let (ours, now) = (rustix::process::geteuid().as_raw(), fs::metadata(&path)?);
+        let ours = rustix::process::geteuid().as_raw();
+        let now = fs::metadata(&path)?;
         if now.uid() == ours && now.mode() & 0o7777 == FROZEN {
             return Ok(());
         }

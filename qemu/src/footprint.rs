@@ -44,24 +44,28 @@ pub fn of(pid: u32) -> io::Result<Footprint> {
 
 /// `own_shared` is the size of the shared memory that the process was booted on.
 fn parse(status: &str, ksm: &str, own_shared: Option<u64>) -> Footprint {
-    let kib = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        number(line) << 10
-    };
-    let of_ksm = |name: &str| number(ksm.lines().find_map(|line| line.strip_prefix(name)));
-    let merged = of_ksm("ksm_merging_pages ") * PAGE as u64;
-    let zeros = of_ksm("ksm_zero_pages ") * PAGE as u64;
+    let merged = number(ksm, "ksm_merging_pages ") * PAGE as u64;
+    let zeros = number(ksm, "ksm_zero_pages ") * PAGE as u64;
     Footprint {
         // `RssAnon` includes merged pages. Merged pages of zeros are not part of it.
-        private: kib("RssAnon:").saturating_sub(merged) + own_shared.unwrap_or(0),
-        shared: kib("RssFile:") + own_shared.map_or_else(|| kib("RssShmem:"), |_| 0),
+        private: bytes(status, "RssAnon:").saturating_sub(merged) + own_shared.unwrap_or(0),
+        shared: bytes(status, "RssFile:")
+            + own_shared.map_or_else(|| bytes(status, "RssShmem:"), |_| 0),
         merged: merged + zeros,
-        merge_cost: of_ksm("ksm_rmap_items ") * SCAN_ITEM,
+        merge_cost: number(ksm, "ksm_rmap_items ") * SCAN_ITEM,
     }
 }
 
-fn number(text: Option<&str>) -> u64 {
-    text.and_then(|rest| rest.split_whitespace().next()?.parse().ok())
+/// Reads a line with a size in KiB.
+fn bytes(text: &str, name: &str) -> u64 {
+    number(text, name) << 10
+}
+
+/// Returns the number in the line that begins with `name`, or 0.
+fn number(text: &str, name: &str) -> u64 {
+    text.lines()
+        .find_map(|line| line.strip_prefix(name))
+        .and_then(|rest| rest.split_whitespace().next()?.parse().ok())
         .unwrap_or_default()
 }
 

@@ -153,8 +153,8 @@ pub enum Device {
     /// UEFI firmware instead of a BIOS, for a `q35` that boots from its disk. The firmware keeps its variables in the
     /// guest's memory, so they belong to snapshots.
     Uefi,
-    /// Tells the guest's kernel that it is a copy. Linux 5.18 and newer then seeds its random numbers again, also without
-    /// an agent in the guest. Only for guests that boot with firmware, which reserves memory for it.
+    /// Tells the guest's kernel that it is a copy. Linux 5.18 and newer then seeds its random numbers again, also
+    /// without an agent in the guest. Only for guests that boot with firmware, which reserves memory for it.
     Generation,
     /// The disk for application layers: see [`crate::layer_disk`].
     #[serde(rename = "shelf")]
@@ -166,11 +166,32 @@ pub enum Device {
     Display,
 }
 
-/// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU loads
-/// a snapshot only with firmware of the same size.
+/// The UEFI firmware, in the package `ovmf` of Debian and Ubuntu. Its size differs between their releases, and QEMU
+/// loads a snapshot only with firmware of the same size.
 pub const UEFI_FIRMWARE: &str = "/usr/share/ovmf/OVMF.fd";
 
 impl Device {
+    /// The device with this [name](Self::name), if this version knows it.
+    pub fn named(name: &str) -> Option<Self> {
+        let all = [
+            Self::Disk,
+            Self::Rng,
+            Self::Port,
+            Self::QemuPort,
+            Self::FewPorts,
+            Self::Network,
+            Self::GroupNetwork,
+            Self::Pit,
+            Self::Rtc,
+            Self::Uefi,
+            Self::Generation,
+            Self::LayerDisk,
+            Self::Balloon,
+            Self::Display,
+        ];
+        all.into_iter().find(|device| device.name() == name)
+    }
+
     /// Name of the device in a snapshot's record.
     pub fn name(self) -> &'static str {
         match self {
@@ -212,8 +233,7 @@ pub struct Hardware {
 impl Hardware {
     /// Returns whether the machine has a serial port for an agent in the guest.
     pub fn has_port(&self) -> bool {
-        let is_port = |device: &Device| matches!(device, Device::Port | Device::QemuPort);
-        self.devices.iter().any(is_port)
+        self.devices.contains(&Device::Port) || self.devices.contains(&Device::QemuPort)
     }
 }
 

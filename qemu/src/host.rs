@@ -41,16 +41,18 @@ pub async fn memory_merging() -> io::Result<bool> {
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(false),
         other => other?,
     };
+
     // Older kernels accept the setting but lose it in `exec`. The process has passed `exec` when `Process::start`
     // returns.
     let maps = fs::read_to_string(format!("/proc/{}/smaps", process.id().pid));
     process.kill()?;
     process.wait().await?;
-    let mergeable = |line: &str| {
-        line.strip_prefix("VmFlags:")
-            .is_some_and(|flags| flags.split_whitespace().any(|flag| flag == "mg"))
-    };
-    Ok(maps?.lines().any(mergeable))
+
+    Ok(maps?
+        .lines()
+        .filter_map(|line| line.strip_prefix("VmFlags:"))
+        .flat_map(str::split_whitespace)
+        .any(|flag| flag == "mg"))
 }
 
 /// The trial process: it only sleeps.
@@ -72,7 +74,9 @@ async fn try_tracking(process: &Process) -> io::Result<Option<Tracking>> {
         }
         sleep(Duration::from_millis(5)).await;
     }
-    let (heap, pagemap) = (heap(pid)?, File::open(format!("/proc/{pid}/pagemap"))?);
+
+    let heap = heap(pid)?;
+    let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
     if let Some(uffd) = uffd::find(pid, process.pidfd())? {
         uffd::register(&uffd, heap.clone())?;
         if page_scan::written_then_protect(&pagemap, heap.clone())
@@ -81,6 +85,7 @@ async fn try_tracking(process: &Process) -> io::Result<Option<Tracking>> {
             return Ok(Some(Tracking::Protection));
         }
     }
+
     // The process has written to its heap, and writes nothing while it sleeps.
     let was_marked = !pagemap::marked(&pagemap, heap.clone())?.is_empty();
     pagemap::remove_marks(pid)?;

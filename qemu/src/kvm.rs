@@ -72,11 +72,13 @@ impl KvmProblem {
                 "use a host with hardware virtualisation, enabled in its firmware, and load kvm_intel or kvm_amd"
             }
             Self::RootOnly { .. } => {
-                "give the device a group, as udev does: `groupadd --system kvm; chgrp kvm /dev/kvm; chmod 0660 /dev/kvm`"
+                "give the device a group, as udev does: `groupadd --system kvm; chgrp kvm /dev/kvm; \
+                 chmod 0660 /dev/kvm`"
             }
             Self::TurnedOff => "start the agent with --accel auto",
             Self::Refused(_) => {
-                "check QEMU's output; a container needs /dev/kvm and permission to use it, and a VM needs nested virtualisation"
+                "check QEMU's output; a container needs /dev/kvm and permission to use it, and a VM needs \
+                 nested virtualisation"
             }
         }
     }
@@ -91,7 +93,8 @@ pub fn group() -> Option<u32> {
 /// Fails if the device can be opened neither by everybody nor by a group other than root's.
 fn group_of(device: &Path) -> Result<Option<u32>, KvmProblem> {
     let file = fs::metadata(device).map_err(|_| KvmProblem::NoDevice)?;
-    let (mode, group) = (file.mode() & 0o777, file.gid());
+    let mode = file.mode() & 0o777;
+    let group = file.gid();
     match mode {
         _ if mode & 0o006 == 0o006 => Ok(None),
         _ if mode & 0o060 == 0o060 && group != 0 => Ok(Some(group)),

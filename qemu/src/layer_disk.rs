@@ -1,7 +1,7 @@
 //! The layer disk: a read-only disk on which a guest finds its application layers, each in a slot of fixed size. Pure.
 //!
-//! A `microvm` cannot get further disks while it runs, and a fork must have the devices of its snapshot. So the device is
-//! always there, and only the files behind it change. A VMDK descriptor joins them without a copy.
+//! A `microvm` cannot get further disks while it runs, and a fork must have the devices of its snapshot. So the device
+//! is always there, and only the files behind it change. A VMDK descriptor joins them without a copy.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub(crate) fn empty_node() -> Value {
     json!({"driver": "null-co", "node-name": ID, "read-only": true, "read-zeroes": true, "size": size})
 }
 
-/// Returns the descriptor for a file in a VM's folder. Extents of the type `FLAT` are raw: QEMU does not interpret them.
+/// Returns the descriptor for a file in a VM's folder. Extents of the type `FLAT` are raw: QEMU does not interpret
+/// them.
 pub(crate) fn descriptor(layer_disk: &LayerDisk) -> String {
     let mut text =
         "version=1\nCID=0\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n".to_owned();

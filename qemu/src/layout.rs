@@ -143,18 +143,18 @@ impl Layout {
 
     /// Returns the groups of all lineages that have files on this node.
     pub fn lineages(&self) -> io::Result<BTreeSet<u32>> {
-        let mut cgroups = BTreeSet::new();
+        let mut gids = BTreeSet::new();
         for folder in [self.bases(), self.streams(), self.layers()] {
             for entry in fs::read_dir(folder)? {
                 match entry?.metadata() {
-                    Ok(file) => drop(cgroups.insert(file.gid())),
+                    Ok(file) => drop(gids.insert(file.gid())),
                     // The file was removed during the listing.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                     Err(error) => return Err(error),
                 }
             }
         }
-        Ok(cgroups)
+        Ok(gids)
     }
 }
 

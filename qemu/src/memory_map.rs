@@ -180,7 +180,8 @@ impl MemoryMap {
     }
 
     fn replace(&mut self, new: impl Iterator<Item = Extent>) {
-        let (mut extents, mut at) = (Vec::new(), 0);
+        let mut extents = Vec::new();
+        let mut at = 0;
         for extent in new {
             self.within(at..extent.pages.start)
                 .for_each(|old| append(&mut extents, old));
@@ -235,6 +236,7 @@ impl fmt::Display for MemoryMap {
             };
             write!(f, "{}{file}{mark}", space(number))?;
         }
+
         f.write_str(";")?;
         for (number, extent) in self.extents.iter().enumerate() {
             write!(f, "{}{}", space(number), extent.pages.len())?;
@@ -256,6 +258,7 @@ impl FromStr for MemoryMap {
             flat_base: None,
             extents: Vec::new(),
         };
+
         for word in files.split_ascii_whitespace() {
             let name = BaseName(word.strip_suffix('!').unwrap_or(word).to_owned());
             // The name becomes part of a path.
@@ -275,6 +278,7 @@ impl FromStr for MemoryMap {
             }
             map.files.push(name);
         }
+
         for word in extents.split(' ') {
             let extent = parse_extent(word, map.pages(), map.files.len()).ok_or(BadMap)?;
             append(&mut map.extents, extent);
@@ -286,25 +290,24 @@ impl FromStr for MemoryMap {
 
 /// Parses an extent that begins at the guest's page `start`, in a map with `files` files.
 fn parse_extent(word: &str, start: u32, files: usize) -> Option<Extent> {
-    let number = |text: &str| text.parse::<u32>().ok();
     let (length, source) = match word.split_once('@') {
-        None => (number(word)?, None),
+        None => (word, None),
         Some((length, source)) => {
             let (file, page) = source.split_once(':')?;
-            (
-                number(length)?,
-                Some(PageSource {
-                    file: number(file)?,
-                    page: number(page)?,
-                }),
-            )
+            let source = PageSource {
+                file: file.parse().ok()?,
+                page: page.parse().ok()?,
+            };
+            (length, Some(source))
         }
     };
-    let fits = |source: PageSource| {
+    let length: u32 = length.parse().ok()?;
+
+    let fits = source.is_none_or(|source| {
         (source.file as usize) < files && source.page.checked_add(length).is_some()
-    };
+    });
     let pages = start..start.checked_add(length)?;
-    (length > 0 && source.is_none_or(fits)).then_some(Extent { pages, source })
+    (length > 0 && fits).then_some(Extent { pages, source })
 }
 
 impl From<MemoryMap> for String {

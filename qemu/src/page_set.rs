@@ -90,18 +90,22 @@ impl PageSet {
 
 /// The words of a bitmap that a range touches, each with the bits of the range.
 fn masks(run: &Range<u32>) -> impl Iterator<Item = (usize, u64)> + use<> {
-    let (start, end) = (run.start as usize, run.end as usize);
-    let below = |bit: usize| {
-        u64::MAX
-            .checked_shl(bit as u32)
-            .map_or(u64::MAX, |above| !above)
-    };
+    let start = run.start as usize;
+    let end = run.end as usize;
+
     (start / 64..end.div_ceil(64)).map(move |word| {
         (
             word,
-            below(end - word * 64) & !below(start.saturating_sub(word * 64)),
+            bits_below(end - word * 64) & !bits_below(start.saturating_sub(word * 64)),
         )
     })
+}
+
+/// Returns a word in which all bits before `bit` are set.
+fn bits_below(bit: usize) -> u64 {
+    u64::MAX
+        .checked_shl(bit as u32)
+        .map_or(u64::MAX, |above| !above)
 }
 
 /// Appends the pages of one word of a bitmap.

@@ -72,6 +72,7 @@ impl Qemu {
         let path = find(&self.name).ok_or_else(missing)?;
         let file = fs::metadata(&path).map_err(|_| missing())?;
         let id = FileId::new(path, &file);
+
         // Hold the lock during the examination, so that concurrent callers wait for its result.
         let mut known = self.known.lock();
         if let Some(known) = &*known
@@ -79,6 +80,7 @@ impl Qemu {
         {
             return known.program.clone();
         }
+
         let program = examine(&id.path).map(Arc::new);
         let before = known.as_ref().map(|known| &known.program);
         if let (Some(Ok(before)), Ok(now)) = (before, &program) {
@@ -98,13 +100,15 @@ fn find(name: &Path) -> Option<PathBuf> {
         return std::path::absolute(name).ok();
     }
     let path = env::var_os("PATH")?;
-    let is_program = |file: &PathBuf| {
-        fs::metadata(file).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
-    };
+
     env::split_paths(&path)
         .map(|folder| folder.join(name))
-        .find(is_program)
+        .find(|file| is_program(file))
         .and_then(|file| std::path::absolute(file).ok())
+}
+
+fn is_program(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|file| file.is_file() && file.mode() & 0o111 != 0)
 }
 
 #[cfg(test)]

@@ -87,6 +87,10 @@ pub enum QmpError {
     },
 }
 
+fn failed(command: &'static str, source: io::Error) -> QmpError {
+    QmpError::Connection { command, source }
+}
+
 /// A QMP session. Dropping it closes the connection.
 pub struct Qmp {
     write: tokio::sync::Mutex<OwnedWriteHalf>,
@@ -224,6 +228,7 @@ async fn read(
             (None, Some(refusal)) => Err(refusal),
             (None, None) => Ok(heard.done.unwrap_or_default()),
         };
+
         match waiting.take(heard.id) {
             Some(caller) => {
                 is_established = true;
@@ -255,10 +260,6 @@ impl Qmp {
         socket: &Path,
         timeout: Duration,
     ) -> Result<(Self, mpsc::Receiver<Event>), QmpError> {
-        let failed = |source| QmpError::Connection {
-            command: "greeting",
-            source,
-        };
         let greet = async {
             let (read, write) = UnixStream::connect(socket).await?.into_split();
             let mut lines = FramedRead::new(read, LinesCodec::new_with_max_length(LINE_BYTES));
@@ -271,7 +272,8 @@ impl Qmp {
                 command: "greeting",
                 timeout,
             })?
-            .map_err(failed)?;
+            .map_err(|error| failed("greeting", error))?;
+
         let waiting = Arc::new(Waiting(Mutex::new(Some(VecDeque::new()))));
         let (sender, events) = mpsc::channel(EVENTS);
         let answers = Arc::clone(&waiting);
@@ -281,6 +283,7 @@ impl Qmp {
             }
             answers.end();
         });
+
         let session = Self {
             write: tokio::sync::Mutex::new(write),
             waiting,
@@ -303,43 +306,49 @@ impl Qmp {
     /// Not cancellation safe: dropping the future may leave a partly written command. After a timeout all further
     /// commands fail, and the machine must be adopted again.
     pub async fn run<C: QmpCommand>(&self, command: C) -> Result<C::Answer, QmpError> {
-        let failed = |source| QmpError::Connection {
-            command: C::NAME,
-            source,
-        };
+        let arguments =
+            serde_json::to_value(&command).map_err(|error| failed(C::NAME, error.into()))?;
+        let answer = self.execute(C::NAME, arguments).await?;
+        serde_json::from_value(answer).map_err(|error| failed(C::NAME, error.into()))
+    }
+
+    /// The part of [`Self::run`] that is compiled only once for all commands.
+    async fn execute(&self, command: &'static str, arguments: Value) -> Result<Value, QmpError> {
         if self.is_broken.load(Ordering::Relaxed) {
-            return Err(failed(io::Error::other("an earlier command timed out")));
+            return Err(failed(
+                command,
+                io::Error::other("an earlier command timed out"),
+            ));
         }
-        match tokio::time::timeout(COMMAND_TIMEOUT, self.say(&command)).await {
+
+        match tokio::time::timeout(COMMAND_TIMEOUT, self.exchange(command, arguments)).await {
+            Ok(Ok(Ok(value))) => Ok(value),
+            Ok(Ok(Err(refusal))) => Err(QmpError::Refused {
+                command,
+                reason: refusal.desc.trim_end().to_owned(),
+            }),
+            Ok(Err(error)) => Err(failed(command, error)),
             Err(_) => {
                 self.is_broken.store(true, Ordering::Relaxed);
                 Err(QmpError::TimedOut {
-                    command: C::NAME,
+                    command,
                     timeout: COMMAND_TIMEOUT,
                 })
             }
-            Ok(Err(error)) => Err(failed(error)),
-            Ok(Ok(Ok(value))) => serde_json::from_value(value)
-                .map_err(io::Error::from)
-                .map_err(failed),
-            Ok(Ok(Err(refusal))) => Err(QmpError::Refused {
-                command: C::NAME,
-                reason: refusal.desc.trim_end().to_owned(),
-            }),
         }
     }
 
     /// Sends a command and waits for its answer.
-    async fn say<C: QmpCommand>(&self, command: &C) -> io::Result<Answer> {
-        let arguments = serde_json::to_value(command)?;
+    async fn exchange(&self, command: &'static str, arguments: Value) -> io::Result<Answer> {
         let has_any = arguments.as_object().is_some_and(|all| !all.is_empty());
         let id = self.next.fetch_add(1, Ordering::Relaxed);
         let mut line = serde_json::to_vec(&EncodedCommand {
-            execute: C::NAME,
+            execute: command,
             arguments: has_any.then_some(arguments),
             id,
         })?;
         line.push(b'\n');
+
         let answer = {
             let mut write = self.write.lock().await;
             // Register the command while holding the write lock: answers arrive in the order in which the commands were

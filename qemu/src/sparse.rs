@@ -44,7 +44,9 @@ pub fn allocated_bytes(file: &fs::Metadata) -> u64 {
 
 /// Returns the pages within `pages` that are not holes.
 pub fn data(file: &File, pages: Range<u32>) -> io::Result<Vec<Range<u32>>> {
-    let (mut runs, mut at, end) = (Vec::new(), bytes(pages.start), bytes(pages.end));
+    let mut runs = Vec::new();
+    let mut at = bytes(pages.start);
+    let end = bytes(pages.end);
     while at < end {
         let from = match seek(file, SeekFrom::Data(at)) {
             Ok(from) if from < end => from,
@@ -80,16 +82,11 @@ pub fn punch(file: &File, runs: &[Range<u32>]) -> io::Result<()> {
 
 /// Takes the disk space for pages, if the file system can do that. They remain holes.
 pub fn reserve(file: &File, runs: &[Range<u32>]) -> io::Result<()> {
-    let reserve = |run: &Range<u32>| {
-        fallocate(
-            file,
-            FallocateFlags::empty(),
-            bytes(run.start),
-            bytes(run.end - run.start),
-        )
-    };
     runs.iter()
-        .try_for_each(reserve)
+        .try_for_each(|run| {
+            let length = bytes(run.end - run.start);
+            fallocate(file, FallocateFlags::empty(), bytes(run.start), length)
+        })
         .map_err(io::Error::from)
         .or_else(if_unsupported)
 }

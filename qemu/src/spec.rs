@@ -155,118 +155,146 @@ pub const MAIN_MEMORY: &str = "m";
 /// Returns QEMU's arguments. QEMU always starts with the guest stopped. The agent sends `cont` once it is certain that
 /// the VM is wanted.
 pub fn arguments(line: &CommandLine<'_>) -> Vec<String> {
-    let hardware = line.hardware;
-    let mut args: Vec<String> = Vec::new();
-    let mut add = |option: &str, value: String| args.extend([format!("-{option}"), value]);
+    let mut args = Arguments::default();
+    args.add_machine(line);
+    args.add_sockets(line);
+    args.add_disks(line);
+    args.add_networks(line);
+    for device in devices(line) {
+        args.push("device", device.to_string());
+    }
+    args.add_start(line);
 
-    add("name", escape_commas(line.name));
-    let merge = if line.merge_memory { "on" } else { "off" };
-    add(
-        "machine",
-        format!(
-            "{},memory-backend={MAIN_MEMORY},mem-merge={merge}{}",
-            hardware.machine.name(),
-            hardware.machine.properties(&hardware.devices)
-        ),
-    );
-    add(
-        "accel",
-        match hardware.accelerator {
-            Accelerator::Kvm => "kvm".to_owned(),
-            Accelerator::Tcg => emulation(hardware),
-        },
-    );
-    add("cpu", hardware.cpu_model.clone());
-    add("smp", hardware.cpus.to_string());
-    add("m", format!("{}k", hardware.memory_bytes / 1024));
-    // The preloaded library maps files over this memory.
-    let memory =
-        json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
-    add("object", memory.to_string());
-    let always = [("qmp", line.fds.qmp), ("console", line.fds.console)];
-    for (name, fd) in always
-        .into_iter()
-        .chain(line.fds.port.map(|fd| ("port", fd)))
-    {
-        // QEMU must accept the agent before it creates the monitor. A connection that arrives while the monitor moves to
-        // its own thread can get garbled commands.
-        let wait = if name == "qmp" { "on" } else { "off" };
-        add(
-            "chardev",
-            format!("socket,id={name},fd={fd},server=on,wait={wait}"),
-        );
-    }
-    // `-mon` is deprecated since QEMU 11.1.
-    add("qmp", "chardev:qmp".to_owned());
-    add("serial", "chardev:console".to_owned());
-    let open = match (&line.start, line.disk) {
-        // Opens only the image's disk. The VM's own layer is created once the layers between the two are known.
-        (Start::Shapeless, disk) => disk.get(1).map(|image| backed_node(image, false, None)),
-        (_, []) => None,
-        (_, whole) => Some(disk_chain(whole, None)),
-    };
-    if let Some(open) = open {
-        add("blockdev", open.to_string());
-    }
-    if let Some(path) = &line.seed {
-        let file = json!({"driver": "file", "filename": path});
-        let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
-        add("blockdev", node.to_string());
-    }
-    if hardware.devices.contains(&Device::LayerDisk) {
-        add("blockdev", layer_disk::empty_node().to_string());
-    }
-    if hardware.devices.contains(&Device::Network) {
-        add("netdev", user_network(line.search));
-    }
-    if let Some(fd) = line.fds.group {
-        add(
-            "netdev",
-            format!("dgram,id=group,local.type=fd,local.str={fd}"),
-        );
-    }
-    for device in devices(hardware, line) {
-        add("device", device.to_string());
-    }
-    if hardware.devices.contains(&Device::Uefi) {
-        add("bios", UEFI_FIRMWARE.to_owned());
-    }
-    match &line.start {
-        Start::Boot {
-            kernel,
-            initrd,
-            cmdline,
-        } => {
-            add("kernel", kernel.clone());
-            if let Some(initrd) = initrd {
-                add("initrd", initrd.clone());
-            }
-            add("append", cmdline.clone());
-        }
-        Start::Firmware => {}
-        Start::Incoming | Start::Shapeless => add("incoming", "defer".to_owned()),
-    }
     // A reset of the guest ends the process. A fork has no kernel to boot again, so the agent starts a new process with
     // one.
-    add("action", "reboot=shutdown".to_owned());
-    add("display", "none".to_owned());
-    add("sandbox", SANDBOX.to_owned());
-    args.extend(["-nodefaults", "-no-user-config", "-S"].map(str::to_owned));
-    args.extend((line.start == Start::Shapeless).then(|| "-preconfig".to_owned()));
-    args
+    args.push("action", "reboot=shutdown".to_owned());
+    args.push("display", "none".to_owned());
+    args.push("sandbox", SANDBOX.to_owned());
+
+    let Arguments(mut words) = args;
+    words.extend(["-nodefaults", "-no-user-config", "-S"].map(str::to_owned));
+    words.extend((line.start == Start::Shapeless).then(|| "-preconfig".to_owned()));
+    words
+}
+
+/// A command line that is being built.
+#[derive(Default)]
+struct Arguments(Vec<String>);
+
+impl Arguments {
+    fn push(&mut self, option: &str, value: String) {
+        self.0.extend([format!("-{option}"), value]);
+    }
+
+    fn add_machine(&mut self, line: &CommandLine<'_>) {
+        let hardware = line.hardware;
+
+        self.push("name", escape_commas(line.name));
+        let merge = if line.merge_memory { "on" } else { "off" };
+        self.push(
+            "machine",
+            format!(
+                "{},memory-backend={MAIN_MEMORY},mem-merge={merge}{}",
+                hardware.machine.name(),
+                hardware.machine.properties(&hardware.devices)
+            ),
+        );
+
+        self.push(
+            "accel",
+            match hardware.accelerator {
+                Accelerator::Kvm => "kvm".to_owned(),
+                Accelerator::Tcg => emulation(hardware),
+            },
+        );
+        self.push("cpu", hardware.cpu_model.clone());
+        self.push("smp", hardware.cpus.to_string());
+
+        self.push("m", format!("{}k", hardware.memory_bytes / 1024));
+        // The preloaded library maps files over this memory.
+        let memory = json!({"qom-type": "memory-backend-ram", "id": MAIN_MEMORY, "size": hardware.memory_bytes});
+        self.push("object", memory.to_string());
+    }
+
+    fn add_sockets(&mut self, line: &CommandLine<'_>) {
+        let always = [("qmp", line.fds.qmp), ("console", line.fds.console)];
+        for (name, fd) in always
+            .into_iter()
+            .chain(line.fds.port.map(|fd| ("port", fd)))
+        {
+            // QEMU must accept the agent before it creates the monitor. A connection that arrives while the monitor
+            // moves to its own thread can get garbled commands.
+            let wait = if name == "qmp" { "on" } else { "off" };
+            self.push(
+                "chardev",
+                format!("socket,id={name},fd={fd},server=on,wait={wait}"),
+            );
+        }
+
+        // `-mon` is deprecated since QEMU 11.1.
+        self.push("qmp", "chardev:qmp".to_owned());
+        self.push("serial", "chardev:console".to_owned());
+    }
+
+    fn add_disks(&mut self, line: &CommandLine<'_>) {
+        let open = match (&line.start, line.disk) {
+            // Opens only the image's disk. The VM's own layer is created once the layers between the two are known.
+            (Start::Shapeless, disk) => disk.get(1).map(|image| backed_node(image, false, None)),
+            (_, []) => None,
+            (_, whole) => Some(disk_chain(whole, None)),
+        };
+        if let Some(open) = open {
+            self.push("blockdev", open.to_string());
+        }
+
+        if let Some(path) = &line.seed {
+            let file = json!({"driver": "file", "filename": path});
+            let node = json!({"driver": "raw", "node-name": SEED, "read-only": true, "file": file});
+            self.push("blockdev", node.to_string());
+        }
+        if line.hardware.devices.contains(&Device::LayerDisk) {
+            self.push("blockdev", layer_disk::empty_node().to_string());
+        }
+    }
+
+    fn add_networks(&mut self, line: &CommandLine<'_>) {
+        if line.hardware.devices.contains(&Device::Network) {
+            self.push("netdev", user_network(line.search));
+        }
+        if let Some(fd) = line.fds.group {
+            self.push(
+                "netdev",
+                format!("dgram,id=group,local.type=fd,local.str={fd}"),
+            );
+        }
+    }
+
+    fn add_start(&mut self, line: &CommandLine<'_>) {
+        if line.hardware.devices.contains(&Device::Uefi) {
+            self.push("bios", UEFI_FIRMWARE.to_owned());
+        }
+        match &line.start {
+            Start::Boot {
+                kernel,
+                initrd,
+                cmdline,
+            } => {
+                self.push("kernel", kernel.clone());
+                if let Some(initrd) = initrd {
+                    self.push("initrd", initrd.clone());
+                }
+                self.push("append", cmdline.clone());
+            }
+            Start::Firmware => {}
+            Start::Incoming | Start::Shapeless => self.push("incoming", "defer".to_owned()),
+        }
+    }
 }
 
 /// Returns the devices in order. Their order determines their PCI addresses, or their slots in a `microvm`.
-fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
-    let (disk, mut devices) = (line.disk.first(), Vec::new());
-    let virtio = |kind: &str, id: &str| {
-        let mut device =
-            json!({"driver": format!("virtio-{kind}-{}", hardware.machine.virtio_bus()), "id": id});
-        if hardware.machine.has_pci() {
-            device["disable-legacy"] = json!("on");
-        }
-        device
-    };
+fn devices(line: &CommandLine<'_>) -> Vec<Value> {
+    let hardware = line.hardware;
+    let mut devices = Vec::new();
     if hardware.machine.has_pci() {
         for port in 0..FREE_PORTS {
             // All ports share one slot.
@@ -279,6 +307,7 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
             }));
         }
     }
+
     // Lets the guest report a kernel panic. Without this device a panic looks like a reset or like a hanging guest. The
     // device has no state in a stream.
     devices.push(match &hardware.machine {
@@ -286,82 +315,101 @@ fn devices(hardware: &Hardware, line: &CommandLine<'_>) -> Vec<Value> {
         // This device is on the ISA bus, and the guest finds it through ACPI. A `microvm` has both.
         MachineType::Microvm => json!({"driver": "pvpanic", "id": "panic"}),
     });
+
     for device in &hardware.devices {
-        match (device, disk) {
-            (Device::Disk, Some(top)) => {
-                let mut disk = virtio("blk", "disk");
-                disk["drive"] = json!(top.node);
-                if line.start == Start::Firmware {
-                    disk["bootindex"] = json!(0);
-                }
-                devices.push(disk);
-            }
-            (Device::Disk, None) => {}
-            (Device::LayerDisk, _) => {
-                let mut disk = virtio("blk", layer_disk::ID);
-                disk["drive"] = json!(layer_disk::ID);
-                disk["serial"] = json!(layer_disk::SERIAL);
-                // Every fork pays for the queues, and most never use them.
-                disk["num-queues"] = json!(1);
-                disk["queue-size"] = json!(64);
-                devices.push(disk);
-            }
-            (Device::Balloon, _) => {
-                let mut balloon = virtio("balloon", "balloon");
-                balloon["free-page-reporting"] = json!(true);
-                // The library ignores reports of less than 2 MiB. The guest must not rely on the content of free pages.
-                balloon["page-poison"] = json!(false);
-                devices.push(balloon);
-            }
+        match device {
+            Device::Disk => devices.extend(line.disk.first().map(|top| root_disk(line, top))),
+            Device::LayerDisk => devices.push(disk_for_layers(hardware)),
+            Device::Balloon => devices.push(balloon(hardware)),
             // With the least memory, because streams contain it.
-            (Device::Display, _) => {
+            Device::Display => {
                 devices.push(json!({"driver": "VGA", "id": "display", "vgamem_mb": 1}));
             }
-            (Device::Rng, _) => devices.push(virtio("rng", "rng")),
-            (Device::Port | Device::QemuPort, _) => {
-                let name = match device {
-                    Device::QemuPort => QEMU_PORT,
-                    _ => PORT,
-                };
-                let mut controller = virtio("serial", "serial");
-                if hardware.devices.contains(&Device::FewPorts) {
-                    controller["max_ports"] = json!(2);
-                }
-                devices.push(controller);
-                devices.push(json!({"driver": "virtserialport", "name": name, "chardev": "port"}));
+            Device::Rng => devices.push(virtio(hardware, "rng", "rng")),
+            Device::Port => devices.extend(serial_port(hardware, PORT)),
+            Device::QemuPort => devices.extend(serial_port(hardware, QEMU_PORT)),
+            Device::Network => devices.push(network_card(hardware, "nic", "net", line.network.mac)),
+            Device::GroupNetwork => {
+                let mac = line.network.group_mac;
+                devices.push(network_card(hardware, "group-nic", "group", mac));
             }
-            (Device::Network | Device::GroupNetwork, _) => {
-                let (id, netdev, mac) = match device {
-                    Device::GroupNetwork => ("group-nic", "group", line.network.group_mac),
-                    _ => ("nic", "net", line.network.mac),
-                };
-                let mut card = virtio("net", id);
-                card["netdev"] = json!(netdev);
-                card["mac"] = json!(mac_text(mac));
-                // Otherwise QEMU would make a fork announce itself on the network as its first action, in vain and with
-                // its parent's address.
-                card["guest_announce"] = json!(false);
-                if hardware.machine.has_pci() {
-                    // VMs do not boot from the network, and every process would hold a copy of the ROM.
-                    card["romfile"] = json!("");
-                }
-                devices.push(card);
-            }
-            (Device::Generation, _) => {
+            Device::Generation => {
                 devices.push(json!({"driver": "vmgenid", "id": "generation", "guid": "auto"}));
             }
             // These are properties of the machine or of another device, not `-device` options.
-            (Device::FewPorts | Device::Pit | Device::Rtc | Device::Uefi, _) => {}
+            Device::FewPorts | Device::Pit | Device::Rtc | Device::Uefi => {}
         }
     }
+
     if line.seed.is_some() {
         // In the last free port, from which it can be removed while the guest runs.
-        let mut seed = virtio("blk", SEED);
+        let mut seed = virtio(hardware, "blk", SEED);
         seed["drive"] = json!(SEED);
         seed["bus"] = json!(format!("port{}", FREE_PORTS - 1));
         devices.push(seed);
     }
     devices
+}
+
+/// Returns the options that all virtio devices have.
+fn virtio(hardware: &Hardware, kind: &str, id: &str) -> Value {
+    let driver = format!("virtio-{kind}-{}", hardware.machine.virtio_bus());
+    let mut device = json!({"driver": driver, "id": id});
+    if hardware.machine.has_pci() {
+        device["disable-legacy"] = json!("on");
+    }
+    device
+}
+
+fn root_disk(line: &CommandLine<'_>, top: &DiskNode) -> Value {
+    let mut disk = virtio(line.hardware, "blk", "disk");
+    disk["drive"] = json!(top.node);
+    if line.start == Start::Firmware {
+        disk["bootindex"] = json!(0);
+    }
+    disk
+}
+
+fn disk_for_layers(hardware: &Hardware) -> Value {
+    let mut disk = virtio(hardware, "blk", layer_disk::ID);
+    disk["drive"] = json!(layer_disk::ID);
+    disk["serial"] = json!(layer_disk::SERIAL);
+    // Every fork pays for the queues, and most never use them.
+    disk["num-queues"] = json!(1);
+    disk["queue-size"] = json!(64);
+    disk
+}
+
+fn balloon(hardware: &Hardware) -> Value {
+    let mut balloon = virtio(hardware, "balloon", "balloon");
+    balloon["free-page-reporting"] = json!(true);
+    // The library ignores reports of less than 2 MiB. The guest must not rely on the content of free pages.
+    balloon["page-poison"] = json!(false);
+    balloon
+}
+
+/// Returns a serial controller, and its port `name`.
+fn serial_port(hardware: &Hardware, name: &str) -> [Value; 2] {
+    let mut controller = virtio(hardware, "serial", "serial");
+    if hardware.devices.contains(&Device::FewPorts) {
+        controller["max_ports"] = json!(2);
+    }
+    let port = json!({"driver": "virtserialport", "name": name, "chardev": "port"});
+    [controller, port]
+}
+
+fn network_card(hardware: &Hardware, id: &str, netdev: &str, mac: [u8; 6]) -> Value {
+    let mut card = virtio(hardware, "net", id);
+    card["netdev"] = json!(netdev);
+    card["mac"] = json!(mac_text(mac));
+    // Otherwise QEMU would make a fork announce itself on the network as its first action, in vain and with its
+    // parent's address.
+    card["guest_announce"] = json!(false);
+    if hardware.machine.has_pci() {
+        // VMs do not boot from the network, and every process would hold a copy of the ROM.
+        card["romfile"] = json!("");
+    }
+    card
 }
 
 /// Returns a disk chain as options for `blockdev-add`. `below` is an existing block node under the chain. The format is
@@ -406,8 +454,8 @@ fn qcow2_node(disk: &DiskNode, writable: bool) -> Value {
 
 /// Returns the options of QEMU's emulation.
 fn emulation(hardware: &Hardware) -> String {
-    // The buffer for translated code, in MiB: half the guest's memory. It takes memory only as far as it is filled. QEMU
-    // empties a full buffer and translates everything again. Debian's boot fills 120 MiB.
+    // The buffer for translated code, in MiB: half the guest's memory. It takes memory only as far as it is filled.
+    // QEMU empties a full buffer and translates everything again. Debian's boot fills 120 MiB.
     let buffer = (hardware.memory_bytes >> 21).clamp(64, 512);
     // With a thread for each of the guest's processors, QEMU sometimes crashes or hangs while the guest boots
     // (`iotlb_to_section: Assertion`, https://gitlab.com/qemu-project/qemu/-/issues/1921).

@@ -143,7 +143,7 @@ impl Pages {
     /// Allocates slots for all pages of `runs` that do not have one. Returns the number and the content buffer of each
     /// page in `runs`.
     pub fn places_for(&mut self, runs: &[Range<u32>]) -> Vec<(u32, &mut [u8])> {
-        let mut wanted: BTreeMap<usize, u32> = BTreeMap::new();
+        let mut pages_by_place: BTreeMap<usize, u32> = BTreeMap::new();
         for page in runs.iter().cloned().flatten() {
             let next = self.slots.len() / SLOT;
             let place = *self.places.entry(page).or_insert(next);
@@ -152,12 +152,12 @@ impl Pages {
                 self.slots.extend_from_slice(&head.to_be_bytes());
                 self.slots.resize(self.slots.len() + PAGE, 0);
             }
-            wanted.insert(place, page);
+            pages_by_place.insert(place, page);
         }
         self.slots
             .chunks_exact_mut(SLOT)
             .enumerate()
-            .filter_map(|(place, slot)| Some((*wanted.get(&place)?, &mut slot[8..])))
+            .filter_map(|(place, slot)| Some((*pages_by_place.get(&place)?, &mut slot[8..])))
             .collect()
     }
 }

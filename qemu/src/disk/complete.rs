@@ -16,6 +16,8 @@ const DATA_FILE: u64 = 1 << 2;
 const EXTENDED_L2: u64 = 1 << 4;
 /// Limit of QEMU for the size of a qcow2 file's first table, bytes.
 const L1_LIMIT: u64 = 32 << 20;
+/// The bits of an entry of a qcow2 table that are a position in the file.
+const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 
 const VHD_FOOTER: &[u8] = b"conectix";
 const VHD_FOOTER_BYTES: u64 = 512;
@@ -55,9 +57,10 @@ impl Fields<'_> {
 
 /// Fails if data that begins at `needs` lies behind the end of a file.
 fn within(length: u64, needs: u64) -> Result<(), NotADisk> {
-    match needs < length {
-        true => Ok(()),
-        false => Err(NotADisk::Incomplete { has: length, needs }),
+    if needs < length {
+        Ok(())
+    } else {
+        Err(NotADisk::Incomplete { has: length, needs })
     }
 }
 
@@ -131,29 +134,34 @@ pub(super) fn check_qcow2(
         _ => header.be64(72)?,
     };
     let entry_bytes = if features & EXTENDED_L2 == 0 { 8 } else { 16 };
-    let offset = |entry: u64| entry & 0x00ff_ffff_ffff_fe00;
+
     let l1 = read(file, length, header.be64(40)?, l1_bytes)?;
     let mut tables: Vec<u64> = l1
         .chunks_exact(8)
-        .map(|entry| offset(number(entry)))
+        .map(|entry| number(entry) & OFFSET_MASK)
         .collect();
     tables.sort_unstable();
     tables.dedup();
+
     for table in tables.into_iter().filter(|table| *table != 0) {
         let l2 = read(file, length, table, 1 << cluster_bits)?;
-        for entry in l2
-            .chunks_exact(entry_bytes)
-            .map(|entry| number(&entry[..8]))
-        {
-            if entry >> 62 & 1 == 1 {
-                // Compressed data has any position and length. The number of further sectors is in the upper bits.
-                let bits = 62 - (cluster_bits - 8);
-                let (place, more) = (entry & ((1 << bits) - 1), entry << 2 >> 2 >> bits);
-                within(length, (place & !(SECTOR - 1)) + more * SECTOR)?;
-            } else if entry & 1 == 0 && offset(entry) != 0 {
-                within(length, offset(entry))?;
-            }
+        for entry in l2.chunks_exact(entry_bytes) {
+            check_cluster(length, number(&entry[..8]), cluster_bits)?;
         }
+    }
+    Ok(())
+}
+
+/// Checks the cluster to which an entry of a qcow2 file's L2 table refers.
+fn check_cluster(length: u64, entry: u64, cluster_bits: u64) -> Result<(), NotADisk> {
+    if entry >> 62 & 1 == 1 {
+        // Compressed data has any position and length. The number of further sectors is in the upper bits.
+        let bits = 62 - (cluster_bits - 8);
+        let place = entry & ((1 << bits) - 1);
+        let more = entry << 2 >> 2 >> bits;
+        within(length, (place & !(SECTOR - 1)) + more * SECTOR)?;
+    } else if entry & 1 == 0 && entry & OFFSET_MASK != 0 {
+        within(length, entry & OFFSET_MASK)?;
     }
     Ok(())
 }
@@ -179,7 +187,9 @@ pub(super) fn check_vmdk(
     const ENTRIES: u64 = 512;
 
     let header = Fields(head);
-    let (capacity, grain, entries) = (header.le64(12)?, header.le64(20)?, header.le32(44)?);
+    let capacity = header.le64(12)?;
+    let grain = header.le64(20)?;
+    let entries = header.le32(44)?;
     // QEMU opens the files that the description names if the capacity is 0.
     if capacity == 0 {
         return Err(NotADisk::InOtherFiles);
@@ -187,6 +197,7 @@ pub(super) fn check_vmdk(
     if grain == 0 || entries == 0 || entries > ENTRIES {
         return Err(NotADisk::Damaged("header"));
     }
+
     let description = read(
         file,
         length,
@@ -198,6 +209,7 @@ pub(super) fn check_vmdk(
     {
         return Err(NotADisk::Backed(value(&description, "parentFileNameHint")));
     }
+
     let mut directory = header.le64(56)?;
     if directory == AT_END {
         let missing = NotADisk::Incomplete {
@@ -217,14 +229,8 @@ pub(super) fn check_vmdk(
         directory.saturating_mul(SECTOR),
         tables.saturating_mul(4),
     )?;
-    let sector = |entry: &[u8]| {
-        let entry = entry
-            .iter()
-            .rev()
-            .fold(0, |number, byte| number << 8 | u64::from(*byte));
-        entry * SECTOR
-    };
-    let mut tables: Vec<u64> = directory.chunks_exact(4).map(sector).collect();
+
+    let mut tables: Vec<u64> = directory.chunks_exact(4).map(sector_position).collect();
     tables.sort_unstable();
     tables.dedup();
     for table in tables.into_iter().filter(|table| *table != 0) {
@@ -232,13 +238,22 @@ pub(super) fn check_vmdk(
         // 1 stands for a grain of zeros.
         for grain in table
             .chunks_exact(4)
-            .map(sector)
+            .map(sector_position)
             .filter(|grain| *grain > SECTOR)
         {
             within(length, grain)?;
         }
     }
     Ok(())
+}
+
+/// Converts an entry of a VMDK table, the little-endian number of a sector, to a position in the file.
+fn sector_position(entry: &[u8]) -> u64 {
+    let number = entry
+        .iter()
+        .rev()
+        .fold(0, |number, byte| number << 8 | u64::from(*byte));
+    number * SECTOR
 }
 
 /// Returns the value of a setting in the description of a VMDK disk: `name=value` or `name="value"`.
@@ -260,18 +275,17 @@ pub(super) fn check_vdi(length: u64, head: &[u8]) -> Result<(), NotADisk> {
     if header.le32(0x4c)? == DIFFERENCES {
         return Err(NotADisk::Backed(None));
     }
-    let (data, block, allocated) = (
-        header.le32(0x158)?,
-        header.le32(0x178)?,
-        header.le32(0x184)?,
-    );
+    let data = header.le32(0x158)?;
+    let block = header.le32(0x178)?;
+    let allocated = header.le32(0x184)?;
     let end = data + block.saturating_mul(allocated);
-    match end <= length {
-        true => Ok(()),
-        false => Err(NotADisk::Incomplete {
+    if end <= length {
+        Ok(())
+    } else {
+        Err(NotADisk::Incomplete {
             has: length,
             needs: end,
-        }),
+        })
     }
 }
 
@@ -299,7 +313,8 @@ pub(super) fn check_vhd(file: &mut (impl Read + Seek), length: u64) -> Result<()
     }
     let footer = read(file, length, length - VHD_FOOTER_BYTES, VHD_FOOTER_BYTES)?;
     let footer = Fields(&footer);
-    let (size, kind) = (footer.be64(48)?, footer.be32(60)?);
+    let size = footer.be64(48)?;
+    let kind = footer.be32(60)?;
     if kind == DIFFERENCES {
         return Err(NotADisk::Backed(None));
     }

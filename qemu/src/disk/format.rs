@@ -78,6 +78,12 @@ fn has(head: &[u8], (place, mark): (usize, &[u8])) -> bool {
     head.get(place..).is_some_and(|rest| rest.starts_with(mark))
 }
 
+/// Returns the name that belongs to the first bytes of `head`.
+fn name_by_mark(head: &[u8], names: &[(&[u8], &'static str)]) -> Option<&'static str> {
+    let found = names.iter().find(|(mark, _)| head.starts_with(mark));
+    found.map(|(_, name)| *name)
+}
+
 impl Format {
     /// The name of the format's driver in QEMU.
     pub fn driver(self) -> &'static str {
@@ -104,25 +110,24 @@ impl Format {
         {
             return Ok(*format);
         }
+
         if head.starts_with(LUKS_MAGIC) {
             return Err(NotADisk::Encrypted);
         }
         if head.starts_with(VMDK_DESCRIPTION) {
             return Err(NotADisk::InOtherFiles);
         }
-        let named = |names: &[(&[u8], &'static str)]| {
-            let found = names.iter().find(|(mark, _)| head.starts_with(mark));
-            found.map(|(_, name)| *name)
-        };
-        if let Some(name) = named(&OTHER_FORMATS) {
+
+        if let Some(name) = name_by_mark(head, &OTHER_FORMATS) {
             return Err(NotADisk::OtherFormat(name));
         }
-        if let Some(what) = named(&ARCHIVES) {
+        if let Some(what) = name_by_mark(head, &ARCHIVES) {
             return Err(NotADisk::Archive(what));
         }
         if let Some(compression) = Compression::of_beginning(head) {
             return Err(NotADisk::Compressed(compression));
         }
+
         // Installers have a partition table too, so this comes first.
         if has(head, CD_MARK) {
             return Err(NotADisk::Cd);
@@ -130,12 +135,14 @@ impl Format {
         if has(head, TAR_MARK) {
             return Err(NotADisk::Archive("a tar archive"));
         }
+
         if CONTENTS.iter().any(|mark| has(head, *mark)) {
             return Ok(Self::Raw);
         }
-        Err(match is_text(head) {
-            true => NotADisk::Text,
-            false => NotADisk::Unknown,
+        Err(if is_text(head) {
+            NotADisk::Text
+        } else {
+            NotADisk::Unknown
         })
     }
 
@@ -143,9 +150,10 @@ impl Format {
     pub fn of_file(file: &mut (impl Read + Seek)) -> Result<Self, NotADisk> {
         let length = file.seek(SeekFrom::End(0))?;
         let head = read_beginning(file)?;
-        let format = match complete::has_vhd_footer(file, length)? {
-            true => Self::Vhd,
-            false => Self::of_beginning(&head)?,
+        let format = if complete::has_vhd_footer(file, length)? {
+            Self::Vhd
+        } else {
+            Self::of_beginning(&head)?
         };
         match format {
             Self::Raw => {
@@ -173,16 +181,17 @@ pub fn read_beginning(file: &mut (impl Read + Seek)) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Refuses a layer of a disk that is no qcow2 file, or for which QEMU would open another file. The name of a backing file
-/// does no harm, because the agent states each chain itself.
+/// Refuses a layer of a disk that is no qcow2 file, or for which QEMU would open another file. The name of a backing
+/// file does no harm, because the agent states each chain itself.
 pub fn check_layer(file: &mut (impl Read + Seek)) -> Result<(), NotADisk> {
     let head = read_beginning(file)?;
     if !head.starts_with(&complete::QCOW2_MAGIC) {
         return Err(NotADisk::Damaged("header"));
     }
-    match complete::has_data_file(&head)? {
-        true => Err(NotADisk::InOtherFiles),
-        false => Ok(()),
+    if complete::has_data_file(&head)? {
+        Err(NotADisk::InOtherFiles)
+    } else {
+        Ok(())
     }
 }
 

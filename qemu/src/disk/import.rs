@@ -93,7 +93,8 @@ impl Importer {
             }
             backing = layer(&format!("/proc/self/fd/{}", file.as_raw_fd()), backing);
         }
-        // An empty overlay on top sets the size. The files of the chain may be smaller than the disk, or claim any size.
+        // An empty overlay on top sets the size. The files of the chain may be smaller than the disk, or claim any
+        // size.
         let mut create = Command::new(&self.qemu_img);
         create.args(["create", "-q", "-f", "qcow2"]);
         create.arg(scratch).arg(bytes.to_string());
@@ -144,42 +145,28 @@ impl Importer {
             let to = File::options().read(true).write(true).open(to);
             command.stdout(to.map_err(io_error("cannot write the disk"))?);
         }
+
         if let Some((uid, gid)) = self.user {
             // `qemu-img` opens the two files by their names in `/dev`, which checks permissions again.
-            let lend = |file: &Path, owner, mode| {
-                fs::set_permissions(file, fs::Permissions::from_mode(mode))
-                    .and_then(|()| chown(file, owner, Some(gid)))
-                    .map_err(io_error("cannot let qemu-img open the disk"))
-            };
-            lend(disk, None, 0o640)?;
-            to.map_or(Ok(()), |to| lend(to, Some(uid), 0o600))?;
+            lend(disk, None, gid, 0o640)?;
+            if let Some(to) = to {
+                lend(to, Some(uid), gid, 0o600)?;
+            }
         }
+
         let files: Vec<&Path> = std::iter::once(disk).chain(to).collect();
         let rules = confinement(&self.qemu_img, &files, &below)
             .map_err(io::Error::other)
             .map_err(io_error("cannot confine qemu-img"))?;
-        let (mut rules, user) = (Some(rules), self.user);
+        let mut rules = Some(rules);
+        let user = self.user;
         // VMs use the inherited files, so their permissions must stay. The process joins their groups instead.
-        let cgroups = groups_of(&below).map_err(io_error("cannot read the disk"))?;
-        let confine = move || {
-            for file in &below {
-                fcntl_setfd(file, FdFlags::empty())?;
-            }
-            // `Command::uid` would remove the supplementary groups.
-            if let Some((uid, gid)) = user {
-                set_thread_groups(&cgroups)?;
-                set_thread_gid(Gid::from_raw(gid))?;
-                set_thread_uid(Uid::from_raw(uid))?;
-            }
-            match rules.take().map(RulesetCreated::restrict_self) {
-                Some(Err(_)) => Err(io::ErrorKind::PermissionDenied.into()),
-                Some(Ok(_)) | None => Ok(()),
-            }
-        };
+        let groups = groups_of(&below).map_err(io_error("cannot read the disk"))?;
+
         // SAFETY: the closure runs in the only thread of the new process, between fork and exec. It makes system calls
         // and allocates nothing unless they fail.
         unsafe {
-            command.pre_exec(confine);
+            command.pre_exec(move || confine(&below, user, &groups, rules.take()));
         }
         Ok(command)
     }
@@ -191,6 +178,36 @@ impl Importer {
             Some(_) => chown(file, Some(ours), None).map_err(io_error("cannot take back the disk")),
             None => Ok(()),
         }
+    }
+}
+
+fn lend(file: &Path, owner: Option<u32>, gid: u32, mode: u32) -> Result<(), DiskError> {
+    fs::set_permissions(file, fs::Permissions::from_mode(mode))
+        .and_then(|()| chown(file, owner, Some(gid)))
+        .map_err(io_error("cannot let qemu-img open the disk"))
+}
+
+/// Gives up the privileges of a new process. Runs between fork and exec, so it must not allocate.
+fn confine(
+    inherited: &[File],
+    user: Option<(u32, u32)>,
+    groups: &[Gid],
+    rules: Option<RulesetCreated>,
+) -> io::Result<()> {
+    for file in inherited {
+        fcntl_setfd(file, FdFlags::empty())?;
+    }
+
+    // `Command::uid` would remove the supplementary groups.
+    if let Some((uid, gid)) = user {
+        set_thread_groups(groups)?;
+        set_thread_gid(Gid::from_raw(gid))?;
+        set_thread_uid(Uid::from_raw(uid))?;
+    }
+
+    match rules.map(RulesetCreated::restrict_self) {
+        Some(Err(_)) => Err(io::ErrorKind::PermissionDenied.into()),
+        Some(Ok(_)) | None => Ok(()),
     }
 }
 
@@ -220,12 +237,12 @@ fn layer(filename: &str, backing: Value) -> Value {
 
 /// Returns the groups of files, except for root's group.
 fn groups_of(files: &[File]) -> io::Result<Vec<Gid>> {
-    let mut cgroups = Vec::new();
+    let mut groups = Vec::new();
     for file in files {
-        cgroups.push(Gid::from_raw(file.metadata()?.gid()));
+        groups.push(Gid::from_raw(file.metadata()?.gid()));
     }
-    cgroups.retain(|group| !group.is_root());
-    Ok(cgroups)
+    groups.retain(|group| !group.is_root());
+    Ok(groups)
 }
 
 /// Prepares rules under which a process can read and execute the program and its libraries, open `files`, and read

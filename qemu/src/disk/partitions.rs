@@ -117,10 +117,12 @@ pub fn firmware(head: &[u8]) -> Option<Firmware> {
     // With a GPT, the code in the first sector needs a partition for its second stage. Without such a partition, it is
     // usually only a message for a BIOS.
     let is_gpt = gpt(head).is_some();
-    match () {
-        () if has_code && (!is_gpt || has(Role::BiosBoot)) => Some(Firmware::Bios),
-        () if has(Role::EfiSystem) => Some(Firmware::Uefi),
-        () if has_code => Some(Firmware::Bios),
-        () => None,
+
+    if has_code && (!is_gpt || has(Role::BiosBoot)) {
+        Some(Firmware::Bios)
+    } else if has(Role::EfiSystem) {
+        Some(Firmware::Uefi)
+    } else {
+        has_code.then_some(Firmware::Bios)
     }
 }

@@ -29,45 +29,25 @@ const OUTPUT_LINES: usize = 4;
 
 /// Returns the version of a QEMU binary and the features it supports. Runs the binary twice.
 pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
-    let strange = |output: &str| {
-        let first = output.lines().next().unwrap_or_default();
-        QemuProblem::Strange(path.to_owned(), first.to_owned())
-    };
-    let output =
-        run(path, &["--version"], "", usize::MAX).map_err(|error| strange(&error.to_string()))?;
-    let version = parse_version(&output).ok_or_else(|| strange(&output))?;
+    let version = ask_version(path)?;
     if major_minor(&version) < Some(OLDEST_QEMU) {
         return Err(QemuProblem::TooOld(version));
     }
-    let options = [
-        "-machine",
-        "none",
-        "-nodefaults",
-        "-no-user-config",
-        "-display",
-        "none",
-        "-S",
-        "-qmp",
-        "stdio",
-    ];
-    let output = run(path, &options, COMMANDS, OUTPUT_LINES);
-    let output = output.map_err(|error| strange(&error.to_string()))?;
-    let answers = Answers::parse(&output).ok_or_else(|| strange(&output))?;
-    let lacks = |lacks| QemuProblem::Lacks {
-        path: path.to_owned(),
-        version: version.clone(),
-        lacks,
-    };
+
+    let answers = ask_qmp(path)?;
     for command in [
         "xen-save-devices-state",
         "x-exit-preconfig",
         "x-query-ramblock",
     ] {
         if !answers.has_command(command) {
-            return Err(lacks(command));
+            return Err(lacking(path, version, command));
         }
     }
-    let q35 = newest_q35(&answers.machines).ok_or_else(|| lacks("q35 machine type"))?;
+    let Some(q35) = newest_q35(&answers.machines) else {
+        return Err(lacking(path, version, "q35 machine type"));
+    };
+
     Ok(Program {
         path: path.to_owned(),
         q35,
@@ -84,6 +64,42 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
     })
 }
 
+fn ask_version(path: &Path) -> Result<String, QemuProblem> {
+    let output = run(path, &["--version"], "", usize::MAX)
+        .map_err(|error| strange(path, &error.to_string()))?;
+    parse_version(&output).ok_or_else(|| strange(path, &output))
+}
+
+fn ask_qmp(path: &Path) -> Result<Answers, QemuProblem> {
+    let options = [
+        "-machine",
+        "none",
+        "-nodefaults",
+        "-no-user-config",
+        "-display",
+        "none",
+        "-S",
+        "-qmp",
+        "stdio",
+    ];
+    let output = run(path, &options, COMMANDS, OUTPUT_LINES)
+        .map_err(|error| strange(path, &error.to_string()))?;
+    Answers::parse(&output).ok_or_else(|| strange(path, &output))
+}
+
+fn strange(path: &Path, output: &str) -> QemuProblem {
+    let first = output.lines().next().unwrap_or_default();
+    QemuProblem::Strange(path.to_owned(), first.to_owned())
+}
+
+fn lacking(path: &Path, version: String, lacks: &'static str) -> QemuProblem {
+    QemuProblem::Lacks {
+        path: path.to_owned(),
+        version,
+        lacks,
+    }
+}
+
 /// Runs the binary with `input` on its standard input. Returns up to `lines` lines of its output, then kills the
 /// process. Fails after [`TIMEOUT`].
 fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<String> {
@@ -93,7 +109,9 @@ fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<S
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
         .spawn()?;
-    let (mut stdin, stdout) = (child.stdin.take(), child.stdout.take());
+    let mut stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+
     let (done, printed) = mpsc::channel();
     thread::spawn(move || {
         let printed = stdout
@@ -103,6 +121,7 @@ fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<S
         // The send fails after the timeout.
         let _late = done.send(text.map(|lines| lines.join("\n")));
     });
+
     if let Some(stdin) = &mut stdin {
         match stdin.write_all(input.as_bytes()) {
             // A program that is not QEMU may have exited already. Its output is the better error message.
@@ -110,6 +129,7 @@ fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<S
             _ => {}
         }
     }
+
     let printed = printed.recv_timeout(TIMEOUT);
     // Has no effect if the process has exited.
     child.kill()?;
@@ -203,22 +223,22 @@ impl Answers {
 /// Returns the newest `pc-q35-MAJOR.MINOR`, since other distributions' QEMU has the same types. If the binary has only
 /// its distributor's types (RHEL: `pc-q35-rhel9.6.0`), returns the one with the alias `q35`.
 fn newest_q35(machines: &[MachineInfo]) -> Option<MachineType> {
-    let version = |machine: &MachineInfo| {
-        let numbers = machine.name.strip_prefix("pc-q35-")?.split('.');
-        numbers
-            .map(|part| part.parse::<u32>().ok())
-            .collect::<Option<Vec<_>>>()
-    };
     let newest = machines
         .iter()
-        .filter_map(|machine| Some((version(machine)?, machine)))
+        .filter_map(|machine| Some((q35_version(&machine.name)?, machine)))
         .max_by(|(one, _), (other, _)| one.cmp(other))
-        .map(|(_, machine)| machine);
-    let default = || {
-        let is_default = |machine: &&MachineInfo| machine.alias.as_deref() == Some("q35");
-        machines.iter().find(is_default)
-    };
-    MachineType::named(&newest.or_else(default)?.name)
+        .map(|(_, machine)| machine)
+        .or_else(|| {
+            machines
+                .iter()
+                .find(|machine| machine.alias.as_deref() == Some("q35"))
+        })?;
+    MachineType::named(&newest.name)
+}
+
+fn q35_version(name: &str) -> Option<Vec<u32>> {
+    let numbers = name.strip_prefix("pc-q35-")?.split('.');
+    numbers.map(|part| part.parse().ok()).collect()
 }
 
 #[cfg(test)]

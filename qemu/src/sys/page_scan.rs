@@ -126,9 +126,10 @@ const NEAR: u64 = 32 * PAGE as u64;
 /// whether its pages were written or not. The guest then faults on each of these pages again (fs/proc/task_mmu.c,
 /// `do_pagemap_scan`: its notifier covers the whole range).
 fn candidates(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
-    let question = match *WRITTEN_ALONE_IS_EXACT {
-        true => WRITTEN_ALONE,
-        false => WRITTEN_AND_THERE,
+    let question = if *WRITTEN_ALONE_IS_EXACT {
+        WRITTEN_ALONE
+    } else {
+        WRITTEN_AND_THERE
     };
     let mut parts: Vec<Range<u64>> = Vec::new();
     question.walk(pagemap, range, |row| match parts.last_mut() {
@@ -264,8 +265,10 @@ impl Request {
             if found < 0 {
                 return Err(io::Error::last_os_error());
             }
+
             let found = &rows[..found as usize];
             found.iter().copied().for_each(&mut take);
+
             // Do not continue at `walk_end`. The kernel sets it when its own buffer of 512 entries was last full, even
             // if it has scanned further since (fs/proc/task_mmu.c, `do_pagemap_scan`). So it is only correct if `rows`
             // is full.

@@ -1,8 +1,8 @@
 //! Reads the state of another process's pages from `/proc/PID/pagemap` (Documentation/admin-guide/mm/pagemap.rst). This
 //! also works on kernels without `PAGEMAP_SCAN`.
 //!
-//! A kernel with `CONFIG_MEM_SOFT_DIRTY` marks the pages that a process writes. The marks survive swapping, and KVM sets
-//! them for a guest's writes (Documentation/admin-guide/mm/soft-dirty.rst).
+//! A kernel with `CONFIG_MEM_SOFT_DIRTY` marks the pages that a process writes. The marks survive swapping, and KVM
+//! sets them for a guest's writes (Documentation/admin-guide/mm/soft-dirty.rst).
 
 use std::{
     fs::{self, File},
@@ -23,9 +23,9 @@ const PRESENT: u64 = 1 << 63;
 /// Entries read at once.
 const ENTRIES: usize = 64 * 1024;
 
-/// Lists the private pages of `range`: those that are swapped out, or present and not part of a file. For parameters and
-/// result see [`super::page_scan::own`]. The kernel's shared page of zeros is included: copying it is unnecessary but
-/// correct.
+/// Lists the private pages of `range`: those that are swapped out, or present and not part of a file. For parameters
+/// and result see [`super::page_scan::own`]. The kernel's shared page of zeros is included: copying it is unnecessary
+/// but correct.
 pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     select(pagemap, range, is_own)
 }
@@ -42,8 +42,8 @@ pub fn marked(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> 
     select(pagemap, range, |entry| entry & MARKED != 0 && is_own(entry))
 }
 
-/// Removes the marks of all pages of a process. Marks that it sets between a call of [`marked`] and this are lost, so it
-/// must not run meanwhile.
+/// Removes the marks of all pages of a process. Marks that it sets between a call of [`marked`] and this are lost, so
+/// it must not run meanwhile.
 pub fn remove_marks(pid: u32) -> io::Result<()> {
     fs::write(format!("/proc/{pid}/clear_refs"), "4")
 }

@@ -7,7 +7,8 @@ pub fn khz() -> Option<u32> {
     let (begun, first) = sample()?;
     std::thread::sleep(BASELINE);
     let (ended, last) = sample()?;
-    let (ticks, nanoseconds) = (last.checked_sub(first)?, (ended - begun).as_nanos());
+    let ticks = last.checked_sub(first)?;
+    let nanoseconds = (ended - begun).as_nanos();
     u32::try_from(u128::from(ticks) * 1_000_000 / nanoseconds).ok()
 }
 
@@ -71,7 +72,8 @@ mod tests {
             ends.store(true, Ordering::Relaxed);
             rates
         });
-        let (least, most) = (rates.iter().min().unwrap(), rates.iter().max().unwrap());
+        let least = rates.iter().min().unwrap();
+        let most = rates.iter().max().unwrap();
         let parts_per_million = u64::from(most - least) * 1_000_000 / u64::from(*least);
         assert!(parts_per_million < 20, "{rates:?}");
     }

@@ -11,11 +11,11 @@ const MAX_PARTS: usize = 1024;
 /// all parts are read completely.
 pub fn read(pid: u32, parts: &mut [(u64, &mut [u8])]) -> io::Result<()> {
     for group in parts.chunks_mut(MAX_PARTS) {
-        let mut wanted = 0;
+        let mut total_bytes = 0;
         let mut local = Vec::with_capacity(group.len());
         let mut remote = Vec::with_capacity(group.len());
         for (address, bytes) in group.iter_mut() {
-            wanted += bytes.len();
+            total_bytes += bytes.len();
             remote.push(libc::iovec {
                 iov_base: *address as *mut libc::c_void,
                 iov_len: bytes.len(),
@@ -25,6 +25,7 @@ pub fn read(pid: u32, parts: &mut [(u64, &mut [u8])]) -> io::Result<()> {
                 iov_len: bytes.len(),
             });
         }
+
         // SAFETY: every local iovec describes a mutable slice that is borrowed for the length of the call, and no two
         // of them overlap (they are distinct `&mut`). The kernel checks the remote addresses.
         let got = unsafe {
@@ -40,10 +41,10 @@ pub fn read(pid: u32, parts: &mut [(u64, &mut [u8])]) -> io::Result<()> {
         if got < 0 {
             return Err(io::Error::last_os_error());
         }
-        if got as usize != wanted {
+        if got as usize != total_bytes {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                format!("read {got} of {wanted} bytes of process {pid}'s memory"),
+                format!("read {got} of {total_bytes} bytes of process {pid}'s memory"),
             ));
         }
     }

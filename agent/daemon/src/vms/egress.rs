@@ -14,7 +14,7 @@ use tokio::{
     sync::{Notify, mpsc, oneshot},
     time::{sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     VmHandle, Vms,
@@ -24,6 +24,7 @@ use super::{
 use crate::{
     cluster::{Cluster, vault::OpenVault},
     helpers::{egress_proxy::ProxyLink, supervisor::HelperProcess},
+    tasks::TaskTracker,
 };
 
 /// Interval at which the host's DNS configuration is read.
@@ -37,6 +38,12 @@ const TRUST_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("the egress proxy does not answer, so guests have no network: {0}")]
 pub struct ProxyError(String);
+
+impl ProxyError {
+    fn stopping() -> Self {
+        Self("the agent is being stopped".to_owned())
+    }
+}
 
 /// A question to the proxy, which is asked after the proxy has got the current state.
 type Question = (
@@ -91,12 +98,11 @@ impl Egress {
 
     async fn ask(&self, message: Option<ToProxy>) -> Result<ToAgent, ProxyError> {
         let (done, answer) = oneshot::channel();
-        let ended = || ProxyError("the agent is being stopped".to_owned());
         self.questions
             .send((message, done))
             .await
-            .map_err(|_| ended())?;
-        answer.await.map_err(|_| ended())?
+            .map_err(|_| ProxyError::stopping())?;
+        answer.await.map_err(|_| ProxyError::stopping())?
     }
 
     /// Returns when the proxy enforces the state that this node has now.
@@ -150,9 +156,10 @@ impl EgressDriver {
                     let _nobody_waits = done.send(Err(problem.clone()));
                 }
                 let is_repeated = egress.problem.lock().replace(problem.clone()).is_some();
-                match is_repeated {
-                    true => sleep(PAUSE).await,
-                    false => tracing::warn!(%problem, "reaching the egress proxy anew"),
+                if is_repeated {
+                    sleep(PAUSE).await
+                } else {
+                    tracing::warn!(%problem, "reaching the egress proxy anew")
                 }
             }
         };
@@ -166,8 +173,10 @@ impl EgressDriver {
         trusting: &mut BTreeMap<VmId, ProcessId>,
     ) -> io::Result<()> {
         let mut link = ProxyLink::reach(&self.process, self.ids.0, self.ids.1).await?;
-        let (mut sent, mut question) = (Sent::default(), None::<Question>);
+        let mut sent = Sent::default();
+        let mut question: Option<Question> = None;
         self.read_dns_config(&egress.vms);
+
         loop {
             // After a restart, this node's state may be older than what the proxy already enforces.
             if link.is_new || self.cluster.has_caught_up() {
@@ -175,6 +184,7 @@ impl EgressDriver {
                 self.install_authority(&egress.vms, trusting);
             }
             *egress.problem.lock() = None;
+
             if let Some((message, done)) = question.take() {
                 let answer = match message {
                     Some(message) => link.call(&message).await?,
@@ -182,6 +192,7 @@ impl EgressDriver {
                 };
                 let _nobody_waits = done.send(Ok(answer));
             }
+
             tokio::select! {
                 () = link.ended() => return Err(io::Error::other("it has ended")),
                 () = egress.changed.notified() => {}
@@ -212,7 +223,9 @@ impl EgressDriver {
             link.call(&ToProxy::Configure(settings.clone())).await?;
             sent.settings = Some(settings);
         }
-        let (mut grants, mut news) = (BTreeMap::new(), Vec::new());
+
+        let mut grants = BTreeMap::new();
+        let mut news = Vec::new();
         for (id, handle) in vms.active() {
             let (Some(process), Some((uid, _))) = (handle.process(), handle.user) else {
                 continue;
@@ -228,6 +241,7 @@ impl EgressDriver {
                 // A process that waits to become a fork has no rights yet.
                 None => continue,
             };
+
             if before.is_none_or(|(_, before)| before != grant) {
                 news.push((
                     Process {
@@ -239,6 +253,7 @@ impl EgressDriver {
             }
             grants.insert(process.pid, (process, grant));
         }
+
         sent.grants = grants;
         if !news.is_empty() {
             link.call(&ToProxy::Grant(news)).await?;
@@ -253,6 +268,7 @@ impl EgressDriver {
         trusting.retain(|id, process| {
             vms.get(*id).and_then(|handle| handle.process()) == Some(*process)
         });
+
         for vm in state
             .vms
             .active_of(self.cluster.here())

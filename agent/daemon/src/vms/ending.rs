@@ -29,8 +29,12 @@ fn by_itself(ending: &Ending, console: &[u8]) -> (Cause, String) {
         Some(ShutdownCause::GuestShutdown) => (Cause::Poweroff, "the guest powered off".to_owned()),
         Some(ShutdownCause::GuestReset) => (Cause::Reboot, "the guest reset itself".to_owned()),
         Some(ShutdownCause::GuestPanic) => {
-            let said = panic_words(console).map_or_else(String::new, |words| format!(": {words}"));
-            (Cause::Panic, format!("the guest's kernel panicked{said}"))
+            let message =
+                panic_words(console).map_or_else(String::new, |words| format!(": {words}"));
+            (
+                Cause::Panic,
+                format!("the guest's kernel panicked{message}"),
+            )
         }
         _ => {
             let log = match ending.log.as_str() {

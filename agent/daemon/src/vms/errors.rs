@@ -32,9 +32,46 @@ pub enum OperationError {
     /// The agent ends. The next one completes the operation.
     #[error("its agent ends")]
     AgentEnds,
-    /// The replicated state or this node lacks something.
-    #[error("{0}")]
-    Missing(&'static str),
+    #[error("it ended without this node")]
+    EndedElsewhere,
+    #[error("the operation was ended")]
+    Ended,
+    #[error("its snapshot is not known")]
+    SnapshotUnknown,
+    #[error("its snapshot is not ready")]
+    SnapshotNotReady,
+    #[error("it has no VM")]
+    NoVm,
+    #[error("the VM is not known here yet")]
+    VmUnknown,
+    #[error("the VM was deleted meanwhile")]
+    VmDeleted,
+    #[error("it was deleted")]
+    Deleted,
+    #[error("the VM has no process")]
+    NoProcess,
+    #[error("the names of the capture's files are not valid ids")]
+    InvalidCaptureName,
+    #[error("the name of a disk layer is not a valid id")]
+    InvalidLayerName,
+    #[error("it has no target node")]
+    NoTarget,
+    #[error("its node's agent ended while it was stopped for the move; it continues there")]
+    MoveInterrupted,
+    #[error("its new node still has files of it from an earlier stay")]
+    TargetNotClean,
+    #[error("the old node has stopped sending")]
+    SourceStopped,
+    #[error("there are already files or a process of it on this node")]
+    ExistsOnTarget,
+    #[error("its snapshot was not synced to its new node's disk in time")]
+    NotSyncedOnTarget,
+    #[error("it was deleted while it was being made")]
+    ChildDeleted,
+    #[error("there are already files or a process of the child")]
+    ChildExists,
+    #[error("its snapshot is gone")]
+    SnapshotGone,
     /// The host has no room.
     #[error(transparent)]
     NoRoom(#[from] NoRoom),
@@ -77,6 +114,11 @@ pub enum OperationError {
     /// A process that was started in advance is useless, and does not end.
     #[error("its process does not end, after this problem: {0}")]
     Stuck(String),
+    /// The host's QEMU could not load the snapshot of a suspension.
+    #[error("{0}")]
+    NotResumable(String),
+    #[error("node {node} does not take it: {cause}")]
+    TargetUnreachable { node: String, cause: String },
     /// Another node refused its part.
     #[error("{0}")]
     Refused(String),
@@ -112,12 +154,6 @@ pub enum OperationError {
     Task(#[from] JoinError),
 }
 
-impl From<&'static str> for OperationError {
-    fn from(missing: &'static str) -> Self {
-        Self::Missing(missing)
-    }
-}
-
 impl OperationError {
     /// True if a file system is full.
     pub fn is_disk_full(&self) -> bool {
@@ -136,9 +172,10 @@ impl OperationError {
     /// The text for the replicated state. Clients and other nodes recognise some causes by its first word, see
     /// [`Cause`].
     pub fn reason(&self) -> String {
-        match self.is_disk_full() {
-            true => format!("{}{}", Cause::NoDisk, chain(self)),
-            false => chain(self),
+        if self.is_disk_full() {
+            format!("{}{}", Cause::NoDisk, chain(self))
+        } else {
+            chain(self)
         }
     }
 }

@@ -71,7 +71,8 @@ impl VmHandle {
 
     /// What the fencing needs to know.
     pub fn fenced_vm(&self) -> FencedVm {
-        let (seen, process) = (self.seen(), self.process());
+        let seen = self.seen();
+        let process = self.process();
         let has_ended = matches!(seen.phase, VmPhase::Absent | VmPhase::Ended { .. });
         FencedVm {
             process,

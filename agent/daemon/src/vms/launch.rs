@@ -66,33 +66,16 @@ pub fn boot(
     state: &State,
     vm: &Vm,
     fitness: &Fitness,
-    place: VmWiring,
+    wiring: VmWiring,
     layers: Option<Vec<LayerName>>,
     has_run: bool,
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &vm.spec)?;
     let hardware = hardware_of(state, vm, fitness)?;
-    let mut cmdline = [image.cmdline.as_str(), vm.spec.cmdline.as_str()]
-        .join(" ")
-        .trim()
-        .to_owned();
-    if let (Accelerator::Tcg, Some(khz)) = (hardware.accelerator, fitness.tsc_khz) {
-        cmdline = format!("{cmdline} {}", spec::counter_words(khz));
-    }
-    let start = match &image.kernel {
-        Some(kernel) => Start::Boot {
-            kernel: layout::image(&hex(&kernel.sha256)),
-            initrd: image
-                .initrd
-                .as_ref()
-                .map(|initrd| layout::image(&hex(&initrd.sha256))),
-            cmdline,
-        },
-        None if image.firmware.is_some() => Start::Firmware,
-        None => return Err(Incompatible::NoKernel(image.name.clone())),
-    };
+    let start = boot_start(image, vm, hardware.accelerator, fitness)?;
+
     let new_layer = layers.is_none();
-    let launch = of_image(&Child::of(vm), hardware, image, place);
+    let launch = of_image(&Child::of(vm), hardware, image, wiring);
     let network = match &vm.group {
         Some(group) => NetworkLine {
             group_mac: guest::group::mac(number(group)),
@@ -100,19 +83,12 @@ pub fn boot(
         },
         None => launch.network,
     };
+
     Ok(Launch {
         network,
         boot: vm.boot,
         has_run,
-        ready_line: match &image.ready_line {
-            Some(line) => ReadyLine::Text(line.clone()),
-            None if start == Start::Firmware => match &vm.first_boot {
-                Some(first) if first.installs_agent => ReadyLine::Login,
-                // No agent will follow, or the guest has one already, which answers earlier.
-                _ => ReadyLine::Text(LOGIN.to_owned()),
-            },
-            None => ReadyLine::None,
-        },
+        ready_line: ready_line(image, vm, &start),
         start,
         layers: layers.unwrap_or_else(|| {
             if vm.spec.disk_bytes > 0 {
@@ -126,15 +102,58 @@ pub fn boot(
     })
 }
 
+/// Chooses between the image's kernel and its firmware.
+fn boot_start(
+    image: &Image,
+    vm: &Vm,
+    accelerator: Accelerator,
+    fitness: &Fitness,
+) -> Result<Start, Incompatible> {
+    let cmdline = format!("{} {}", image.cmdline, vm.spec.cmdline);
+    match &image.kernel {
+        Some(kernel) => Ok(Start::Boot {
+            kernel: layout::image(&hex(&kernel.sha256)),
+            initrd: image
+                .initrd
+                .as_ref()
+                .map(|initrd| layout::image(&hex(&initrd.sha256))),
+            cmdline: with_counter_rate(cmdline.trim(), accelerator, fitness),
+        }),
+        None if image.firmware.is_some() => Ok(Start::Firmware),
+        None => Err(Incompatible::NoKernel(image.name.clone())),
+    }
+}
+
+/// Adds the rate of the time stamp counter to the command line of an emulated guest's kernel.
+fn with_counter_rate(cmdline: &str, accelerator: Accelerator, fitness: &Fitness) -> String {
+    match (accelerator, fitness.tsc_khz) {
+        (Accelerator::Tcg, Some(khz)) => format!("{cmdline} {}", spec::counter_words(khz)),
+        _ => cmdline.to_owned(),
+    }
+}
+
+fn ready_line(image: &Image, vm: &Vm, start: &Start) -> ReadyLine {
+    match &image.ready_line {
+        Some(line) => ReadyLine::Text(line.clone()),
+        None if *start == Start::Firmware => match &vm.first_boot {
+            Some(first) if first.installs_agent => ReadyLine::Login,
+            // No agent will follow, or the guest has one already, which answers earlier.
+            _ => ReadyLine::Text(LOGIN.to_owned()),
+        },
+        None => ReadyLine::None,
+    }
+}
+
 /// Returns the disk that a VM needs for its first boot, if this is one. `program` is the path of the guest's agent.
 pub fn seed(state: &State, vm: &Vm, program: &Path) -> Result<Option<Arc<Vec<u8>>>, Incompatible> {
     let first = vm.first_boot.as_ref();
     let Some(first) = first.filter(|_| state.boots_from_disk(&vm.spec)) else {
         return Ok(None);
     };
-    let agent = match first.installs_agent {
-        true => fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?,
-        false => Vec::new(),
+    let agent = if first.installs_agent {
+        fs::read(program).map_err(|_| Incompatible::NoGuestProgram(program.to_owned()))?
+    } else {
+        Vec::new()
     };
     Ok(Some(Arc::new(first_boot::disk(vm, first, &agent))))
 }
@@ -150,13 +169,18 @@ pub fn installer(
     program: &Path,
 ) -> Result<Option<Rescue>, Incompatible> {
     let installs = match launch.start {
-        Start::Firmware => vm.first_boot.as_ref().is_some_and(|it| it.installs_agent),
+        Start::Firmware => vm
+            .first_boot
+            .as_ref()
+            .is_some_and(|first| first.installs_agent),
         _ => vm.source == domain::VmSource::Image && may_lack_agent(image),
     };
     if !installs || launch.has_run {
         return Ok(None);
     }
-    let (kernel, initrd) = (tiny.join("vmlinuz"), tiny.join("initrd"));
+
+    let kernel = tiny.join("vmlinuz");
+    let initrd = tiny.join("initrd");
     if !kernel.exists() {
         tracing::warn!(
             vm = vm.name, folder = %tiny.display(),
@@ -177,14 +201,12 @@ pub fn installer(
     if launch.seed.is_some() {
         cmdline.push_str(" fp_seed=1");
     }
-    if let (Accelerator::Tcg, Some(khz)) = (launch.hardware.accelerator, fitness.tsc_khz) {
-        cmdline = format!("{cmdline} {}", spec::counter_words(khz));
-    }
+
     Ok(Some(Rescue {
         kernel,
         initrd,
         archive: first_boot::installer(&agent),
-        cmdline,
+        cmdline: with_counter_rate(&cmdline, launch.hardware.accelerator, fitness),
         done_line: first_boot::INSTALLED.to_owned(),
     }))
 }
@@ -217,7 +239,7 @@ pub fn restore(
     state: &State,
     child: &Child,
     hardware: Hardware,
-    place: VmWiring,
+    wiring: VmWiring,
     below: &[LayerName],
 ) -> Result<Launch, Incompatible> {
     let image = image(state, &child.spec)?;
@@ -231,7 +253,7 @@ pub fn restore(
     };
     Ok(Launch {
         layers,
-        ..of_image(child, hardware, image, place)
+        ..of_image(child, hardware, image, wiring)
     })
 }
 
@@ -272,25 +294,28 @@ impl ProcessProfile {
 }
 
 /// The parameters to start a process that belongs to no VM, and has no disk yet.
-pub fn shapeless(id: VmId, kind: ProcessProfile, place: VmWiring) -> Launch {
-    let layers = match kind.hardware.devices.contains(&Device::Disk) {
-        true => vec![names::layer_name(id.0)],
-        false => vec![],
+pub fn shapeless(id: VmId, profile: ProcessProfile, wiring: VmWiring) -> Launch {
+    let layers = if profile.hardware.devices.contains(&Device::Disk) {
+        vec![names::layer_name(id.0)]
+    } else {
+        vec![]
     };
     Launch {
         start: Start::Shapeless,
         layers,
         new_layer: false,
-        image_disk: kind.image_disk,
-        ..skeleton(id, 1, kind.hardware, kind.limits, place)
+        image_disk: profile.image_disk,
+        ..skeleton(id, 1, profile.hardware, profile.limits, wiring)
     }
 }
 
 /// The files of a VM's layers. A layer that was deleted since `layers` was read is no longer in use, and is left out.
 pub fn layer_disk(state: &State, layers: &Layers) -> LayerDisk {
-    let file =
-        |(slot, layer): (&u32, &ImageId)| Some((*slot, image_disk(state.images.get(layer)?)?));
-    layers.slots.iter().filter_map(file).collect()
+    layers
+        .slots
+        .iter()
+        .filter_map(|(slot, layer)| Some((*slot, image_disk(state.images.get(layer)?)?)))
+        .collect()
 }
 
 fn image_disk(image: &Image) -> Option<String> {
@@ -298,22 +323,22 @@ fn image_disk(image: &Image) -> Option<String> {
 }
 
 /// Parameters for a VM whose disk is based on its image's disk.
-fn of_image(vm: &Child, hardware: Hardware, image: &Image, place: VmWiring) -> Launch {
+fn of_image(vm: &Child, hardware: Hardware, image: &Image, wiring: VmWiring) -> Launch {
     Launch {
         disk_bytes: vm.spec.disk_bytes,
         image_disk: image_disk(image),
-        ..skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), place)
+        ..skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), wiring)
     }
 }
 
 /// Common parameters.
-fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, place: VmWiring) -> Launch {
+fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, wiring: VmWiring) -> Launch {
     Launch {
         vm: super::vm_name(id),
         boot,
         has_run: false,
         exits: ExitHistory::default(),
-        user: place.user,
+        user: wiring.user,
         hardware,
         limits,
         start: Start::Incoming,
@@ -323,13 +348,13 @@ fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, place: VmWi
         image_disk: None,
         ready_line: ReadyLine::None,
         seed: None,
-        console: place.console,
+        console: wiring.console,
         network: NetworkLine {
             mac: identity::mac(id),
             // A VM that is loaded from a stream gets its address from there.
             group_mac: guest::group::mac(0),
         },
-        port: Some(place.port),
+        port: Some(wiring.port),
         priority: StartPriority::Normal,
     }
 }

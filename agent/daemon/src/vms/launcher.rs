@@ -56,6 +56,25 @@ pub struct Starting {
     pub started: AbortOnDropHandle<Result<(), OperationError>>,
 }
 
+impl Starting {
+    /// Waits for the start. Returns whether the process can load the snapshot that was really captured.
+    async fn turns_out_usable(self, child: &Child, captured: &Backing) -> bool {
+        // The parent may have been resized between the start of the process and the operation.
+        if self.backing != *captured || self.disk_bytes != child.spec.disk_bytes {
+            tracing::debug!(vm = %child.id, expected = ?self.backing, ?captured, "restarting a child");
+            drop(self.started.await);
+            return false;
+        }
+
+        let started = self.started.await.map_err(OperationError::from).flatten();
+        if let Err(problem) = &started {
+            let problem = problem.reason();
+            tracing::warn!(vm = %child.id, problem, "a child's process did not start; starting another");
+        }
+        started.is_ok()
+    }
+}
+
 /// The verification of a stream, shared by all children that load the stream.
 pub type StreamCheck = Shared<BoxFuture<'static, Result<CheckedStream, Arc<BadStream>>>>;
 
@@ -113,7 +132,8 @@ impl Launcher {
 
     /// Verifies a snapshot's stream. The work starts when the result is first awaited.
     pub fn check_stream(&self, content: &Content) -> StreamCheck {
-        let (engine, storage) = (self.vms.engine().clone(), self.storage.clone());
+        let engine = self.vms.engine().clone();
+        let storage = self.storage.clone();
         let stream = names::stream(content);
         let check = async move {
             let checked = CheckedStream::check(&engine.bases, stream).await;
@@ -124,8 +144,8 @@ impl Launcher {
         check.boxed().shared()
     }
 
-    /// Starts a child's process, which then waits for its stream. Uses a waiting process, if one fits. `stream` is given
-    /// if all files of the snapshot are on this node.
+    /// Starts a child's process, which then waits for its stream. Uses a waiting process, if one fits. `stream` is
+    /// given if all files of the snapshot are on this node.
     pub async fn start(
         &self,
         child: &Child,
@@ -146,23 +166,29 @@ impl Launcher {
     ) -> Result<(), OperationError> {
         let state = self.cluster.state();
         let fitness = self.host.fitness.now();
-        let kind = ProcessProfile::of(
+        let profile = ProcessProfile::of(
             &state,
             &child.spec,
             hardware.clone(),
             backing.lineage,
             &fitness,
         )?;
-        if let Some(process) = self.waiting.take(&kind) {
+
+        if let Some(process) = self.waiting.take(&profile) {
             let Err(problem) = self.assign(&process, child, backing, stream).await else {
                 return Ok(());
             };
-            tracing::warn!(vm = %child.id, problem = problem.reason(), "cannot use a waiting process; starting another");
+            tracing::warn!(
+                vm = %child.id,
+                problem = problem.reason(),
+                "cannot use a waiting process; starting another"
+            );
             process.handle.destroy().await;
             timeout(EXIT_TIMEOUT, process.handle.gone())
                 .await
                 .map_err(|_| OperationError::Stuck(problem.reason()))?;
         }
+
         self.spawn(&state, child, hardware, backing, StartPriority::Awaited)
             .await
     }
@@ -196,27 +222,9 @@ impl Launcher {
         if let Some(handle) = self.vms.get(child.id).filter(VmHandle::has_started) {
             return Ok(handle);
         }
+
         let is_waiting = match starting {
-            // The parent may have been resized between the start of the process and the operation.
-            Some(starting)
-                if starting.backing == *backing && starting.disk_bytes == child.spec.disk_bytes =>
-            {
-                let started = starting
-                    .started
-                    .await
-                    .map_err(OperationError::from)
-                    .flatten();
-                if let Err(problem) = &started {
-                    tracing::warn!(vm = %child.id, problem = problem.reason(), "a child's process did not start; starting another");
-                }
-                started.is_ok()
-            }
-            Some(starting) => {
-                // The captured files differ from the expected ones, so the process that was started in advance is useless.
-                tracing::debug!(vm = %child.id, expected = ?starting.backing, captured = ?backing, "restarting a child");
-                drop(starting.started.await);
-                false
-            }
+            Some(starting) => starting.turns_out_usable(child, backing).await,
             None => false,
         };
         let start = async {
@@ -228,25 +236,30 @@ impl Launcher {
         };
         let (checked, started) = tokio::join!(check, start);
         started?;
-        let loaded = async {
-            let stream = checked?;
-            let handle = self
-                .vms
-                .get(child.id)
-                .ok_or("it was deleted while it was being made")?;
-            self.limited(handle.ask(|done| VmCommand::Load { stream, done }))
-                .await??;
-            Ok(handle)
+
+        let loaded = match checked {
+            Ok(stream) => self.load_stream(child.id, stream).await,
+            Err(error) => Err(error.into()),
         };
-        let loaded = loaded.await;
         if loaded.is_err() {
             self.vms.destroy(child.id).await;
         }
         loaded
     }
 
-    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`AfterLoad::Pause`] the guest
-    /// stays paused.
+    async fn load_stream(
+        &self,
+        child: VmId,
+        stream: CheckedStream,
+    ) -> Result<VmHandle, OperationError> {
+        let handle = self.vms.get(child).ok_or(OperationError::ChildDeleted)?;
+        self.limited(handle.ask(|done| VmCommand::Load { stream, done }))
+            .await??;
+        Ok(handle)
+    }
+
+    /// Starts a loaded child as the given boot of VM `id`, and returns when it started. With [`AfterLoad::Pause`] the
+    /// guest stays paused.
     pub async fn resume(
         &self,
         handle: &VmHandle,
@@ -258,10 +271,12 @@ impl Launcher {
             // An earlier agent had already started the child.
             return Ok(Instant::now());
         }
-        let (name, state) = (vm_name(id), self.cluster.state());
-        let wanted = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
+
+        let name = vm_name(id);
+        let state = self.cluster.state();
+        let layers = state.vms.get(&id).map(|vm| state.layers_in(vm, boot));
         let layer_disk =
-            layers::fetch(&self.cluster, &self.storage, &wanted.unwrap_or_default()).await?;
+            layers::fetch(&self.cluster, &self.storage, &layers.unwrap_or_default()).await?;
         Ok(handle
             .ask(|done| VmCommand::Go {
                 name,
@@ -295,7 +310,7 @@ impl Launcher {
         stream: Option<StreamName>,
     ) -> Result<(), OperationError> {
         if !self.vms.rename(process.id, child.id) {
-            return Err("there are already files or a process of the child".into());
+            return Err(OperationError::ChildExists);
         }
         attach_disk(&process.handle, backing, child.spec.disk_bytes, stream).await
     }

@@ -37,20 +37,17 @@ use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::timeout,
 };
-use tokio_util::task::TaskTracker;
 
 use self::{
-    guest::{Guest, GuestRequest, Introduction, PendingIdentities, identity},
+    guest::{Contact, Guest, GuestRequest, Introduction, PendingIdentities, identity},
     registry::Registry,
     secrets::Secrets,
     status::{Throttle, VmPhase, VmStatus},
     task::{Next, VmTask},
 };
-use crate::{helpers::fence::Fence, storage::lineages::NoUser};
+use crate::{helpers::fence::Fence, storage::lineages::NoUser, tasks::TaskTracker};
 
-pub use self::handle::vm_name;
-
-pub use self::handle::{Gone, VmHandle};
+pub use self::handle::{Gone, VmHandle, vm_name};
 
 /// Capacity of a VM's command queue. The reconciler sends one command at a time; an operation adds a few.
 const COMMANDS: usize = 8;
@@ -228,7 +225,7 @@ impl Vms {
     }
 
     /// Re-registers a VM under `to`, and replaces the VM that was registered there. See
-    /// [`Command::Replace`](command::VmCommand::MakeWay).
+    /// [`Command::Replace`](command::VmCommand::Replace).
     pub fn replace(&self, from: VmId, to: VmId) {
         let mut handles = self.handles();
         if let Some(handle) = handles.remove(&from) {
@@ -245,14 +242,19 @@ impl Vms {
         let secrets = operation.and_then(|operation| self.secrets.get(operation));
         let image = state.images.get(&vm.spec.image);
         let agent = image.map(|image| image.guest_agent);
+
         // A guest with our kernel may have been captured just before its agent started.
         let lacked_agent = match vm.source {
             VmSource::Snapshot(id) if state.boots_from_disk(&vm.spec) => {
-                let content = state.snapshots.get(&id).and_then(|it| it.content.as_ref());
+                let content = state
+                    .snapshots
+                    .get(&id)
+                    .and_then(|snapshot| snapshot.content.as_ref());
                 content.is_some_and(|content| !content.agent)
             }
             _ => false,
         };
+
         let guest = handle.guest();
         guest.expect_agent(agent != Some(GuestAgent::None) && !lacked_agent);
         guest.introduce(Introduction {
@@ -285,9 +287,10 @@ impl Vms {
             let record = VmRecord::load(&self.engine.layout.vm(&vm_name(vm)));
             found.push((vm, record.ok().flatten().and_then(|record| record.user)));
         }
+
         // Register the recorded user ids first, so that none of them is given to another VM.
         found.sort_by_key(|(_, user)| user.is_none());
-        let mut asked = Vec::new();
+        let mut adoptions = Vec::new();
         for (vm, user) in found {
             let mut handles = self.handles();
             let user = match user {
@@ -298,24 +301,10 @@ impl Vms {
             };
             let (_, adopted) = self.start(&mut handles, vm, user, true);
             drop(handles);
-            asked.push(adopted);
+            adoptions.push(adopted);
         }
-        let count = asked.len();
-        let mut answered = 0;
-        let all = async {
-            for adopted in asked {
-                // If the task has ended, there is nothing to take over.
-                let _ended = adopted.await;
-                answered += 1;
-            }
-        };
-        if timeout(ADOPTED_WITHIN, all).await.is_err() {
-            tracing::warn!(
-                vms = count,
-                answered,
-                "not all VMs of the earlier agent answer yet"
-            );
-        }
+
+        wait_for_adoptions(adoptions).await;
         Ok(())
     }
 
@@ -328,24 +317,7 @@ impl Vms {
         user: Option<(u32, u32)>,
         adopt: bool,
     ) -> (VmHandle, oneshot::Receiver<()>) {
-        let phase = if adopt {
-            VmPhase::Unknown
-        } else {
-            VmPhase::Absent
-        };
-        let seen = Arc::new(watch::Sender::new(VmStatus {
-            busy: adopt,
-            has_run: false,
-            held: false,
-            disk_full: false,
-            paging: Default::default(),
-            boots_again: None,
-            exits: ExitHistory::default(),
-            runs_on: None,
-            has_group_card: false,
-            bypasses_proxy: false,
-            phase,
-        }));
+        let seen = Arc::new(watch::Sender::new(first_status(adopt)));
         let process = Arc::new(watch::Sender::new(None));
         let (commands, receiver) = mpsc::channel(COMMANDS);
         let console = Wire::default();
@@ -368,12 +340,12 @@ impl Vms {
         let engine = Arc::clone(&self.engine);
         let fence = Arc::clone(&self.fence);
         let mut task = VmTask::new(engine, vm_name(vm), seen, process, console, guest, fence);
+
         let (adopted, done) = oneshot::channel();
         let vms = Arc::clone(self);
-        let mut watcher = handle.seen.subscribe();
-        let mut contact = handle.guest.watch();
-        let changed = Arc::clone(&self.changed);
-        let life = async move {
+        let status = handle.seen.subscribe();
+        let contact = handle.guest.watch();
+        let supervisor = async move {
             let work = async {
                 let next = if adopt {
                     Box::pin(task.adopt()).await
@@ -386,27 +358,35 @@ impl Vms {
                     task.run(receiver).await;
                 }
             };
-            let forward_changes = async {
-                loop {
-                    tokio::select! {
-                        seen = watcher.changed() => if seen.is_err() { return },
-                        heard = contact.changed() => if heard.is_err() { return },
-                    }
-                    let mut handles = vms.handles();
-                    handles.mark_active(*id.lock());
-                    changed.notify_one();
-                }
-            };
             tokio::select! {
                 () = work => {}
-                () = forward_changes => {}
+                () = vms.forward_changes(&id, status, contact) => {}
             }
+
             speaking.abort();
             vms.unregister(&id);
             vms.changed.notify_one();
         };
-        self.tasks.spawn_on(life, &self.threads);
+        self.tasks.spawn_on(supervisor, &self.threads);
         (handle, done)
+    }
+
+    /// Wakes the reconciler whenever a VM's status, or the contact with its guest, changes.
+    async fn forward_changes(
+        &self,
+        id: &Mutex<VmId>,
+        mut status: watch::Receiver<VmStatus>,
+        mut contact: watch::Receiver<Contact>,
+    ) {
+        loop {
+            tokio::select! {
+                changed = status.changed() => if changed.is_err() { return },
+                changed = contact.changed() => if changed.is_err() { return },
+            }
+            let mut handles = self.handles();
+            handles.mark_active(*id.lock());
+            self.changed.notify_one();
+        }
     }
 
     /// Removes the VM whose handles share `id`, unless another VM has replaced it.
@@ -426,5 +406,47 @@ impl Vms {
         *self.handles() = Registry::default();
         self.tasks.close();
         self.tasks.wait().await;
+    }
+}
+
+/// The status of a VM before its task has done anything.
+fn first_status(is_adopted: bool) -> VmStatus {
+    VmStatus {
+        busy: is_adopted,
+        has_run: false,
+        held: false,
+        disk_full: false,
+        paging: Default::default(),
+        boots_again: None,
+        exits: ExitHistory::default(),
+        runs_on: None,
+        has_group_card: false,
+        bypasses_proxy: false,
+        phase: if is_adopted {
+            VmPhase::Unknown
+        } else {
+            VmPhase::Absent
+        },
+    }
+}
+
+/// Waits until the tasks have taken over their processes, but at most [`ADOPTED_WITHIN`].
+async fn wait_for_adoptions(adoptions: Vec<oneshot::Receiver<()>>) {
+    let count = adoptions.len();
+    let mut answered = 0;
+    let all = async {
+        for adopted in adoptions {
+            // If the task has ended, there is nothing to take over.
+            let _ended = adopted.await;
+            answered += 1;
+        }
+    };
+
+    if timeout(ADOPTED_WITHIN, all).await.is_err() {
+        tracing::warn!(
+            vms = count,
+            answered,
+            "not all VMs of the earlier agent answer yet"
+        );
     }
 }

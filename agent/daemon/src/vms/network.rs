@@ -4,10 +4,13 @@ use std::{sync::Arc, time::Duration};
 
 use domain::{InGroup, State, VmId};
 use tokio::{sync::Notify, time::sleep};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{VmHandle, Vms, command::VmCommand, errors::OperationError, guest::identity::number};
-use crate::helpers::switch::{Member, Switch};
+use crate::{
+    helpers::switch::{Member, Switch},
+    tasks::TaskTracker,
+};
 
 /// Pause after a failed attempt.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -70,20 +70,19 @@ pub fn take(message: BTreeMap<String, Bytes>) -> Result<Option<Arc<ForkSecrets>>
             "must be at most {MAX_TOGETHER} bytes together, and are {bytes}"
         ));
     }
-    let secret = |value: Bytes| Secret(Zeroizing::new(value.to_vec()));
-    let given: ForkSecrets = message
+
+    let secrets: ForkSecrets = message
         .into_iter()
-        .map(|(key, value)| (key, secret(value)))
+        .map(|(key, value)| (key, Secret(Zeroizing::new(value.to_vec()))))
         .collect();
-    Ok((!given.is_empty()).then(|| Arc::new(given)))
+    Ok((!secrets.is_empty()).then(|| Arc::new(secrets)))
 }
 
 /// Converts secrets for a message to another node.
-pub fn message(given: &ForkSecrets) -> BTreeMap<String, Bytes> {
-    let value = |secret: &Secret| Bytes::from_owner(secret.0.clone());
-    given
+pub fn message(secrets: &ForkSecrets) -> BTreeMap<String, Bytes> {
+    secrets
         .iter()
-        .map(|(key, secret)| (key.clone(), value(secret)))
+        .map(|(key, secret)| (key.clone(), Bytes::from_owner(secret.0.clone())))
         .collect()
 }
 
@@ -96,7 +95,7 @@ pub struct Secrets {
 }
 
 struct StoredSecrets {
-    given: Arc<ForkSecrets>,
+    secrets: Arc<ForkSecrets>,
     until: Instant,
 }
 
@@ -111,13 +110,13 @@ impl fmt::Debug for Secrets {
 impl Secrets {
     /// Keeps an operation's secrets for ten minutes. A repeated call extends the time but keeps the first values, so
     /// that all children get the same secrets.
-    pub fn put(&self, operation: OperationId, given: Arc<ForkSecrets>) {
+    pub fn put(&self, operation: OperationId, secrets: Arc<ForkSecrets>) {
         let until = Instant::now() + KEPT;
         self.held
             .lock()
             .entry(operation)
             .and_modify(|held| held.until = until)
-            .or_insert(StoredSecrets { given, until });
+            .or_insert(StoredSecrets { secrets, until });
         self.more.notify_one();
     }
 
@@ -125,7 +124,7 @@ impl Secrets {
     pub fn get(&self, operation: OperationId) -> Option<Arc<ForkSecrets>> {
         let held = self.held.lock();
         let found = held.get(&operation)?;
-        (found.until > Instant::now()).then(|| Arc::clone(&found.given))
+        (found.until > Instant::now()).then(|| Arc::clone(&found.secrets))
     }
 
     /// Deletes secrets when they expire. Never returns.

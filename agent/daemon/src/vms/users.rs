@@ -103,6 +103,7 @@ impl FileUsers for Vms {
             let group = Some(Arc::clone(group));
             return Ok(Reserved { group });
         }
+
         let mut of_files = files
             .filter_map(|file| Some(std::fs::metadata(file).ok()?.gid()))
             .filter(|group| numbers.contains(group));
@@ -116,6 +117,7 @@ impl FileUsers for Vms {
                 free.ok_or(NoUser::AllTaken)?
             }
         };
+
         let group = Arc::new(group);
         let mut reserved = self.reserved.lock();
         // Drop unused reservations: the lineage's files, if there are any, now keep the id in use.

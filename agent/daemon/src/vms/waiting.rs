@@ -74,15 +74,20 @@ impl WaitingProcesses {
     pub fn take(&self, kind: &ProcessProfile) -> Option<WaitingProcess> {
         *self.last.lock() = Some((kind.clone(), Instant::now()));
         let mut waiting = self.waiting.lock();
-        let fits = |blank: &WaitingProcess| blank.kind == *kind && blank.handle.pid() != 0;
-        let found = waiting.iter().position(fits)?;
+        let found = waiting
+            .iter()
+            .position(|process| process.kind == *kind && process.handle.pid() != 0)?;
         Some(waiting.swap_remove(found))
     }
 
     /// Ensures that a process of this kind is waiting, for a child that will soon be created here.
     pub async fn expect(&self, kind: ProcessProfile) {
         *self.last.lock() = Some((kind.clone(), Instant::now()));
-        let waits = self.waiting.lock().iter().any(|blank| blank.kind == kind);
+        let waits = self
+            .waiting
+            .lock()
+            .iter()
+            .any(|process| process.kind == kind);
         if self.count > 0
             && !waits
             && let Err(problem) = self.make(kind, StartPriority::Awaited).await
@@ -96,7 +101,7 @@ impl WaitingProcesses {
     }
 
     /// The kind of process to keep: the one needed recently, or else the kind of the newest active VM on this node.
-    fn wanted(&self, state: &State) -> Option<ProcessProfile> {
+    fn needed_kind(&self, state: &State) -> Option<ProcessProfile> {
         let last = self.last.lock().clone();
         if let Some((kind, at)) = last
             && at.elapsed() < RECENT
@@ -119,20 +124,22 @@ impl WaitingProcesses {
         state: &State,
         room: bool,
     ) -> (Vec<WaitingProcess>, Option<ProcessProfile>) {
-        let wanted = self.wanted(state).filter(|_| room && self.count > 0);
+        let needed_kind = self.needed_kind(state).filter(|_| room && self.count > 0);
         let mut waiting = self.waiting.lock();
-        let leaves = |blank: &mut WaitingProcess| {
-            blank.handle.pid() == 0 || wanted.as_ref().is_none_or(|kind| blank.kind != *kind)
-        };
-        let leaving: Vec<WaitingProcess> = waiting.extract_if(.., leaves).collect();
-        if leaving.iter().any(|blank| blank.handle.pid() == 0) {
+        let leaving: Vec<WaitingProcess> = waiting
+            .extract_if(.., |process| {
+                process.handle.pid() == 0 || needed_kind.as_ref() != Some(&process.kind)
+            })
+            .collect();
+        if leaving.iter().any(|process| process.handle.pid() == 0) {
             self.note_failure();
         }
+
         let rests = self
             .failed
             .lock()
             .is_some_and(|at| at.elapsed() < AFTER_FAILURE);
-        let missing = wanted.filter(|_| !rests && waiting.len() < self.count);
+        let missing = needed_kind.filter(|_| !rests && waiting.len() < self.count);
         (leaving, missing)
     }
 
@@ -156,6 +163,7 @@ impl WaitingProcesses {
             .fetch_image_disk(kind.image)
             .await
             .inspect_err(|_| self.note_failure())?;
+
         let id = VmId(Ulid::new().0);
         let handle = self.vms.get_or_create(id, kind.lineage)?;
         let launch = Launch {
@@ -168,6 +176,7 @@ impl WaitingProcesses {
                 done,
             })
             .await?;
+
         if started.is_err() {
             self.note_failure();
             handle.destroy().await;

@@ -54,8 +54,8 @@ pub async fn detach(state: &State, vm: &Vm, handle: &VmHandle) -> Result<(), Dev
     Ok(handle.ask(|done| VmCommand::Unplug { done }).await??)
 }
 
-/// Plugs the devices of a running VM in, and lets its guest run its hooks. Does nothing while an operation other than `own`
-/// needs them unplugged. A failure becomes a warning of the VM, which is also returned.
+/// Plugs the devices of a running VM in, and lets its guest run its hooks. Does nothing while an operation other than
+/// `own` needs them unplugged. A failure becomes a warning of the VM, which is also returned.
 pub async fn attach(
     cluster: &Cluster,
     vms: &Vms,
@@ -64,8 +64,10 @@ pub async fn attach(
 ) -> Option<String> {
     let handle = vms.get(id)?;
     let mut notified = handle.attached.notified.lock().await;
+
     // Read under the lock, so that the state has the operation of an earlier `detach`.
-    let (state, here) = (cluster.state(), cluster.here());
+    let state = cluster.state();
+    let here = cluster.here();
     let vm = state
         .vms
         .get(&id)
@@ -77,6 +79,7 @@ pub async fn attach(
     {
         return None;
     }
+
     let result = match handle
         .ask(|done| VmCommand::Plug { devices, done })
         .await
@@ -89,6 +92,7 @@ pub async fn attach(
     *notified = handle
         .process()
         .filter(|_| matches!(result, Ok(()) | Err(DeviceError::Guest(_))));
+
     let warning = result
         .err()
         .map(|error| format!("devices: {}", chain(&error)));
@@ -109,12 +113,14 @@ async fn tell(state: &State, vm: &Vm, handle: &VmHandle, detach: bool) -> Result
     if agent != Some(GuestAgent::ForkyPig) || handle.guest().is_absent() {
         return Ok(());
     }
+
     let ports = (0..vm.spec.attachments.devices.wanted.len())
         .map(port_address)
         .collect();
     let Answer { error } = ask(handle.guest(), What::Devices(Devices { ports, detach })).await?;
-    match error.is_empty() {
-        true => Ok(()),
-        false => Err(DeviceError::Guest(shown(&error, MAX_PROBLEM))),
+    if error.is_empty() {
+        Ok(())
+    } else {
+        Err(DeviceError::Guest(shown(&error, MAX_PROBLEM)))
     }
 }

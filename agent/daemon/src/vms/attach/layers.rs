@@ -103,6 +103,7 @@ pub(super) async fn apply_and_report(
     layers: &Layers,
 ) -> Result<(), LayerError> {
     set_layer_disk(cluster, storage, handle, layers).await?;
+
     let Mounted { error, mut used } = match mount(handle, (vm, boot), layers).await {
         Err(error @ LayerError::GuestUnreachable(GuestUnreachable::Broken(Broken::Lost(_)))) => {
             return Err(error);
@@ -115,6 +116,7 @@ pub(super) async fn apply_and_report(
         }
         answered => answered?,
     };
+
     used.truncate(SLOTS as usize);
     let problem = shown(&error, MAX_PROBLEM);
     let mut after = Layers {
@@ -123,6 +125,7 @@ pub(super) async fn apply_and_report(
         ..layers.clone()
     };
     after.free_slots(&used);
+
     if after != *layers {
         // Closes the files of replaced layers, so that deleting them frees their space.
         set_layer_disk(cluster, storage, handle, &after).await?;

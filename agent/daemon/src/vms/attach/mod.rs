@@ -1,7 +1,7 @@
 //! Gives running VMs the layers and devices that the replicated state names.
 //!
-//! Operations do this for their VMs before they answer. [`Attacher`] does it in all other cases, also after a killed agent.
-//! Every step can be repeated.
+//! Operations do this for their VMs before they answer. [`Attacher`] does it in all other cases, also after a killed
+//! agent. Every step can be repeated.
 
 pub mod devices;
 mod guest;
@@ -12,10 +12,10 @@ use std::{sync::Arc, time::Duration};
 use client::failure::chain;
 use domain::{HostDevice, Layers, OperationId, State, Vm, VmId};
 use tokio::time::Instant;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{VmHandle, Vms, status::VmPhase};
-use crate::{cluster::Cluster, storage::Storage};
+use crate::{cluster::Cluster, storage::Storage, tasks::TaskTracker};
 
 /// Time until a VM is checked again although the state has not changed. Doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
@@ -75,7 +75,8 @@ impl Attacher {
                 && let Some(handle) = self.vms.get(vm.id).filter(|handle| runs(handle, vm.boot))
                 && let Ok(turn) = Arc::clone(&handle.attached.tending).try_lock_owned()
             {
-                let (context, id) = (self.clone(), vm.id);
+                let context = self.clone();
+                let id = vm.id;
                 self.tasks.spawn(async move {
                     let _turn = turn;
                     tokio::select! {
@@ -88,17 +89,19 @@ impl Attacher {
         }
     }
 
+    /// What there is to do for a VM, if it runs on this node.
+    fn work(&self, state: &State, id: VmId, handle: &VmHandle) -> Option<Work> {
+        let vm = state
+            .vms
+            .get(&id)
+            .filter(|vm| vm.node == self.cluster.here())?;
+        Work::of(state, vm).filter(|work| runs(handle, work.boot))
+    }
+
     /// Works until nothing is left to do, or the VM no longer runs.
     async fn follow(&self, id: VmId, handle: &VmHandle) {
-        let work_in = |state: &State| {
-            let vm = state
-                .vms
-                .get(&id)
-                .filter(|vm| vm.node == self.cluster.here())?;
-            Work::of(state, vm).filter(|work| runs(handle, work.boot))
-        };
         let mut pause = FIRST_PAUSE;
-        while let Some(work) = work_in(&self.cluster.state()) {
+        while let Some(work) = self.work(&self.cluster.state(), id, handle) {
             if let Some(layers) = &work.layers
                 && let Err(error) = layers::apply_and_report(
                     &self.cluster,
@@ -112,13 +115,11 @@ impl Attacher {
                 tracing::warn!(vm = %id, error = %chain(&error), "cannot change the layers of a VM; trying again");
             }
             devices::attach(&self.cluster, &self.vms, id, None).await;
-            let has_changed =
-                |state: &Arc<State>| (work_in(state).as_ref() != Some(&work)).then_some(());
-            pause = match self
-                .cluster
-                .wait_for(Instant::now() + pause, has_changed)
-                .await
-            {
+
+            let changed = self.cluster.wait_for(Instant::now() + pause, |state| {
+                (self.work(state, id, handle).as_ref() != Some(&work)).then_some(())
+            });
+            pause = match changed.await {
                 Some(()) => FIRST_PAUSE,
                 None => MAX_PAUSE.min(pause * 2),
             };

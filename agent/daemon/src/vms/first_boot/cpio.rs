@@ -5,7 +5,8 @@ pub fn archive(programs: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = Vec::new();
     for (name, content) in programs.iter().chain(&[("TRAILER!!!", &[][..])]) {
         // Inode, mode, owner, group, links, time, size, four device numbers, length of the name, checksum.
-        let (size, name_size) = (content.len(), name.len() + 1);
+        let size = content.len();
+        let name_size = name.len() + 1;
         let fields = [0, 0o100_755, 0, 0, 1, 0, size, 0, 0, 0, 0, name_size, 0];
         let fields = fields.map(|field| format!("{field:08x}")).concat();
         for part in [format!("070701{fields}{name}\0").as_bytes(), content] {

@@ -43,15 +43,15 @@ pub fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     put(&mut image, FOLDER, 0, &records);
 
     let root = record(b"\0", FOLDER, SECTOR, IS_FOLDER);
-    let path = |number: [u8; 4], one: [u8; 2]| [&[1, 0], &number[..], &one[..], &[0, 0]].concat();
+
     let folder = FOLDER as u32;
-    let little = path(folder.to_le_bytes(), 1u16.to_le_bytes());
+    let little = path_table(folder.to_le_bytes(), 1u16.to_le_bytes());
     put(&mut image, PATHS, 0, &little);
     put(
         &mut image,
         PATHS + 1,
         0,
-        &path(folder.to_be_bytes(), 1u16.to_be_bytes()),
+        &path_table(folder.to_be_bytes(), 1u16.to_be_bytes()),
     );
 
     let sectors = image.len() / SECTOR;
@@ -82,6 +82,11 @@ pub fn image(label: &str, files: &[(&str, &[u8])]) -> Vec<u8> {
     put(&mut image, descriptor, 881, &[1]);
     put(&mut image, descriptor + 1, 0, b"\xffCD001\x01");
     image
+}
+
+/// Returns a path table that has only the root folder. Both numbers are in the table's byte order.
+fn path_table(sector: [u8; 4], parent: [u8; 2]) -> Vec<u8> {
+    [&[1, 0], &sector[..], &parent[..], &[0, 0]].concat()
 }
 
 fn put(image: &mut [u8], sector: usize, place: usize, bytes: &[u8]) {

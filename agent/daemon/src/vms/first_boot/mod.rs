@@ -1,7 +1,7 @@
 //! The disk that a guest reads when it boots for the first time.
 //!
-//! It contains the settings for cloud-init (its data source "NoCloud") and Forky Pig's agent, with a script that installs
-//! the agent. It is attached until the guest runs, so forks and snapshots do not have it.
+//! It contains the settings for cloud-init (its data source "NoCloud") and Forky Pig's agent, with a script that
+//! installs the agent. It is attached until the guest runs, so forks and snapshots do not have it.
 //!
 //! A disk without cloud-init gets the agent before that boot, from the [`installer`].
 
@@ -69,8 +69,8 @@ fn text(value: &Value) -> Vec<u8> {
 
 /// The network configuration, in cloud-init's version 2.
 ///
-/// Only netplan can match the card by a pattern. For its other renderers, cloud-init finds the card's name by its hardware
-/// address, which [`UNPIN`] removes later. Older versions take the entry's name instead.
+/// Only netplan can match the card by a pattern. For its other renderers, cloud-init finds the card's name by its
+/// hardware address, which [`UNPIN`] removes later. Older versions take the entry's name instead.
 fn network(vm: &Vm) -> Value {
     let card = json!({
         "match": {"name": "e*", "macaddress": mac(vm)},

@@ -106,11 +106,16 @@ impl Clock {
         link.note(&Note {
             what: Some(note::What::AskClock(ask)),
         });
+
         let mut answer = self.answer.subscribe();
         let answered = answer.wait_for(|answer| answer.ask == ask);
-        let Ok(Ok(clock)) = timeout(TIMEOUT, answered).await.map(|it| it.map(|it| *it)) else {
+        let Ok(Ok(clock)) = timeout(TIMEOUT, answered)
+            .await
+            .map(|answer| answer.map(|clock| *clock))
+        else {
             return false;
         };
+
         known.narrow(clock.ns, before, now_ns());
         if known.is_right() {
             return true;
@@ -143,15 +148,17 @@ impl Default for Bounds {
 impl Bounds {
     /// Narrows the bounds: the clock showed `shown` at some moment between the host's times `before` and `after`.
     pub(super) fn narrow(&mut self, shown: u64, before: u64, after: u64) {
-        let (least, most) = (difference(shown, after), difference(shown, before));
+        let least = difference(shown, after);
+        let most = difference(shown, before);
         let both = Self {
             least: self.least.max(least),
             most: self.most.min(most),
         };
         // If the bounds exclude each other, one of the clocks was set in the meantime: only the new bounds count.
-        *self = match both.least <= both.most {
-            true => both,
-            false => Self { least, most },
+        *self = if both.least <= both.most {
+            both
+        } else {
+            Self { least, most }
         };
     }
 

@@ -39,6 +39,7 @@ pub fn identity(
         VmSource::Snapshot(_) => Origin::Reset,
         VmSource::Image => Origin::Boot,
     };
+
     Identity {
         incarnation: incarnation(vm.id, boot),
         origin: origin.into(),
@@ -54,12 +55,7 @@ pub fn identity(
         index: vm.place.map_or(0, |place| place.index),
         count: vm.place.map_or(0, |place| place.count),
         settings: vm.settings.clone(),
-        secrets: secrets.map_or_else(BTreeMap::new, |given| {
-            let secret = |(key, secret): (&String, &crate::vms::secrets::Secret)| {
-                (key.clone(), secret.bytes().to_vec())
-            };
-            given.iter().map(secret).collect()
-        }),
+        secrets: secrets.map_or_else(BTreeMap::new, secret_values),
         // After a reset, the guest still has the secrets that it got as a fork.
         secrets_lost: vm.has_secrets && secrets.is_none() && origin == Origin::Fork,
         network: (vm.spec.network != model::Network::None).then(|| Network {
@@ -72,6 +68,13 @@ pub fn identity(
         container: container_settings(vm),
         egress_authority: egress_authority(state, vm).unwrap_or_default(),
     }
+}
+
+fn secret_values(secrets: &ForkSecrets) -> BTreeMap<String, Vec<u8>> {
+    secrets
+        .iter()
+        .map(|(key, secret)| (key.clone(), secret.bytes().to_vec()))
+        .collect()
 }
 
 /// The certificate that a VM's guest must trust, if the VM has header rules.
@@ -95,21 +98,26 @@ fn container_settings(vm: &Vm) -> Option<ContainerSettings> {
 
 /// Describes layers to a guest.
 pub fn mounts(layers: &Layers) -> Vec<Mount> {
-    let describe = |(path, mount): (&String, &model::Mount)| {
-        let ids = mount.layers.iter().map(|layer| layer.0.to_be_bytes());
-        let hash = ids.fold(Sha256::new().chain_update(path), Sha256::chain_update);
-        Mount {
-            path: path.clone(),
-            slots: mount
-                .layers
-                .iter()
-                .filter_map(|layer| layers.slot_of(*layer))
-                .collect(),
-            key: crate::storage::blobs::hex(&hash.finalize()[..8]),
-            is_read_only: mount.is_read_only,
-        }
-    };
-    layers.mounts.iter().map(describe).collect()
+    layers
+        .mounts
+        .iter()
+        .map(|(path, mount)| describe_mount(layers, path, mount))
+        .collect()
+}
+
+fn describe_mount(layers: &Layers, path: &str, mount: &model::Mount) -> Mount {
+    let ids = mount.layers.iter().map(|layer| layer.0.to_be_bytes());
+    let hash = ids.fold(Sha256::new().chain_update(path), Sha256::chain_update);
+    Mount {
+        path: path.to_owned(),
+        slots: mount
+            .layers
+            .iter()
+            .filter_map(|layer| layers.slot_of(*layer))
+            .collect(),
+        key: crate::storage::blobs::hex(&hash.finalize()[..8]),
+        is_read_only: mount.is_read_only,
+    }
 }
 
 /// The settings of a VM's first boot, if this is it.
@@ -122,13 +130,14 @@ pub fn first_boot(vm: &Vm) -> Option<FirstBoot> {
         password: first.password.clone(),
         user_data: first.user_data.clone(),
     };
-    Some(match whole.encoded_len() <= MOST {
-        true => whole,
-        // Only cloud-init can get so much. A guest without it reports a failed step.
-        false => FirstBoot {
-            user_data: "too long".to_owned(),
-            ..FirstBoot::default()
-        },
+    if whole.encoded_len() <= MOST {
+        return Some(whole);
+    }
+
+    // Only cloud-init can get so much. A guest without it reports a failed step.
+    Some(FirstBoot {
+        user_data: "too long".to_owned(),
+        ..FirstBoot::default()
     })
 }
 
@@ -139,11 +148,13 @@ fn asked_for(state: &State, vm: &Vm) -> String {
         return String::new();
     };
     let prefix = request_prefix(parent.vm);
-    let made_it = |record: &model::RequestRecord| matches!(record.outcome, Ok(Response::Operation(made)) if made == operation);
+
     let found = state
         .requests
         .beginning_with(&vm.ownership.owner, &prefix)
-        .find(|(_, record)| made_it(record));
+        .find(
+            |(_, record)| matches!(record.outcome, Ok(Response::Operation(id)) if id == operation),
+        );
     found.map_or_else(String::new, |(rest, _)| rest.to_owned())
 }
 

@@ -25,29 +25,32 @@ pub async fn inspect(guest: &Guest, is_paused: bool) -> Option<GuestInfo> {
             ..GuestInfo::default()
         });
     }
+
     let session = guest.session().ok()?;
-    let looks = match is_paused {
-        true => None,
-        false => timeout(TIMEOUT, ask(guest)).await.ok().flatten(),
+    let report = if is_paused {
+        None
+    } else {
+        timeout(TIMEOUT, ask(guest)).await.ok().flatten()
     };
-    let looks = looks.unwrap_or_default();
+    let report = report.unwrap_or_default();
+
     let welcome = &session.welcome;
     Some(GuestInfo {
         agent: GuestAgent::Forkypig.into(),
         agent_version: shown(&welcome.agent_version, LONGEST),
         os: shown(&welcome.os, LONGEST),
         kernel: shown(&welcome.kernel, LONGEST),
-        hostname: shown(&looks.hostname, LONGEST),
-        addresses: looks
+        hostname: shown(&report.hostname, LONGEST),
+        addresses: report
             .addresses
             .iter()
             .take(MAX_ADDRESSES)
             .map(|address| shown(address, LONGEST))
             .collect(),
-        memory_bytes: looks.memory_total,
-        available_bytes: looks.memory_available,
-        oom_kills: looks.oom_kills,
-        oom_victims: looks
+        memory_bytes: report.memory_total,
+        available_bytes: report.memory_available,
+        oom_kills: report.oom_kills,
+        oom_victims: report
             .oom_victims
             .iter()
             .take(OOM_VICTIMS)

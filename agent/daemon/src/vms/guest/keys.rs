@@ -25,13 +25,16 @@ pub fn new_host_keys() -> Result<HostKeys, KeysError> {
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed[..]).map_err(|_| KeysError)?;
     let point = pair.public_key().as_ref();
     let public = strings(&[ALGORITHM.as_bytes(), point]);
+
     // Two equal numbers, by which a reader checks the passphrase. There is none.
     let mut private = Zeroizing::new(vec![0; 8]);
     private.extend(&public);
     private.extend(strings(&[&[&seed[..], point].concat(), COMMENT.as_bytes()]));
     let padding = private.len().next_multiple_of(8) - private.len();
     private.extend((1..).take(padding));
-    let (no_cipher, one_key) = (strings(&[b"none", b"none", b""]), 1_u32.to_be_bytes());
+
+    let no_cipher = strings(&[b"none", b"none", b""]);
+    let one_key = 1_u32.to_be_bytes();
     let file = STANDARD.encode(
         [
             b"openssh-key-v1\0",
@@ -41,6 +44,7 @@ pub fn new_host_keys() -> Result<HostKeys, KeysError> {
         ]
         .concat(),
     );
+
     let lines: Vec<_> = file
         .as_bytes()
         .chunks(70)
@@ -58,8 +62,9 @@ pub fn new_host_keys() -> Result<HostKeys, KeysError> {
 
 /// Encodes SSH strings: each has its length before it.
 fn strings(all: &[&[u8]]) -> Vec<u8> {
-    let with_length = |string: &&[u8]| [&(string.len() as u32).to_be_bytes(), *string].concat();
-    all.iter().flat_map(with_length).collect()
+    all.iter()
+        .flat_map(|string| [&(string.len() as u32).to_be_bytes(), *string].concat())
+        .collect()
 }
 
 #[cfg(test)]

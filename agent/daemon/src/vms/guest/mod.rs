@@ -25,7 +25,7 @@ use ::qemu::port::{Connection, Line, line};
 use guest::channel::{
     link::{Link, Stream},
     message::{
-        Answer, Failed, FirstBoot, Forward, Identity, Mounts, Note, Request, Welcome, note, request,
+        Answer, FirstBoot, Forward, Identity, Mounts, Note, Request, Welcome, note, request,
     },
     mux::Broken,
 };
@@ -69,12 +69,11 @@ impl Session {
     /// The steps that failed while the guest applied its identity, by name, with the reason. The text comes from the
     /// guest, so it is shortened and cleaned.
     pub fn failed_steps(&self) -> Vec<String> {
-        let one = |failed: &Failed| shown(&format!("{}: {}", failed.step, failed.reason), MAX_STEP);
         self.welcome
             .failed
             .iter()
             .take(MAX_STEPS)
-            .map(one)
+            .map(|failed| shown(&format!("{}: {}", failed.step, failed.reason), MAX_STEP))
             .collect()
     }
 }
@@ -97,6 +96,21 @@ pub enum Contact {
     Qemu(Arc<Qemu>),
     /// The agent violates the protocol, for this reason.
     Unsound(String),
+}
+
+impl Contact {
+    /// If the agent answers as `incarnation`, returns since when, and the steps that failed.
+    fn answer_as(&self, incarnation: &str) -> Option<(Instant, Vec<String>)> {
+        match self {
+            Self::Speaking(session) if session.welcome.incarnation == incarnation => {
+                Some((session.since, session.failed_steps()))
+            }
+            Self::Qemu(qemu) if qemu.incarnation == incarnation => {
+                Some((qemu.since, qemu.failed.clone()))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// The agent of one VM's guest.
@@ -250,18 +264,9 @@ impl Guest {
         deadline: Instant,
     ) -> Option<(Instant, Vec<String>)> {
         let mut contact = self.contact.subscribe();
-        let is_it = |contact: &Contact| match contact {
-            Contact::Speaking(session) if session.welcome.incarnation == incarnation => {
-                Some((session.since, session.failed_steps()))
-            }
-            Contact::Qemu(qemu) if qemu.incarnation == incarnation => {
-                Some((qemu.since, qemu.failed.clone()))
-            }
-            _ => None,
-        };
-        let identity_applied = contact.wait_for(|contact| is_it(contact).is_some());
+        let identity_applied = contact.wait_for(|contact| contact.answer_as(incarnation).is_some());
         match timeout_at(deadline, identity_applied).await {
-            Ok(Ok(contact)) => is_it(&contact),
+            Ok(Ok(contact)) => contact.answer_as(incarnation),
             Ok(Err(_)) | Err(_) => None,
         }
     }

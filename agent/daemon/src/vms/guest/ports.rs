@@ -20,10 +20,13 @@ use tokio::{
     net::{TcpListener, TcpStream},
     sync::Semaphore,
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{Guest, connect};
-use crate::vms::{Vms, status::VmPhase, vm_name};
+use crate::{
+    tasks::TaskTracker,
+    vms::{Vms, status::VmPhase, vm_name},
+};
 
 /// File in a VM's folder in which agents that write version 1 of the state's records keep the node's ports.
 const FILE: &str = "ports.json";
@@ -68,12 +71,13 @@ impl Ports {
     pub fn of(&self, vm: VmId) -> Vec<PublishedPort> {
         let open = self.open.lock();
         let ports = open.get(&vm).into_iter().flat_map(|open| &open.ports);
-        let one = |(guest, address): (&u16, &SocketAddr)| PublishedPort {
-            guest_port: (*guest).into(),
-            address: address.ip().to_string(),
-            port: address.port().into(),
-        };
-        ports.map(one).collect()
+        ports
+            .map(|(guest, address)| PublishedPort {
+                guest_port: (*guest).into(),
+                address: address.ip().to_string(),
+                port: address.port().into(),
+            })
+            .collect()
     }
 
     /// The problems with a VM's published ports.
@@ -86,17 +90,17 @@ impl Ports {
     /// Returns a VM whose node ports differ from the replicated state, with its guest ports and node ports.
     pub fn unreported(&self, state: &State) -> Option<(VmId, BTreeMap<u16, u16>)> {
         self.open.lock().iter().find_map(|(vm, open)| {
-            let known = state.vms.get(vm).map(|vm| &vm.ports);
-            let is_new = |guest: &u16, port: u16| {
-                let known = known.and_then(|known| known.get(guest));
-                known.is_none_or(|known| !known.chosen && known.port != port)
-            };
+            let known = &state.vms.get(vm)?.ports;
             let ports = open.ports.iter();
             let new: BTreeMap<u16, u16> = ports
                 .map(|(guest, address)| (*guest, address.port()))
-                .filter(|(guest, port)| is_new(guest, *port))
+                .filter(|(guest, port)| {
+                    known
+                        .get(guest)
+                        .is_none_or(|known| !known.chosen && known.port != *port)
+                })
                 .collect();
-            (!new.is_empty() && state.vms.contains_key(vm)).then_some((*vm, new))
+            (!new.is_empty()).then_some((*vm, new))
         })
     }
 
@@ -111,6 +115,7 @@ impl Ports {
             }
             stays
         });
+
         for (id, handle) in vms.active() {
             let Some(vm) = state.vms.get(&id) else {
                 continue;
@@ -125,6 +130,7 @@ impl Ports {
             if vm.spec.publish.is_empty() || process == 0 || !runs {
                 continue;
             }
+
             let opened = open.entry(id).or_insert_with(|| Open {
                 process,
                 ports: BTreeMap::new(),
@@ -150,12 +156,14 @@ impl Ports {
         open.problems.clear();
         let known = state.vms.get(&vm).map(|vm| &vm.ports);
         let mut before = None;
+
         for port in publish {
             if open.ports.contains_key(port) {
                 continue;
             }
+
             let node_port = known.and_then(|known| known.get(port)).copied();
-            let wanted = node_port.unwrap_or_else(|| {
+            let preferred = node_port.unwrap_or_else(|| {
                 let file = self.layout.vm(&vm_name(vm)).path().join(FILE);
                 let before = before.get_or_insert_with(|| chosen(&file));
                 NodePort {
@@ -163,18 +171,19 @@ impl Ports {
                     chosen: false,
                 }
             });
-            let must_be_it =
-                wanted.chosen || (wanted.port != 0 && open.since.elapsed() < FREED_WITHIN);
-            match self.listen(guest, *port, wanted.port, must_be_it, &open.end) {
+
+            let is_required =
+                preferred.chosen || (preferred.port != 0 && open.since.elapsed() < FREED_WITHIN);
+            match self.listen(guest, *port, preferred.port, is_required, &open.end) {
                 Ok(address) => {
                     open.ports.insert(*port, address);
                 }
-                Err(error) if error.kind() == io::ErrorKind::AddrInUse && !wanted.chosen => {}
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse && !preferred.chosen => {}
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     open.problems.push(format!(
                         "port {port} is not published: port {} of the node is in use by another program; end it, or \
                          move the VM",
-                        wanted.port
+                        preferred.port
                     ));
                 }
                 Err(error) => {
@@ -185,18 +194,18 @@ impl Ports {
         }
     }
 
-    /// Listens on the node's port `wanted`, or on any port if `wanted` is 0. If the port is in use, takes another one,
-    /// unless `must_be_it` is set.
+    /// Listens on the node's port `preferred`, or on any port if `preferred` is 0. If the port is in use, takes another
+    /// one, unless `is_required` is set.
     fn listen(
         &self,
         guest: &Guest,
         port: u16,
-        wanted: u16,
-        must_be_it: bool,
+        preferred: u16,
+        is_required: bool,
         end: &CancellationToken,
     ) -> io::Result<SocketAddr> {
-        let listener = match std::net::TcpListener::bind((self.address, wanted)) {
-            Err(error) if !must_be_it && error.kind() == io::ErrorKind::AddrInUse => {
+        let listener = match std::net::TcpListener::bind((self.address, preferred)) {
+            Err(error) if !is_required && error.kind() == io::ErrorKind::AddrInUse => {
                 std::net::TcpListener::bind((self.address, 0))?
             }
             other => other?,
@@ -204,7 +213,10 @@ impl Ports {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
         let address = listener.local_addr()?;
-        let (guest, end, tasks) = (guest.clone(), end.clone(), self.tasks.clone());
+
+        let guest = guest.clone();
+        let end = end.clone();
+        let tasks = self.tasks.clone();
         self.tasks.spawn(async move {
             tokio::select! {
                 () = end.cancelled() => {}
@@ -250,7 +262,9 @@ async fn accept(
                 continue;
             }
         };
-        let (guest, end) = (guest.clone(), end.clone());
+
+        let guest = guest.clone();
+        let end = end.clone();
         tasks.spawn(async move {
             tokio::select! {
                 () = end.cancelled() => {}

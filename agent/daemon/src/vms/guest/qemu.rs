@@ -137,6 +137,7 @@ impl Qemu {
                 }),
             )
             .await?;
+
         let pid = &started["pid"];
         let mut pause = FIRST_PAUSE;
         loop {
@@ -225,21 +226,20 @@ fn decoded(answer: &Value, field: &str) -> Result<Vec<u8>, GuestUnreachable> {
         .map_err(|_| GuestUnreachable::Unsound(format!("{field} is not base64")))
 }
 
+fn number(answer: &Value, field: &str) -> Option<i32> {
+    i32::try_from(answer[field].as_i64()?).ok()
+}
+
 /// Reads the result of a program that has ended.
 fn ran(status: &Value) -> Result<ProgramOutcome, GuestUnreachable> {
-    let number = |field: &str| {
-        status[field]
-            .as_i64()
-            .and_then(|number| i32::try_from(number).ok())
-    };
     if status["out-truncated"] == true || status["err-truncated"] == true {
         return Err(GuestUnreachable::Unable(
             "it keeps no more than 16 MiB of a program's output",
         ));
     }
     Ok(ProgramOutcome {
-        code: number("exitcode"),
-        signal: number("signal"),
+        code: number(status, "exitcode"),
+        signal: number(status, "signal"),
         out: decoded(status, "out-data")?,
         err: decoded(status, "err-data")?,
     })

@@ -7,7 +7,7 @@ use ::qemu::port::Connection;
 use guest::channel::{
     check,
     frame::{Frame, FrameKind, Malformed},
-    link::{Link, Wire},
+    link::{Link, Stream, Wire},
     message::{Hello, Identity, NEWEST, Note, OLDEST, Request, Settle, Settled, Welcome, note},
     mux::{Broken, FrameOutcome, Side, Violation},
 };
@@ -46,7 +46,7 @@ const MAX_FRAMES: u32 = 20_000;
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// Talks to a guest's agent until all copies of its [`super::Guest`] are dropped.
-pub async fn run(mut ends: Ends, asked: mpsc::Sender<GuestRequest>) {
+pub async fn run(mut ends: Ends, requests: mpsc::Sender<GuestRequest>) {
     let mut next = ends.connections.recv().await;
     while let Some(connection) = next.take() {
         // Boxed, so that a VM without a process does not keep the memory of a session.
@@ -54,7 +54,7 @@ pub async fn run(mut ends: Ends, asked: mpsc::Sender<GuestRequest>) {
             &mut ends.identity,
             &ends.contact,
             &ends.pending_identities,
-            &asked,
+            &requests,
             connection,
         ));
         // A connection from a new process replaces the current one.
@@ -112,7 +112,7 @@ async fn speak(
     identities: &mut Identities,
     contact: &tokio::sync::watch::Sender<Contact>,
     pending_identities: &PendingIdentities,
-    asked: &mpsc::Sender<GuestRequest>,
+    requests: &mpsc::Sender<GuestRequest>,
     connection: Connection,
 ) {
     let mut wire = Wire::new(connection);
@@ -127,13 +127,14 @@ async fn speak(
             // QEMU's guest agent has another protocol, without identities.
             return qemu::speak(identities, contact, wire.into_inner(), known).await;
         }
+
         let end = match Greeting::new(known) {
             Ok(greeting) => {
                 session(
                     identities,
                     contact,
                     pending_identities,
-                    asked,
+                    requests,
                     &mut wire,
                     greeting,
                 )
@@ -141,6 +142,7 @@ async fn speak(
             }
             Err(Unspecified) => End::Unsound("the host has no random numbers".to_owned()),
         };
+
         match end {
             End::Gone => return,
             End::NewIdentity => {
@@ -170,7 +172,8 @@ struct Greeting {
 
 impl Greeting {
     fn new(known: Arc<Introduction>) -> Result<Self, Unspecified> {
-        let (mut session, mut entropy) = ([0; 8], vec![0; ENTROPY]);
+        let mut session = [0; 8];
+        let mut entropy = vec![0; ENTROPY];
         let random = SystemRandom::new();
         for bytes in [&mut session[..], &mut entropy[..]] {
             random.fill(bytes)?;
@@ -206,7 +209,7 @@ async fn session(
     identities: &mut Identities,
     contact: &tokio::sync::watch::Sender<Contact>,
     pending_identities: &PendingIdentities,
-    asked: &mpsc::Sender<GuestRequest>,
+    requests: &mpsc::Sender<GuestRequest>,
     wire: &mut Wire<Connection>,
     greeting: Greeting,
 ) -> End {
@@ -219,6 +222,7 @@ async fn session(
         Ok(welcome) => welcome,
         Err(end) => return end,
     };
+
     let link = Link::new(Side::Host, greeting.session);
     let mut streams = OpenStreams {
         link: link.clone(),
@@ -229,8 +233,16 @@ async fn session(
             what: Some(note::What::ClockNs(now_ns())),
         });
     }
-    let (settled, wants_keys) = (welcome.settled, welcome.wants_host_keys);
-    tracing::debug!(vm = greeting.known.identity.fork_id, took_us = welcome.took_us, failed = ?welcome.failed, settled, "a guest's agent answers");
+
+    let settled = welcome.settled;
+    let wants_keys = welcome.wants_host_keys;
+    tracing::debug!(
+        vm = greeting.known.identity.fork_id,
+        took_us = welcome.took_us,
+        failed = ?welcome.failed,
+        settled,
+        "a guest's agent answers"
+    );
     let clock = Arc::new(Clock::just_notified());
     let session = Session {
         link: link.clone(),
@@ -239,15 +251,16 @@ async fn session(
         clock: Arc::clone(&clock),
     };
     contact.send_replace(Contact::Speaking(Arc::new(session)));
+
     let end = tokio::select! {
-        end = serve(wire, &link, contact, asked, &greeting.known.identity) => end,
+        end = serve(wire, &link, contact, requests, &greeting.known.identity) => end,
         _changed = identities.changed() => End::NewIdentity,
         // These tasks run for the whole session.
         () = async {
             tokio::join!(clock.keep(&link), async {
                 if !settled {
                     pending_identities.is_over().await;
-                    have_settle(&link, wants_keys, &greeting.known);
+                    request_settle(&link, wants_keys, &greeting.known);
                 }
             });
         } => End::Gone,
@@ -262,6 +275,7 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
     let mut stale = 0;
     wire.begin_anew();
     let mut greeted = false;
+
     loop {
         // Send another greeting only if the last one has left the buffer. If the guest never reads, greetings do not
         // pile up.
@@ -270,6 +284,7 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
                 .map_err(|_| End::Unsound("its identity is too long for a message".to_owned()))?;
             greeted = true;
         }
+
         let again = Instant::now() + timeout;
         timeout = (timeout * 2).min(MAX_TIMEOUT);
         loop {
@@ -285,6 +300,7 @@ async fn greet(wire: &mut Wire<Connection>, greeting: &Greeting) -> Result<Welco
                     return Err(End::Gone);
                 }
             };
+
             match frame {
                 Ok(frame)
                     if frame.session == greeting.session && frame.kind == FrameKind::Welcome =>
@@ -310,7 +326,7 @@ fn check(greeting: &Greeting, frame: Frame) -> Result<Welcome, End> {
 }
 
 /// Tells a guest to perform the steps after it has applied its identity.
-fn have_settle(link: &Link, wants_keys: bool, known: &Introduction) {
+fn request_settle(link: &Link, wants_keys: bool, known: &Introduction) {
     let host_keys = match wants_keys.then(keys::new_host_keys) {
         Some(Ok(keys)) => Some(keys),
         Some(Err(error)) => {
@@ -332,7 +348,7 @@ async fn serve(
     wire: &mut Wire<Connection>,
     link: &Link,
     contact: &tokio::sync::watch::Sender<Contact>,
-    asked: &mpsc::Sender<GuestRequest>,
+    requests: &mpsc::Sender<GuestRequest>,
     identity: &Identity,
 ) -> End {
     let mut pace = Pace::new();
@@ -346,6 +362,7 @@ async fn serve(
                 return End::Gone;
             }
         };
+
         pace.another().await;
         if frame.tells_beginning() {
             return End::NewAgent;
@@ -357,34 +374,43 @@ async fn serve(
             // Another answer to a repeated greeting.
             FrameKind::Welcome => continue,
             FrameKind::Note => {
-                if let Err(end) = hear(&frame, contact, identity) {
+                if let Err(end) = handle_note(&frame, contact, identity) {
                     return end;
                 }
                 continue;
             }
             _ => {}
         }
+
         match link.receive(frame) {
             Ok(FrameOutcome::Handled) => {}
             Ok(FrameOutcome::Opened { stream, request }) => {
                 let stream = link.stream(stream);
-                let what = Request::decode(request)
-                    .ok()
-                    .and_then(|request| request.what);
-                let Some(what) = what else {
-                    stream.fail("the host's agent does not know this request");
-                    continue;
-                };
-                let vm = identity.fork_id.clone();
-                if let Err(refused) = asked.try_send(GuestRequest { vm, what, stream }) {
-                    refused
-                        .into_inner()
-                        .stream
-                        .fail("the host's agent has too many requests of guests; try again");
-                }
+                pass_on(Request::decode(request).ok(), stream, identity, requests);
             }
             Err(violation) => return broke(violation),
         }
+    }
+}
+
+/// Queues a guest's request for the node, or fails its stream. `request` is `None` if it could not be decoded.
+fn pass_on(
+    request: Option<Request>,
+    stream: Stream,
+    identity: &Identity,
+    requests: &mpsc::Sender<GuestRequest>,
+) {
+    let Some(what) = request.and_then(|request| request.what) else {
+        stream.fail("the host's agent does not know this request");
+        return;
+    };
+
+    let vm = identity.fork_id.clone();
+    if let Err(refused) = requests.try_send(GuestRequest { vm, what, stream }) {
+        refused
+            .into_inner()
+            .stream
+            .fail("the host's agent has too many requests of guests; try again");
     }
 }
 
@@ -396,7 +422,7 @@ fn broke(violation: Violation) -> End {
     End::Unsound(format!("it does not keep to the protocol: {violation}"))
 }
 
-fn hear(
+fn handle_note(
     frame: &Frame,
     contact: &tokio::sync::watch::Sender<Contact>,
     identity: &Identity,

@@ -70,6 +70,7 @@ fn hardware_with(
         (Accelerator::Kvm | Accelerator::Auto, Ok(())) => hardware::Accelerator::Kvm,
         (Accelerator::Tcg, _) | (Accelerator::Auto, Err(_)) => hardware::Accelerator::Tcg,
     };
+
     let mut devices = Vec::new();
     if spec.disk_bytes > 0 {
         devices.push(Device::Disk);
@@ -83,6 +84,7 @@ fn hardware_with(
     if spec.network != Network::None {
         devices.push(Device::Network);
     }
+
     let machine = program.machine(match spec.machine {
         MachineModel::Microvm => Wanted::Microvm,
         MachineModel::Q35 => Wanted::Q35,
@@ -91,6 +93,7 @@ fn hardware_with(
         .cpu_model
         .clone()
         .unwrap_or_else(|| accelerator.best_cpu().to_owned());
+
     // Other CPU models may lack features that a kernel needs to run without an interval timer.
     let knows_its_rates = [accelerator.best_cpu(), "max"].contains(&cpu_model.as_str())
         && (accelerator == hardware::Accelerator::Kvm || fitness.tsc_khz.is_some());
@@ -100,6 +103,7 @@ fn hardware_with(
     if machine == MachineType::Microvm && accelerator == hardware::Accelerator::Kvm {
         devices.push(Device::Rtc);
     }
+
     Ok(Hardware {
         machine,
         accelerator,
@@ -124,6 +128,7 @@ pub fn snapshot_hardware(
             here: program.version.clone(),
         });
     }
+
     let accelerator = match content.accelerator {
         Accelerator::Kvm => {
             fitness.kvm.clone().map_err(Incompatible::Kvm)?;
@@ -138,33 +143,13 @@ pub fn snapshot_hardware(
         Accelerator::Tcg => hardware::Accelerator::Tcg,
         Accelerator::Auto => return Err(Incompatible::Unknown("auto".to_owned())),
     };
+
     let machine = machine_type(&content.machine, program)?;
-    let known = [
-        Device::Disk,
-        Device::Rng,
-        Device::Port,
-        Device::QemuPort,
-        Device::FewPorts,
-        Device::Network,
-        Device::GroupNetwork,
-        Device::Pit,
-        Device::Rtc,
-        Device::Uefi,
-        Device::Generation,
-        Device::LayerDisk,
-        Device::Balloon,
-        Device::Display,
-    ];
+
     let devices = content
         .devices
         .iter()
-        .map(|name| {
-            known
-                .iter()
-                .copied()
-                .find(|device| device.name() == name)
-                .ok_or_else(|| Incompatible::Unknown(name.clone()))
-        })
+        .map(|name| Device::named(name).ok_or_else(|| Incompatible::Unknown(name.clone())))
         .collect::<Result<_, _>>()?;
     Ok(Hardware {
         machine,

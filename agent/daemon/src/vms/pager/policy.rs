@@ -56,8 +56,8 @@ impl Watermarks {
         }
     }
 
-    /// Decides whether one of `guests` guests is held. Each may grow by an equal share of what is left above the reserve,
-    /// so the fastest writers are held first.
+    /// Decides whether one of `guests` guests is held. Each may grow by an equal share of what is left above the
+    /// reserve, so the fastest writers are held first.
     pub fn throttle(
         &self,
         available: u64,

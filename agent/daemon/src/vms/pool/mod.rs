@@ -67,9 +67,9 @@ impl From<ReadyFork> for Leaving {
 }
 
 impl From<WaitingProcess> for Leaving {
-    fn from(blank: WaitingProcess) -> Self {
+    fn from(process: WaitingProcess) -> Self {
         Self {
-            handle: blank.handle,
+            handle: process.handle,
             _hold: None,
         }
     }
@@ -129,9 +129,13 @@ impl Pool {
     /// Number of ready forks for each snapshot.
     pub fn ready(&self) -> Vec<(SnapshotId, u32)> {
         let members = self.members.lock();
-        let alive =
-            |of: &Vec<ReadyFork>| of.iter().filter(|member| member.is_alive()).count() as u32;
-        members.iter().map(|(id, of)| (*id, alive(of))).collect()
+        members
+            .iter()
+            .map(|(id, forks)| {
+                let alive = forks.iter().filter(|fork| fork.is_alive());
+                (*id, alive.count() as u32)
+            })
+            .collect()
     }
 
     /// Takes up to `count` ready forks of a snapshot. The caller must return unused ones with [`Pool::give_back`].
@@ -142,13 +146,12 @@ impl Pool {
             .or_default()
             .push(Instant::now());
         let mut members = self.members.lock();
-        let Some(of) = members.get_mut(&snapshot) else {
+        let Some(forks) = members.get_mut(&snapshot) else {
             return Vec::new();
         };
-        let (alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(ReadyFork::is_alive);
-        let mut alive = alive;
+        let (mut alive, dead): (Vec<_>, Vec<_>) = forks.drain(..).partition(ReadyFork::is_alive);
         let rest = alive.split_off(alive.len().min(count as usize));
-        *of = rest.into_iter().chain(dead).collect();
+        *forks = rest.into_iter().chain(dead).collect();
         alive
     }
 
@@ -182,9 +185,9 @@ impl Pool {
     }
 
     /// Number of ready forks for which there is memory, including the existing ones.
-    fn room(&self, host: &Host, there: usize) -> u32 {
+    fn room(&self, host: &Host, existing: usize) -> u32 {
         match host.memory_budget() {
-            Ok(budget) => plan::room(budget.available, self.bounds.reserve, there as u32),
+            Ok(budget) => plan::room(budget.available, self.bounds.reserve, existing as u32),
             Err(error) => {
                 tracing::warn!(%error, "cannot read the free memory: no forks are prepared");
                 0
@@ -205,32 +208,33 @@ impl Pool {
     }
 
     /// Removes members that are not wanted. Returns the snapshot of each missing one, repeated for each missing member.
-    fn compare(&self, wanted: &BTreeMap<SnapshotId, u32>) -> Vec<SnapshotId> {
+    fn compare(&self, targets: &BTreeMap<SnapshotId, u32>) -> Vec<SnapshotId> {
         let mut leaving = Vec::new();
         let mut members = self.members.lock();
-        for (snapshot, of) in members.iter_mut() {
-            let keep = wanted.get(snapshot).copied().unwrap_or_default() as usize;
-            let (mut alive, dead): (Vec<_>, Vec<_>) = of.drain(..).partition(ReadyFork::is_alive);
+        for (snapshot, forks) in members.iter_mut() {
+            let keep = targets.get(snapshot).copied().unwrap_or_default() as usize;
+            let (mut alive, dead): (Vec<_>, Vec<_>) =
+                forks.drain(..).partition(ReadyFork::is_alive);
             if !dead.is_empty() {
                 self.note_failure(*snapshot, "its process ended by itself");
             }
             leaving.extend(dead);
             leaving.extend(alive.split_off(alive.len().min(keep)));
-            *of = alive;
+            *forks = alive;
         }
-        members.retain(|_, of| !of.is_empty());
+        members.retain(|_, forks| !forks.is_empty());
         self.leaving
             .lock()
             .extend(leaving.into_iter().map(Leaving::from));
+
         let failing = self.failing();
-        let missing = |(snapshot, count): (&SnapshotId, &u32)| {
-            let there = members.get(snapshot).map_or(0, Vec::len);
-            std::iter::repeat_n(*snapshot, (*count as usize).saturating_sub(there))
-        };
-        wanted
+        targets
             .iter()
             .filter(|(snapshot, _)| !failing.contains(snapshot))
-            .flat_map(missing)
+            .flat_map(|(snapshot, count)| {
+                let existing = members.get(snapshot).map_or(0, Vec::len);
+                std::iter::repeat_n(*snapshot, (*count as usize).saturating_sub(existing))
+            })
             .collect()
     }
 
@@ -250,6 +254,7 @@ impl Pool {
         if timeout(TICK, join_all(ending)).await.is_err() {
             tracing::warn!("ready forks do not end; trying again");
         }
+
         let mut leaving = self.leaving.lock();
         let before = leaving.len();
         leaving.retain(|leaving| !leaving.handle.is_gone());
@@ -260,7 +265,8 @@ impl Pool {
         ended
     }
 
-    /// Kills all processes of the pool and the `waiting` ones, so that none of them outlives an orderly end of the agent.
+    /// Kills all processes of the pool and the `waiting` ones, so that none of them outlives an orderly end of the
+    /// agent.
     pub async fn close(&self, waiting: Vec<WaitingProcess>) {
         let all = std::mem::take(&mut *self.members.lock());
         let members = all.into_values().flatten().map(Leaving::from);
@@ -282,11 +288,11 @@ mod tests {
             reserve: 0,
         });
         let (bad, good) = (SnapshotId(1), SnapshotId(2));
-        let wanted = BTreeMap::from([(bad, 2), (good, 1)]);
+        let targets = BTreeMap::from([(bad, 2), (good, 1)]);
         pool.note_failure(bad, "it is damaged");
-        assert_eq!(pool.compare(&wanted), [good]);
+        assert_eq!(pool.compare(&targets), [good]);
         tokio::time::advance(AFTER_FAILURE).await;
-        assert_eq!(pool.compare(&wanted), [bad, bad, good]);
+        assert_eq!(pool.compare(&targets), [bad, bad, good]);
     }
 
     #[test]

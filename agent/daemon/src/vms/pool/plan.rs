@@ -17,11 +17,14 @@ const MEMBER_BYTES: u64 = 24 << 20;
 /// in bytes; `there` is the current number of members. When memory is short, only as many members are discarded as
 /// necessary.
 pub fn room(free: u64, reserve: u64, there: u32) -> u32 {
-    let members = |bytes: u64| u32::try_from(bytes).unwrap_or(u32::MAX);
     match free.checked_sub(reserve) {
-        Some(spare) => there.saturating_add(members(spare / MEMBER_BYTES)),
-        None => there.saturating_sub(members((reserve - free).div_ceil(MEMBER_BYTES))),
+        Some(spare) => there.saturating_add(saturated(spare / MEMBER_BYTES)),
+        None => there.saturating_sub(saturated((reserve - free).div_ceil(MEMBER_BYTES))),
     }
+}
+
+fn saturated(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
 }
 
 /// Number of forks to prepare for each snapshot on this node. `recent` is the number of recent forks of each snapshot,
@@ -35,31 +38,32 @@ pub fn wanted(
 ) -> BTreeMap<SnapshotId, u32> {
     let is_here =
         |snapshot: &&Arc<Snapshot>| snapshot.content.is_some() && snapshot.nodes.contains(&node);
-    let mut wanted = BTreeMap::new();
+    let mut counts = BTreeMap::new();
+
     let mut room = room;
-    let mut want = |id, count: u32, room: &mut u32| {
-        let given = count.min(*room);
-        *room -= given;
-        if given > 0 {
-            *wanted.entry(id).or_insert(0) += given;
-        }
-    };
     for snapshot in state.snapshots.managed().filter(is_here) {
-        want(snapshot.id, snapshot.warm, &mut room);
+        allot(&mut counts, snapshot.id, snapshot.warm, &mut room);
     }
+
     let mut left = unasked.min(room);
     let recently_forked = recent.keys().filter_map(|id| state.snapshots.get(id));
     for snapshot in recently_forked.filter(is_here) {
         let forked = recent.get(&snapshot.id).copied().unwrap_or_default();
         if forked >= AGAIN {
-            want(
-                snapshot.id,
-                MOST.min(forked).saturating_sub(snapshot.warm),
-                &mut left,
-            );
+            let count = MOST.min(forked).saturating_sub(snapshot.warm);
+            allot(&mut counts, snapshot.id, count, &mut left);
         }
     }
-    wanted
+    counts
+}
+
+/// Gives a snapshot up to `count` more forks, and takes them from `room`.
+fn allot(counts: &mut BTreeMap<SnapshotId, u32>, snapshot: SnapshotId, count: u32, room: &mut u32) {
+    let count = count.min(*room);
+    *room -= count;
+    if count > 0 {
+        *counts.entry(snapshot).or_insert(0) += count;
+    }
 }
 
 #[cfg(test)]

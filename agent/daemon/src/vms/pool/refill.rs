@@ -72,7 +72,9 @@ impl Refill {
 
     /// Removes ready forks that are not wanted, and starts missing ones. Returns `true` if more work is waiting.
     async fn step(&self, state: &State, is_idle: impl Fn() -> bool) -> bool {
-        let (pool, waiting) = (&self.pool, &self.launcher.waiting);
+        let pool = &self.pool;
+        let waiting = &self.launcher.waiting;
+
         let count = pool.members.lock().values().map(Vec::len).sum();
         // When memory is short, ready forks are discarded before any running VM is affected.
         let room = if self.host.density.is_short() {
@@ -80,14 +82,15 @@ impl Refill {
         } else {
             pool.room(&self.host, count)
         };
-        let wanted = plan::wanted(
+        let targets = plan::wanted(
             state,
             self.cluster.here(),
             &pool.recent(),
             pool.bounds.unasked,
             room,
         );
-        let missing = pool.compare(&wanted);
+
+        let missing = pool.compare(&targets);
         let (leaving, missing_process) = waiting.compare(state, room > 0);
         pool.leaving
             .lock()
@@ -96,6 +99,7 @@ impl Refill {
             // Files that were held may now be removed.
             self.wake.notify_one();
         }
+
         // Running forks have priority. Their end wakes this task.
         if self.cancel.is_cancelled() || !is_idle() {
             return false;
@@ -112,6 +116,12 @@ impl Refill {
             }
             return started.is_ok();
         }
+        self.add_members(state, &missing).await
+    }
+
+    /// Prepares as many of the `missing` forks as the host has processors. Returns `true` if more are missing.
+    async fn add_members(&self, state: &State, missing: &[SnapshotId]) -> bool {
+        let pool = &self.pool;
         let at_once = std::thread::available_parallelism().map_or(2, usize::from);
         let making = missing.iter().take(at_once).map(|snapshot| async {
             match self.make(state, *snapshot).await {
@@ -131,9 +141,15 @@ impl Refill {
     /// Starts and loads a fork of the snapshot.
     async fn make(&self, state: &State, id: SnapshotId) -> Result<ReadyFork, OperationError> {
         let hold = self.pool.hold(id);
-        let gone = "its snapshot is gone";
-        let snapshot = state.snapshots.get(&id).ok_or(gone)?;
-        let content = snapshot.content.as_ref().ok_or(gone)?;
+
+        let snapshot = state
+            .snapshots
+            .get(&id)
+            .ok_or(OperationError::SnapshotGone)?;
+        let content = snapshot
+            .content
+            .as_ref()
+            .ok_or(OperationError::SnapshotGone)?;
         let hardware =
             launch::snapshot_hardware(&snapshot.spec, content, &self.host.fitness.now())?;
         let child = Child {
@@ -141,32 +157,37 @@ impl Refill {
             boot: 1,
             spec: snapshot.spec.clone(),
         };
+
         self.storage.fetch_image(snapshot.spec.image).await?;
         self.storage.store.check_usable(id, content)?;
         let backing = self.launcher.backing(content)?;
+
         let loaded = async {
             let (stream, ()) = tokio::try_join!(
                 async { Ok(self.launcher.check_stream(content).await?) },
                 self.launcher.start_new(&child, hardware, &backing),
             )?;
-            let handle = self.vms.get(child.id).ok_or(gone)?;
+            let handle = self.vms.get(child.id).ok_or(OperationError::SnapshotGone)?;
             handle
                 .ask(|done| VmCommand::Load { stream, done })
                 .await??;
             Ok(handle)
         };
-        let member = |handle| ReadyFork {
-            id: child.id,
-            handle,
-            _hold: hold,
-        };
+
         match loaded.await {
             Ok(handle) => {
                 failpoint::reached("pool.made");
-                Ok(member(handle))
+                Ok(ReadyFork {
+                    id: child.id,
+                    handle,
+                    _hold: hold,
+                })
             }
             Err(problem) => {
-                let begun = self.vms.get(child.id).map(member).map(Leaving::from);
+                let begun = self.vms.get(child.id).map(|handle| Leaving {
+                    handle,
+                    _hold: Some(hold),
+                });
                 self.pool.leaving.lock().extend(begun);
                 Err(problem)
             }
