@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
-    Operation, OperationId, Placing, Problem, Rejection, Response, State, Wanted, names,
+    Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, State, names,
     places_of_fork,
 };
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
@@ -20,9 +20,9 @@ use super::{
     disk_space::has_room,
     gateway::serving,
     layer::attach,
-    lease::life,
+    lease::lifetime,
     queue::{RoomRequest, is_shortage},
-    secrets::{send_ahead, send_to_its_nodes},
+    secrets::{send_ahead, send_to_remaining_nodes},
     subjects::forked,
     vault::policy_change,
     wake::Waker,
@@ -41,29 +41,22 @@ use crate::{
 
 /// Parses `VM`, `VM@SNAPSHOT` or `@SNAPSHOT`.
 pub(super) fn fork_source(text: &str) -> Result<ForkSource, ApiError> {
-    let snapshot = |snapshot: &str, vm: Option<&str>| ForkSource::Snapshot {
-        snapshot: snapshot.to_owned(),
-        vm: vm.map(str::to_owned),
+    let problem = match text.split_once('@') {
+        None if text.is_empty() => "name the source of the fork: VM, VM@SNAPSHOT or @SNAPSHOT",
+        Some((_, "")) => "the name of the snapshot is missing after the @",
+        None => return Ok(ForkSource::Vm(text.to_owned())),
+        Some((vm, snapshot)) => {
+            return Ok(ForkSource::Snapshot {
+                snapshot: snapshot.to_owned(),
+                vm: (!vm.is_empty()).then(|| vm.to_owned()),
+            });
+        }
     };
-    match text.split_once('@') {
-        None if text.is_empty() => {
-            let problem = "name the source of the fork: VM, VM@SNAPSHOT or @SNAPSHOT".to_owned();
-            Err(ApiError::InvalidField {
-                field: "source",
-                problem,
-            })
-        }
-        None => Ok(ForkSource::Vm(text.to_owned())),
-        Some((_, "")) => {
-            let problem = "the name of the snapshot is missing after the @".to_owned();
-            Err(ApiError::InvalidField {
-                field: "source",
-                problem,
-            })
-        }
-        Some(("", name)) => Ok(snapshot(name, None)),
-        Some((vm, name)) => Ok(snapshot(name, Some(vm))),
-    }
+
+    Err(ApiError::InvalidField {
+        field: "source",
+        problem: problem.to_owned(),
+    })
 }
 
 /// Returns where the children of a fork are placed.
@@ -81,7 +74,7 @@ fn placing(request: &ForkRequest, constraints: &Constraints) -> Result<Placing, 
 }
 
 /// Returns the node and the id of a fork's source. For a snapshot, prefers a node that holds it and is online.
-fn located(
+fn locate_source(
     state: &State,
     by: &Actor,
     source: &ForkSource,
@@ -95,8 +88,7 @@ fn located(
         ForkSource::Snapshot { snapshot, vm } => {
             let found = names::snapshot_of(state, by, snapshot, vm.as_deref())?;
             let mut holders = found.nodes.iter();
-            let online = |node: &NodeId| candidates.iter().any(|one| one.node == *node);
-            let holder = holders.find(|node| online(node));
+            let holder = holders.find(|node| candidates.iter().any(|online| online.node == **node));
             let node = holder
                 .or(found.nodes.first())
                 .ok_or_else(|| Rejection::WrongState {
@@ -126,14 +118,15 @@ fn places(
             },
         });
     }
-    let wanted = Wanted {
+
+    let demand = PlacementRequest {
         by,
         labels: &command.labels,
         constraints: &command.constraints,
         candidates,
         count: command.count,
     };
-    places_of_fork(state, &command.source, placing, &wanted)
+    places_of_fork(state, &command.source, placing, &demand)
 }
 
 /// Returns a placing with which the children fit. Sandboxes leave their source's node if it takes no more.
@@ -157,9 +150,12 @@ fn choose_placing(
 /// The nodes of the children, or the source's node if they do not fit: the proposal then fails with the right error.
 fn expected_nodes(state: &State, by: &Actor, command: &Fork) -> Result<Vec<NodeId>, Rejection> {
     places(state, by, command, &command.placing, &command.candidates).or_else(|_| {
-        located(state, by, &command.source, &command.candidates).map(|(node, _)| vec![node])
+        locate_source(state, by, &command.source, &command.candidates).map(|(node, _)| vec![node])
     })
 }
+
+/// For each node to which a fork was announced, the time at which it received the announcement.
+type Announcements = BTreeMap<NodeId, oneshot::Receiver<Instant>>;
 
 from_node! {
     /// Handles requests for forks.
@@ -229,7 +225,7 @@ impl Forker {
     ) -> Result<Fork, ApiError> {
         has_room(&self.host)?;
         let source = fork_source(&request.source)?;
-        let life = life(&self.cluster, request.keep.as_ref())?;
+        let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let constraints = convert::constraints(request.constraints.clone());
         let placing = placing(request, &constraints)?;
         audit::about(|| forked(by, &source));
@@ -266,7 +262,7 @@ impl Forker {
             placing,
             constraints,
             candidates: Vec::new(),
-            life,
+            life: lifetime,
             expires_at: 0,
             serving,
             egress,
@@ -282,7 +278,7 @@ impl Forker {
 
         Ok(Fork {
             operation: OperationId::from_ulid(Ulid::new().0),
-            life: life(&self.cluster, request.keep.as_ref())?,
+            life: lifetime(&self.cluster, request.keep.as_ref())?,
             expires_at: self.coordinator.expiry(),
             placing,
             candidates,
@@ -315,21 +311,17 @@ impl Forker {
             )
             .await?;
         }
-        let notified = if self.cluster.is_repeated(by, &room.key) {
-            BTreeMap::new()
-        } else {
-            self.prepare_fork(by, &command).unwrap_or_default()
-        };
+        let announcements = self.announce(room, &command).unwrap_or_default();
 
         let id = match room.commit(command.into()).await? {
             Response::Operation(id) => id,
             other => return Err(unexpected(other)),
         };
-        // Nodes that were not notified early learned of the operation at about this time.
         let committed = arrived.elapsed();
         if let Some(secrets) = secrets {
             let delivered = delivered.filter(|_| id == operation).unwrap_or_default();
-            send_to_its_nodes(&self.cluster, &self.vms, id, &delivered, secrets, deadline).await?;
+            send_to_remaining_nodes(&self.cluster, &self.vms, id, &delivered, secrets, deadline)
+                .await?;
         }
 
         let ended = self.coordinator.wait_for_end(id, deadline).await?;
@@ -337,16 +329,8 @@ impl Forker {
             self.withdraw_if_refused(by, &ended, deadline).await?;
         }
 
-        // The time at which each node knew of the operation. The times that a node reports count from there.
-        let mut ahead = BTreeMap::new();
-        for (node, notified) in notified {
-            if let Ok(at) = notified.await {
-                ahead.insert(node, (at - arrived).min(committed));
-            }
-        }
-        Ok(self.fork_message(by, &ended, |node| {
-            ahead.get(&node).copied().unwrap_or(committed)
-        }))
+        let delays = NodeDelays::collect(announcements, arrived, committed).await;
+        Ok(self.fork_message(by, &ended, |node| delays.of(node)))
     }
 
     /// If the hosts had no room for any child, deletes the children and returns that error.
@@ -379,39 +363,42 @@ impl Forker {
     }
 
     /// Notifies the source's node and the children's nodes early, so that they can start preparations before the fork
-    /// is committed. This is only an optimisation: `None` means that this node does not know the places. Returns, for
-    /// each node, a receiver for the time at which the node was notified.
-    fn prepare_fork(
-        &self,
-        by: &Actor,
-        command: &Fork,
-    ) -> Option<BTreeMap<NodeId, oneshot::Receiver<Instant>>> {
+    /// is committed. This only saves time, so it is left out for a repeated request, and if this node cannot
+    /// predict the places.
+    fn announce(&self, room: &RoomRequest<'_>, command: &Fork) -> Option<Announcements> {
+        let by = room.by;
+        if self.cluster.is_repeated(by, &room.key) {
+            return None;
+        }
+
         let state = self.cluster.state();
-        let (node, found) = located(&state, by, &command.source, &command.candidates).ok()?;
+        let (node, parent) =
+            locate_source(&state, by, &command.source, &command.candidates).ok()?;
         let places = places(&state, by, command, &command.placing, &command.candidates).ok()?;
         let mut children = BTreeMap::from([(node, Vec::new())]);
         for (number, place) in (0..).zip(places) {
             children.entry(place).or_default().push(number);
         }
+
         let notified = children.into_iter().map(|(node, children)| {
             let notified =
                 self.coordinator
-                    .prepare(node, command.operation, found, children, command.mode);
+                    .prepare(node, command.operation, parent, children, command.mode);
             (node, notified)
         });
         Some(notified.collect())
     }
 
-    /// Builds the answer to a fork request. `ahead` returns how long after the request a node learned of the operation.
+    /// Builds the answer to a fork request. `delay` returns how long after the request a node learned of the operation.
     fn fork_message(
         &self,
         by: &Actor,
         operation: &Operation,
-        ahead: impl Fn(NodeId) -> Duration,
+        delay: impl Fn(NodeId) -> Duration,
     ) -> ForkResponse {
         let state = self.cluster.state();
         let children =
-            (0..operation.count).map(|number| child_message(&state, by, operation, number, &ahead));
+            (0..operation.count).map(|number| child_message(&state, by, operation, number, &delay));
         let snapshot = state.snapshots.get(&operation.snapshot);
         let report = snapshot
             .and_then(|snapshot| Some(&snapshot.content.as_ref()?.report))
@@ -426,13 +413,38 @@ impl Forker {
     }
 }
 
-/// Builds the result of one child. `ahead` returns how long after the request a node learned of the operation.
+/// How long after the request each node learned of the operation. The times that a node reports count from there.
+struct NodeDelays {
+    announced: BTreeMap<NodeId, Duration>,
+    committed: Duration,
+}
+
+impl NodeDelays {
+    async fn collect(announcements: Announcements, arrived: Instant, committed: Duration) -> Self {
+        let mut announced = BTreeMap::new();
+        for (node, announcement) in announcements {
+            if let Ok(received) = announcement.await {
+                announced.insert(node, (received - arrived).min(committed));
+            }
+        }
+        Self {
+            announced,
+            committed,
+        }
+    }
+
+    fn of(&self, node: NodeId) -> Duration {
+        self.announced.get(&node).copied().unwrap_or(self.committed)
+    }
+}
+
+/// Builds the result of one child. `delay` returns how long after the request a node learned of the operation.
 pub(super) fn child_message(
     state: &State,
     by: &Actor,
     operation: &Operation,
     number: u32,
-    ahead: &impl Fn(NodeId) -> Duration,
+    delay: &impl Fn(NodeId) -> Duration,
 ) -> ForkedVm {
     let id = operation.id.child(number);
     let result = operation.results.get(&number);
@@ -440,8 +452,9 @@ pub(super) fn child_message(
         || "it was deleted".to_owned(),
         |result| result.error.clone(),
     );
+
     let node = state.node_of_child(operation, number);
-    let since_arrival = |us: u64| convert::ms(us) + ahead(node).as_secs_f64() * 1e3;
+    let delay_ms = delay(node).as_secs_f64() * 1e3;
     let (running_ms, ready_ms) = match result {
         Some(result) if result.error.is_empty() => {
             let ready = match result.ready_us {
@@ -449,10 +462,14 @@ pub(super) fn child_message(
                 0 => result.running_us,
                 ready => ready,
             };
-            (since_arrival(result.running_us), since_arrival(ready))
+            (
+                delay_ms + convert::ms(result.running_us),
+                delay_ms + convert::ms(ready),
+            )
         }
         _ => (0.0, 0.0),
     };
+
     let vm = state.vms.get(&id);
     ForkedVm {
         id: id.to_string(),

@@ -1,10 +1,12 @@
 //! Captures the VM of an operation, and describes the result for the replicated state.
 
-use domain::{Accelerator, Content, FileUse, Safety, SnapshotFiles, VmId};
+use domain::{Accelerator, Content, FileId, FileUse, Rejection, Safety, SnapshotFiles, VmId};
+use os::failpoint;
 use qemu::{
     machine::capture::{AfterCapture, Captured, Ticket},
     names::StreamName,
 };
+use tokio::task::JoinHandle;
 
 use super::{
     job::Job,
@@ -17,6 +19,30 @@ use crate::{
     vms::{attach::devices, command::VmCommand, errors::OperationError, report},
 };
 
+/// The task that reports a capture to the cluster while children load.
+pub(super) struct PendingReport(pub JoinHandle<Option<Result<(), Rejection>>>);
+
+impl PendingReport {
+    /// Waits until the report is in the state. A refusal means that the operation has ended.
+    pub async fn committed(self) -> Result<(), OperationError> {
+        self.0.await?.transpose()?;
+        Ok(())
+    }
+}
+
+/// Captures the operation's VM, which then continues. It gets its devices back also after a failure.
+pub(super) async fn capture_and_resume(
+    job: &Job<'_>,
+    prepared: &mut Prepared,
+) -> Result<Content, OperationError> {
+    let captured = capture(job, prepared, AfterCapture::Resume, None).await;
+    job.attach_devices().await;
+
+    let content = captured?;
+    failpoint::reached("operation.captured");
+    Ok(content)
+}
+
 /// Captures the operation's VM. `with` joins the captures of several VMs.
 pub(super) async fn capture(
     job: &Job<'_>,
@@ -26,26 +52,35 @@ pub(super) async fn capture(
 ) -> Result<Content, OperationError> {
     job.enter(Phase::Capture);
     job.check_cancelled()?;
-    let (vm, id) = (job.vm()?, job.operation.id);
-    let handle = job.services.vms.get(vm.id).ok_or("the VM has no process")?;
+
+    let vm = job.vm()?;
+    let handle = job
+        .services
+        .vms
+        .get(vm.id)
+        .ok_or(OperationError::NoProcess)?;
     devices::detach(job.state, vm, &handle).await?;
+
+    let id = job.operation.id;
     let (_, stream) = &*prepared
         .capture
         .get_or_insert_with(|| (vm.id, names::stream_name(fresh_file(id))));
-    let command = |done| VmCommand::Capture {
-        stream: stream.clone(),
-        layer: names::layer_name(fresh_file(id)),
-        disk_bytes: vm.spec.disk_bytes,
-        mode: engine_mode(job.operation.mode),
-        after_capture,
-        with,
-        done,
-    };
-    let captured = handle.ask(command).await??;
+    let captured = handle
+        .ask(|done| VmCommand::Capture {
+            stream: stream.clone(),
+            layer: names::layer_name(fresh_file(id)),
+            disk_bytes: vm.spec.disk_bytes,
+            mode: engine_mode(job.operation.mode),
+            after_capture,
+            with,
+            done,
+        })
+        .await??;
     metrics::capture(&captured.report);
+
     let processor = job.services.host.fitness.now().processor.to_string();
     content_of(&captured, stream, handle.guest().answers(), processor)
-        .ok_or("the names of the capture's files are not valid ids".into())
+        .ok_or(OperationError::InvalidCaptureName)
 }
 
 /// Describes a capture for the replicated state. `agent` is true if the guest's agent answered. Returns `None` if a
@@ -57,30 +92,11 @@ fn content_of(
     processor: String,
 ) -> Option<Content> {
     let hardware = &captured.hardware;
-    let file = |name: &str| name.parse::<VmId>().ok().map(|id| id.0);
-    let used = |name: &str, bytes: &u64| {
-        Some(FileUse {
-            file: file(name)?,
-            bytes: *bytes,
-        })
-    };
-    let memory = captured
-        .memory
-        .iter()
-        .map(|(name, bytes)| used(&name.0, bytes));
-    let disk = captured
-        .layers
-        .iter()
-        .zip(&captured.layer_sizes)
-        .map(|(name, bytes)| used(&name.0, bytes));
-    let files = SnapshotFiles {
-        memory: memory.collect::<Option<_>>()?,
-        disk: disk.collect::<Option<_>>()?,
-        added_bytes: captured.new_memory_bytes + captured.stream_bytes + captured.layer_bytes,
-    };
+    let files = files_of(captured)?;
+
     Some(Content {
         base: files.memory.first()?.file,
-        stream: file(&stream.0)?,
+        stream: file_id(&stream.0)?,
         layers: files.disk.iter().map(|used| used.file).collect(),
         accelerator: match hardware.accelerator {
             qemu::hardware::Accelerator::Kvm => Accelerator::Kvm,
@@ -108,4 +124,31 @@ fn content_of(
         safety: Safety::Memory,
         report: report::capture_report(&captured.report),
     })
+}
+
+fn files_of(captured: &Captured) -> Option<SnapshotFiles> {
+    let memory = captured
+        .memory
+        .iter()
+        .map(|(name, bytes)| file_use(&name.0, *bytes));
+    let disk = captured
+        .layers
+        .iter()
+        .zip(&captured.layer_sizes)
+        .map(|(name, bytes)| file_use(&name.0, *bytes));
+
+    Some(SnapshotFiles {
+        memory: memory.collect::<Option<_>>()?,
+        disk: disk.collect::<Option<_>>()?,
+        added_bytes: captured.new_memory_bytes + captured.stream_bytes + captured.layer_bytes,
+    })
+}
+
+fn file_use(name: &str, bytes: u64) -> Option<FileUse> {
+    file_id(name).map(|file| FileUse { file, bytes })
+}
+
+/// Parses the name of one of the engine's files.
+pub(super) fn file_id(name: &str) -> Option<FileId> {
+    name.parse::<VmId>().ok().map(|id| id.0)
 }

@@ -2,14 +2,14 @@
 
 use std::{convert::Infallible, mem, sync::Arc, time::Duration};
 
-use domain::{ChildResult, Content, Power, VmId};
+use domain::{ChildResult, Content, Power, Vm, VmId};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},
 };
 
 use super::{
-    job::{Job, failed, running},
+    job::{ChildResults, Job, failed},
     phases::Phase,
     prepare::Prepared,
 };
@@ -17,10 +17,7 @@ use crate::vms::{
     VmHandle,
     command::AfterLoad,
     errors::OperationError,
-    guest::{
-        identity,
-        pending_identities::{self, PendingIdentity},
-    },
+    guest::{identity, pending_identities},
     launch::{self, Child},
     launcher::STALL,
 };
@@ -40,6 +37,15 @@ pub(super) struct Loaded {
 }
 
 impl Loaded {
+    fn new(number: u32, vm: &Vm, handle: VmHandle) -> Self {
+        Self {
+            number,
+            id: vm.id,
+            paused: vm.power == Power::Paused,
+            handle,
+        }
+    }
+
     /// Starts the guest, and returns when it started.
     pub async fn resume(&self, job: &Job<'_>) -> Result<Instant, OperationError> {
         let then = AfterLoad::unless_paused(self.paused);
@@ -50,26 +56,85 @@ impl Loaded {
     }
 }
 
+/// Children that can start together, and those that have failed meanwhile.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub loaded: Vec<Loaded>,
+    pub failures: ChildResults,
+}
+
+impl Batch {
+    fn add(&mut self, number: u32, outcome: Result<Loaded, OperationError>) {
+        match outcome {
+            Ok(child) => self.loaded.push(child),
+            Err(problem) => self.failures.push((number, failed(problem.reason()))),
+        }
+    }
+}
+
 /// The children of an operation on this node, while their processes load the snapshot.
 pub(super) struct Loading {
     tasks: JoinSet<(u32, Result<Loaded, OperationError>)>,
-    loaded: Vec<Loaded>,
-    failures: Vec<(u32, ChildResult)>,
+    batch: Batch,
 }
 
 impl Loading {
-    /// Waits for the children that can start together: all that remain, or those that are loaded when the others stall.
-    /// Returns them, and the results of the children that failed.
-    pub async fn next_batch(
-        &mut self,
-        job: &Job<'_>,
-    ) -> Result<(Vec<Loaded>, Vec<(u32, ChildResult)>), OperationError> {
+    /// Takes ready forks for the children, and starts new processes for the rest.
+    pub async fn begin(job: &Job<'_>, prepared: &mut Prepared, content: &Content) -> Self {
+        let services = job.services;
+        let hardware =
+            launch::snapshot_hardware(&job.snapshot.spec, content, &services.host.fitness.now());
+        if let Some((waiting, _lineage)) = prepared.waiting_process.take() {
+            // If this failed, the children's processes are started anew.
+            drop(waiting.await);
+        }
+        let check = services.launcher.check_stream(content);
+
+        // Ready forks take the highest numbers, because processes were started in advance for the lowest.
+        let mut tasks = JoinSet::new();
+        let mut batch = Batch::default();
+        for number in job.children().into_iter().rev() {
+            let Some(vm) = job.child(number).cloned() else {
+                batch.add(number, Err(OperationError::ChildDeleted));
+                continue;
+            };
+            if let Some(handle) = prepared.take_ready(services, vm.id) {
+                batch.loaded.push(Loaded::new(number, &vm, handle));
+                continue;
+            }
+            let hardware = match &hardware {
+                Ok(hardware) => hardware.clone(),
+                Err(problem) => {
+                    batch.failures.push((number, failed(problem.to_string())));
+                    continue;
+                }
+            };
+
+            let starting = prepared.starting.remove(&number);
+            let launcher = Arc::clone(&services.launcher);
+            let backing = launcher.backing(content);
+            let check = check.clone();
+            let load = async move {
+                let handle = launcher
+                    .load(&Child::of(&vm), hardware, &backing?, check, starting)
+                    .await?;
+                Ok(Loaded::new(number, &vm, handle))
+            };
+            tasks.spawn(async move { (number, load.await) });
+        }
+
+        Self { tasks, batch }
+    }
+
+    /// Waits for all children that remain, or for those that are loaded when the others stall.
+    pub async fn next_batch(&mut self, job: &Job<'_>) -> Result<Batch, OperationError> {
         job.enter(Phase::Load);
+
         // The engine limits the time of each load, so a child that hangs ends with an error.
         loop {
             let next = tokio::select! {
                 next = self.tasks.join_next() => next,
-                () = sleep(STALL), if !self.loaded.is_empty() => None,
+                () = sleep(STALL), if !self.batch.loaded.is_empty() => None,
                 () = job.cancel.cancelled() => {
                     // No process may start once the children are deleted: nothing would end it.
                     self.tasks.shutdown().await;
@@ -77,11 +142,8 @@ impl Loading {
                 }
             };
             match next.transpose()? {
-                Some((_, Ok(child))) => self.loaded.push(child),
-                Some((number, Err(problem))) => {
-                    self.failures.push((number, failed(problem.reason())))
-                }
-                None => return Ok((mem::take(&mut self.loaded), mem::take(&mut self.failures))),
+                Some((number, outcome)) => self.batch.add(number, outcome),
+                None => return Ok(mem::take(&mut self.batch)),
             }
         }
     }
@@ -92,124 +154,54 @@ impl Loading {
     }
 }
 
-/// Loads all children, however long one of them takes. Returns the loaded children, and the results of the others.
-pub(super) async fn load(
+/// Loads all children as one batch, however long one of them takes.
+pub(super) async fn load_all(
     job: &Job<'_>,
     prepared: &mut Prepared,
     content: &Content,
-) -> Result<(Vec<Loaded>, Vec<(u32, ChildResult)>), OperationError> {
-    let mut loading = begin_loading(job, prepared, content).await;
-    let (mut loaded, mut failures) = loading.next_batch(job).await?;
+) -> Result<Batch, OperationError> {
+    let mut loading = Loading::begin(job, prepared, content).await;
+    let mut batch = loading.next_batch(job).await?;
     prepared.parent_priority = None;
 
     while !loading.is_complete() {
-        let (late, late_failures) = loading.next_batch(job).await?;
-        loaded.extend(late);
-        failures.extend(late_failures);
+        let late = loading.next_batch(job).await?;
+        batch.loaded.extend(late.loaded);
+        batch.failures.extend(late.failures);
     }
-    Ok((loaded, failures))
+    Ok(batch)
 }
 
-/// Takes ready forks for the children, and starts new processes for the rest.
-pub(super) async fn begin_loading(
-    job: &Job<'_>,
-    prepared: &mut Prepared,
-    content: &Content,
-) -> Loading {
-    let services = job.services;
-    let hardware =
-        launch::snapshot_hardware(&job.snapshot.spec, content, &services.host.fitness.now());
-    let mut loading = JoinSet::new();
-    let (mut loaded, mut results) = (Vec::new(), Vec::new());
-    if let Some((waiting, _lineage)) = prepared.expected.take() {
-        // If this failed, the children's processes are started anew.
-        drop(waiting.await);
-    }
-    let check = services.launcher.check_stream(content);
-    // Start with the highest number: ready forks take the highest numbers, and processes were started in advance for the
-    // others.
-    for number in job.children().into_iter().rev() {
-        let id = job.operation.id.child(number);
-        let Some(child) = job.state.vms.get(&id) else {
-            results.push((
-                number,
-                failed("it was deleted while it was being made".to_owned()),
-            ));
-            continue;
-        };
-        let paused = child.power == Power::Paused;
-        let with = move |handle| Loaded {
-            number,
-            id,
-            paused,
-            handle,
-        };
-        if let Some(handle) = prepared.take_ready(services, id) {
-            loaded.push(with(handle));
-            continue;
-        }
-        let hardware = match &hardware {
-            Ok(hardware) => hardware.clone(),
-            Err(problem) => {
-                results.push((number, failed(problem.to_string())));
-                continue;
-            }
-        };
-        let starting = prepared.starting.remove(&number);
-        let (launcher, child) = (Arc::clone(&services.launcher), Child::of(child));
-        let (backing, check) = (launcher.backing(content), check.clone());
-        loading.spawn(async move {
-            let load = async {
-                launcher
-                    .load(&child, hardware, &backing?, check, starting)
-                    .await
-            };
-            (number, load.await.map(with))
-        });
-    }
-
-    Loading {
-        tasks: loading,
-        loaded,
-        failures: results,
-    }
-}
-
-/// Returns the result of a guest that has run since `started`. With `pending`, first waits until the guest has applied its
-/// new identity. The guest continues with that even after a timeout.
-pub(super) async fn result(
+/// Waits until a running guest has applied its new identity, and adds the outcome to `result`. The guest continues
+/// with that even after a timeout.
+pub(super) async fn wait_for_identity(
     job: &Job<'_>,
     handle: &VmHandle,
-    (id, boot): (VmId, u64),
-    started: Instant,
-    pending: Option<PendingIdentity>,
-) -> ChildResult {
-    let mut result = running(started - job.begun);
-    if let Some(_pending) = pending {
-        let (incarnation, deadline) = (
-            identity::incarnation(id, boot),
-            Instant::now() + pending_identities::TIMEOUT,
-        );
-        let applied = tokio::select! {
-            applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
-            never = run_first(job, handle) => match never {},
-        };
-        match applied {
-            Some((at, failed_steps)) => {
-                result.ready_us = (at - job.begun).as_micros() as u64;
-                result.failed_steps = failed_steps;
-            }
-            None => result.failed_steps.push(format!(
-                "agent: the guest's agent did not answer within {} s after the guest resumed",
-                pending_identities::TIMEOUT.as_secs()
-            )),
+    id: VmId,
+    boot: u64,
+    result: &mut ChildResult,
+) {
+    let incarnation = identity::incarnation(id, boot);
+    let deadline = Instant::now() + pending_identities::TIMEOUT;
+    let applied = tokio::select! {
+        applied = handle.guest().identity_applied(&incarnation, deadline) => applied,
+        never = run_first(job, handle) => match never {},
+    };
+
+    match applied {
+        Some((at, failed_steps)) => {
+            result.ready_us = (at - job.begun).as_micros() as u64;
+            result.failed_steps = failed_steps;
         }
+        None => result.failed_steps.push(format!(
+            "agent: the guest's agent did not answer within {} s after the guest resumed",
+            pending_identities::TIMEOUT.as_secs()
+        )),
     }
-    result
 }
 
-/// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have this
-/// priority at once: hundreds together would take the processors from the agent.
+/// Lets a new guest run before all others, for [`HEAD_START`] or until the future is dropped. Only a few guests have
+/// this priority at once: hundreds together would take the processors from the agent.
 async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
     if let Some(process) = handle.process() {
         let _turn = job
@@ -228,8 +220,10 @@ async fn run_first(job: &Job<'_>, handle: &VmHandle) -> Infallible {
 
 /// Delays work on files for a moment longer, because clients now send the first requests to the new VMs.
 pub(super) fn expect_requests(job: &Job<'_>) {
-    let (storage, cancel) = (Arc::clone(&job.services.storage), job.cancel.clone());
+    let storage = Arc::clone(&job.services.storage);
     storage.store.note_forks();
+
+    let cancel = job.cancel.clone();
     job.services.tasks.spawn(async move {
         let _io = storage.store.pause_background_io();
         cancel.run_until_cancelled(sleep(FIRST_REQUESTS)).await;

@@ -8,7 +8,7 @@ use domain::{
 };
 use os::failpoint;
 use tokio::time::Instant;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     phases::{Phase, Timeline},
@@ -23,6 +23,7 @@ use crate::{
         snapshots::IoPriority,
         transfer::{SnapshotPin, Until},
     },
+    tasks::TaskTracker,
     vms::{
         Vms,
         attach::{devices, layers},
@@ -52,17 +53,27 @@ pub struct Services {
     pub tasks: TaskTracker,
 }
 
-/// Precedence over other work of the node. An operation drops it before it waits for something else than processors.
-pub(super) struct Precedence<'a> {
-    _turn: Turn,
-    _io: IoPriority<'a>,
+/// The results of children, each with the child's number.
+pub(super) type ChildResults = Vec<(u32, ChildResult)>;
+
+/// An operation's precedence over other work of the node.
+pub(super) enum Precedence<'a> {
+    Held { _turn: Turn, _io: IoPriority<'a> },
+    Released,
+}
+
+impl Precedence<'_> {
+    /// Lets other work proceed. An operation does this before it waits for something else than processors.
+    pub fn release(&mut self) {
+        *self = Self::Released;
+    }
 }
 
 impl Services {
     /// Waits for the turn of an operation of `owner`, and pauses background work on files.
     pub(super) async fn precedence(&self, owner: &str, timeline: &Timeline) -> Precedence<'_> {
         timeline.enter(Phase::Queue);
-        Precedence {
+        Precedence::Held {
             _turn: self.turns.take(owner).await,
             _io: self.storage.store.pause_background_io(),
         }
@@ -90,17 +101,14 @@ impl<'a> Job<'a> {
         timeline: &'a Timeline,
         cancel: &'a CancellationToken,
     ) -> Result<Option<Self>, OperationError> {
-        let Some(operation) = state
-            .operations
-            .get(&id)
-            .filter(|it| it.state == OperationState::Open)
-        else {
+        let Some(operation) = open_operation(state, id) else {
             return Ok(None);
         };
+
         let snapshot = state
             .snapshots
             .get(&operation.snapshot)
-            .ok_or("its snapshot is not known")?;
+            .ok_or(OperationError::SnapshotUnknown)?;
         Ok(Some(Self {
             services,
             state,
@@ -114,12 +122,13 @@ impl<'a> Job<'a> {
 
     /// The VM that the operation captures, resets, suspends or moves.
     pub fn vm(&self) -> Result<&'a Vm, OperationError> {
-        let id = self.operation.vm.ok_or("it has no VM")?;
-        Ok(self
-            .state
-            .vms
-            .get(&id)
-            .ok_or("the VM was deleted meanwhile")?)
+        let id = self.operation.vm.ok_or(OperationError::NoVm)?;
+        Ok(self.state.vms.get(&id).ok_or(OperationError::VmDeleted)?)
+    }
+
+    /// The child with this number, unless it was deleted.
+    pub fn child(&self, number: u32) -> Option<&'a Arc<Vm>> {
+        self.state.vms.get(&self.operation.id.child(number))
     }
 
     /// The numbers of the children on this node whose results are not reported yet.
@@ -143,13 +152,12 @@ impl<'a> Job<'a> {
             .and_then(|vm| vms.get(vm))
             .map_or(0, |handle| handle.seen().paging.bytes_on_disk);
 
-        let is_new = |number: &u32| {
-            !vms.get(self.operation.id.child(*number))
-                .is_some_and(|child| child.has_started())
-        };
-        let memory = self.children().into_iter().filter(is_new).count() as u64 * CHILD_BYTES;
+        let new_children = self.children().into_iter().filter(|number| {
+            let child = vms.get(self.operation.id.child(*number));
+            !child.is_some_and(|child| child.has_started())
+        });
         Need {
-            memory,
+            memory: new_children.count() as u64 * CHILD_BYTES,
             disk: disk + paged_out,
         }
     }
@@ -173,8 +181,8 @@ impl<'a> Job<'a> {
     }
 
     /// Fetches the files of application layers.
-    pub async fn fetch_layers(&self, wanted: &Layers) -> Result<(), OperationError> {
-        let fetched = layers::fetch(&self.services.cluster, &self.services.storage, wanted);
+    pub async fn fetch_layers(&self, app_layers: &Layers) -> Result<(), OperationError> {
+        let fetched = layers::fetch(&self.services.cluster, &self.services.storage, app_layers);
         self.unless_cancelled(fetched).await??;
         Ok(())
     }
@@ -187,8 +195,13 @@ impl<'a> Job<'a> {
         }
     }
 
-    /// Reports the results of children, or of the VM itself.
-    pub async fn report(&self, results: Vec<(u32, ChildResult)>) {
+    /// Reports the result of a reset, suspension or move.
+    pub async fn report_vm(&self, result: ChildResult) {
+        self.report(vec![(0, result)]).await;
+    }
+
+    /// Reports the results of children.
+    pub async fn report(&self, results: ChildResults) {
         self.enter(Phase::Report);
         measure(&results);
         let operation = self.operation.id;
@@ -211,14 +224,15 @@ impl<'a> Job<'a> {
         if state
             .operations
             .get(&self.operation.id)
-            .is_some_and(|it| it.cancel_requested)
+            .is_some_and(|operation| operation.cancel_requested)
         {
             self.cancel.cancel();
         }
-        match self.cancel.is_cancelled() {
-            true => Err(OperationError::Cancelled),
-            false => Ok(()),
+
+        if self.cancel.is_cancelled() {
+            return Err(OperationError::Cancelled);
         }
+        Ok(())
     }
 
     /// Waits for `work`, unless the operation is cancelled first.
@@ -248,21 +262,26 @@ impl<'a> Job<'a> {
 
     /// The operation in a later state, if it is still open there.
     pub fn open_in<'s>(&self, state: &'s State) -> Option<&'s Arc<Operation>> {
-        state
-            .operations
-            .get(&self.operation.id)
-            .filter(|it| it.state == OperationState::Open)
+        open_operation(state, self.operation.id)
     }
+}
+
+/// Returns an operation that has not ended.
+pub(super) fn open_operation(state: &State, id: OperationId) -> Option<&Arc<Operation>> {
+    let operation = state.operations.get(&id)?;
+    (operation.state == OperationState::Open).then_some(operation)
 }
 
 /// The numbers of an operation's children on this node whose results are not reported yet.
 pub(super) fn open_children(services: &Services, state: &State, operation: &Operation) -> Vec<u32> {
-    let is_here = |number: &u32| {
-        operation.kind == OperationKind::Fork
-            && !operation.results.contains_key(number)
-            && state.node_of_child(operation, *number) == services.cluster.here()
-    };
-    (0..operation.count).filter(is_here).collect()
+    if operation.kind != OperationKind::Fork {
+        return Vec::new();
+    }
+
+    (0..operation.count)
+        .filter(|number| !operation.results.contains_key(number))
+        .filter(|number| state.node_of_child(operation, *number) == services.cluster.here())
+        .collect()
 }
 
 /// Updates the metrics with the results of children.

@@ -2,10 +2,10 @@
 //! VM is stopped, and the last changes follow. Until the cluster has recorded the new node, a failure lets the VM
 //! continue here: the reconciler resumes it as soon as the operation has ended.
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{io, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use domain::{Actor, Arrive, Content, FileId, NodeId, Power, Proposal, State, Vm, VmId, codec};
+use domain::{Actor, Arrive, Content, FileId, NodeId, Power, Proposal, Vm, VmId, codec};
 use os::failpoint;
 use proto::peer::ReceiveVmRequest;
 use qemu::{
@@ -20,7 +20,7 @@ use tokio::{
 use tonic::{Code, Status};
 
 use super::{
-    capture::capture,
+    capture::{capture, file_id},
     job::{Job, Precedence},
     phases::Phase,
     prepare::{Prepared, fresh_file},
@@ -52,10 +52,20 @@ pub(super) struct MoveSource<'a> {
     console: ConsoleOutput,
 }
 
+/// What the target is asked to fetch.
+enum Transfer {
+    /// A capture of the VM, which still runs here.
+    Ahead(Content),
+    /// The last capture. The VM has not run since `stopped`.
+    Last { content: Content, stopped: Instant },
+    /// The disk of a VM without a process, with its layers if it has any.
+    Disk(Option<Vec<FileId>>),
+}
+
 impl<'a> MoveSource<'a> {
     pub fn new(job: &'a Job<'a>, prepared: &'a mut Prepared) -> Result<Self, OperationError> {
         let vm = job.vm()?;
-        let target = job.operation.to.ok_or("it has no target node")?;
+        let target = job.operation.to.ok_or(OperationError::NoTarget)?;
         let console = ConsoleOutput::of(&job.services.vms, vm.id);
         Ok(Self {
             job,
@@ -66,64 +76,87 @@ impl<'a> MoveSource<'a> {
         })
     }
 
-    pub async fn run(self, precedence: Precedence<'_>) -> Result<(), OperationError> {
-        if self.vm.power != Power::Suspended && self.job.services.vms.pid_of(self.vm.id) != 0 {
-            return self.send_running(precedence).await;
+    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
+        let job = self.job;
+        let is_suspended = self.vm.power == Power::Suspended;
+        if is_suspended || job.services.vms.pid_of(self.vm.id) == 0 {
+            precedence.release();
+            job.enter(Phase::Peer);
+            return if is_suspended {
+                self.wait_for_fetch().await
+            } else {
+                self.send_disk().await
+            };
         }
-        drop(precedence);
-        self.job.enter(Phase::Peer);
-        match self.vm.power {
-            Power::Suspended => self.wait_for_fetch().await,
-            _ => self.send_disk().await,
-        }
-    }
 
-    async fn send_running(mut self, precedence: Precedence<'_>) -> Result<(), OperationError> {
-        let (job, is_running) = (self.job, self.vm.power == Power::Running);
-        if is_running
-            && matches!(
-                job.services.vms.phase_of(self.vm.id),
-                Some(VmPhase::Paused { .. })
-            )
-        {
-            // An earlier agent stopped the VM for the move. How much the target has received is unknown.
-            return Err(
-                "its node's agent ended while it was stopped for the move; it continues there"
-                    .into(),
-            );
-        }
+        self.check_not_interrupted()?;
         job.admit()?;
-        let mut precedence = Some(precedence);
+
         for _ in 0..MAX_ROUNDS {
             let begun = Instant::now();
-            let content = capture(job, self.prepared, AfterCapture::Resume, None).await?;
-            failpoint::reached("move.captured-ahead");
-            drop(precedence.take());
-            job.enter(Phase::Peer);
-            self.console.read_new().await;
-            self.send(Some(content), None, None, TIMEOUT).await?;
-            failpoint::reached("move.sent-ahead");
-            // The next capture gets new files.
-            self.prepared.release_capture(job.services).await;
+            let ahead = self.capture_ahead().await?;
+            precedence.release();
+            self.send_ahead_to_peer(ahead).await?;
             if begun.elapsed() < SHORT_ROUND {
                 break;
             }
         }
+
         let _io = job.services.storage.store.pause_background_io();
-        let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
+        let last = self.capture_and_hold().await?;
+        self.hand_over_to_peer(last).await
+    }
+
+    /// Fails if an earlier agent stopped the VM for this move. How much the target has received is then unknown.
+    fn check_not_interrupted(&self) -> Result<(), OperationError> {
+        let phase = self.job.services.vms.phase_of(self.vm.id);
+        if self.vm.power == Power::Running && matches!(phase, Some(VmPhase::Paused { .. })) {
+            return Err(OperationError::MoveInterrupted);
+        }
+        Ok(())
+    }
+
+    async fn capture_ahead(&mut self) -> Result<Transfer, OperationError> {
+        let content = capture(self.job, self.prepared, AfterCapture::Resume, None).await?;
+        failpoint::reached("move.captured-ahead");
+        Ok(Transfer::Ahead(content))
+    }
+
+    async fn send_ahead_to_peer(&mut self, ahead: Transfer) -> Result<(), OperationError> {
+        self.job.enter(Phase::Peer);
+        self.console.read_new().await;
+        self.send(ahead, TIMEOUT).await?;
+        failpoint::reached("move.sent-ahead");
+
+        // The next capture gets new files.
+        self.prepared.release_capture(self.job.services).await;
+        Ok(())
+    }
+
+    /// Captures the VM for the last time, and leaves it stopped.
+    async fn capture_and_hold(&mut self) -> Result<Transfer, OperationError> {
+        let content = capture(self.job, self.prepared, AfterCapture::Hold, None).await?;
         let captured = Instant::now();
         failpoint::reached("move.stopped");
-        let before = Duration::from_micros(content.report.agent_pause_us + content.report.write_us);
+        tracing::debug!(snapshot = %self.job.snapshot.id, bytes = content.stream_bytes, "a VM is stopped to be moved");
+
+        // The downtime of a running VM began during the capture.
+        let downtime =
+            Duration::from_micros(content.report.agent_pause_us + content.report.write_us);
         let stopped = captured
-            .checked_sub(before)
-            .filter(|_| is_running)
+            .checked_sub(downtime)
+            .filter(|_| self.vm.power == Power::Running)
             .unwrap_or(captured);
-        job.enter(Phase::Peer);
-        tracing::debug!(snapshot = %job.snapshot.id, bytes = content.stream_bytes, "a VM is stopped to be moved");
+        Ok(Transfer::Last { content, stopped })
+    }
+
+    /// Sends the last capture, and waits until the VM lives on the target.
+    async fn hand_over_to_peer(&mut self, last: Transfer) -> Result<(), OperationError> {
+        self.job.enter(Phase::Peer);
         self.console.read_new().await;
+
         let handover = async {
-            self.send(Some(content), None, Some(stopped), STOPPED_TIMEOUT)
-                .await?;
+            self.send(last, STOPPED_TIMEOUT).await?;
             failpoint::reached("move.handed");
             self.wait_for_arrival(MAX_DOWNTIME).await
         };
@@ -132,8 +165,8 @@ impl<'a> MoveSource<'a> {
             .unwrap_or(Err(OperationError::NotTakenOver(MAX_DOWNTIME)))
     }
 
-    /// Waits while the target fetches the snapshot of a suspended VM. The target gives up if its transfer stalls, so this
-    /// side only watches for the loss of the target.
+    /// Waits while the target fetches the snapshot of a suspended VM. The target gives up if its transfer stalls, so
+    /// this side only watches for the loss of the target.
     async fn wait_for_fetch(&self) -> Result<(), OperationError> {
         let heartbeats = &self.job.services.cluster.heartbeats;
         loop {
@@ -162,45 +195,31 @@ impl<'a> MoveSource<'a> {
                 .await??;
         }
         failpoint::reached("move.disk-frozen");
+
         let disk = match frozen {
             Some(layers) => Some(ids(&layers)?),
             // The VM came to this node without a process, and has not been started since.
             None => self.vm.disk.clone(),
         };
-        self.send(None, disk, Some(Instant::now()), TIMEOUT).await?;
+        self.send(Transfer::Disk(disk), TIMEOUT).await?;
         self.wait_for_arrival(TIMEOUT).await
     }
 
-    /// Asks the target to fetch the VM's files. `stopped` is set for the final transfer, to the time at which the VM was
-    /// stopped. Gives up if the target does not answer for `timeout`.
-    async fn send(
-        &self,
-        content: Option<Content>,
-        disk: Option<Vec<FileId>>,
-        stopped: Option<Instant>,
-        timeout: Duration,
-    ) -> Result<(), OperationError> {
-        let (cluster, operation) = (&self.job.services.cluster, self.job.operation.id);
-        let state = cluster.state();
-        // The command with which the target records the VM's arrival.
-        let command = Arrive {
-            operation,
-            node: self.target,
-            content,
-            disk,
-        }
-        .into();
-        let proposal = Proposal {
-            request: None,
-            by: Actor::cluster(),
-            now: cluster.now(),
-            command,
+    /// Asks the target to fetch the VM's files. Gives up if the target does not answer for `timeout`.
+    async fn send(&self, transfer: Transfer, timeout: Duration) -> Result<(), OperationError> {
+        let cluster = &self.job.services.cluster;
+        let target_name = cluster.state().node_name(self.target);
+        let stopped = match &transfer {
+            Transfer::Ahead(_) => None,
+            Transfer::Last { stopped, .. } => Some(*stopped),
+            Transfer::Disk(_) => Some(Instant::now()),
         };
-        let arrival = Bytes::from(codec::encode_proposal(&proposal, state.version));
+        let arrival = self.encode_arrival(transfer);
+
         let mut silent_since = None;
         loop {
             let request = ReceiveVmRequest {
-                operation: operation.to_string(),
+                operation: self.job.operation.id.to_string(),
                 arrival: arrival.clone(),
                 last: stopped.is_some(),
                 stopped_us: stopped.map_or(0, |since| since.elapsed().as_micros() as u64),
@@ -219,18 +238,41 @@ impl<'a> MoveSource<'a> {
                 },
                 ended = self.ended() => return ended,
             };
+
             if status.code() == Code::FailedPrecondition {
                 return Err(OperationError::Refused(status.message().to_owned()));
             }
             if silent_since.get_or_insert_with(Instant::now).elapsed() > timeout {
-                let name = state.node_name(self.target);
-                return Err(OperationError::Refused(format!(
-                    "node {name} does not take it: {}",
-                    status.message()
-                )));
+                return Err(OperationError::TargetUnreachable {
+                    node: target_name,
+                    cause: status.message().to_owned(),
+                });
             }
             sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Encodes the command with which the target records the VM's arrival.
+    fn encode_arrival(&self, transfer: Transfer) -> Bytes {
+        let (content, disk) = match transfer {
+            Transfer::Ahead(content) | Transfer::Last { content, .. } => (Some(content), None),
+            Transfer::Disk(layers) => (None, layers),
+        };
+        let arrive = Arrive {
+            operation: self.job.operation.id,
+            node: self.target,
+            content,
+            disk,
+        };
+
+        let cluster = &self.job.services.cluster;
+        let proposal = Proposal {
+            request: None,
+            by: Actor::cluster(),
+            now: cluster.now(),
+            command: arrive.into(),
+        };
+        codec::encode_proposal(&proposal, cluster.state().version).into()
     }
 
     /// Like [`Self::wait_for_arrival`], without a timeout.
@@ -245,16 +287,12 @@ impl<'a> MoveSource<'a> {
 
     /// Waits until the operation has ended, or the VM lives on the target.
     async fn wait_for_arrival(&self, timeout: Duration) -> Result<(), OperationError> {
-        let is_over = |state: &Arc<State>| {
-            self.job
-                .open_in(state)
-                .is_none_or(|it| it.has_arrived())
+        let arrival = self.job.wait_for(timeout, |state| {
+            let open = self.job.open_in(state);
+            open.is_none_or(|operation| operation.has_arrived())
                 .then_some(())
-        };
-        self.job
-            .wait_for(timeout, is_over)
-            .await?
-            .ok_or(OperationError::NotTakenOver(timeout))
+        });
+        arrival.await?.ok_or(OperationError::NotTakenOver(timeout))
     }
 }
 
@@ -280,10 +318,15 @@ impl ConsoleOutput {
     /// Reads the new output for the next transfer. A failure is only logged, because the move does not depend on it.
     async fn read_new(&mut self) {
         self.before += self.new.len() as u64;
-        let (log, mut mark) = (self.log.clone(), self.mark);
+
+        let log = self.log.clone();
+        let mut mark = self.mark;
         let read = spawn_blocking(move || read_log_since(&log, &mut mark).map(|new| (new, mark)));
         match read.await.map_err(io::Error::other).flatten() {
-            Ok((new, mark)) => (self.new, self.mark) = (new.into(), mark),
+            Ok((new, mark)) => {
+                self.new = new.into();
+                self.mark = mark;
+            }
             Err(error) => {
                 self.new.clear();
                 tracing::warn!(log = %self.log.display(), %error, "cannot send a VM's console output to its new node");
@@ -293,7 +336,6 @@ impl ConsoleOutput {
 }
 
 fn ids(layers: &[LayerName]) -> Result<Vec<FileId>, OperationError> {
-    let id = |layer: &LayerName| layer.0.parse::<VmId>().map(|id| id.0);
-    let ids: Result<Vec<FileId>, _> = layers.iter().map(id).collect();
-    ids.map_err(|_| "the name of a disk layer is not a valid id".into())
+    let ids: Option<_> = layers.iter().map(|layer| file_id(&layer.0)).collect();
+    ids.ok_or(OperationError::InvalidLayerName)
 }

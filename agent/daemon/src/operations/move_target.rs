@@ -6,8 +6,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use domain::{
-    Arrive, CHILD_BYTES, ChildResult, Content, FileId, ObjectId, Power, SnapshotId, State, Vm,
-    VmId, VmSource,
+    Arrive, CHILD_BYTES, ChildResult, Content, FileId, ObjectId, Power, SnapshotId, Vm, VmId,
+    VmSource,
 };
 use os::failpoint;
 use qemu::{console::keep_before, hardware::Hardware};
@@ -51,76 +51,86 @@ pub(super) struct MoveTarget<'a> {
 }
 
 impl<'a> MoveTarget<'a> {
-    /// `agent` is cancelled when the agent ends.
+    /// `shutdown` is cancelled when the agent ends.
     pub async fn run(
         job: &'a Job<'a>,
         inboxes: &Inboxes,
-        agent: &CancellationToken,
+        shutdown: &CancellationToken,
     ) -> Result<(), OperationError> {
-        let vm = match job.vm() {
-            Err(_) if job.operation.has_arrived() => {
-                job.report(vec![(0, failed("it was deleted".to_owned()))])
-                    .await;
-                return Ok(());
+        if job.operation.has_arrived() {
+            match Self::new(job) {
+                Ok(target) => target.finish_interrupted(shutdown).await,
+                Err(_) => job.report_vm(failed("it was deleted".to_owned())).await,
             }
-            vm => vm?,
-        };
-        let temporary = job.operation.id.child(0);
-        let mut this = Self {
+            return Ok(());
+        }
+
+        let mut target = Self::new(job)?;
+        target.transfer_image().await?;
+        if let (Power::Suspended, VmSource::Snapshot(snapshot)) =
+            (target.vm.power, target.vm.source)
+        {
+            return target.receive_suspended(snapshot).await;
+        }
+
+        let received = target.serve_peer(inboxes.open(job.operation.id)).await;
+        if received.is_err() {
+            job.services.vms.destroy(target.temporary).await;
+        }
+        received
+    }
+
+    fn new(job: &'a Job<'a>) -> Result<Self, OperationError> {
+        Ok(Self {
             job,
-            vm,
-            temporary,
+            vm: job.vm()?,
+            temporary: job.operation.id.child(0),
             received: ReceivedFiles::default(),
             waiting: None,
             console: Vec::new(),
-        };
-        if job.operation.has_arrived() {
-            job.enter(Phase::Load);
-            this.finish(agent).await;
-            return Ok(());
-        }
+        })
+    }
+
+    /// Fetches the VM's image and application layers.
+    async fn transfer_image(&self) -> Result<(), OperationError> {
+        let job = self.job;
         job.enter(Phase::Transfer);
-        this.wait_for_cleanup().await?;
-        job.unless_cancelled(job.services.storage.fetch_image_disk(vm.spec.image))
+        self.wait_for_cleanup().await?;
+
+        let spec = &self.vm.spec;
+        job.unless_cancelled(job.services.storage.fetch_image_disk(spec.image))
             .await??;
-        job.fetch_layers(&vm.spec.attachments.layers).await?;
-        if let (Power::Suspended, VmSource::Snapshot(snapshot)) = (vm.power, vm.source) {
-            return this.receive_suspended(snapshot).await;
-        }
-        job.enter(Phase::Peer);
-        let received = this.receive(inboxes.open(job.operation.id)).await;
-        if received.is_err() {
-            job.services.vms.destroy(temporary).await;
-        }
-        received
+        job.fetch_layers(&spec.attachments.layers).await
     }
 
     /// Waits until the files of an earlier stay of the VM are removed, and the state shows that.
     async fn wait_for_cleanup(&self) -> Result<(), OperationError> {
         let Services { cluster, vms, .. } = self.job.services;
-        let is_clean = |state: &Arc<State>| {
+        let clean = self.job.wait_for(CLEANUP_TIMEOUT, |state| {
             let left = state.tombstones.get(&ObjectId::Left(self.vm.id));
             let is_left = left.is_some_and(|left| left.nodes.contains(&cluster.here()));
             (!is_left && vms.get(self.vm.id).is_none()).then_some(())
-        };
-        let clean = self.job.wait_for(CLEANUP_TIMEOUT, is_clean).await?;
-        clean.ok_or("its new node still has files of it from an earlier stay".into())
+        });
+        clean.await?.ok_or(OperationError::TargetNotClean)
     }
 
-    /// Handles transfers up to the last one.
-    async fn receive(&mut self, mut inbox: mpsc::Receiver<Delivery>) -> Result<(), OperationError> {
+    /// Answers the old node's transfers, up to the last one.
+    async fn serve_peer(
+        &mut self,
+        mut inbox: mpsc::Receiver<Delivery>,
+    ) -> Result<(), OperationError> {
         let job = self.job;
+        job.enter(Phase::Peer);
+
         loop {
             let next = job.unless_cancelled(inbox.recv()).await?;
-            let Delivery { arrival, done } = next.ok_or("the old node has stopped sending")?;
+            let Delivery { arrival, done } = next.ok_or(OperationError::SourceStopped)?;
+
             // A transfer may be repeated after a failure, so cut the output to the earlier length.
             self.console.truncate(arrival.printed_before as usize);
             self.console.extend_from_slice(&arrival.printed);
-            let outcome = match job.unless_cancelled(self.fetch(&arrival)).await.flatten() {
-                Ok(handle) if arrival.last => self.arrive(&arrival, handle).await,
-                fetched => fetched.map(drop),
-            };
-            let outcome = outcome.map_err(Arc::new);
+
+            let outcome = self.receive(&arrival).await.map_err(Arc::new);
             // The source may have stopped waiting.
             let _gone = done.send(outcome.clone());
             if outcome.is_err() || arrival.last {
@@ -129,58 +139,99 @@ impl<'a> MoveTarget<'a> {
         }
     }
 
-    /// Fetches the files of a transfer. For the last transfer of a running VM, returns a process that is loaded with
-    /// the snapshot.
-    async fn fetch(&mut self, arrival: &Arrival) -> Result<Option<VmHandle>, OperationError> {
-        let Services {
-            host,
-            launcher,
-            storage,
-            tasks,
-            ..
-        } = self.job.services;
-        self.job.enter(Phase::Transfer);
-        let Some(content) = &arrival.content else {
-            let moved = MovedFiles::Disk(arrival.disk.as_deref().unwrap_or_default());
-            self.fetch_files(moved).await?;
-            storage.layers_on_disk(moved).await?;
-            return Ok(None);
-        };
-        let hardware = launch::snapshot_hardware(&self.vm.spec, content, &host.fitness.now())?;
-        if !arrival.last {
-            self.fetch_files(MovedFiles::Ahead(content)).await?;
-            storage.layers_on_disk(MovedFiles::Ahead(content)).await?;
-            self.job.enter(Phase::Load);
-            failpoint::reached("move.ahead-here");
-            if self.waiting.is_none() {
-                self.waiting = Some(self.start_waiting_process(content, hardware).await?);
+    /// Handles one transfer. After the last one, the VM lives here.
+    async fn receive(&mut self, arrival: &Arrival) -> Result<(), OperationError> {
+        let job = self.job;
+        job.enter(Phase::Transfer);
+
+        match &arrival.content {
+            Some(content) if !arrival.last => {
+                job.unless_cancelled(self.transfer_ahead(content)).await?
             }
-            self.job.enter(Phase::Peer);
-            return Ok(None);
+            Some(content) => {
+                let handle = job
+                    .unless_cancelled(self.transfer_and_load(content))
+                    .await??;
+                self.arrive(arrival).await?;
+                let result = self.start(&handle, arrival.stopped).await;
+                job.report_vm(result).await;
+                Ok(())
+            }
+            None => {
+                let disk = MovedFiles::Disk(arrival.disk.as_deref().unwrap_or_default());
+                job.unless_cancelled(self.fetch_and_sync(disk)).await??;
+                self.arrive(arrival).await
+            }
         }
-        self.fetch_files(MovedFiles::Moment(content)).await?;
+    }
+
+    /// Fetches a capture of the VM, which still runs on its old node.
+    async fn transfer_ahead(&mut self, content: &Content) -> Result<(), OperationError> {
+        let hardware = self.hardware(content)?;
+        self.fetch_and_sync(MovedFiles::Ahead(content)).await?;
+
+        self.job.enter(Phase::Load);
+        failpoint::reached("move.ahead-here");
+        if self.waiting.is_none() {
+            self.waiting = Some(self.start_waiting_process(content, hardware).await?);
+        }
+
+        self.job.enter(Phase::Peer);
+        Ok(())
+    }
+
+    /// Fetches the last capture, and returns a process that has loaded it.
+    async fn transfer_and_load(&mut self, content: &Content) -> Result<VmHandle, OperationError> {
+        let hardware = self.hardware(content)?;
+        let files = MovedFiles::Moment(content);
+        self.fetch_files(files).await?;
+
+        // The VM is stopped, so the sync must not delay the load.
         self.job.enter(Phase::Load);
         failpoint::reached("move.snapshot-here");
-        let (backing, disk_bytes) = (launcher.backing(content)?, self.vm.spec.disk_bytes);
-        let starting = self.waiting.take().map(|handle| {
-            let disk = backing.clone();
-            let attach =
-                async move { launcher::attach_disk(&handle, &disk, disk_bytes, None).await };
-            Starting {
-                backing,
-                disk_bytes,
-                started: AbortOnDropHandle::new(tasks.spawn(attach)),
-            }
-        });
+        let starting = self.attach_disk_to_waiting_process(content)?;
         let (loaded, synced) = tokio::join!(
             self.load(content, hardware, starting),
-            storage.layers_on_disk(MovedFiles::Moment(content))
+            self.job.services.storage.layers_on_disk(files)
         );
         synced?;
+
         self.job.enter(Phase::Report);
         let handle = loaded?;
         self.save_console().await;
-        Ok(Some(handle))
+        Ok(handle)
+    }
+
+    fn attach_disk_to_waiting_process(
+        &mut self,
+        content: &Content,
+    ) -> Result<Option<Starting>, OperationError> {
+        let services = self.job.services;
+        let backing = services.launcher.backing(content)?;
+        let Some(handle) = self.waiting.take() else {
+            return Ok(None);
+        };
+
+        let disk = backing.clone();
+        let disk_bytes = self.vm.spec.disk_bytes;
+        let attach = async move { launcher::attach_disk(&handle, &disk, disk_bytes, None).await };
+        Ok(Some(Starting {
+            backing,
+            disk_bytes,
+            started: AbortOnDropHandle::new(services.tasks.spawn(attach)),
+        }))
+    }
+
+    /// Fails if this host cannot load the capture.
+    fn hardware(&self, content: &Content) -> Result<Hardware, OperationError> {
+        let fitness = self.job.services.host.fitness.now();
+        Ok(launch::snapshot_hardware(&self.vm.spec, content, &fitness)?)
+    }
+
+    async fn fetch_and_sync(&mut self, moved: MovedFiles<'_>) -> Result<(), OperationError> {
+        self.fetch_files(moved).await?;
+        self.job.services.storage.layers_on_disk(moved).await?;
+        Ok(())
     }
 
     async fn fetch_files(&mut self, moved: MovedFiles<'_>) -> Result<(), OperationError> {
@@ -218,6 +269,7 @@ impl<'a> MoveTarget<'a> {
             memory: CHILD_BYTES,
             disk: 0,
         })?;
+
         let lineage = launcher.backing(content)?.lineage;
         let kind = ProcessProfile::of(
             &cluster.state(),
@@ -226,6 +278,7 @@ impl<'a> MoveTarget<'a> {
             lineage,
             &host.fitness.now(),
         )?;
+
         let handle = vms.get_or_create(self.temporary, lineage)?;
         let launch = Box::new(launch::shapeless(self.temporary, kind, handle.place()));
         handle
@@ -247,7 +300,8 @@ impl<'a> MoveTarget<'a> {
             id: self.temporary,
             ..Child::of(self.vm)
         };
-        let (backing, check) = (launcher.backing(content)?, launcher.check_stream(content));
+        let backing = launcher.backing(content)?;
+        let check = launcher.check_stream(content);
         launcher
             .load(&child, hardware, &backing, check, starting)
             .await
@@ -265,21 +319,13 @@ impl<'a> MoveTarget<'a> {
         }
     }
 
-    /// Records in the cluster that the VM lives here, and then starts it.
-    async fn arrive(
-        &self,
-        arrival: &Arrival,
-        handle: Option<VmHandle>,
-    ) -> Result<(), OperationError> {
+    /// Records in the cluster that the VM lives here.
+    async fn arrive(&self, arrival: &Arrival) -> Result<(), OperationError> {
         failpoint::reached("move.ready");
         self.report_arrival(arrival.content.clone(), arrival.disk.clone())
             .await?;
         self.job.enter(Phase::Start);
         failpoint::reached("move.arrived");
-        if let Some(handle) = handle {
-            let result = self.resume(&handle, arrival.stopped).await;
-            self.job.report(vec![(0, result)]).await;
-        }
         Ok(())
     }
 
@@ -302,24 +348,24 @@ impl<'a> MoveTarget<'a> {
     }
 
     /// Turns the loaded process into the VM, and starts it.
-    async fn resume(&self, handle: &VmHandle, stopped: Option<Instant>) -> ChildResult {
-        let (
-            Services {
-                cluster,
-                launcher,
-                vms,
-                ..
-            },
-            vm,
-        ) = (self.job.services, self.vm);
+    async fn start(&self, handle: &VmHandle, stopped: Option<Instant>) -> ChildResult {
+        let Services {
+            cluster,
+            launcher,
+            vms,
+            ..
+        } = self.job.services;
+        let vm = self.vm;
         let then = if self.job.operation.paused {
             AfterLoad::Pause
         } else {
             AfterLoad::Arrive
         };
-        let started = match vms.rename(self.temporary, vm.id) {
-            true => launcher.resume(handle, vm.id, vm.boot, then).await,
-            false => Err("there are already files or a process of it on this node".into()),
+
+        let started = if vms.rename(self.temporary, vm.id) {
+            launcher.resume(handle, vm.id, vm.boot, then).await
+        } else {
+            Err(OperationError::ExistsOnTarget)
         };
         let started = match started {
             Ok(started) => started,
@@ -329,6 +375,7 @@ impl<'a> MoveTarget<'a> {
             }
         };
         failpoint::reached("move.resumed");
+
         vms.introduce(&cluster.state(), vm, vm.boot);
         if !cluster.state().vms.contains_key(&vm.id) {
             // The VM was deleted in the meantime, perhaps while there were no files under its id.
@@ -340,25 +387,28 @@ impl<'a> MoveTarget<'a> {
 
     /// Completes the move of a VM that already lives here. An earlier agent died before it started the VM, or before it
     /// reported that.
-    async fn finish(&self, agent: &CancellationToken) {
+    async fn finish_interrupted(&self, shutdown: &CancellationToken) {
+        self.job.enter(Phase::Load);
         let result = match self.job.services.vms.get(self.vm.id) {
             Some(_) => running(Duration::ZERO),
             None => match self.load_again().await {
-                Ok(handle) => self.resume(&handle, None).await,
-                Err(_) if agent.is_cancelled() => return,
+                Ok(handle) => self.start(&handle, None).await,
+                Err(_) if shutdown.is_cancelled() => return,
                 Err(problem) => lost(&problem),
             },
         };
-        self.job.report(vec![(0, result)]).await;
+        self.job.report_vm(result).await;
     }
 
     async fn load_again(&self) -> Result<VmHandle, OperationError> {
-        let (Services { host, storage, .. }, snapshot) = (self.job.services, self.job.snapshot);
+        let storage = &self.job.services.storage;
+        let snapshot = self.job.snapshot;
         let content = snapshot
             .content
             .as_ref()
-            .ok_or("its snapshot is not known")?;
-        let hardware = launch::snapshot_hardware(&self.vm.spec, content, &host.fitness.now())?;
+            .ok_or(OperationError::SnapshotUnknown)?;
+        let hardware = self.hardware(content)?;
+
         let _pin = self
             .job
             .unless_cancelled(storage.obtain(snapshot.id, content, Until::Whole))
@@ -380,27 +430,24 @@ impl<'a> MoveTarget<'a> {
             .state
             .snapshots
             .get(&id)
-            .ok_or("its snapshot is gone")?;
+            .ok_or(OperationError::SnapshotGone)?;
         let content = snapshot
             .content
             .as_ref()
-            .ok_or("its snapshot is not ready")?;
+            .ok_or(OperationError::SnapshotNotReady)?;
         launch::snapshot_hardware(&snapshot.spec, content, &host.fitness.now())?;
+
         let _pin = self
             .job
             .unless_cancelled(storage.obtain(id, content, Until::Whole))
             .await??;
-        let is_held = |state: &Arc<State>| {
-            state
-                .snapshots
-                .get(&id)?
-                .nodes
-                .contains(&cluster.here())
-                .then_some(())
-        };
-        let held = self.job.wait_for(SNAPSHOT_TIMEOUT, is_held).await?;
-        held.ok_or("its snapshot was not synced to its new node's disk in time")?;
+        let held = self.job.wait_for(SNAPSHOT_TIMEOUT, |state| {
+            let holders = &state.snapshots.get(&id)?.nodes;
+            holders.contains(&cluster.here()).then_some(())
+        });
+        held.await?.ok_or(OperationError::NotSyncedOnTarget)?;
         failpoint::reached("move.snapshot-held");
+
         self.report_arrival(None, Some(content.layers.clone()))
             .await
     }

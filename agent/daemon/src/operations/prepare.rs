@@ -10,7 +10,7 @@ use std::{
 
 use domain::{CaptureMode, FileId, OperationId, SnapshotId, State, VmId, VmSpec};
 use os::{failpoint, priority::RaisedPriority};
-use qemu::{machine::capture::Mode, names::StreamName};
+use qemu::{hardware::Hardware, machine::capture::Mode, names::StreamName};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 use ulid::Ulid;
@@ -48,14 +48,53 @@ pub(super) struct Prepared {
     pub ready: Option<(SnapshotId, Vec<ReadyFork>)>,
     /// A process that is being started for a child whose parent is on another node, and the reserved group id of its
     /// lineage.
-    pub expected: Option<(JoinHandle<()>, Reserved)>,
+    pub waiting_process: Option<(JoinHandle<()>, Reserved)>,
     /// Children whose processes are being started, by number.
     pub starting: BTreeMap<u32, Starting>,
 }
 
+/// What the processes of an operation's children have in common.
+struct ChildTemplate<'a> {
+    operation: OperationId,
+    spec: &'a VmSpec,
+    hardware: Hardware,
+    backing: Backing,
+    /// The snapshot's stream, if it has been written.
+    stream: Option<StreamName>,
+}
+
+impl ChildTemplate<'_> {
+    /// Starts a process for each of these children.
+    fn start_all(&self, services: &Services, children: &[u32]) -> BTreeMap<u32, Starting> {
+        children
+            .iter()
+            .map(|&number| (number, self.start(services, number)))
+            .collect()
+    }
+
+    fn start(&self, services: &Services, number: u32) -> Starting {
+        let child = Child {
+            id: self.operation.child(number),
+            boot: 1,
+            spec: self.spec.clone(),
+        };
+        let launcher = Arc::clone(&services.launcher);
+        let hardware = self.hardware.clone();
+        let backing = self.backing.clone();
+        let stream = self.stream.clone();
+        let start = async move { launcher.start(&child, hardware, &backing, stream).await };
+
+        Starting {
+            backing: self.backing.clone(),
+            disk_bytes: self.spec.disk_bytes,
+            started: AbortOnDropHandle::new(services.tasks.spawn(start)),
+        }
+    }
+}
+
 impl Prepared {
-    /// Prepares the capture, and starts the children's processes with the files to which the snapshot will refer. After a
-    /// failure nothing is prepared: the operation itself will meet and report the same problem.
+    /// Prepares the capture, and starts the children's processes with the files to which the snapshot will refer. After
+    /// a failure nothing is prepared: the operation itself will meet and report the same problem.
     pub async fn new(
         services: &Services,
         state: &State,
@@ -64,102 +103,95 @@ impl Prepared {
         children: Vec<u32>,
         mode: CaptureMode,
     ) -> Self {
-        let prepared = Self::try_new(services, state, operation, parent, children, mode).await;
+        let prepared = match parent {
+            Parent::Vm(vm) => Self::for_vm(services, state, operation, vm, &children, mode).await,
+            Parent::Snapshot(id) => Self::for_snapshot(services, state, operation, id, &children),
+        };
+
         prepared.unwrap_or_else(|problem| {
             tracing::debug!(%operation, problem = problem.reason(), "cannot prepare an operation");
             Self::default()
         })
     }
 
-    async fn try_new(
+    async fn for_vm(
         services: &Services,
         state: &State,
         operation: OperationId,
-        parent: Parent,
-        mut children: Vec<u32>,
+        id: VmId,
+        children: &[u32],
         mode: CaptureMode,
     ) -> Result<Self, OperationError> {
-        let here = services.cluster.here();
-        let (mut prepared, mut stream) = (Self::default(), None);
-        let (backing, hardware, spec) = match parent {
-            Parent::Vm(id) => {
-                let vm = state.vms.get(&id).ok_or("the VM is not known here yet")?;
-                if vm.node != here {
-                    return Self::for_remote_parent(
-                        services, state, vm.lineage, &vm.spec, &children,
-                    );
-                }
-                let handle = services.vms.get(id).ok_or("the VM is not here")?;
-                let stream = names::stream_name(fresh_file(operation));
-                prepared.capture = Some((id, stream.clone()));
-                let (expected, priority) = handle.ask(|done| VmCommand::Expect { done }).await??;
-                prepared.parent_priority = (!children.is_empty()).then_some(priority);
-                // The preparation runs while processes start. The capture follows in the VM's queue, and handles all
-                // problems itself.
-                let (layer, mode) = (names::layer_name(fresh_file(operation)), engine_mode(mode));
-                handle
-                    .tell(VmCommand::Prepare {
-                        stream,
-                        layer,
-                        mode,
-                    })
-                    .await?;
-                let backing = Backing {
-                    lineage: handle.lineage(),
-                    layers: expected.layers,
-                };
-                (backing, expected.hardware, &vm.spec)
-            }
-            Parent::Snapshot(id) => {
-                let snapshot = state
-                    .snapshots
-                    .get(&id)
-                    .ok_or("the snapshot is not known here yet")?;
-                let content = snapshot
-                    .content
-                    .as_ref()
-                    .ok_or("the snapshot is not ready")?;
-                if !snapshot.nodes.contains(&here) {
-                    return Self::for_remote_parent(
-                        services,
-                        state,
-                        snapshot.lineage,
-                        &snapshot.spec,
-                        &children,
-                    );
-                }
-                services.storage.store.check_usable(id, content)?;
-                let hardware = launch::snapshot_hardware(
-                    &snapshot.spec,
-                    content,
-                    &services.host.fitness.now(),
-                )?;
-                let backing = services.launcher.backing(content)?;
-                stream = Some(names::stream_name(content.stream));
-                let ready = services.pool.take(id, children.len() as u32);
-                // Ready forks take the highest child numbers; processes are started for the rest.
-                children.truncate(children.len().saturating_sub(ready.len()));
-                prepared.ready = Some((id, ready));
-                (backing, hardware, &snapshot.spec)
-            }
-        };
-        for number in children {
-            let child = Child {
-                id: operation.child(number),
-                boot: 1,
-                spec: spec.clone(),
-            };
-            let (launcher, hardware) = (Arc::clone(&services.launcher), hardware.clone());
-            let (expected, stream) = (backing.clone(), stream.clone());
-            let start = async move { launcher.start(&child, hardware, &expected, stream).await };
-            let started = AbortOnDropHandle::new(services.tasks.spawn(start));
-            let starting = Starting {
-                backing: backing.clone(),
-                disk_bytes: spec.disk_bytes,
-                started,
-            };
-            prepared.starting.insert(number, starting);
+        let vm = state.vms.get(&id).ok_or(OperationError::VmUnknown)?;
+        if vm.node != services.cluster.here() {
+            return Self::for_remote_parent(services, state, vm.lineage, &vm.spec, children);
         }
+
+        let handle = services.vms.get(id).ok_or(OperationError::NoProcess)?;
+        let (expected, priority) = handle.ask(|done| VmCommand::Expect { done }).await??;
+        let parent_priority = (!children.is_empty()).then_some(priority);
+
+        // Nothing waits for this command. The capture follows in the VM's queue, and handles all problems itself.
+        let stream = names::stream_name(fresh_file(operation));
+        let prepare = VmCommand::Prepare {
+            stream: stream.clone(),
+            layer: names::layer_name(fresh_file(operation)),
+            mode: engine_mode(mode),
+        };
+        handle.tell(prepare).await?;
+
+        let template = ChildTemplate {
+            operation,
+            spec: &vm.spec,
+            hardware: expected.hardware,
+            backing: Backing {
+                lineage: handle.lineage(),
+                layers: expected.layers,
+            },
+            stream: None,
+        };
+        Ok(Self {
+            capture: Some((id, stream)),
+            parent_priority,
+            starting: template.start_all(services, children),
+            ..Self::default()
+        })
+    }
+
+    fn for_snapshot(
+        services: &Services,
+        state: &State,
+        operation: OperationId,
+        id: SnapshotId,
+        children: &[u32],
+    ) -> Result<Self, OperationError> {
+        let snapshot = state
+            .snapshots
+            .get(&id)
+            .ok_or(OperationError::SnapshotUnknown)?;
+        let content = snapshot
+            .content
+            .as_ref()
+            .ok_or(OperationError::SnapshotNotReady)?;
+        let spec = &snapshot.spec;
+        if !snapshot.nodes.contains(&services.cluster.here()) {
+            return Self::for_remote_parent(services, state, snapshot.lineage, spec, children);
+        }
+
+        services.storage.store.check_usable(id, content)?;
+        let template = ChildTemplate {
+            operation,
+            spec,
+            hardware: launch::snapshot_hardware(spec, content, &services.host.fitness.now())?,
+            backing: services.launcher.backing(content)?,
+            stream: Some(names::stream_name(content.stream)),
+        };
+
+        // Ready forks take the highest child numbers; processes are started for the rest.
+        let mut prepared = Self::default();
+        let ready = prepared.reserve_ready(services, id, children.len());
+        let rest = &children[..children.len().saturating_sub(ready)];
+        prepared.starting = template.start_all(services, rest);
         Ok(prepared)
     }
 
@@ -174,21 +206,36 @@ impl Prepared {
         if children.is_empty() {
             return Ok(Self::default());
         }
+
         let lineage = services.storage.reserve_lineage(state, lineage)?;
         let fitness = services.host.fitness.now();
         let hardware = launch::hardware(state, spec, &fitness)?;
         let kind = ProcessProfile::of(state, spec, hardware, lineage.group(), &fitness)?;
+
         let launcher = Arc::clone(&services.launcher);
         let waiting = services
             .tasks
             .spawn(async move { launcher.waiting.expect(kind).await });
         Ok(Self {
-            expected: Some((waiting, lineage)),
+            waiting_process: Some((waiting, lineage)),
             ..Self::default()
         })
     }
 
-    /// Takes a ready fork, and gives it the id `child`. `None` if they are used up, or `child` already exists here.
+    /// Reserves up to `count` ready forks of a snapshot. Returns how many the pool had.
+    pub fn reserve_ready(
+        &mut self,
+        services: &Services,
+        snapshot: SnapshotId,
+        count: usize,
+    ) -> usize {
+        let forks = services.pool.take(snapshot, count as u32);
+        let reserved = forks.len();
+        self.ready = Some((snapshot, forks));
+        reserved
+    }
+
+    /// Takes a reserved fork, and gives it the id `child`. `None` if they are used up, or `child` already exists here.
     pub fn take_ready(&mut self, services: &Services, child: VmId) -> Option<VmHandle> {
         let (snapshot, ready) = self.ready.as_mut()?;
         let fork = ready.pop()?;
@@ -222,7 +269,9 @@ impl Prepared {
             drop(starting.started.await);
             services.vms.destroy(operation.child(number)).await;
         }
-        (self.parent_priority, self.expected) = (None, None);
+
+        self.parent_priority = None;
+        self.waiting_process = None;
     }
 }
 

@@ -48,53 +48,39 @@ impl<'a> Reset<'a> {
         })
     }
 
+    /// Each step is named after its [`Phase`].
     pub async fn run(mut self) -> Result<(), OperationError> {
-        let (job, id) = (self.job, self.vm.id);
-        let Services {
-            cluster,
-            storage,
-            vms,
-            ..
-        } = job.services;
-        if matches!(vms.phase_of(id), Some(VmPhase::Running { boot } | VmPhase::Paused { boot }) if boot >= self.boot)
-        {
-            // An earlier agent had already completed the reset.
-            job.report(vec![(0, running(Duration::ZERO))]).await;
+        let job = self.job;
+        if self.was_done_by_earlier_agent() {
+            job.report_vm(running(Duration::ZERO)).await;
             return Ok(());
         }
+
         job.enter(Phase::Load);
-        job.fetch_layers(&job.state.layers_in(self.vm, self.boot))
-            .await?;
+        let app_layers = job.state.layers_in(self.vm, self.boot);
+        job.fetch_layers(&app_layers).await?;
         let handle = match self.load().await {
             Ok(handle) => handle,
-            Err(problem) => {
-                vms.destroy(self.temporary).await;
-                if vms.get(id).is_some() {
-                    return Err(problem);
-                }
-                // The old process was killed before an earlier agent died, so the VM cannot continue unchanged.
-                job.report(vec![(0, lost(&problem))]).await;
-                return Ok(());
-            }
+            Err(problem) => return self.abandon(problem).await,
         };
-        job.enter(Phase::Stop);
-        failpoint::reached("reset.loaded");
-        let result = match self.kill_old_process().await {
-            Ok(()) => self.resume(&handle).await.map_err(|problem| lost(&problem)),
-            Err(problem) => Err(failed(problem.reason())),
+
+        let result = match self.stop().await {
+            Ok(()) => self
+                .start(&handle)
+                .await
+                .unwrap_or_else(|problem| lost(&problem)),
+            Err(problem) => failed(problem.reason()),
         };
-        if result.is_err() {
-            handle.destroy().await;
-        }
-        job.report(vec![(0, result.unwrap_or_else(|failure| failure))])
-            .await;
-        // The files of the old process are now unused.
-        storage.left_over.notify_one();
-        if !cluster.state().vms.contains_key(&id) {
-            // The VM was deleted in the meantime, perhaps while there was no process under its id.
-            handle.destroy().await;
-        }
+
+        self.report(&handle, result).await;
         Ok(())
+    }
+
+    fn was_done_by_earlier_agent(&self) -> bool {
+        match self.job.services.vms.phase_of(self.vm.id) {
+            Some(VmPhase::Running { boot } | VmPhase::Paused { boot }) => boot >= self.boot,
+            _ => false,
+        }
     }
 
     /// Loads a process with the snapshot.
@@ -105,15 +91,17 @@ impl<'a> Reset<'a> {
         let content = snapshot
             .content
             .as_ref()
-            .ok_or("its snapshot is not ready")?;
+            .ok_or(OperationError::SnapshotNotReady)?;
         services.storage.store.check_usable(snapshot.id, content)?;
+
         if self.prepared.ready.is_none() && self.prepared.starting.is_empty() {
             // The operation was not announced to this node.
-            self.prepared.ready = Some((snapshot.id, services.pool.take(snapshot.id, 1)));
+            self.prepared.reserve_ready(services, snapshot.id, 1);
         }
         if let Some(handle) = self.prepared.take_ready(services, self.temporary) {
             return Ok(handle);
         }
+
         services.host.admit(Need {
             memory: CHILD_BYTES,
             disk: 0,
@@ -125,20 +113,34 @@ impl<'a> Reset<'a> {
             boot: self.boot,
             spec: snapshot.spec.clone(),
         };
+
         let launcher = &services.launcher;
-        let (backing, check) = (launcher.backing(content)?, launcher.check_stream(content));
+        let backing = launcher.backing(content)?;
+        let check = launcher.check_stream(content);
+        let starting = self.prepared.starting.remove(&0);
         launcher
-            .load(
-                &child,
-                hardware,
-                &backing,
-                check,
-                self.prepared.starting.remove(&0),
-            )
+            .load(&child, hardware, &backing, check, starting)
             .await
     }
 
-    async fn kill_old_process(&self) -> Result<(), OperationError> {
+    /// Ends a reset whose snapshot could not be loaded.
+    async fn abandon(&self, problem: OperationError) -> Result<(), OperationError> {
+        let vms = &self.job.services.vms;
+        vms.destroy(self.temporary).await;
+        if vms.get(self.vm.id).is_some() {
+            return Err(problem);
+        }
+
+        // The old process was killed before an earlier agent died, so the VM cannot continue unchanged.
+        self.job.report_vm(lost(&problem)).await;
+        Ok(())
+    }
+
+    /// Kills the VM's old process.
+    async fn stop(&self) -> Result<(), OperationError> {
+        self.job.enter(Phase::Stop);
+        failpoint::reached("reset.loaded");
+
         // Without the old process, the reset can no longer be cancelled.
         if let Some(old) = self.job.services.vms.get(self.vm.id) {
             self.job.check_cancelled()?;
@@ -149,30 +151,55 @@ impl<'a> Reset<'a> {
     }
 
     /// Makes the loaded process the VM, and starts it.
-    async fn resume(&self, handle: &VmHandle) -> Result<ChildResult, OperationError> {
-        let (job, id, paused) = (self.job, self.vm.id, self.job.operation.paused);
+    async fn start(&self, handle: &VmHandle) -> Result<ChildResult, OperationError> {
+        let job = self.job;
+        let id = self.vm.id;
+        let paused = job.operation.paused;
         let Services {
             cluster,
             launcher,
             vms,
             ..
         } = job.services;
+
         job.enter(Phase::Start);
         vms.replace(self.temporary, id);
         let started = launcher
             .resume(handle, id, self.boot, AfterLoad::unless_paused(paused))
             .await?;
         failpoint::reached("reset.resumed");
+        let mut result = running(started - job.begun);
         if paused {
-            return Ok(running(started - job.begun));
+            return Ok(result);
         }
+
         // The VM continues from another moment, so its guest needs the current time and new random numbers.
         vms.introduce(&cluster.state(), self.vm, self.boot);
-        let has_agent = job.snapshot.content.as_ref().is_some_and(|it| it.agent);
-        let pending = has_agent.then(|| vms.pending_identities().one());
-        let result = children::result(job, handle, (id, self.boot), started, pending).await;
+        if let Some(content) = &job.snapshot.content
+            && content.agent
+        {
+            let _pending = vms.pending_identities().one();
+            children::wait_for_identity(job, handle, id, self.boot, &mut result).await;
+        }
+
         job.attach_devices().await;
         Ok(result)
+    }
+
+    /// Reports the result, and ends the new process unless it has become the VM.
+    async fn report(&self, handle: &VmHandle, result: ChildResult) {
+        let services = self.job.services;
+        if !result.error.is_empty() {
+            handle.destroy().await;
+        }
+        self.job.report_vm(result).await;
+
+        // The files of the old process are now unused.
+        services.storage.left_over.notify_one();
+        if !services.cluster.state().vms.contains_key(&self.vm.id) {
+            // The VM was deleted in the meantime, perhaps while there was no process under its id.
+            handle.destroy().await;
+        }
     }
 }
 

@@ -7,8 +7,8 @@ use std::{
 };
 
 use domain::{
-    CaptureMode, ChildResult, FailOperation, Operation, OperationId, OperationKind, OperationState,
-    ReportChildren, State, features::MEMORY_LAYERS,
+    CaptureMode, FailOperation, Operation, OperationId, OperationKind, ReportChildren, State,
+    features::MEMORY_LAYERS,
 };
 use os::failpoint;
 use parking_lot::Mutex;
@@ -24,12 +24,13 @@ use super::{
     fork::Fork,
     group_fork::GroupFork,
     inbox::{Delivery, Inboxes},
-    job::{Job, Services, failed, open_children},
+    job::{Job, Services, failed, open_children, open_operation},
     move_source::MoveSource,
     move_target::MoveTarget,
     phases::{PhaseTime, Timeline, Timelines},
     prepare::{Parent, Prepared},
     reset::Reset,
+    snapshot,
     suspend::Suspend,
 };
 use crate::{storage::snapshots::Integrity, vms::errors::OperationError};
@@ -161,10 +162,14 @@ impl Operations {
 
     /// Discards preparations for operations that were not committed in time, or have no part on this node.
     pub async fn discard_stale(&self, state: &State) {
-        let is_stale = |id: &OperationId, preparation: &mut Preparation| {
-            preparation.begun.elapsed() > PREPARATION_TTL && self.open_here(state, id).is_none()
-        };
-        let stale: Vec<_> = self.preparing.lock().extract_if(.., is_stale).collect();
+        let stale: Vec<_> = self
+            .preparing
+            .lock()
+            .extract_if(.., |id, preparation| {
+                preparation.begun.elapsed() > PREPARATION_TTL && self.open_here(state, id).is_none()
+            })
+            .collect();
+
         for (operation, preparation) in stale {
             let mut prepared = preparation.work.await.unwrap_or_default();
             // Children that live here must be kept: they are more than preparations.
@@ -192,8 +197,20 @@ impl Operations {
 
     fn open_here<'s>(&self, state: &'s State, id: &OperationId) -> Option<&'s Arc<Operation>> {
         let here = self.services.cluster.here();
-        let operation = state.operations.get(id);
-        operation.filter(|it| it.state == OperationState::Open && state.has_part(it, here))
+        open_operation(state, *id).filter(|operation| state.has_part(operation, here))
+    }
+
+    /// True if a prepared operation is committed, and need not wait for the reconciler.
+    fn is_due(&self, state: &State, id: &OperationId) -> bool {
+        let Some(operation) = self.open_here(state, id) else {
+            return false;
+        };
+
+        let store = &self.services.storage.store;
+        let snapshot = state.snapshots.get(&operation.snapshot);
+        let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
+        !operation.cancel_requested
+            && content.is_none_or(|content| store.inspect(content) != Integrity::Unverified)
     }
 
     /// Starts prepared operations as soon as they are committed. Runs until the agent ends.
@@ -202,35 +219,25 @@ impl Operations {
     /// unverified snapshot are left to it. This task runs on the threads of the consensus, so that a new state wakes no
     /// other thread. It also tells the engine when all nodes can load memory layers.
     pub async fn start_prepared(self: Arc<Self>) {
-        let Services {
-            cluster,
-            storage,
-            vms,
-            ..
-        } = &self.services;
+        let Services { cluster, vms, .. } = &self.services;
         let mut published = cluster.raft.published();
         loop {
             let state = Arc::clone(&published.borrow_and_update().view);
             if state.has_feature(MEMORY_LAYERS) {
                 vms.engine().memory_layers.store(true, Ordering::Relaxed);
             }
-            let can_start = |operation: &Arc<Operation>| {
-                let snapshot = state.snapshots.get(&operation.snapshot);
-                let content = snapshot.and_then(|snapshot| snapshot.content.as_ref());
-                !operation.cancel_requested
-                    && content.is_none_or(|it| storage.store.inspect(it) != Integrity::Unverified)
-            };
-            let is_due = |id: &OperationId| self.open_here(&state, id).is_some_and(can_start);
+
             let due: Vec<_> = self
                 .preparing
                 .lock()
                 .keys()
                 .copied()
-                .filter(is_due)
+                .filter(|id| self.is_due(&state, id))
                 .collect();
             for operation in due {
                 self.start(operation);
             }
+
             if !matches!(
                 self.cancel.run_until_cancelled(published.changed()).await,
                 Some(Ok(()))
@@ -248,6 +255,7 @@ impl Operations {
         };
         let group = operation.group;
         let ids = group.map_or_else(|| vec![id], |_| state.parts_of_group(group));
+
         let cancel = self.cancel.child_token();
         {
             let mut running = self.running.lock();
@@ -262,10 +270,7 @@ impl Operations {
             .flatten();
 
         let this = Arc::clone(self);
-        let work = async move {
-            this.see_through(&operation, &ids, preparation, &cancel)
-                .await
-        };
+        let work = async move { this.supervise(&operation, &ids, preparation, &cancel).await };
         let work = work.instrument(tracing::info_span!(parent: None, "operation", %id));
         self.services
             .tasks
@@ -273,7 +278,7 @@ impl Operations {
     }
 
     /// Runs `operation`, or all operations `ids` of its group, reports a failure, and cleans up.
-    async fn see_through(
+    async fn supervise(
         &self,
         operation: &Operation,
         ids: &[OperationId],
@@ -363,8 +368,14 @@ impl Operations {
         failpoint::reached("operation.begun");
         let prepared = &mut prepared[0];
         match job.operation.kind {
-            OperationKind::Snapshot | OperationKind::Fork => {
-                Fork { job, prepared }.run(precedence).await
+            OperationKind::Snapshot => snapshot::run(job, prepared).await,
+            OperationKind::Fork => {
+                let fork = Fork {
+                    job,
+                    prepared,
+                    precedence,
+                };
+                fork.run().await
             }
             OperationKind::Reset => Reset::new(job, prepared)?.run().await,
             OperationKind::Suspend => Suspend { job, prepared }.run(precedence).await,
@@ -383,50 +394,60 @@ impl Operations {
         problem: &OperationError,
         cancelled: bool,
     ) {
-        let report = match self.own_failures(operation, problem, cancelled) {
-            Some(results) => ReportChildren { operation, results }.into(),
-            None => {
+        let cluster = &self.services.cluster;
+        match self.failure_scope(operation, cancelled) {
+            FailureScope::Children(numbers) => {
+                let results = numbers
+                    .into_iter()
+                    .map(|number| (number, failed(problem.reason())))
+                    .collect();
+                cluster
+                    .report(ReportChildren { operation, results }.into())
+                    .await;
+            }
+            FailureScope::Operation => {
                 let reason = if cancelled {
-                    &OperationError::Cancelled
+                    OperationError::Cancelled.reason()
                 } else {
-                    problem
-                }
-                .reason();
-                FailOperation {
+                    problem.reason()
+                };
+                let failure = FailOperation {
                     operation,
                     reason,
                     cancelled,
-                }
-                .into()
+                };
+                cluster.report(failure.into()).await;
             }
-        };
-        self.services.cluster.report(report).await;
+        }
     }
 
-    /// The results to report when this node cannot create its children, but children on other nodes are not affected.
-    /// `None` if the whole operation fails.
-    fn own_failures(
-        &self,
-        id: OperationId,
-        problem: &OperationError,
-        cancelled: bool,
-    ) -> Option<Vec<(u32, ChildResult)>> {
-        let (state, here) = (self.services.cluster.state(), self.services.cluster.here());
-        let operation = state.operations.get(&id)?;
-        let snapshot = state.snapshots.get(&operation.snapshot)?;
-        let is_elsewhere = |number| state.node_of_child(operation, number) != here;
-        let is_shared = snapshot.content.is_some() && (0..operation.count).any(is_elsewhere);
-        if operation.kind == OperationKind::Move
-            || operation.group.is_some()
-            || operation.node == here && (!is_shared || cancelled)
-        {
-            return None;
+    fn failure_scope(&self, id: OperationId, cancelled: bool) -> FailureScope {
+        let state = self.services.cluster.state();
+        let Some(operation) = state.operations.get(&id) else {
+            return FailureScope::Operation;
+        };
+        let Some(snapshot) = state.snapshots.get(&operation.snapshot) else {
+            return FailureScope::Operation;
+        };
+        if operation.kind == OperationKind::Move || operation.group.is_some() {
+            return FailureScope::Operation;
         }
-        let numbers = open_children(&self.services, &state, operation).into_iter();
-        Some(
-            numbers
-                .map(|number| (number, failed(problem.reason())))
-                .collect(),
-        )
+
+        let here = self.services.cluster.here();
+        let others_can_continue = !cancelled
+            && snapshot.content.is_some()
+            && (0..operation.count).any(|number| state.node_of_child(operation, number) != here);
+        if operation.node == here && !others_can_continue {
+            return FailureScope::Operation;
+        }
+
+        FailureScope::Children(open_children(&self.services, &state, operation))
     }
+}
+
+/// What fails when this node cannot do its part of an operation.
+enum FailureScope {
+    Operation,
+    /// Only the children with these numbers. Those on other nodes are not affected.
+    Children(Vec<u32>),
 }

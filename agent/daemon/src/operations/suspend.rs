@@ -3,7 +3,7 @@
 
 use std::{pin::pin, time::Duration};
 
-use domain::{Safety, SnapshotReady};
+use domain::{Safety, SnapshotReady, VmId};
 use os::failpoint;
 use qemu::machine::capture::AfterCapture;
 
@@ -27,51 +27,58 @@ pub(super) struct Suspend<'a> {
 }
 
 impl Suspend<'_> {
-    pub async fn run(self, precedence: Precedence<'_>) -> Result<(), OperationError> {
+    /// Each step is named after its [`Phase`].
+    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
         let job = self.job;
-        let Services {
-            cluster, host, vms, ..
-        } = job.services;
-        let id = job.operation.vm.ok_or("it has no VM")?;
+        let vm = job.operation.vm.ok_or(OperationError::NoVm)?;
+
+        // An earlier agent may have made the snapshot.
         if job.snapshot.content.is_none() {
-            let runs_on = vms.get(id).and_then(|handle| handle.seen().runs_on);
-            if let Some(problem) = runs_on.and_then(|it| host.fitness.now().cannot_load_again(&it))
-            {
-                return Err(OperationError::Refused(problem));
-            }
-            job.admit()?;
-            let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
-            failpoint::reached("suspend.captured");
-            let operation = job.operation.id;
-            cluster
-                .report(SnapshotReady { operation, content }.into())
-                .await
-                .transpose()?;
+            self.capture(vm).await?;
         }
-
         failpoint::reached("suspend.reported");
-        drop(precedence);
+        precedence.release();
 
-        job.enter(Phase::Sync);
         let synced = self.sync().await;
         job.check_cancelled()?;
         if let Err(problem) = synced {
-            job.report(vec![(0, failed(problem.reason()))]).await;
+            job.report_vm(failed(problem.reason())).await;
             return Ok(());
         }
         failpoint::reached("suspend.secured");
 
-        job.enter(Phase::Stop);
-        if let Some(handle) = vms.get(id) {
-            handle.ask(|done| VmCommand::EndSuspended { done }).await?;
+        self.stop(vm).await?;
+        job.report_vm(running(job.begun.elapsed())).await;
+        Ok(())
+    }
+
+    /// Captures the VM, which stays stopped, and records the snapshot in the state.
+    async fn capture(&mut self, vm: VmId) -> Result<(), OperationError> {
+        let job = self.job;
+        let Services {
+            cluster, host, vms, ..
+        } = job.services;
+        if let Some(runs_on) = vms.get(vm).and_then(|handle| handle.seen().runs_on)
+            && let Some(problem) = host.fitness.now().cannot_load_again(&runs_on)
+        {
+            return Err(OperationError::NotResumable(problem));
         }
-        failpoint::reached("suspend.killed");
-        job.report(vec![(0, running(job.begun.elapsed()))]).await;
+        job.admit()?;
+
+        let content = capture(job, self.prepared, AfterCapture::Hold, None).await?;
+        failpoint::reached("suspend.captured");
+
+        let ready = SnapshotReady {
+            operation: job.operation.id,
+            content,
+        };
+        cluster.report(ready.into()).await.transpose()?;
         Ok(())
     }
 
     /// Syncs the snapshot at full speed, and without waiting for other snapshots.
     async fn sync(&self) -> Result<(), OperationError> {
+        self.job.enter(Phase::Sync);
         let storage = &self.job.services.storage;
         let _hurry = storage.store.hurry();
 
@@ -87,7 +94,7 @@ impl Suspend<'_> {
         let id = self.job.snapshot.id;
         let synced = self.job.wait_for(SYNC_TIMEOUT, |state| {
             let Some(snapshot) = self.job.open_in(state).and(state.snapshots.get(&id)) else {
-                return Some(Err("the operation was ended".into()));
+                return Some(Err(OperationError::Ended));
             };
             if snapshot.nodes.is_empty() {
                 return Some(Err(OperationError::Lost {
@@ -100,5 +107,15 @@ impl Suspend<'_> {
         synced
             .await?
             .unwrap_or(Err(OperationError::NotOnDisk(SYNC_TIMEOUT)))
+    }
+
+    /// Kills the VM's process.
+    async fn stop(&self, vm: VmId) -> Result<(), OperationError> {
+        self.job.enter(Phase::Stop);
+        if let Some(handle) = self.job.services.vms.get(vm) {
+            handle.ask(|done| VmCommand::EndSuspended { done }).await?;
+        }
+        failpoint::reached("suspend.killed");
+        Ok(())
     }
 }
