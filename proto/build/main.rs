@@ -32,16 +32,43 @@ const FILES: [&str; 23] = [
     "forkypig/peer/v1/raft.proto",
 ];
 
+/// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
+const PRINTED: [&str; 15] = [
+    "DeleteNodeResponse",
+    "Difference",
+    "EndLeaseResponse",
+    "LayerMount",
+    "Limits",
+    "MemoryMerging",
+    "MemoryUse",
+    "NodeAuthority",
+    "NodeRoom",
+    "PublishedPort",
+    "Quota",
+    "Sharing",
+    "StayingVm",
+    "Transfer",
+    "Usage",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(FILES, ["proto"])?;
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
+    let mut config = prost_build::Config::new();
+    for message in PRINTED {
+        config.message_attribute(
+            format!(".forkypig.v1.{message}"),
+            r#"#[derive(serde::Serialize)] #[serde(rename_all = "camelCase")]"#,
+        );
+    }
+
     // Generate `Bytes` for `bytes` fields, so that chunks of images and snapshots are forwarded without a copy.
     // Generate ordered maps, because requests are identified by the hash of their encoding. Omit `Debug` for messages
     // with secrets: `src/secret.rs` implements it.
-    prost_build::Config::new()
+    config
         .service_generator(Box::new(services::Generator::default()))
         .bytes(["."])
         .btree_map(["."])

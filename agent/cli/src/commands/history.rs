@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::{
     args::history::DiffArgs,
     context::Context,
-    views::history::{DifferenceView, HistoryStepView},
+    views::history::{HistoryStepView, difference_text},
 };
 
 pub(super) async fn log(context: &Context, source: String) -> Result<(), Failure> {
@@ -60,12 +60,12 @@ pub(super) async fn diff(context: &Context, args: DiffArgs) -> Result<(), Failur
         .call(async |attempt| attempt.history().diff(request.clone()).await)
         .await?;
     while let Some(part) = parts.message().await? {
-        let mut all = part.differences.into_iter().map(DifferenceView::from);
+        let mut all = part.differences.into_iter();
         progress.aside(|| {
             if context.for_people() {
-                all.try_for_each(|one| context.say(one.text()))
+                all.try_for_each(|one| context.say(difference_text(&one)))
             } else {
-                context.stream(all, DifferenceView::text)
+                context.stream(all, difference_text)
             }
         })?;
     }

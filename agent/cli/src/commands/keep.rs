@@ -12,7 +12,7 @@ use crate::{
     context::Context,
     views::{
         KeptView,
-        lease::{EndedLeaseView, LeaseView},
+        lease::{LeaseView, ended_text},
     },
 };
 
@@ -65,11 +65,10 @@ pub(crate) async fn lease(context: &Context, command: LeaseCommand) -> Result<()
                 request_id: change.id(),
             };
             let ended = change!(reach, leases.end_lease, request)?;
-            let view = EndedLeaseView::from(ended);
             if context.for_people() {
-                return context.say(view.text());
+                return context.say(ended_text(&ended));
             }
-            context.data(&view)
+            context.data(&ended)
         }
     }
 }

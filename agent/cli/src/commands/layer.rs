@@ -27,7 +27,7 @@ use crate::{
     signals::interruptible,
     views::{
         image::ImageView,
-        layer::{DifferenceView, LayerView, MountView},
+        layer::{DifferenceView, LayerView},
     },
 };
 
@@ -156,7 +156,7 @@ async fn set(
     vm: String,
     layers: Vec<LayerMount>,
     change: Change,
-) -> Result<Vec<MountView>, Failure> {
+) -> Result<Vec<LayerMount>, Failure> {
     let _progress = Progress::spinner(format!("changing the layers of {vm}"));
     let request = SetLayersRequest {
         vm,
@@ -164,5 +164,5 @@ async fn set(
         request_id: change.id(),
     };
     let changed = change!(reach, layers.set_layers, request)?;
-    Ok(changed.layers.into_iter().map(MountView::from).collect())
+    Ok(changed.layers)
 }

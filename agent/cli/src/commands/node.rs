@@ -15,7 +15,7 @@ use crate::{
         cluster::{LabelChange, NodeCommand},
     },
     context::Context,
-    views::node::{NodeView, RemovedNodeView},
+    views::node::{NodeView, removal_lines},
 };
 use client::{
     ask, change,
@@ -104,13 +104,12 @@ async fn remove(
     request: DeleteNodeRequest,
 ) -> Result<(), Failure> {
     let _progress = Progress::spinner(format!("removing {}", request.node));
-    let removed = RemovedNodeView::from(change!(reach, nodes.delete_node, request)?);
+    let removed = change!(reach, nodes.delete_node, request)?;
 
     if !context.for_people() {
         return context.data(&removed);
     }
-    removed
-        .lines()
+    removal_lines(&removed)
         .into_iter()
         .try_for_each(|line| context.say(line))
 }

@@ -10,7 +10,7 @@ use proto::v1::{
 use crate::{
     args::owner::{GrantArgs, QuotaCommand, Shared},
     context::Context,
-    views::owner::{QuotaView, SharingView},
+    views::owner::{QuotaView, sharing_text},
 };
 
 /// Shares an object, or with `stop` ends its sharing.
@@ -31,9 +31,9 @@ pub(crate) async fn share(context: &Context, args: GrantArgs, stop: bool) -> Res
     };
     let reach = context.reach()?;
     let shared = change!(reach, owners.share, request)?;
-    let sharing = SharingView::from(shared.sharing.unwrap_or_default());
+    let sharing = shared.sharing.unwrap_or_default();
     if context.for_people() {
-        return context.say(format_args!("{name}: {}", sharing.text()));
+        return context.say(format_args!("{name}: {}", sharing_text(&sharing)));
     }
     context.data(&sharing)
 }

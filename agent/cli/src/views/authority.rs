@@ -17,7 +17,7 @@ pub struct AuthorityView {
     pub compromised: bool,
     pub began_at: Option<TimeView>,
     pub finished_at: Option<TimeView>,
-    pub nodes: Vec<NodeAuthorityView>,
+    pub nodes: Vec<v1::NodeAuthority>,
 }
 
 /// The certificate of an authority.
@@ -27,16 +27,6 @@ pub struct AuthorityCertificateView {
     pub fingerprint: String,
     pub expires_at: Option<TimeView>,
     pub pem: String,
-}
-
-/// The authority that signed a node's certificate, and the newest authority whose key the node has.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct NodeAuthorityView {
-    pub node: String,
-    pub certificate: String,
-    pub holds: String,
-    pub online: bool,
 }
 
 impl From<v1::AuthorityCertificate> for AuthorityCertificateView {
@@ -73,12 +63,6 @@ impl From<v1::Authority> for AuthorityView {
             v1::AuthorityPhase::Renewing => "renewing",
             v1::AuthorityPhase::Finished => "finished",
         };
-        let nodes = authority.nodes.into_iter().map(|node| NodeAuthorityView {
-            node: node.node,
-            certificate: node.certificate,
-            holds: node.holds,
-            online: node.online,
-        });
 
         Self {
             signing: authority.signing.map(AuthorityCertificateView::from),
@@ -87,7 +71,7 @@ impl From<v1::Authority> for AuthorityView {
             compromised: authority.compromised,
             began_at: time(authority.began_at),
             finished_at: time(authority.finished_at),
-            nodes: nodes.collect(),
+            nodes: authority.nodes,
         }
     }
 }
@@ -131,7 +115,7 @@ impl AuthorityView {
     }
 }
 
-fn node_text(node: &NodeAuthorityView) -> String {
+fn node_text(node: &v1::NodeAuthority) -> String {
     let state = if node.online { "online" } else { "offline" };
     format!(
         "{} ({state}) has a certificate of {}, and holds {}",

@@ -64,25 +64,6 @@ impl From<v1::Network> for NetworkView {
     }
 }
 
-/// The address of a published port.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct PortView {
-    pub guest_port: u32,
-    pub address: String,
-    pub port: u32,
-}
-
-impl From<v1::PublishedPort> for PortView {
-    fn from(port: v1::PublishedPort) -> Self {
-        Self {
-            guest_port: port.guest_port,
-            address: port.address,
-            port: port.port,
-        }
-    }
-}
-
 /// Returns the network and the ports for a table column.
 pub(super) fn network_text(network: &NetworkView, publish: &[u32]) -> String {
     let egress = match &network.egress {

@@ -65,48 +65,25 @@ impl Row for HistoryStepView {
     }
 }
 
-#[derive(Debug, Serialize)]
-pub struct DifferenceView {
-    pub kind: String,
-    pub change: String,
-    pub name: String,
-    pub detail: String,
-    pub patch: String,
-}
-
-impl From<v1::Difference> for DifferenceView {
-    fn from(one: v1::Difference) -> Self {
-        Self {
-            kind: one.kind,
-            change: one.change,
-            name: one.name,
-            detail: one.detail,
-            patch: one.patch,
-        }
+/// One line, and those of the patch. Of the guest's control characters, only tabs in a patch stay.
+pub fn difference_text(difference: &v1::Difference) -> String {
+    let mut text = format!(
+        "{:8} {:8} {}",
+        difference.change,
+        difference.kind,
+        printable(&difference.name)
+    );
+    if !difference.detail.is_empty() {
+        text += &format!(" ({})", difference.detail);
     }
-}
-
-impl DifferenceView {
-    /// One line, and those of the patch. Of the guest's control characters, only tabs in a patch stay.
-    pub fn text(&self) -> String {
-        let mut text = format!(
-            "{:8} {:8} {}",
-            self.change,
-            self.kind,
-            printable(&self.name)
+    for line in difference.patch.lines() {
+        text += &format!(
+            "\n{}",
+            line.split('\t')
+                .map(printable)
+                .collect::<Vec<_>>()
+                .join("\t")
         );
-        if !self.detail.is_empty() {
-            text += &format!(" ({})", self.detail);
-        }
-        for line in self.patch.lines() {
-            text += &format!(
-                "\n{}",
-                line.split('\t')
-                    .map(printable)
-                    .collect::<Vec<_>>()
-                    .join("\t")
-            );
-        }
-        text
     }
+    text
 }

@@ -4,7 +4,7 @@ use builder::upload::file_kind_word;
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, owner::SharingView, time};
+use super::{TimeView, age, time};
 use crate::output::Row;
 
 /// An image, as it is printed.
@@ -16,7 +16,7 @@ pub struct ImageView {
     pub owner: String,
     /// Present only for its owner and for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub sharing: Option<SharingView>,
+    pub sharing: Option<v1::Sharing>,
     pub files: Vec<ImageFileView>,
     pub cmdline: String,
     pub ready_line: String,
@@ -53,7 +53,7 @@ impl From<v1::Image> for ImageView {
             id: image.id,
             name: image.name,
             owner: image.owner,
-            sharing: image.sharing.map(SharingView::from),
+            sharing: image.sharing,
             files: image.files.into_iter().map(ImageFileView::from).collect(),
             cmdline: image.cmdline,
             ready_line: image.ready_line,

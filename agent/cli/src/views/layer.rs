@@ -4,7 +4,7 @@ use container::application::Difference;
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, image::ImageView, owner::SharingView};
+use super::{TimeView, age, image::ImageView};
 use crate::output::Row;
 
 /// A layer.
@@ -15,7 +15,7 @@ pub struct LayerView {
     pub name: String,
     pub owner: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub sharing: Option<SharingView>,
+    pub sharing: Option<v1::Sharing>,
     pub sha256: String,
     pub size_bytes: u64,
     pub nodes: Vec<String>,
@@ -65,26 +65,7 @@ impl Row for LayerView {
     }
 }
 
-/// The layers at one path of a VM.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MountView {
-    pub path: String,
-    pub layers: Vec<String>,
-    pub read_only: bool,
-}
-
-impl From<v1::LayerMount> for MountView {
-    fn from(mount: v1::LayerMount) -> Self {
-        Self {
-            path: mount.path,
-            layers: mount.layers,
-            read_only: mount.read_only,
-        }
-    }
-}
-
-impl Row for MountView {
+impl Row for v1::LayerMount {
     fn header(_wide: bool) -> Vec<&'static str> {
         vec!["PATH", "LAYERS", "ACCESS"]
     }

@@ -51,32 +51,13 @@ impl Row for LeaseView {
     }
 }
 
-/// The result of ending a lease.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct EndedLeaseView {
-    pub vms: u32,
-    pub pending: u32,
-}
-
-impl EndedLeaseView {
-    /// Returns the text for table format.
-    pub fn text(&self) -> String {
-        let Self { vms, pending } = self;
-        match pending {
-            0 => format!("ended: {vms} VMs were deleted with it"),
-            pending => format!(
-                "ended: {vms} VMs are deleted with it, {pending} of them when their nodes are back"
-            ),
-        }
-    }
-}
-
-impl From<v1::EndLeaseResponse> for EndedLeaseView {
-    fn from(ended: v1::EndLeaseResponse) -> Self {
-        Self {
-            vms: ended.vms,
-            pending: ended.pending,
-        }
+/// Returns the text for table format.
+pub fn ended_text(ended: &v1::EndLeaseResponse) -> String {
+    let v1::EndLeaseResponse { vms, pending } = ended;
+    match pending {
+        0 => format!("ended: {vms} VMs were deleted with it"),
+        pending => format!(
+            "ended: {vms} VMs are deleted with it, {pending} of them when their nodes are back"
+        ),
     }
 }

@@ -4,8 +4,6 @@ use proto::v1;
 use serde::Serialize;
 use units::show_size;
 
-use super::vm::MemoryUseView;
-
 /// The memory of a host.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
@@ -13,20 +11,9 @@ pub struct HostMemoryView {
     pub total_bytes: u64,
     pub available_bytes: u64,
     pub pressure: &'static str,
-    pub guests: MemoryUseView,
+    pub guests: v1::MemoryUse,
     pub processes: u32,
-    pub merging: MergingView,
-}
-
-/// State and cost of KSM, the kernel's merging of equal pages.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MergingView {
-    pub setting: String,
-    pub running: bool,
-    pub reason: String,
-    pub scanner_seconds: f64,
-    pub scanner_percent: f64,
+    pub merging: v1::MemoryMerging,
 }
 
 impl From<v1::HostMemory> for HostMemoryView {
@@ -37,20 +24,13 @@ impl From<v1::HostMemory> for HostMemoryView {
             v1::MemoryPressure::Some => "some",
             v1::MemoryPressure::High => "high",
         };
-        let merging = memory.merging.unwrap_or_default();
         Self {
             total_bytes: memory.total_bytes,
             available_bytes: memory.available_bytes,
             pressure,
-            guests: memory.guests.unwrap_or_default().into(),
+            guests: memory.guests.unwrap_or_default(),
             processes: memory.processes,
-            merging: MergingView {
-                setting: merging.setting,
-                running: merging.running,
-                reason: merging.reason,
-                scanner_seconds: merging.scanner_seconds,
-                scanner_percent: merging.scanner_percent,
-            },
+            merging: memory.merging.unwrap_or_default(),
         }
     }
 }

@@ -1,5 +1,8 @@
 //! Converts messages of the API to what is printed. Scripts depend on the names of fields and on
 //! the words for states.
+//!
+//! A message has a view only if it is printed differently: with words for enums, times as text, or other fields. The
+//! other messages derive `Serialize` in the build script of `proto`.
 
 pub mod authority;
 pub mod cluster;

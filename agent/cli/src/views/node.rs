@@ -23,18 +23,9 @@ pub struct NodeView {
     pub created_at: Option<TimeView>,
     pub vms: u32,
     pub capacity: Option<CapacityView>,
-    pub room: Option<RoomView>,
+    pub room: Option<v1::NodeRoom>,
     pub queued_requests: u32,
     pub drain: Option<DrainView>,
-}
-
-/// Free resources of a node.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RoomView {
-    pub free_memory_bytes: u64,
-    pub free_disk_bytes: u64,
-    pub promised_memory_bytes: u64,
 }
 
 /// The progress of draining a node.
@@ -43,30 +34,18 @@ pub struct RoomView {
 pub struct DrainView {
     pub since: Option<TimeView>,
     pub moving: Vec<String>,
-    pub stays: Vec<StayingView>,
+    pub stays: Vec<v1::StayingVm>,
     pub snapshots: Vec<String>,
     pub done: bool,
     pub suspends: bool,
 }
 
-/// A VM that could not be moved or suspended.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct StayingView {
-    pub vm: String,
-    pub reason: String,
-}
-
 impl From<v1::NodeDrain> for DrainView {
     fn from(drain: v1::NodeDrain) -> Self {
-        let stays = drain.stays.into_iter().map(|one| StayingView {
-            vm: one.vm,
-            reason: one.reason,
-        });
         Self {
             since: time(drain.since),
             moving: drain.moving,
-            stays: stays.collect(),
+            stays: drain.stays,
             snapshots: drain.snapshots,
             done: drain.done,
             suspends: drain.suspends,
@@ -85,7 +64,7 @@ impl DrainView {
         } else if self.done && self.stays.is_empty() {
             lines.push(format!("{node} is drained: no VM is left there."));
         }
-        for StayingView { vm, reason } in &self.stays {
+        for v1::StayingVm { vm, reason } in &self.stays {
             lines.push(format!("  stays: VM {vm}: {reason}"));
         }
         if !self.snapshots.is_empty() && !self.suspends {
@@ -126,19 +105,9 @@ impl From<v1::Node> for NodeView {
             created_at: time(node.created_at),
             vms: node.vms,
             capacity: node.capacity.map(CapacityView::from),
-            room: node.room.map(RoomView::from),
+            room: node.room,
             queued_requests: node.queued_requests,
             drain: node.drain.map(DrainView::from),
-        }
-    }
-}
-
-impl From<v1::NodeRoom> for RoomView {
-    fn from(room: v1::NodeRoom) -> Self {
-        Self {
-            free_memory_bytes: room.free_memory_bytes,
-            free_disk_bytes: room.free_disk_bytes,
-            promised_memory_bytes: room.promised_memory_bytes,
         }
     }
 }
@@ -158,44 +127,19 @@ impl From<v1::NodeCapacity> for CapacityView {
     }
 }
 
-/// A removed node.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct RemovedNodeView {
-    pub id: u64,
-    pub name: String,
-    pub vms: Vec<String>,
-    pub snapshots: Vec<String>,
-    pub images: Vec<String>,
-}
-
-impl From<v1::DeleteNodeResponse> for RemovedNodeView {
-    fn from(removed: v1::DeleteNodeResponse) -> Self {
-        Self {
-            id: removed.id,
-            name: removed.name,
-            vms: removed.vms,
-            snapshots: removed.snapshots,
-            images: removed.images,
+/// Returns the lines for table format: what was lost with the node.
+pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
+    let mut lines = vec![format!("{} was removed from the cluster.", removed.name)];
+    for (kind, names) in [
+        ("VMs", &removed.vms),
+        ("snapshots", &removed.snapshots),
+        ("images", &removed.images),
+    ] {
+        if !names.is_empty() {
+            lines.push(format!("  given up: {kind} {}", names.join(", ")));
         }
     }
-}
-
-impl RemovedNodeView {
-    /// Returns the lines for table format: what was lost with the node.
-    pub fn lines(&self) -> Vec<String> {
-        let mut lines = vec![format!("{} was removed from the cluster.", self.name)];
-        for (kind, names) in [
-            ("VMs", &self.vms),
-            ("snapshots", &self.snapshots),
-            ("images", &self.images),
-        ] {
-            if !names.is_empty() {
-                lines.push(format!("  given up: {kind} {}", names.join(", ")));
-            }
-        }
-        lines
-    }
+    lines
 }
 
 impl Row for NodeView {

@@ -24,7 +24,7 @@ pub struct OperationView {
     pub cancel_requested: bool,
     pub done: u32,
     pub total: u32,
-    pub transfers: Vec<TransferView>,
+    pub transfers: Vec<v1::Transfer>,
     pub to: String,
     pub pause_ms: f64,
     pub phases: Vec<PhaseView>,
@@ -51,37 +51,14 @@ impl From<v1::OperationPhase> for PhaseView {
     }
 }
 
-/// The progress of a node that fetches data for an operation.
-#[derive(Debug, Clone, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct TransferView {
-    pub node: String,
-    pub done_bytes: u64,
-    pub total_bytes: u64,
-    pub moved_bytes: u64,
-}
-
-impl From<v1::Transfer> for TransferView {
-    fn from(transfer: v1::Transfer) -> Self {
-        Self {
-            node: transfer.node,
-            done_bytes: transfer.done_bytes,
-            total_bytes: transfer.total_bytes,
-            moved_bytes: transfer.moved_bytes,
-        }
-    }
-}
-
-impl TransferView {
-    /// Returns the text for table format.
-    fn text(&self) -> String {
-        format!(
-            "{} fetches {} of {}",
-            self.node,
-            units::show_size(self.done_bytes),
-            units::show_size(self.total_bytes)
-        )
-    }
+/// Returns the text for table format.
+fn transfer_text(transfer: &v1::Transfer) -> String {
+    format!(
+        "{} fetches {} of {}",
+        transfer.node,
+        units::show_size(transfer.done_bytes),
+        units::show_size(transfer.total_bytes)
+    )
 }
 
 impl From<v1::Operation> for OperationView {
@@ -103,11 +80,7 @@ impl From<v1::Operation> for OperationView {
             cancel_requested: operation.cancel_requested,
             done: operation.done,
             total: operation.total,
-            transfers: operation
-                .transfers
-                .into_iter()
-                .map(TransferView::from)
-                .collect(),
+            transfers: operation.transfers,
             to: operation.to,
             pause_ms: operation.pause_ms,
             phases: operation.phases.into_iter().map(PhaseView::from).collect(),
@@ -124,7 +97,7 @@ impl OperationView {
         if self.pause_ms > 0.0 {
             return format!("stood still for {:.1} ms", self.pause_ms);
         }
-        let texts: Vec<String> = self.transfers.iter().map(TransferView::text).collect();
+        let texts: Vec<String> = self.transfers.iter().map(transfer_text).collect();
         match (texts.is_empty(), self.to.as_str(), self.state) {
             (true, to, "open") if !to.is_empty() => format!("to {to}"),
             _ => texts.join(", "),

@@ -5,72 +5,12 @@ use serde::Serialize;
 
 use crate::output::Row;
 
-/// The owners that an object is shared with.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct SharingView {
-    pub everyone: bool,
-    pub owners: Vec<String>,
-}
-
-impl From<v1::Sharing> for SharingView {
-    fn from(sharing: v1::Sharing) -> Self {
-        Self {
-            everyone: sharing.everyone,
-            owners: sharing.owners,
-        }
-    }
-}
-
-impl SharingView {
-    /// Returns the text for table format.
-    pub fn text(&self) -> String {
-        match (self.everyone, self.owners.as_slice()) {
-            (true, _) => "shared with everyone".to_owned(),
-            (false, []) => "shared with nobody".to_owned(),
-            (false, owners) => format!("shared with {}", owners.join(", ")),
-        }
-    }
-}
-
-/// An amount of each resource. In a quota, `null` means no limit.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct AmountsView {
-    pub vms: Option<u64>,
-    pub cpus: Option<u64>,
-    pub memory_bytes: Option<u64>,
-    pub disk_bytes: Option<u64>,
-    pub snapshots: Option<u64>,
-    pub images: Option<u64>,
-    pub snapshot_bytes: Option<u64>,
-}
-
-impl From<v1::Quota> for AmountsView {
-    fn from(quota: v1::Quota) -> Self {
-        Self {
-            vms: quota.vms,
-            cpus: quota.cpus,
-            memory_bytes: quota.memory_bytes,
-            disk_bytes: quota.disk_bytes,
-            snapshots: quota.snapshots,
-            images: quota.images,
-            snapshot_bytes: quota.snapshot_bytes,
-        }
-    }
-}
-
-impl From<v1::Usage> for AmountsView {
-    fn from(used: v1::Usage) -> Self {
-        Self {
-            vms: Some(used.vms),
-            cpus: Some(used.cpus),
-            memory_bytes: Some(used.memory_bytes),
-            disk_bytes: Some(used.disk_bytes),
-            snapshots: Some(used.snapshots),
-            images: Some(used.images),
-            snapshot_bytes: Some(used.snapshot_bytes),
-        }
+/// Returns the text for table format.
+pub fn sharing_text(sharing: &v1::Sharing) -> String {
+    match (sharing.everyone, sharing.owners.as_slice()) {
+        (true, _) => "shared with everyone".to_owned(),
+        (false, []) => "shared with nobody".to_owned(),
+        (false, owners) => format!("shared with {}", owners.join(", ")),
     }
 }
 
@@ -79,16 +19,16 @@ impl From<v1::Usage> for AmountsView {
 #[serde(rename_all = "camelCase")]
 pub struct QuotaView {
     pub owner: String,
-    pub used: AmountsView,
-    pub quota: AmountsView,
+    pub used: v1::Usage,
+    pub quota: v1::Quota,
 }
 
 impl From<v1::OwnerQuota> for QuotaView {
     fn from(quota: v1::OwnerQuota) -> Self {
         Self {
             owner: quota.owner,
-            used: quota.used.unwrap_or_default().into(),
-            quota: quota.quota.unwrap_or_default().into(),
+            used: quota.used.unwrap_or_default(),
+            quota: quota.quota.unwrap_or_default(),
         }
     }
 }
@@ -122,16 +62,16 @@ impl Row for QuotaView {
     }
 }
 
-fn count_cell(used: Option<u64>, allowed: Option<u64>) -> String {
+fn count_cell(used: u64, allowed: Option<u64>) -> String {
     usage_cell(used, allowed, |count| count.to_string())
 }
 
-fn size_cell(used: Option<u64>, allowed: Option<u64>) -> String {
+fn size_cell(used: u64, allowed: Option<u64>) -> String {
     usage_cell(used, allowed, units::show_size)
 }
 
-fn usage_cell(used: Option<u64>, allowed: Option<u64>, show: fn(u64) -> String) -> String {
-    let used = show(used.unwrap_or_default());
+fn usage_cell(used: u64, allowed: Option<u64>, show: fn(u64) -> String) -> String {
+    let used = show(used);
     match allowed {
         Some(allowed) => format!("{used} of {}", show(allowed)),
         None => used,

@@ -3,7 +3,7 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, kept, milliseconds, owner::SharingView, time};
+use super::{TimeView, age, kept, milliseconds, time};
 use crate::output::Row;
 
 /// A snapshot, as it is printed.
@@ -17,7 +17,7 @@ pub struct SnapshotView {
     pub owner: String,
     /// Present only for its owner and for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub sharing: Option<SharingView>,
+    pub sharing: Option<v1::Sharing>,
     pub vm_hidden: bool,
     pub vm: String,
     pub vm_name: String,
@@ -81,7 +81,7 @@ impl From<v1::Snapshot> for SnapshotView {
             name: snapshot.name,
             tags: snapshot.tags,
             owner: snapshot.owner,
-            sharing: snapshot.sharing.map(SharingView::from),
+            sharing: snapshot.sharing,
             vm_hidden: snapshot.vm_hidden,
             vm: snapshot.vm,
             vm_name: snapshot.vm_name,

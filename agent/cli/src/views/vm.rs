@@ -7,11 +7,8 @@ use serde::Serialize;
 
 use super::{
     TimeView, age,
-    guest::{GuestView, NetworkView, PortView, network_text},
-    kept, labels_text,
-    layer::MountView,
-    owner::SharingView,
-    time,
+    guest::{GuestView, NetworkView, network_text},
+    kept, labels_text, time,
 };
 use crate::output::Row;
 
@@ -24,7 +21,7 @@ pub struct VmView {
     pub owner: String,
     /// Present only for its owner and for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub sharing: Option<SharingView>,
+    pub sharing: Option<v1::Sharing>,
     pub parent_hidden: bool,
     pub node: String,
     pub state: &'static str,
@@ -47,8 +44,8 @@ pub struct VmView {
     pub generation: u64,
     pub power: &'static str,
     pub warnings: Vec<String>,
-    pub limits: LimitsView,
-    pub memory_use: Option<MemoryUseView>,
+    pub limits: v1::Limits,
+    pub memory_use: Option<v1::MemoryUse>,
     pub restart: &'static str,
     pub ending: Option<EndingView>,
     pub restarts: u32,
@@ -62,7 +59,7 @@ pub struct VmView {
     pub count: u32,
     pub failed_steps: Vec<String>,
     pub guest: Option<GuestView>,
-    pub ports: Vec<PortView>,
+    pub ports: Vec<v1::PublishedPort>,
     pub family: String,
     pub by_guest: bool,
     pub snapshots: Option<ScheduleView>,
@@ -70,7 +67,7 @@ pub struct VmView {
     pub group_number: u32,
     pub group_address: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub layers: Vec<MountView>,
+    pub layers: Vec<v1::LayerMount>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub wanted_devices: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -160,46 +157,6 @@ impl From<v1::Ending> for EndingView {
     }
 }
 
-/// Limits for a VM's process. 0 means no limit.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct LimitsView {
-    pub cpu_percent: u32,
-    pub memory_bytes: u64,
-    pub pids: u32,
-}
-
-impl From<v1::Limits> for LimitsView {
-    fn from(limits: v1::Limits) -> Self {
-        Self {
-            cpu_percent: limits.cpu_percent,
-            memory_bytes: limits.memory_bytes,
-            pids: limits.pids,
-        }
-    }
-}
-
-/// Host memory that a process uses.
-#[derive(Debug, Clone, Default, PartialEq, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct MemoryUseView {
-    pub private_bytes: u64,
-    pub shared_bytes: u64,
-    pub merged_bytes: u64,
-    pub merge_profit_bytes: i64,
-}
-
-impl From<v1::MemoryUse> for MemoryUseView {
-    fn from(used: v1::MemoryUse) -> Self {
-        Self {
-            private_bytes: used.private_bytes,
-            shared_bytes: used.shared_bytes,
-            merged_bytes: used.merged_bytes,
-            merge_profit_bytes: used.merge_profit_bytes,
-        }
-    }
-}
-
 impl From<v1::Vm> for VmView {
     fn from(vm: v1::Vm) -> Self {
         let state = vm_state_word(vm.state());
@@ -213,7 +170,7 @@ impl From<v1::Vm> for VmView {
             id: vm.id,
             name: vm.name,
             owner: vm.owner,
-            sharing: vm.sharing.map(SharingView::from),
+            sharing: vm.sharing,
             parent_hidden: vm.parent_hidden,
             node: vm.node,
             state,
@@ -236,8 +193,8 @@ impl From<v1::Vm> for VmView {
             generation: vm.generation,
             power,
             warnings: vm.warnings,
-            limits: vm.limits.unwrap_or_default().into(),
-            memory_use: vm.memory_use.map(MemoryUseView::from),
+            limits: vm.limits.unwrap_or_default(),
+            memory_use: vm.memory_use,
             restart,
             ending: vm.ending.map(EndingView::from),
             restarts: vm.restarts,
@@ -251,7 +208,7 @@ impl From<v1::Vm> for VmView {
             count: vm.count,
             failed_steps: vm.failed_steps,
             guest: vm.guest.map(GuestView::from),
-            ports: vm.ports.into_iter().map(PortView::from).collect(),
+            ports: vm.ports,
             family: vm.family,
             by_guest: vm.by_guest,
             ha,
@@ -262,7 +219,7 @@ impl From<v1::Vm> for VmView {
             group: vm.group,
             group_number: vm.group_number,
             group_address: vm.group_address,
-            layers: vm.layers.into_iter().map(MountView::from).collect(),
+            layers: vm.layers,
             wanted_devices: vm.wanted_devices,
             devices: vm.devices,
             sleep_after_ms: Some(vm.sleep_after_ms).filter(|time| *time != 0),

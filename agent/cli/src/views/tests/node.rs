@@ -4,19 +4,19 @@ use proto::v1;
 use serde_json::json;
 
 use super::{TIME, check_columns, check_json};
-use crate::views::node::{NodeView, RemovedNodeView};
+use crate::views::node::{NodeView, removal_lines};
 
 #[test]
 fn a_removed_node_is_printed() {
-    let removed = RemovedNodeView::from(v1::DeleteNodeResponse {
+    let removed = v1::DeleteNodeResponse {
         id: 3,
         name: "host-c".into(),
         vms: vec!["web".into(), "db".into()],
         snapshots: vec![],
         images: vec!["tiny".into()],
-    });
+    };
     assert_eq!(
-        removed.lines(),
+        removal_lines(&removed),
         [
             "host-c was removed from the cluster.",
             "  given up: VMs web, db",
