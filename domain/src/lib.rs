@@ -48,7 +48,7 @@ mod vms;
 pub use self::estimates::{CHILD_BYTES, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use self::kind::ObjectKind;
 pub use apply::{
-    BUILD_LEASE, UPLOAD_TIME, Wanted, apply, dependents_of_image, dependents_of_snapshot,
+    BUILD_LEASE, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image, dependents_of_snapshot,
     find_device, places_of_fork,
 };
 pub use authority::*;

@@ -64,7 +64,7 @@ pub fn ms(us: u64) -> f64 {
 }
 
 /// Returns the expiry time of an object, and the id of its lease. An object has at most one of them.
-pub fn life(life: Life) -> (Option<Timestamp>, String) {
+pub fn lifetime(life: Life) -> (Option<Timestamp>, String) {
     match life {
         Life::Unbounded => (None, String::new()),
         Life::Until(end) => (Some(timestamp(end)), String::new()),

@@ -12,7 +12,7 @@ use std::{
 
 use domain::Candidate;
 use tokio::sync::Notify;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use trust::audit::Audit;
 
 use crate::{
@@ -21,6 +21,7 @@ use crate::{
     host::Host,
     operations::Operations,
     storage::Storage,
+    tasks::TaskTracker,
     vms::{
         Vms, activity::Activity, attach::Attacher, egress::Egress, guest::ports::Ports,
         launcher::Launcher, network::Networks, pool::Pool,

@@ -8,7 +8,7 @@ use super::{
     layers,
     new_operation::{self, NewOperation, Target},
     origin::{self, Origin},
-    placement::{self, Wanted},
+    placement::{self, PlacementRequest},
     serving, settings,
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
     let (origin, owner) = resolve_origin(state, by, command)?;
 
     let source = origin.moment(state);
-    let demand = Wanted {
+    let demand = PlacementRequest {
         by,
         labels: &command.labels,
         constraints: &command.constraints,
@@ -301,7 +301,7 @@ pub fn places_of_fork(
     state: &State,
     source: &ForkSource,
     placing: &Placing,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
     placement::of_forks(state, &origin.moment(state), placing, demand)
@@ -314,7 +314,7 @@ pub(super) fn place_of_moved(
     vm: &Arc<Vm>,
     content: Option<&Content>,
     placing: &Placing,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let origin = Origin::of_moved(Arc::clone(vm), content);
     placement::of_forks(state, &origin.moment(state), placing, demand)

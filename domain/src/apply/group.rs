@@ -13,7 +13,7 @@ use super::{
     new_operation::{self, NewOperation},
     operation::{self, others},
     origin::Origin,
-    placement::{self, Wanted},
+    placement::{self, PlacementRequest},
     preconditions, schedule, vm,
 };
 use crate::{
@@ -69,7 +69,7 @@ fn members<'a>(state: &'a State, owner: &str, name: &str) -> Vec<(&'a InGroup, &
 /// Checks that a new member can be placed on `with`, the node of the other members, and returns that node.
 pub(super) fn beside(
     state: &State,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
     requested_node: Option<&str>,
     with: NodeId,
     spec: &VmSpec,
@@ -151,7 +151,7 @@ fn fork_member(
 
     let origin = Origin::of_vm(Arc::clone(member), id);
     let source = origin.moment(state);
-    let demand = Wanted {
+    let demand = PlacementRequest {
         by,
         labels: &Labels::new(),
         constraints: &Constraints::default(),

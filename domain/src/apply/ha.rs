@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use super::{
-    fields::invalid, fork, moving, operation, placement::Wanted, preconditions, removal, reset,
-    schedule,
+    fields::invalid, fork, moving, operation, placement::PlacementRequest, preconditions, removal,
+    reset, schedule,
 };
 use crate::{
     command::{Candidate, Constraints, Placing, ProtectVm, ScheduleChange},
@@ -166,7 +166,7 @@ fn place(
         .copied()
         .collect();
 
-    let demand = Wanted {
+    let demand = PlacementRequest {
         by: &Actor::cluster(),
         labels: &Labels::new(),
         constraints: &Constraints::default(),

@@ -63,7 +63,7 @@ pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
 pub use fork::places_of_fork;
 pub(super) use membership::add_node;
-pub use placement::Wanted;
+pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
 
 /// Maximum length of a request id.
@@ -242,6 +242,6 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
 
-        Command::Purged(c) => removal::wait_until_purged(state, c.node, &c.objects),
+        Command::Purged(c) => removal::purged(state, c.node, &c.objects),
     }
 }

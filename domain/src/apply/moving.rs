@@ -11,7 +11,7 @@ use super::{
     fork, group,
     new_operation::{self, NewOperation},
     operation,
-    placement::{self, Wanted},
+    placement::{self, PlacementRequest},
     preconditions, removal,
 };
 use crate::{
@@ -109,7 +109,7 @@ fn place(
         .filter(|candidate| candidate.node != vm.node)
         .copied()
         .collect();
-    let demand = Wanted {
+    let demand = PlacementRequest {
         by: &Actor::cluster(),
         labels: &Labels::new(),
         constraints: &Constraints::default(),

@@ -214,7 +214,7 @@ fn place(
         node_ports,
         ..
     } = command;
-    let demand = placement::Wanted {
+    let demand = placement::PlacementRequest {
         by,
         labels,
         constraints,

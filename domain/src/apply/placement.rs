@@ -35,7 +35,7 @@ const MAX_VM: usize = 2 * names::MAX_NAME + 1;
 
 /// The parts of a request that matter for placement.
 #[derive(Debug)]
-pub struct Wanted<'a> {
+pub struct PlacementRequest<'a> {
     /// The requesting user. `apart_from` can refer only to VMs that this user may see.
     pub by: &'a Actor,
     /// Labels of the new VMs.
@@ -91,7 +91,7 @@ pub(super) fn check(constraints: &Constraints) -> Result<(), Rejection> {
 /// Chooses the node for a VM that boots from an image.
 pub(super) fn of_vm(
     state: &State,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
     requested_node: Option<&str>,
     spec: &VmSpec,
     image: &Image,
@@ -126,7 +126,7 @@ pub(super) fn of_vm(
 /// The nodes that a request for one VM allows, regardless of room.
 pub(super) fn allowed(
     state: &State,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
     requested_node: Option<&str>,
     spec: &VmSpec,
 ) -> Result<BTreeSet<NodeId>, Rejection> {
@@ -282,7 +282,7 @@ pub(super) fn of_forks(
     state: &State,
     moment: &SourceSnapshot<'_>,
     placing: &Placing,
-    demand: &Wanted<'_>,
+    demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let placing = match placing {
         Placing::WithSource if moment.spec.has_devices() => &Placing::Near,
@@ -335,7 +335,7 @@ impl<'a> Nodes<'a> {
     /// Considers all nodes, or only the requested one.
     fn of(
         state: &'a State,
-        demand: &Wanted<'a>,
+        demand: &PlacementRequest<'a>,
         requested_node: Option<&str>,
     ) -> Result<Self, Rejection> {
         let looked_at: Vec<&Node> = match requested_node {
@@ -352,7 +352,7 @@ impl<'a> Nodes<'a> {
     /// Considers only the node that has the source. If it is offline, it carries out the fork when it returns.
     fn with_source(
         state: &'a State,
-        demand: &Wanted<'a>,
+        demand: &PlacementRequest<'a>,
         source: NodeId,
     ) -> Result<Self, Rejection> {
         let node = state.nodes.get(&source);
@@ -365,7 +365,7 @@ impl<'a> Nodes<'a> {
 
     fn new(
         state: &'a State,
-        demand: &Wanted<'a>,
+        demand: &PlacementRequest<'a>,
         looked_at: Vec<&'a Node>,
         waits: bool,
     ) -> Result<Self, Rejection> {
@@ -461,7 +461,7 @@ pub(super) fn check_schedulable(node: &Node) -> Result<(), Rejection> {
     })
 }
 
-fn refused(demand: &Wanted<'_>, refusal: Refusal) -> Rejection {
+fn refused(demand: &PlacementRequest<'_>, refusal: Refusal) -> Rejection {
     Rejection::NoCapacity {
         short: refusal.short,
         wanted: demand.count,

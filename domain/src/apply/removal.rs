@@ -263,7 +263,7 @@ pub(super) fn lost_snapshot(
 }
 
 /// Never refused: the objects may be gone.
-pub(super) fn wait_until_purged(state: &mut State, node: NodeId, objects: &[ObjectId]) -> Outcome {
+pub(super) fn purged(state: &mut State, node: NodeId, objects: &[ObjectId]) -> Outcome {
     for object in objects {
         if let Some(tombstone) = state.tombstones.get_mut(object) {
             tombstone.nodes.remove(&node);

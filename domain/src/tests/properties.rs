@@ -10,7 +10,7 @@ mod vms;
 use proptest::{collection::vec, option, prelude::*, sample::select};
 
 use self::{
-    cluster::{lifetimes, membership, quotas, sharing, wait_until_purged},
+    cluster::{lifetimes, membership, purged, quotas, sharing},
     forks::{child_results, fork, groups, reset_vm},
     maps::maps,
     rules::{
@@ -85,7 +85,7 @@ fn command() -> impl Strategy<Value = Command> {
         1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| LostSnapshot { snapshot, node, reason: String::new() }.into()),
         1 => (snapshot_id(), 1..3u64).prop_map(|(snapshot, node)| HoldSnapshot { snapshot, node }.into()),
         2 => (snapshot_id(), 1..3u64, any::<u32>(), vec(any::<u32>(), 0..3)).prop_map(|(snapshot, node, base, layers)| SecureSnapshot { snapshot, node, checksums: Checksums { base, memory: vec![], layers } }.into()),
-        1 => wait_until_purged(),
+        1 => purged(),
         2 => sharing(),
         1 => quotas(),
         3 => lifetimes(),

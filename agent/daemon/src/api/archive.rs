@@ -18,7 +18,7 @@ use proto::{
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 use trust::{audit, authority::User};
 
@@ -39,6 +39,7 @@ use crate::{
     },
     errors::{ApiError, invalid},
     node::from_node,
+    tasks::TaskTracker,
 };
 
 from_node! {

@@ -12,7 +12,6 @@ use tokio::{
     io::AsyncWriteExt as _,
     time::{Instant, timeout},
 };
-use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 use trust::audit;
 
@@ -32,6 +31,7 @@ use crate::{
     convert,
     errors::{ApiError, invalid},
     node::from_node,
+    tasks::TaskTracker,
 };
 
 const MAX_STEPS: usize = 1000;

@@ -11,13 +11,13 @@ use tokio::{
     sync::oneshot,
     time::{Instant, timeout},
 };
-use tokio_util::task::TaskTracker;
 
 use super::{call::unexpected, cluster_access::ClusterAccess};
 use crate::{
     errors::ApiError,
     node::from_node,
     operations::{Operations, Parent},
+    tasks::TaskTracker,
 };
 
 /// Lifetime of an operation. It fails if its node is unreachable for longer.

@@ -26,7 +26,7 @@ use super::{
     coordinator::Coordinator,
     disk_space::has_room,
     fork::child_message,
-    lease::life,
+    lease::lifetime,
     lists::in_parts,
 };
 use crate::{convert, errors::ApiError, host::Host, node::from_node};
@@ -58,7 +58,7 @@ impl Groups {
             count: request.count,
             name: Some(request.name).filter(|name| !name.is_empty()),
             mode,
-            life: life(&self.cluster, request.keep.as_ref())?,
+            life: lifetime(&self.cluster, request.keep.as_ref())?,
             candidates: self.cluster.candidates(self.host.room()),
             expires_at: self.coordinator.expiry(),
             group: request.group,

@@ -145,7 +145,7 @@ impl LeaseService for LeaseApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
-        let lifetime = life(&self.cluster, request.keep.as_ref())?;
+        let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let object = match request.object {
             Some(Object::Vm(name)) => ObjectName::Vm(name),
             Some(Object::Snapshot(name)) => ObjectName::Snapshot(name),
@@ -166,7 +166,7 @@ impl LeaseService for LeaseApi {
             other => return Err(unexpected(other).into()),
         };
         // The object may have been deleted meanwhile.
-        let (expires_at, _) = convert::life(lifetime.unwrap_or_default());
+        let (expires_at, _) = convert::lifetime(lifetime.unwrap_or_default());
         Ok(Response::new(SetKeepResponse { expires_at }))
     }
 }
@@ -182,7 +182,7 @@ impl LeaseApi {
 }
 
 /// Converts a request's `keep` to a lifetime.
-pub(super) fn life(cluster: &ClusterAccess, keep: Option<&Keep>) -> Result<Life, ApiError> {
+pub(super) fn lifetime(cluster: &ClusterAccess, keep: Option<&Keep>) -> Result<Life, ApiError> {
     match keep.and_then(|keep| keep.how_long.as_ref()) {
         None => Ok(Life::Unbounded),
         Some(HowLong::TtlMs(ttl)) => Ok(Life::Until(cluster.now().saturating_add(*ttl))),

@@ -76,6 +76,13 @@ use proto::{
 };
 use tonic::service::Routes;
 
+use self::{
+    archive::ArchiveApi, cluster::ClusterApi, device::DeviceApi, egress::EgressApi,
+    event::EventApi, gateway::GatewayApi, guest::GuestApi, history::HistoryApi, image::ImageApi,
+    join::JoinApi, layer::LayerApi, lease::LeaseApi, map::MapApi, node::NodeApi,
+    operation::OperationApi, owner::OwnerApi, peer::PeerApi, session::SessionApi,
+    snapshot::SnapshotApi, template::TemplateApi, vm::VmApi,
+};
 use crate::node::{FromNode as _, Node};
 
 /// Builds the routes of all services. Wrap them in [`access::Access`], which checks permissions. `raft` is the gRPC
@@ -95,46 +102,31 @@ pub fn routes(
             .await
     });
 
-    Ok(
-        Routes::new(ClusterServiceServer::new(cluster::ClusterApi::from_node(
-            node,
-        )))
-        .add_service(NodeServiceServer::new(node::NodeApi::from_node(node)))
-        .add_service(ImageServiceServer::new(image::ImageApi::from_node(node)))
-        .add_service(VmServiceServer::new(vm::VmApi::from_node(node)))
-        .add_service(SnapshotServiceServer::new(
-            snapshot::SnapshotApi::from_node(node),
-        ))
-        .add_service(GuestServiceServer::new(guest::GuestApi::from_node(node)))
-        .add_service(OperationServiceServer::new(
-            operation::OperationApi::from_node(node),
-        ))
-        .add_service(OwnerServiceServer::new(owner::OwnerApi::from_node(node)))
-        .add_service(LeaseServiceServer::new(lease::LeaseApi::from_node(node)))
-        .add_service(EventServiceServer::new(event::EventApi::from_node(node)))
-        .add_service(MapServiceServer::new(map::MapApi::from_node(node)))
-        .add_service(LayerServiceServer::new(layer::LayerApi::from_node(node)))
-        .add_service(DeviceServiceServer::new(device::DeviceApi::from_node(node)))
-        .add_service(GatewayServiceServer::new(gateway::GatewayApi::from_node(
-            node,
-        )))
-        .add_service(EgressServiceServer::new(egress::EgressApi::from_node(node)))
-        .add_service(TemplateServiceServer::new(
-            template::TemplateApi::from_node(node),
-        ))
-        .add_service(ArchiveServiceServer::new(archive::ArchiveApi::from_node(
-            node,
-        )))
-        .add_service(SessionServiceServer::new(session::SessionApi::from_node(
-            node,
-        )))
-        .add_service(HistoryServiceServer::new(history::HistoryApi::from_node(
-            node,
-        )))
+    let mut routes = Routes::builder();
+    routes
+        .add_service(ArchiveServiceServer::new(ArchiveApi::from_node(node)))
+        .add_service(ClusterServiceServer::new(ClusterApi::from_node(node)))
+        .add_service(DeviceServiceServer::new(DeviceApi::from_node(node)))
+        .add_service(EgressServiceServer::new(EgressApi::from_node(node)))
+        .add_service(EventServiceServer::new(EventApi::from_node(node)))
+        .add_service(GatewayServiceServer::new(GatewayApi::from_node(node)))
+        .add_service(GuestServiceServer::new(GuestApi::from_node(node)))
+        .add_service(HistoryServiceServer::new(HistoryApi::from_node(node)))
+        .add_service(ImageServiceServer::new(ImageApi::from_node(node)))
+        .add_service(JoinServiceServer::new(JoinApi::from_node(node)))
+        .add_service(LayerServiceServer::new(LayerApi::from_node(node)))
+        .add_service(LeaseServiceServer::new(LeaseApi::from_node(node)))
+        .add_service(MapServiceServer::new(MapApi::from_node(node)))
+        .add_service(NodeServiceServer::new(NodeApi::from_node(node)))
+        .add_service(OperationServiceServer::new(OperationApi::from_node(node)))
+        .add_service(OwnerServiceServer::new(OwnerApi::from_node(node)))
+        .add_service(PeerServiceServer::new(PeerApi::from_node(node)))
+        .add_service(SessionServiceServer::new(SessionApi::from_node(node)))
+        .add_service(SnapshotServiceServer::new(SnapshotApi::from_node(node)))
+        .add_service(TemplateServiceServer::new(TemplateApi::from_node(node)))
+        .add_service(VmServiceServer::new(VmApi::from_node(node)))
+        .add_service(raft)
         .add_service(reflection)
-        .add_service(health_service)
-        .add_service(JoinServiceServer::new(join::JoinApi::from_node(node)))
-        .add_service(PeerServiceServer::new(peer::PeerApi::from_node(node)))
-        .add_service(raft),
-    )
+        .add_service(health_service);
+    Ok(routes.routes())
 }

@@ -10,7 +10,7 @@ use proto::{
     v1::{Image, ReplicateImageRequest},
 };
 use tokio::time::{Instant, timeout_at};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 use trust::audit;
 
@@ -21,6 +21,7 @@ use crate::{
     host::Host,
     node::from_node,
     storage::{Storage, errors::StorageError},
+    tasks::TaskTracker,
 };
 
 from_node! {

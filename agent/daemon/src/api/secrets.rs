@@ -43,7 +43,7 @@ pub(super) async fn send_ahead(
 /// Sends secrets to the nodes of an open operation's children, except the nodes in `delivered`. This is necessary in
 /// two cases: the request is a repeated one, and an agent lost the secrets in a restart; or the children were placed on
 /// other nodes than expected.
-pub(super) async fn send_to_its_nodes(
+pub(super) async fn send_to_remaining_nodes(
     cluster: &ClusterAccess,
     vms: &Vms,
     operation: OperationId,

@@ -24,7 +24,7 @@ use super::{
     completion::wait_until_purged,
     coordinator::Coordinator,
     disk_space::has_room,
-    lease::life,
+    lease::lifetime,
     lists::in_parts,
     observe::Observer,
     subjects::made,
@@ -60,7 +60,7 @@ impl SnapshotService for SnapshotApi {
         audit::about(|| made(&by, format!("VM {}", request.vm)));
         self.waker.wake_named(&by, &request.vm, deadline).await?;
 
-        let lifetime = life(&self.cluster, request.keep.as_ref())?;
+        let lifetime = lifetime(&self.cluster, request.keep.as_ref())?;
         let key = request_key(&request, |request| &mut request.request_id);
         let operation = OperationId::from_ulid(Ulid::new().0);
         let mode = convert::capture_mode(request.mode());

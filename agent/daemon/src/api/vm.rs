@@ -40,7 +40,7 @@ use super::{
     group::{self, Groups},
     guest::{access::Guests, resize::Resizer},
     layer::{attach, wait_for_layers},
-    lease::life,
+    lease::lifetime,
     lists::in_parts,
     observe::{Observer, message},
     queue::RoomRequest,
@@ -444,7 +444,7 @@ impl VmApi {
     ) -> Result<NewVm, ApiError> {
         let cluster = &self.cluster;
         let keep = request.keep.as_ref();
-        let lifetime = life(cluster, keep)?;
+        let lifetime = lifetime(cluster, keep)?;
         let ha = spec::ha(request.on_host_loss())? == Some(true);
         let node_ports = self.node_ports(request, deadline).await?;
         let attach = attach(cluster, &request.layers, request.devices.as_ref(), deadline).await?;
@@ -548,7 +548,7 @@ impl VmApi {
         candidates: Vec<Candidate>,
     ) -> Result<CreateVm, ApiError> {
         Ok(CreateVm {
-            life: life(&self.cluster, keep)?,
+            life: lifetime(&self.cluster, keep)?,
             candidates,
             ..command.clone()
         })

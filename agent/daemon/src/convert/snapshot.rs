@@ -6,7 +6,7 @@ use domain::{
 };
 use proto::v1;
 
-use super::{image_name, life, ms, sharing, timestamp};
+use super::{image_name, lifetime, ms, sharing, timestamp};
 
 /// Converts a capture's report to a message.
 pub fn report_message(report: &CaptureReport) -> v1::CaptureReport {
@@ -108,8 +108,8 @@ pub fn snapshot(
         }
         .into(),
         created_at: Some(timestamp(snapshot.created_at)),
-        expires_at: life(snapshot.life).0,
-        lease: life(snapshot.life).1,
+        expires_at: lifetime(snapshot.life).0,
+        lease: lifetime(snapshot.life).1,
         base_bytes: content.map_or(0, |content| content.base_bytes),
         stream_bytes: content.map_or(0, |content| content.stream_bytes),
         layer_bytes: content.map_or(0, |content| content.layer_bytes),

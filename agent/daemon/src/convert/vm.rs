@@ -4,7 +4,7 @@ use domain::{Actor, Ha, OperationId, Phase, Power, State, Vm, VmSource};
 use proto::{peer::ObservedVm, v1};
 
 use super::{
-    attach, ending_message, image_name, life, sharing, snapshot::snapshot_id, spec, timestamp,
+    attach, ending_message, image_name, lifetime, sharing, snapshot::snapshot_id, spec, timestamp,
 };
 use crate::vms::{guest::identity, status::VmPhase};
 
@@ -59,8 +59,8 @@ pub fn vm(
 
         labels: vm.labels.clone(),
         created_at: Some(timestamp(vm.created_at)),
-        expires_at: life(vm.life).0,
-        lease: life(vm.life).1,
+        expires_at: lifetime(vm.life).0,
+        lease: lifetime(vm.life).1,
         snapshots: spec::schedule_message(vm),
         on_host_loss: spec::ha_message(vm.ha).into(),
         restore_point: point.map_or_else(String::new, |point| point.id.to_string()),

@@ -1,12 +1,9 @@
 //! The addresses of this node and of its peers that are set by options.
 
-use std::{
-    net::{IpAddr, Ipv4Addr, SocketAddr},
-    sync::Arc,
-};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use anyhow::Context as _;
-use domain::{self as model, State};
+use domain::State;
 use trust::identity::{DataDir, Identity};
 
 use crate::{cluster::peers::Peers, node::Node};
@@ -15,12 +12,14 @@ use crate::{cluster::peers::Peers, node::Node};
 pub(super) fn apply_peer_addresses(
     peers: &Peers,
     state: &State,
-    given: &[(String, String)],
+    addresses: &[(String, String)],
 ) -> anyhow::Result<()> {
-    for (named, address) in given {
-        let is_named =
-            |node: &&Arc<model::Node>| node.name == *named || node.id.to_string() == *named;
-        let node = state.nodes.values().find(is_named).with_context(|| {
+    for (named, address) in addresses {
+        let node = state
+            .nodes
+            .values()
+            .find(|node| node.name == *named || node.id.to_string() == *named);
+        let node = node.with_context(|| {
             let all: Vec<&str> = state.nodes.values().map(|node| &*node.name).collect();
             format!(
                 "--peer: there is no node {named:?}; there are {}",
@@ -34,11 +33,14 @@ pub(super) fn apply_peer_addresses(
 
 /// Saves this node's listen and advertised addresses for later starts, after a test that the node can be reached there.
 pub(super) async fn save_addresses(node: &Node, data: &DataDir) -> anyhow::Result<()> {
-    let saved = data.identity()?;
-    let addresses = |identity: &Identity| (identity.listen.clone(), identity.advertise.clone());
-    if saved.as_ref().map(addresses) == Some(addresses(&node.cluster.identity)) {
+    let current = &node.cluster.identity;
+    if let Some(saved) = data.identity()?
+        && saved.listen == current.listen
+        && saved.advertise == current.advertise
+    {
         return Ok(());
     }
+
     let Identity {
         node: number,
         advertise,

@@ -1,6 +1,6 @@
 //! Builds the node's parts from the options and the data directory.
 
-use std::{path::PathBuf, sync::Arc, time::SystemTime};
+use std::{path::Path, sync::Arc, time::SystemTime};
 
 use anyhow::Context as _;
 use domain::{ClusterId, Published};
@@ -9,7 +9,7 @@ use tokio::{
     runtime::Handle,
     sync::{Notify, mpsc, watch},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use trust::{
     audit::Audit,
     authority::Credentials,
@@ -43,6 +43,7 @@ use crate::{
     node::{Node, Settings},
     operations::{Operations, Services, Turns},
     storage::{Storage, lineages, snapshots::Store, transfer::Transfers},
+    tasks::TaskTracker,
     vms::{
         Vms,
         attach::Attacher,
@@ -74,50 +75,113 @@ pub(super) async fn assemble(
     own_calls: Within,
 ) -> anyhow::Result<Assembled> {
     let egress_settings = egress_settings(options)?;
-    let HostSetup {
-        write_tracking,
-        can_merge,
-        engine,
-    } = inspect_host(options).await?;
+    let setup = inspect_host(options).await?;
     renewal::renew_before_start(data, &mut local).context("cannot renew the node's certificate")?;
-    let shown = OwnCertificate::new(&local)?;
     let credentials = local.credentials.clone();
+
+    let cancel = CancellationToken::new();
+    let (cluster, tls) = open_cluster(options, data, local, calls, &cancel).await?;
+    let audit = Audit::open(data.root()).context("cannot open the audit log")?;
+    let store = Store::open(&setup.engine.layout, &setup.engine.host_boot)
+        .context("cannot inspect the files of snapshots")?;
+    let host = open_host(options, setup, &cluster.identity.name).await?;
+    let base = Base {
+        options,
+        cluster,
+        host,
+        wake: Arc::default(),
+        cancel,
+        tasks: TaskTracker::new(),
+    };
+
+    let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
+    let services = base.services(store, guest_requests);
+    let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
+    let builds = base.builds(data, own_calls)?;
+
+    Ok(Assembled {
+        node: Arc::new(base.into_node(services, egress, builds, audit)),
+        tls,
+        credentials,
+        requests,
+        egress: egress_driver,
+    })
+}
+
+/// The host's users for processes other than VMs. Their ids follow those of the VMs, in this order.
+#[derive(Clone, Copy)]
+enum User {
+    Helper = 1,
+    Switch,
+    EgressProxy,
+    FirstBuild,
+}
+
+impl User {
+    fn id(self, options: &RunOptions) -> u32 {
+        options.vm_uid_base + lineages::USERS + self as u32
+    }
+
+    /// The user's id, and the group that may enter the data directory.
+    fn with_shared_group(self, options: &RunOptions) -> (u32, u32) {
+        (self.id(options), options.vm_uid_base)
+    }
+}
+
+/// Starts the consensus. Also returns the TLS settings with which the node serves its peers and users.
+async fn open_cluster(
+    options: &RunOptions,
+    data: &DataDir,
+    local: LocalNode,
+    calls: &Handle,
+    cancel: &CancellationToken,
+) -> anyhow::Result<(Arc<Cluster>, ServerTls)> {
+    let certificate = OwnCertificate::new(&local)?;
     let clock = Arc::<Clock>::default();
-    let peers = Arc::new(Peers::new(
-        client::for_node(Arc::clone(&shown), Arc::clone(&clock) as _)?,
-        &local.identity,
-    ));
+    let client_tls = client::for_node(Arc::clone(&certificate), Arc::clone(&clock) as _)?;
+    let peers = Arc::new(Peers::new(client_tls, &local.identity));
+
     let raft = open_state(options, data, &local.identity, &peers, calls).await?;
     peers.follow(raft.published());
-    apply_peer_addresses(&peers, &raft.published().borrow().view, &options.peer)?;
-    // The current time is later than the creation of all members, even if the host's clock is behind.
     let state = Arc::clone(&raft.published().borrow().view);
+    apply_peer_addresses(&peers, &state, &options.peer)?;
+
+    // The current time is later than the creation of all members, even if the host's clock is behind.
     clock.is_past(state.nodes.values().map(|node| node.created_at).max());
+
+    let tokens = Arc::new(StoredTokens {
+        published: raft.published(),
+        clock: Arc::clone(&clock),
+    });
     let tls = ServerTls::new(
         &local,
-        Arc::clone(&shown),
-        Arc::new(StoredTokens {
-            published: raft.published(),
-            clock: Arc::clone(&clock),
-        }),
+        Arc::clone(&certificate),
+        tokens,
         Arc::clone(&clock) as _,
     )?;
-
-    let audit = Audit::open(data.root()).context("cannot open the audit log")?;
-    let wake = Arc::new(Notify::new());
-    let (guest_requests, requests) = mpsc::channel(guest::REQUESTS);
-    let store = Store::open(&engine.layout, &engine.host_boot)
-        .context("cannot inspect the files of snapshots")?;
-    let can_isolate = engine.jail.is_some();
-    let engine = Arc::new(engine);
-    let helper = (
-        options.vm_uid_base + lineages::USERS + 1,
-        options.vm_uid_base,
+    let cluster = Cluster::new(
+        local.identity,
+        raft,
+        clock,
+        peers,
+        certificate,
+        local.authority,
+        cancel.clone(),
     );
+    Ok((Arc::new(cluster), tls))
+}
+
+/// Finds out what the host can run, and applies its limits.
+async fn open_host(
+    options: &RunOptions,
+    setup: HostSetup,
+    name: &str,
+) -> anyhow::Result<Arc<host::Host>> {
+    let engine = Arc::new(setup.engine);
     let processor = os::processor::describe().context("cannot identify the processor")?;
     let fitness = HostFitness::new(
         Arc::clone(&engine),
-        helper,
+        User::Helper.with_shared_group(options),
         processor,
         options.accel != Accel::Tcg,
     )
@@ -129,202 +193,247 @@ pub(super) async fn assemble(
             .context("--accel kvm cannot be met; --accel auto falls back to software emulation")?;
     }
 
-    let (tasks, cancel) = (TaskTracker::new(), CancellationToken::new());
-    let arriving = Arriving::new(Arc::clone(&engine), cancel.clone(), tasks.clone());
-    let fence = Arc::new(Fence::new(
-        Arc::clone(&engine),
-        local.identity.node,
-        raft.published(),
-        cancel.clone(),
-        tasks.clone(),
-    ));
-    let switch_user = helper.0 + 1;
-    let switch = Switch::new(
-        Arc::clone(&engine),
-        Some((switch_user, switch_user)),
-        Arc::clone(&wake),
-        cancel.clone(),
-        tasks.clone(),
-    );
-    let ports = Ports::new(
-        listen_ip(&local.identity.listen),
-        engine.layout.clone(),
-        tasks.clone(),
-    );
-    let host = Arc::new(host::Host {
-        name: local.identity.name.clone(),
-        engine: Arc::clone(&engine),
-        density: Density::new(
-            options.merge_memory,
-            can_merge,
-            density::Bounds {
-                some: options.pressure_some.into(),
-                high: options.pressure_high.into(),
-            },
-        ),
+    let pressure = density::Bounds {
+        some: options.pressure_some.into(),
+        high: options.pressure_high.into(),
+    };
+    Ok(Arc::new(host::Host {
+        name: name.to_owned(),
+        density: Density::new(options.merge_memory, setup.can_merge, pressure),
         memory_limits: MemoryLimits::find(engine.cgroups.path())
             .context("cannot find the agent's control groups")?,
         reserves: Reserves {
             memory: options.reserve_memory,
             disk: options.reserve_disk,
         },
-        fitness,
-        write_tracking,
-    });
-    let cluster = Arc::new(Cluster::new(
-        local.identity,
-        raft,
-        clock,
-        peers,
-        shown,
-        local.authority,
-        cancel.clone(),
-    ));
-    let vms = Arc::new(Vms::new(
         engine,
-        Some(options.vm_uid_base),
-        Arc::clone(&wake),
-        guest_requests,
-        fence,
-    ));
-    let storage = Arc::new(Storage::new(
-        Arc::clone(&cluster),
-        Arc::clone(&host),
-        Arc::clone(&vms) as _,
-        (store, Transfers::new(options.transfer_rate, arriving)),
-        Arc::clone(&wake),
-        (cancel.clone(), tasks.clone()),
-    ));
-    let launcher = Arc::new(Launcher::new(
-        &cluster,
-        &host,
-        &storage,
-        &vms,
-        options.waiting_processes,
-    ));
-    let pool = Arc::new(Pool::new(pool::Bounds {
-        unasked: options.ready_forks,
-        reserve: options.reserve_memory.saturating_mul(2),
-    }));
-    let networks = Arc::new(Networks {
-        switch,
-        vms: vms.clone(),
-        wake: wake.clone(),
-        cancel: cancel.clone(),
-        tasks: tasks.clone(),
-    });
-    let (egress, questions) = Egress::new(vms.clone());
-    let egress_driver = EgressDriver {
-        cluster: cluster.clone(),
-        process: HelperProcess::new(
-            egress_proxy::NAME,
-            vms.engine().clone(),
-            cancel.clone(),
-            tasks.clone(),
-        ),
-        ids: (switch_user + 1, options.vm_uid_base),
-        settings: egress_settings,
-        resolv_conf: options.resolv_conf.clone(),
-        questions,
-        cancel: cancel.clone(),
-        tasks: tasks.clone(),
-    };
-    let attacher = Attacher {
-        cluster: cluster.clone(),
-        storage: storage.clone(),
-        vms: vms.clone(),
-        cancel: cancel.clone(),
-        tasks: tasks.clone(),
-    };
-    let services = Services {
-        turns: Turns::for_this_host(),
-        starting_guests: Turns::for_this_host(),
-        cluster: cluster.clone(),
-        host: host.clone(),
-        storage: storage.clone(),
-        vms: vms.clone(),
-        launcher: launcher.clone(),
-        pool: pool.clone(),
-        networks: networks.clone(),
-        tasks: tasks.clone(),
-    };
-    let builds = Arc::new(Builds {
-        cluster: cluster.clone(),
-        workers: Workers {
+        fitness,
+        write_tracking: setup.write_tracking,
+    }))
+}
+
+/// The parts from which all others are built.
+struct Base<'a> {
+    options: &'a RunOptions,
+    cluster: Arc<Cluster>,
+    host: Arc<host::Host>,
+    /// Wakes the reconciler.
+    wake: Arc<Notify>,
+    cancel: CancellationToken,
+    tasks: TaskTracker,
+}
+
+impl Base<'_> {
+    fn services(&self, store: Store, requests: mpsc::Sender<guest::GuestRequest>) -> Services {
+        let options = self.options;
+        let vms = Arc::new(self.vms(requests));
+        let storage = Arc::new(self.storage(store, &vms));
+        let launcher = Launcher::new(
+            &self.cluster,
+            &self.host,
+            &storage,
+            &vms,
+            options.waiting_processes,
+        );
+        let pool = Pool::new(pool::Bounds {
+            unasked: options.ready_forks,
+            reserve: options.reserve_memory.saturating_mul(2),
+        });
+
+        Services {
+            turns: Turns::for_this_host(),
+            starting_guests: Turns::for_this_host(),
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
+            networks: Arc::new(self.networks(&vms)),
+            storage,
+            vms,
+            launcher: Arc::new(launcher),
+            pool: Arc::new(pool),
+            tasks: self.tasks.clone(),
+        }
+    }
+
+    fn vms(&self, requests: mpsc::Sender<guest::GuestRequest>) -> Vms {
+        let fence = Fence::new(
+            self.host.engine.clone(),
+            self.cluster.here(),
+            self.cluster.raft.published(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Vms::new(
+            self.host.engine.clone(),
+            Some(self.options.vm_uid_base),
+            self.wake.clone(),
+            requests,
+            Arc::new(fence),
+        )
+    }
+
+    fn storage(&self, store: Store, vms: &Arc<Vms>) -> Storage {
+        let arriving = Arriving::new(
+            self.host.engine.clone(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Storage::new(
+            self.cluster.clone(),
+            self.host.clone(),
+            Arc::clone(vms) as _,
+            (store, Transfers::new(self.options.transfer_rate, arriving)),
+            self.wake.clone(),
+            (self.cancel.clone(), self.tasks.clone()),
+        )
+    }
+
+    fn networks(&self, vms: &Arc<Vms>) -> Networks {
+        let user = User::Switch.id(self.options);
+        let switch = Switch::new(
+            self.host.engine.clone(),
+            Some((user, user)),
+            self.wake.clone(),
+            self.cancel.clone(),
+            self.tasks.clone(),
+        );
+        Networks {
+            switch,
+            vms: vms.clone(),
+            wake: self.wake.clone(),
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        }
+    }
+
+    fn egress(
+        &self,
+        vms: &Arc<Vms>,
+        settings: egress::control::Settings,
+    ) -> (Egress, EgressDriver) {
+        let (egress, questions) = Egress::new(vms.clone());
+        let driver = EgressDriver {
+            cluster: self.cluster.clone(),
+            process: HelperProcess::new(
+                egress_proxy::NAME,
+                self.host.engine.clone(),
+                self.cancel.clone(),
+                self.tasks.clone(),
+            ),
+            ids: User::EgressProxy.with_shared_group(self.options),
+            settings,
+            resolv_conf: self.options.resolv_conf.clone(),
+            questions,
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        };
+        (egress, driver)
+    }
+
+    fn builds(&self, data: &DataDir, own_calls: Within) -> anyhow::Result<Builds> {
+        let options = self.options;
+        let workers = Workers {
             store: BuildStore::open(data.root()).context("cannot inspect the files of builds")?,
-            cluster: cluster.clone(),
-            host: host.clone(),
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
             calls: own_calls,
             runtime: Handle::current(),
             guest: options.guest.clone(),
-
             upstream: options.egress_proxy.clone(),
-            first_user: switch_user + 2,
-            can_isolate,
-            cancel: cancel.clone(),
+            first_user: User::FirstBuild.id(options),
+            can_isolate: self.host.engine.jail.is_some(),
+            cancel: self.cancel.clone(),
             slots: Default::default(),
-        },
-        mirrors: options.registry_mirror.clone(),
-        cpu_model: options.template_cpu.model().to_owned(),
-        running: Default::default(),
-    });
-    let node = Arc::new(Node {
-        builds,
-        cluster,
-        host,
-        storage,
-        vms,
-        launcher,
-        pool,
-        networks,
-        egress: Arc::new(egress),
-        attacher,
-        operations: Arc::new(Operations::new(services, wake.clone(), cancel.clone())),
-        ports: Arc::new(ports),
-        audit: Arc::new(audit),
-        activity: Default::default(),
-        settings: Arc::new(Settings {
-            guest_program: options.guest_program.clone(),
-            guest: options.guest.clone(),
-            qemu_img: options.qemu_img.clone(),
-            gateway: options.gateway.clone(),
-            helper_user: Some(helper),
-            first_start_timeout: options.first_start_timeout,
-            lost_after: options.lost_after,
-            started_at: SystemTime::now(),
-        }),
-        reporting: Default::default(),
-        wake,
-        cancel,
-        tasks,
-    });
-    Ok(Assembled {
-        node,
-        tls,
-        credentials,
-        requests,
-        egress: egress_driver,
-    })
+        };
+
+        Ok(Builds {
+            cluster: self.cluster.clone(),
+            workers,
+            mirrors: options.registry_mirror.clone(),
+            cpu_model: options.template_cpu.model().to_owned(),
+            running: Default::default(),
+        })
+    }
+
+    fn into_node(self, services: Services, egress: Egress, builds: Builds, audit: Audit) -> Node {
+        let Self {
+            options,
+            cluster,
+            host,
+            wake,
+            cancel,
+            tasks,
+        } = self;
+        let ports = Ports::new(
+            listen_ip(&cluster.identity.listen),
+            host.engine.layout.clone(),
+            tasks.clone(),
+        );
+        let attacher = Attacher {
+            cluster: cluster.clone(),
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            cancel: cancel.clone(),
+            tasks: tasks.clone(),
+        };
+
+        Node {
+            builds: Arc::new(builds),
+            cluster,
+            host,
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            launcher: services.launcher.clone(),
+            pool: services.pool.clone(),
+            networks: services.networks.clone(),
+            egress: Arc::new(egress),
+            attacher,
+            operations: Arc::new(Operations::new(services, wake.clone(), cancel.clone())),
+            ports: Arc::new(ports),
+            audit: Arc::new(audit),
+            activity: Default::default(),
+            settings: Arc::new(node_settings(options)),
+            reporting: Default::default(),
+            wake,
+            cancel,
+            tasks,
+        }
+    }
+}
+
+fn node_settings(options: &RunOptions) -> Settings {
+    Settings {
+        guest_program: options.guest_program.clone(),
+        guest: options.guest.clone(),
+        qemu_img: options.qemu_img.clone(),
+        gateway: options.gateway.clone(),
+        helper_user: Some(User::Helper.with_shared_group(options)),
+        first_start_timeout: options.first_start_timeout,
+        lost_after: options.lost_after,
+        started_at: SystemTime::now(),
+    }
 }
 
 /// The settings of the egress proxy that come from options.
 fn egress_settings(options: &RunOptions) -> anyhow::Result<egress::control::Settings> {
-    let read = |path: &PathBuf| {
-        let pem = std::fs::read_to_string(path)
-            .and_then(|pem| egress::tls::authorities(&pem).map(|_| pem));
-        pem.with_context(|| format!("cannot use --egress-ca {}", path.display()))
+    let authorities = match &options.egress_ca {
+        Some(path) => read_authorities(path)
+            .with_context(|| format!("cannot use --egress-ca {}", path.display()))?,
+        None => String::new(),
     };
+
     Ok(egress::control::Settings {
         upstream: options.egress_proxy.clone(),
-        authorities: options
-            .egress_ca
-            .as_ref()
-            .map(read)
-            .transpose()?
-            .unwrap_or_default(),
+        authorities,
         max_connections: options.egress_connections,
         ..Default::default()
     })
+}
+
+/// Reads a PEM file, and checks that it has certificates.
+fn read_authorities(path: &Path) -> std::io::Result<String> {
+    let pem = std::fs::read_to_string(path)?;
+    egress::tls::authorities(&pem)?;
+    Ok(pem)
 }
 
 /// Looks up join tokens in the replicated state.
@@ -354,8 +463,10 @@ async fn open_state(
     calls: &Handle,
 ) -> anyhow::Result<raft::node::Handle> {
     // If a log existed once, it must still exist: a node that lost its log has also lost its votes.
-    let (marker, log) = (data.started(identity), data.raft(identity));
+    let marker = data.started(identity);
+    let log = data.raft(identity);
     let create = !marker.exists() && !log.exists();
+
     let cluster = ClusterId(identity.incarnation.0);
     let config = raft::node::Config {
         away: options.voter_away,
@@ -366,6 +477,7 @@ async fn open_state(
         .spawn(raft::node::start(config, dialer))
         .await?
         .context("cannot open the replicated state")?;
+
     std::fs::write(&marker, b"").context("cannot write to the data directory")?;
     Ok(raft)
 }

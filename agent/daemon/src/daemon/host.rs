@@ -52,6 +52,7 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
         .context("cannot install the library that is preloaded into QEMU")?;
     crate::storage::blobs::remove_parts(&layout)
         .context("cannot remove partial files of earlier imports")?;
+
     let write_tracking = match options.write_tracking {
         WriteTracking::Off => Err(NoTracking::Off),
         WriteTracking::Marks => Ok(Tracking::Marks),
@@ -67,6 +68,7 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
             "VMs are paused while their memory is copied"
         );
     }
+
     let can_merge = match options.merge_memory {
         MergeMemory::Off => Ok(()),
         MergeMemory::On | MergeMemory::Auto => match host::memory_merging().await {
@@ -75,6 +77,8 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
             Err(error) => Err(NoMerging::Probe(error)),
         },
     };
+
+    // The agent starts without each of these, so that `doctor` can say what is missing.
     let qemu = Qemu::new(&options.qemu);
     if let Err(problem) = qemu.program() {
         tracing::warn!(%problem, "no VM can run on this node");
@@ -85,6 +89,7 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
     let jail = NetworkJail::new().inspect_err(|error| {
         tracing::warn!(%error, "cannot create a network namespace; egress policies will not hold for a compromised QEMU");
     });
+
     let search = HostConfig::parse(&std::fs::read(&options.resolv_conf).unwrap_or_default()).search;
     let engine = Engine {
         bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
@@ -135,6 +140,7 @@ pub(super) fn raise_priority() {
             "the agent may have no priority over guests: start it as a service, or with setsid"
         );
     }
+
     // Each VM takes about six file descriptors.
     let files = getrlimit(Resource::Nofile);
     let most = Rlimit {

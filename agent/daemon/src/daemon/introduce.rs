@@ -79,26 +79,32 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
     if node.cluster.identity.is_founder() {
         note_first_admin(&node, &admin_certs).await;
     }
-    // QEMU may be upgraded, or KVM become available, while the agent runs. Other changes do not justify an entry in the
-    // replicated log.
-    let is_same = |one: &Capacity, other: &Capacity| {
-        (&one.qemu_version, &one.accelerators) == (&other.qemu_version, &other.accelerators)
-    };
-    // Versions 1 and 2 cannot carry features, so a report from before version 3 is repeated.
-    let lacks_features = |state: &State| {
-        let own = state
-            .nodes
-            .get(&node.cluster.here())
-            .and_then(|own| own.capacity.as_ref());
-        state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
-    };
+
+    report_capacity(&node).await;
+}
+
+/// True unless QEMU was upgraded or KVM came or went. Other changes do not justify an entry in the replicated log.
+fn runs_the_same(one: &Capacity, other: &Capacity) -> bool {
+    one.qemu_version == other.qemu_version && one.accelerators == other.accelerators
+}
+
+/// True if this node last reported in stored format 1 or 2, which cannot carry features.
+fn lacks_features(node: &Node, state: &State) -> bool {
+    let own = state
+        .nodes
+        .get(&node.cluster.here())
+        .and_then(|own| own.capacity.as_ref());
+    state.version >= THIRD && own.is_some_and(|own| own.features.is_empty())
+}
+
+async fn report_capacity(node: &Node) {
     let mut reported: Option<Capacity> = None;
     loop {
-        let capacity = capacity(&node);
-        if lacks_features(&node.cluster.state())
+        let capacity = capacity(node);
+        if lacks_features(node, &node.cluster.state())
             || reported
                 .as_ref()
-                .is_none_or(|reported| !is_same(reported, &capacity))
+                .is_none_or(|reported| !runs_the_same(reported, &capacity))
         {
             let command = ReportNode {
                 node: node.cluster.here(),
@@ -109,10 +115,15 @@ pub(super) async fn introduce(node: Arc<Node>, admin_certs: PathBuf) {
             node.cluster.report(command).await;
             reported = Some(capacity);
         }
-        let is_due = |state: &Arc<State>| lacks_features(state).then_some(());
+
+        let outdated = node
+            .cluster
+            .wait_for(Instant::now() + POLL_INTERVAL, |state| {
+                lacks_features(node, state).then_some(())
+            });
         tokio::select! {
             () = node.cancel.cancelled() => return,
-            _ = node.cluster.wait_for(Instant::now() + POLL_INTERVAL, is_due) => {}
+            _ = outdated => {}
         }
     }
 }

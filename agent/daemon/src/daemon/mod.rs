@@ -18,6 +18,7 @@ use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use client::failure::Failure;
+use futures::future::LocalBoxFuture;
 use qemu::layout;
 use tokio::{
     runtime::Handle,
@@ -44,13 +45,20 @@ use crate::{map_driver, node::Node, reconcile::removal};
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs a node until SIGTERM or SIGINT. Its VMs keep running. API calls and the consensus run on `calls`.
-pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
+///
+/// The future is boxed, because an `async fn`, with all that it awaits, is compiled in the caller's crate.
+pub fn run(options: RunOptions, calls: Handle) -> LocalBoxFuture<'static, anyhow::Result<()>> {
+    Box::pin(run_until_signal(options, calls))
+}
+
+async fn run_until_signal(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
     start_logging(options.log_format);
     options.gateway.check()?;
     anyhow::ensure!(
         rustix::process::geteuid().is_root(),
         "fpagent run needs root: it reads guests' memory and runs each VM under its own user"
     );
+
     layout::be_private();
     raise_priority();
     let data = DataDir::new(&options.data_dir);
@@ -77,6 +85,7 @@ pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
         reason = fatal => Err(anyhow::anyhow!("the replicated state can no longer be kept: {reason}")),
         ended = agent.servers.ended() => Err(anyhow::anyhow!("a part of the agent ended unexpectedly: {ended}")),
     };
+
     systemd::ending();
     match &outcome {
         Ok(()) => tracing::info!("ending; VMs keep running"),
@@ -88,7 +97,6 @@ pub async fn run(options: RunOptions, calls: Handle) -> anyhow::Result<()> {
 
 /// Locks the data directory, and loads its node.
 fn lock_and_load(data: &DataDir, options: &RunOptions) -> anyhow::Result<(DataLock, LocalNode)> {
-    let explained = |error: TrustError| anyhow::anyhow!(Failure::from(error).message().to_owned());
     if data.identity().map_err(explained)?.is_none() {
         anyhow::bail!(
             "{} holds no node: prepare it with `fpagent init` or `fpagent join`. If it held one, its disk is not \
@@ -97,15 +105,21 @@ fn lock_and_load(data: &DataDir, options: &RunOptions) -> anyhow::Result<(DataLo
             data.root().display()
         );
     }
+
     let lock = data.lock().map_err(explained)?;
     let mut local = data.load().map_err(explained)?;
-    let (listen, advertise) = (options.listen.as_deref(), options.advertise.as_deref());
+
     // [`save_addresses`] saves the new addresses after they have been tested.
     local
         .identity
-        .relocate(listen, advertise)
+        .relocate(options.listen.as_deref(), options.advertise.as_deref())
         .map_err(explained)?;
     Ok((lock, local))
+}
+
+/// Words an error as the command line does.
+fn explained(error: TrustError) -> anyhow::Error {
+    anyhow::anyhow!(Failure::from(error).message().to_owned())
 }
 
 /// A running node and its servers.
@@ -131,13 +145,16 @@ impl Agent {
             requests,
             egress,
         } = assemble(options, data, local, calls, own_calls.clone()).await?;
+
         // Do this before any other part acts on VMs.
         take_over(&node).await?;
+
         let servers = Servers::start(&node, tls, own_connections, options, calls).await?;
         node.tasks
             .spawn(map_driver::run(Arc::clone(&node), own_calls));
         save_addresses(&node, data).await?;
         work(&node, calls, data, credentials, requests, egress);
+
         tracing::info!(listen = node.cluster.identity.listen, socket = %options.socket.display(), "serving");
         Ok(Self {
             node,
@@ -150,6 +167,7 @@ impl Agent {
         self.node.cancel.cancel();
         self.node.ports.close();
         self.node.tasks.close();
+
         let parts = async {
             self.node.tasks.wait().await;
             self.node.operations.close().await;
@@ -163,6 +181,7 @@ impl Agent {
             tracing::warn!("work in progress did not end in time; the next agent continues it");
         }
         removal::remove_cgroup(&self.node).await;
+
         // The servers end last: until here, other parts may still answer calls.
         self.servers.stop().await;
         self.node.cluster.raft.shutdown().await;

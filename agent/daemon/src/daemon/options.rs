@@ -32,13 +32,13 @@ pub enum WriteTracking {
     Off,
 }
 
-/// The accelerators of a node.
+/// The accelerator of a node or a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum Accel {
     /// KVM if it can run a processor, and otherwise software emulation.
     #[default]
     Auto,
-    /// KVM. Without it, the agent does not start.
+    /// KVM. Fails if the host lacks it.
     Kvm,
     /// Software emulation. KVM is not used.
     Tcg,

@@ -3,8 +3,9 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context as _;
+use futures::StreamExt as _;
 use tokio::{net::TcpListener, runtime::Handle, sync::watch, time::timeout};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
 use trust::tls::{
     accept::{bind_unix, tls_incoming, unix_incoming},
@@ -16,6 +17,7 @@ use super::{http::Backend, options::RunOptions};
 use crate::{
     api::{self, access::Access},
     node::Node,
+    tasks::TaskTracker,
 };
 
 /// The running API servers: one for the network, one for the local Unix socket, and one for the node's own calls.
@@ -38,9 +40,9 @@ impl Servers {
         options: &RunOptions,
         calls: &Handle,
     ) -> anyhow::Result<Self> {
-        let (listeners, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let (failed, failure) = watch::channel(None);
+        let listeners = CancellationToken::new();
         let routes = api::routes(node, node.cluster.raft.service())?;
+
         let listener = TcpListener::bind(&node.cluster.identity.listen)
             .await
             .with_context(|| {
@@ -55,30 +57,28 @@ impl Servers {
             listeners.clone(),
         )?;
         let audit = Arc::clone(&node.audit);
-        let server = new_server()
-            .layer(Access::new(node))
-            .add_routes(routes.clone())
-            .serve_with_incoming_shutdown(
-                tls_incoming(listener, tls, move |address, why| {
-                    audit.refused(address, why)
-                }),
-                listeners.clone().cancelled_owned(),
-            );
-        spawn_server(&tasks, calls, &failed, "network", server);
+        let network = tls_incoming(listener, tls, move |address, why| {
+            audit.refused(address, why)
+        });
         let socket = &options.socket;
         let unix =
             bind_unix(socket).with_context(|| format!("cannot listen on {}", socket.display()))?;
-        let server = new_server()
-            .layer(Access::new(node))
-            .add_routes(routes.clone())
-            .serve_with_incoming_shutdown(unix_incoming(unix), listeners.clone().cancelled_owned());
-        spawn_server(&tasks, calls, &failed, "local", server);
+
         // Calls that this node makes for a user pass the same access checks as the user's own calls.
-        let server = new_server()
-            .layer(Access::new(node))
-            .add_routes(routes)
-            .serve_with_incoming_shutdown(incoming, listeners.clone().cancelled_owned());
-        spawn_server(&tasks, calls, &failed, "inner", server);
+        let tasks = TaskTracker::new();
+        let (failed, failure) = watch::channel(None);
+        for (name, connections) in [
+            ("network", network.boxed()),
+            ("local", unix_incoming(unix).boxed()),
+            ("inner", incoming.boxed()),
+        ] {
+            let server = new_server()
+                .layer(Access::new(node))
+                .add_routes(routes.clone())
+                .serve_with_incoming_shutdown(connections, listeners.clone().cancelled_owned());
+            spawn_server(&tasks, calls, &failed, name, server);
+        }
+
         Ok(Self {
             listeners,
             tasks,

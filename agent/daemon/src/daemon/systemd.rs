@@ -14,7 +14,9 @@ pub(super) fn serving(node: &Arc<Node>, calls: &Handle) {
     let Some(timeout) = sd_notify::watchdog_enabled() else {
         return;
     };
-    let (cancel, calls) = (node.cancel.clone(), calls.clone());
+
+    let cancel = node.cancel.clone();
+    let calls = calls.clone();
     node.tasks.spawn(async move {
         while calls.spawn(async {}).await.is_ok() {
             tell(NotifyState::Watchdog);

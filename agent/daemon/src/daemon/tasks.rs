@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::{FutureExt as _, future::BoxFuture};
 use tokio::{runtime::Handle, sync::mpsc};
 use trust::{authority::Credentials, identity::DataDir};
 
@@ -28,31 +29,75 @@ pub(super) fn work(
     requests: mpsc::Receiver<guest::GuestRequest>,
     egress: EgressDriver,
 ) {
-    let tasks = &node.tasks;
-    tasks.spawn_on(api::Heartbeats::from_node(node).send_heartbeats(), calls);
-    tasks.spawn_on(lead(Arc::clone(node)), calls);
-    tasks.spawn_on(guard(Arc::clone(node)), calls);
-    tasks.spawn(newcomers::forget_late(Arc::clone(node)));
-    let keep = rotation::run(
-        data.clone(),
-        Arc::clone(&node.cluster),
-        own,
-        node.cancel.clone(),
-    );
-    tasks.spawn(keep);
-    tasks.spawn(introduce(Arc::clone(node), data.admin_certs()));
-    tasks.spawn(spare::keep(Arc::clone(node)));
-    tasks.spawn(upgrade::run(Arc::clone(node)));
-    tasks.spawn(upkeep::run(Arc::clone(node)));
-    tasks.spawn(egress.run(Arc::clone(&node.egress)));
-    tasks.spawn(reconcile::run(Arc::clone(node)));
-    tasks.spawn(reconcile::sweep_periodically(Arc::clone(node)));
-    tasks.spawn_on(Arc::clone(&node.operations).start_prepared(), calls);
-    let (cluster, wake) = (node.cluster.clone(), node.wake.clone());
-    tasks.spawn(async move {
-        cluster.catch_up().await;
-        wake.notify_one();
-    });
+    // Work on VMs must not delay these tasks.
+    for task in [
+        api::Heartbeats::from_node(node).send_heartbeats().boxed(),
+        lead(Arc::clone(node)).boxed(),
+        guard(Arc::clone(node)).boxed(),
+        Arc::clone(&node.operations).start_prepared().boxed(),
+    ] {
+        node.tasks.spawn_on(task, calls);
+    }
+
+    // These tasks watch for the shutdown themselves, and end in order.
+    let vms = Arc::clone(&node.vms);
+    for task in [
+        newcomers::forget_late(Arc::clone(node)).boxed(),
+        rotation::run(
+            data.clone(),
+            Arc::clone(&node.cluster),
+            own,
+            node.cancel.clone(),
+        )
+        .boxed(),
+        introduce(Arc::clone(node), data.admin_certs()).boxed(),
+        spare::keep(Arc::clone(node)).boxed(),
+        upgrade::run(Arc::clone(node)).boxed(),
+        upkeep::run(Arc::clone(node)).boxed(),
+        egress.run(Arc::clone(&node.egress)).boxed(),
+        reconcile::run(Arc::clone(node)).boxed(),
+        reconcile::sweep_periodically(Arc::clone(node)).boxed(),
+        reconcile_when_caught_up(Arc::clone(node)).boxed(),
+        refill_pool(node),
+        draining::run(Arc::clone(node)).boxed(),
+        schedules::run(Arc::clone(node)).boxed(),
+        density::run(
+            Arc::clone(&node.host),
+            move || vms.pids(),
+            node.cancel.clone(),
+        )
+        .boxed(),
+        api::GuestRequests::from_node(node).run(requests).boxed(),
+    ] {
+        node.tasks.spawn(task);
+    }
+
+    // These tasks can be dropped at any point.
+    let vms = Arc::clone(&node.vms);
+    let cluster = Arc::clone(&node.cluster);
+    let root = node.vms.engine().layout.root().to_owned();
+    for task in [
+        async move { vms.secrets.expire().await }.boxed(),
+        sweep_uploads(Arc::clone(node)).boxed(),
+        async move { match cluster.queue.serve().await {} }.boxed(),
+        sleep::run(Arc::clone(node)).boxed(),
+        Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
+            .run()
+            .boxed(),
+        devices::report(Arc::clone(&node.cluster), root).boxed(),
+    ] {
+        node.tasks
+            .spawn(node.cancel.clone().run_until_cancelled_owned(task));
+    }
+}
+
+async fn reconcile_when_caught_up(node: Arc<Node>) {
+    node.cluster.catch_up().await;
+    node.wake.notify_one();
+}
+
+/// Replaces used ready forks while no operation runs.
+fn refill_pool(node: &Node) -> BoxFuture<'static, ()> {
     let refill = Refill {
         pool: node.pool.clone(),
         launcher: node.launcher.clone(),
@@ -64,47 +109,19 @@ pub(super) fn work(
         cancel: node.cancel.clone(),
     };
     let operations = Arc::clone(&node.operations);
-    tasks.spawn(refill.run(move || operations.in_flight().is_empty()));
-    let (vms, cancel) = (node.vms.clone(), node.cancel.clone());
-    tasks.spawn(cancel.run_until_cancelled_owned(async move { vms.secrets.expire().await }));
-    tasks.spawn(
-        node.cancel
-            .clone()
-            .run_until_cancelled_owned(sweep_uploads(Arc::clone(node))),
-    );
-    let cluster = Arc::clone(&node.cluster);
-    let queue = async move { cluster.queue.serve().await };
-    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(queue));
-    tasks.spawn(draining::run(Arc::clone(node)));
-    tasks.spawn(schedules::run(Arc::clone(node)));
-    let sleep = sleep::run(Arc::clone(node));
-    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(sleep));
-    let vms = Arc::clone(&node.vms);
-    let pids = move || vms.pids();
-    tasks.spawn(density::run(
-        Arc::clone(&node.host),
-        pids,
-        node.cancel.clone(),
-    ));
-    let pager = Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms));
-    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(pager.run()));
-    let report = devices::report(
-        Arc::clone(&node.cluster),
-        node.vms.engine().layout.root().to_owned(),
-    );
-    tasks.spawn(node.cancel.clone().run_until_cancelled_owned(report));
-    tasks.spawn(api::GuestRequests::from_node(node).run(requests));
+    refill
+        .run(move || operations.in_flight().is_empty())
+        .boxed()
 }
 
 /// Deletes the old files of builds and of interrupted imports.
 async fn sweep_uploads(node: Arc<Node>) {
     loop {
         tokio::time::sleep(Duration::from_secs(600)).await;
-        let (store, state, layout) = (
-            node.builds.workers.store.clone(),
-            node.cluster.state(),
-            node.vms.engine().layout.clone(),
-        );
+
+        let store = node.builds.workers.store.clone();
+        let state = node.cluster.state();
+        let layout = node.vms.engine().layout.clone();
         if node.cluster.has_caught_up()
             && let Err(error) =
                 blocking(move || store.sweep(&state).and(staging::sweep(&layout))).await
@@ -116,14 +133,19 @@ async fn sweep_uploads(node: Arc<Node>) {
 
 /// Restores the VMs of lost nodes while this node is the leader.
 pub(super) async fn lead(node: Arc<Node>) {
-    let (fence, cluster) = (Arc::clone(node.vms.fence()), Arc::clone(&node.cluster));
+    let fence = Arc::clone(node.vms.fence());
+    let cluster = Arc::clone(&node.cluster);
     let cancel = node.cancel.clone();
     fence::lead(fence, cluster, move || node.candidates(), cancel).await;
 }
 
 /// Keeps this node's VMs with high availability watched.
 pub(super) async fn guard(node: Arc<Node>) {
-    let (fence, cluster) = (Arc::clone(node.vms.fence()), Arc::clone(&node.cluster));
-    let look = |vm| node.vms.get(vm).map(|handle| handle.fenced_vm());
-    fence::run(fence, cluster, look, node.cancel.clone()).await;
+    fence::run(
+        Arc::clone(node.vms.fence()),
+        Arc::clone(&node.cluster),
+        |vm| node.vms.get(vm).map(|handle| handle.fenced_vm()),
+        node.cancel.clone(),
+    )
+    .await;
 }

@@ -47,7 +47,7 @@ fn strangers(node: &Node) -> HostCheck {
     let statuses = node.vms.observe();
     let unknown: Vec<String> = statuses
         .iter()
-        .filter(|(vm, status)| status.has_run && !state.vms.contains_key(*vm))
+        .filter(|(vm, status)| status.has_run && !state.vms.contains_key(vm))
         .filter(|(vm, _)| !state.tombstones.contains_key(&ObjectId::Vm(**vm)))
         .map(|(vm, _)| match node.vms.pid_of(*vm) {
             0 => vm.to_string(),

@@ -7,7 +7,9 @@ use std::{ffi::OsString, fs, io, path::PathBuf, sync::Arc};
 use os::{cgroups::Limits, process::Process, sys::spawn::Spawn};
 use qemu::{layout::SocketPath, machine::Engine};
 use serde::Serialize;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
+
+use crate::tasks::TaskTracker;
 
 /// One kind of helper process. It listens on `run/NAME.sock` in the data directory.
 #[derive(Debug)]

@@ -211,7 +211,7 @@ fn boot_command(
     vm: VmId,
     handle: &VmHandle,
 ) -> Result<VmCommand, OperationError> {
-    let spec = state.vms.get(&vm).ok_or("it was deleted")?;
+    let spec = state.vms.get(&vm).ok_or(OperationError::Deleted)?;
     let record = VmRecord::load(&node.vms.engine().layout.vm(&vm_name(vm)))?;
     let layers = record.as_ref().map(VmRecord::layers_with_next);
     let has_run = record.as_ref().is_some_and(|record| record.has_run);
@@ -260,7 +260,7 @@ fn restore_command(
     paused: bool,
     handle: &VmHandle,
 ) -> Result<VmCommand, OperationError> {
-    let spec = state.vms.get(&vm).ok_or("it was deleted")?;
+    let spec = state.vms.get(&vm).ok_or(OperationError::Deleted)?;
     let record = state.snapshots.get(&snapshot);
     let (record, content) = record
         .and_then(|record| Some((record, record.content.as_ref()?)))

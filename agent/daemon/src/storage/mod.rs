@@ -25,10 +25,10 @@ use domain::{ImageId, State};
 use parking_lot::Mutex;
 use qemu::layout::Layout;
 use tokio::sync::Notify;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use self::{lineages::FileUsers, snapshots::Store, sums::KnownSums, transfer::Transfers};
-use crate::{cluster::Cluster, host::Host};
+use crate::{cluster::Cluster, host::Host, tasks::TaskTracker};
 
 /// The files of images and snapshots on this node.
 #[derive(Debug)]

@@ -172,7 +172,7 @@ pub(super) fn lifetimes() -> impl Strategy<Value = Command> {
     ]
 }
 
-pub(super) fn wait_until_purged() -> impl Strategy<Value = Command> {
+pub(super) fn purged() -> impl Strategy<Value = Command> {
     let object = prop_oneof![
         (1..4u128).prop_map(|id| ObjectId::Image(ImageId(id))),
         vm_id().prop_map(ObjectId::Vm),

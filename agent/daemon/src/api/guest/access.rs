@@ -9,7 +9,7 @@ use tokio::{
     time::{Duration, Instant},
 };
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::{
@@ -20,6 +20,7 @@ use crate::{
     },
     errors::ApiError,
     node::from_node,
+    tasks::TaskTracker,
     vms::{
         VmHandle, Vms,
         activity::Activity,

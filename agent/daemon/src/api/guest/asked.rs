@@ -11,12 +11,13 @@ use guest::channel::{
 };
 use proto::v1::{ForkRequest, ForkResponse};
 use tokio::{sync::mpsc, time::Instant};
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     api::{cluster_access::ClusterAccess, fork::Forker},
     errors::ApiError,
     node::from_node,
+    tasks::TaskTracker,
     vms::{
         Vms,
         command::VmCommand,

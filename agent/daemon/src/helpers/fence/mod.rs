@@ -45,11 +45,11 @@ use tokio::{
     sync::{Notify, watch},
     time::{Instant, sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use self::wire::{Answer, Order, read};
 use super::supervisor::{HelperProcess, is_absence, line};
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, tasks::TaskTracker};
 
 pub use self::lead::lead;
 

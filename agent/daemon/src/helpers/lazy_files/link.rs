@@ -21,7 +21,7 @@ use tokio::{
     sync::{Notify, mpsc, oneshot},
     time::{Instant, sleep, timeout},
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::{
     detach,
@@ -29,7 +29,10 @@ use super::{
     shown, target,
     wire::{PartialFile, ToAgent, ToServer},
 };
-use crate::helpers::supervisor::{HelperProcess, is_absence, line};
+use crate::{
+    helpers::supervisor::{HelperProcess, is_absence, line},
+    tasks::TaskTracker,
+};
 
 /// How long the server may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -20,10 +20,13 @@ use tokio::{
     sync::Notify,
     time::timeout,
 };
-use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tokio_util::sync::CancellationToken;
 
 use super::wire::{ToAgent, ToSwitch};
-use crate::helpers::supervisor::{HelperProcess, is_absence, line};
+use crate::{
+    helpers::supervisor::{HelperProcess, is_absence, line},
+    tasks::TaskTracker,
+};
 
 /// How long the switch may take to answer.
 const TIMEOUT: Duration = Duration::from_secs(10);
