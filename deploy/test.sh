@@ -161,7 +161,23 @@ wait "$preparation" || die "a package, a linter or a guest image failed: see abo
 [ "$built" = 0 ] || exit "$built"
 # Most tests wait much of their time. .config/nextest.toml allows only one test with Linux guests per processor.
 threads=$((5 * $(nproc) / 2))
-if [ "$size" = fast ]; then exec cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"; fi
+
+skipped=() excluded='none()'
+skip() { # WHAT_AND_WHY [FILTER]
+    skipped+=("$1")
+    excluded+="${2:+ or $2}"
+}
+say_skipped() { for what in "${skipped[@]}"; do say "skipped $what"; done; }
+if ! grep -q ' cgroup2 rw' /proc/mounts || [ "$EUID" != 0 ]; then
+    skip "the checks of control groups: they need root and a writable cgroup v2" \
+        'test(=cgroups::tests::a_process_is_started_in_its_group)'
+fi
+
+if [ "$size" = fast ]; then
+    say_skipped
+    [ $# != 0 ] || set -- -E "not ($excluded)"
+    exec cargo nextest run "${packages[@]}" --lib --bins --test-threads $threads "$@"
+fi
 if [ -n "${FPAGENT:-}" ]; then
     find_fpagent
 else
@@ -226,11 +242,7 @@ run() { # MESSAGE NEXTEST_ARGUMENT...
         cargo nextest run "${packages[@]}" --profile "$size" --test-threads $threads "${@:2}"
 }
 
-failed=0 skipped=() excluded='none()'
-skip() { # WHAT_AND_WHY [FILTER]
-    skipped+=("$1")
-    excluded+="${2:+ or $2}"
-}
+failed=0
 # Development checkouts have the released programs and their data next to them.
 released=${FP_RELEASED:-$repo/../shared/released}
 if [ -d "$released" ]; then
@@ -247,7 +259,6 @@ has_node || skip "the linter and unit tests of the web console: they need Node.j
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
     skip "the web console in a browser: it needs Node.js and /usr/bin/chromium" 'test(/^web_console::/)'
 fi
-if is_complete && ! grep -qw cgroup2 /proc/mounts; then skip "the checks of control groups: cgroup v2 is not mounted"; fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 
 check_dependencies() {
@@ -293,7 +304,6 @@ if [ "$size" = full ]; then
     FPAGENT=$fpagent "$repo/deploy/test-hosts.sh" devices || failed=1
 fi
 
-say_skipped() { for what in "${skipped[@]}"; do say "skipped $what"; done; }
 # A second filter would add to the user's selection instead of narrowing it.
 [ $# != 0 ] || set -- -E "($selected) and not ($excluded)"
 # By default, the runner's count is the last line.
