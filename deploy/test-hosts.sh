@@ -276,7 +276,9 @@ if [ "${1:-}" = --quick ]; then
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
-    tracking=marks gather "$work/in-older" fp-qemu:engine:{forks,layers}:: fp-qemu:engine:exact::a_microvm_with_one_processor
+    say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"
+    tracking=marks gather "$work/in-older" 'fp-qemu:engine:forks:: --skip created_early' fp-qemu:engine:layers:: \
+        fp-qemu:engine:exact::a_microvm_with_one_processor
 fi
 if has_kvm; then
     say "testing with this machine's KVM"
