@@ -1,7 +1,7 @@
 //! Connects the generated clients and servers to tonic.
 //!
 //! tonic's framing, bodies and futures are generic over a call's messages and its transport. With the stubs of
-//! `tonic-build`, they are compiled again for each call, in each crate that makes it: a fifth of the whole program. Here
+//! `tonic-build`, they are compiled again for each call, in each crate that makes it. Here
 //! tonic sees only boxed messages, bytes and one boxed transport. Only received streams keep their type.
 
 pub(crate) mod client;
