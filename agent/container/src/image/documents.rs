@@ -6,10 +6,13 @@ use std::{
 };
 
 use guest::container::Config;
-use oci_spec::{distribution::Reference, image::ANNOTATION_REF_NAME};
+use oci_spec::distribution::Reference;
 use serde::{Deserialize, de::DeserializeOwned};
 
 use super::errors::ImageError;
+
+/// The annotation that holds the tag of a manifest in an OCI layout.
+const ANNOTATION_REF_NAME: &str = "org.opencontainers.image.ref.name";
 
 pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, ImageError> {
     Ok(serde_json::from_slice(text)?)
