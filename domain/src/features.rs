@@ -33,6 +33,9 @@ pub const HISTORY: &str = "history";
 /// Sign-in links and sessions of the web console.
 pub const SESSIONS: &str = "sessions";
 
+/// The disk of an image can consist of layers, which images share.
+pub const DISK_LAYERS: &str = "disk-layers";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

@@ -213,12 +213,28 @@ impl Overlays {
     }
 }
 
-/// Returns the block nodes of a disk, topmost first: its layers (the writable one first), then the image's disk.
-pub fn chain(layers: &[LayerName], image_disk: Option<&str>) -> Vec<DiskNode> {
+/// Returns the block nodes of a disk, topmost first: its layers (the writable one first), then the image's files.
+pub fn chain(
+    layers: &[LayerName],
+    image_disk: Option<&str>,
+    image_layers: &[String],
+) -> Vec<DiskNode> {
     let mut chain = layer_nodes(layers);
-    if !chain.is_empty() {
-        chain.extend(image_node(image_disk));
+    if chain.is_empty() {
+        return chain;
     }
+
+    chain.extend(image_node(image_disk));
+    // Without `NODE_PREFIX`: captures and merges treat the image as one node.
+    chain.extend(
+        image_layers
+            .iter()
+            .enumerate()
+            .map(|(depth, sha256)| DiskNode {
+                node: format!("image-{depth}"),
+                path: layout::image(sha256),
+            }),
+    );
     chain
 }
 

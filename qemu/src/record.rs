@@ -74,6 +74,9 @@ pub struct VmRecord {
     pub next_layer: Option<LayerName>,
     /// SHA-256 of the image's disk.
     pub image_disk: Option<String>,
+    /// SHA-256 of the image's files below `image_disk`, topmost first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_layers: Vec<String>,
     /// The merge of layers that is under way.
     #[serde(default)]
     pub merge: Option<Merge>,
@@ -292,6 +295,7 @@ mod tests {
             layers: Vec::new(),
             next_layer: None,
             image_disk: None,
+            image_layers: Vec::new(),
             merge: None,
             replaced: Vec::new(),
             held: false,

@@ -239,8 +239,8 @@ impl Arguments {
     fn add_disks(&mut self, line: &CommandLine<'_>) {
         let open = match (&line.start, line.disk) {
             // Opens only the image's disk. The VM's own layer is created once the layers between the two are known.
-            (Start::Shapeless, disk) => disk.get(1).map(|image| backed_node(image, false, None)),
-            (_, []) => None,
+            (Start::Shapeless, [_]) | (_, []) => None,
+            (Start::Shapeless, [_, image @ ..]) => Some(frozen_chain(image, None)),
             (_, whole) => Some(disk_chain(whole, None)),
         };
         if let Some(open) = open {
@@ -415,9 +415,19 @@ fn network_card(hardware: &Hardware, id: &str, netdev: &str, mac: [u8; 6]) -> Va
 /// Returns a disk chain as options for `blockdev-add`. `below` is an existing block node under the chain. The format is
 /// always qcow2, never probed, and the backing paths inside the files are ignored.
 pub fn disk_chain(chain: &[DiskNode], below: Option<&str>) -> Value {
-    let mut backing = below.map_or(Value::Null, Value::from);
-    for (depth, disk) in chain.iter().enumerate().rev() {
-        let mut node = qcow2_node(disk, depth == 0);
+    let Some((top, frozen)) = chain.split_first() else {
+        return below.into();
+    };
+    let mut node = qcow2_node(top, true);
+    node["backing"] = frozen_chain(frozen, below);
+    node
+}
+
+/// Like [`disk_chain`], for files that are only read.
+fn frozen_chain(chain: &[DiskNode], below: Option<&str>) -> Value {
+    let mut backing = Value::from(below);
+    for disk in chain.iter().rev() {
+        let mut node = qcow2_node(disk, false);
         node["backing"] = backing;
         backing = node;
     }

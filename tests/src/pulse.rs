@@ -113,7 +113,11 @@ pub fn on_disk(data: &Path, vm: &Value) -> anyhow::Result<Vec<Record>> {
     let layout = Layout::create(data, None)?;
     let record =
         VmRecord::load(&layout.vm(&VmName(id.to_owned())))?.context("the VM has no record")?;
-    let chain = disk::chain(&record.layers_with_next(), record.image_disk.as_deref());
+    let chain = disk::chain(
+        &record.layers_with_next(),
+        record.image_disk.as_deref(),
+        &record.image_layers,
+    );
     let source = format!("json:{}", spec::disk_chain(&chain, None));
     let (raw, file) = (work.path().join("disk.raw"), work.path().join("pulse"));
     let convert = Command::new("qemu-img")

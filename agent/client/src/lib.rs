@@ -8,5 +8,6 @@ pub mod exec;
 pub mod failure;
 pub mod map;
 pub mod progress;
+pub mod pulled;
 pub mod reach;
 pub mod retry;

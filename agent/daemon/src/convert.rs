@@ -139,6 +139,7 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
         sharing: sharing(&image.ownership, by),
         name: image.name.clone(),
         files: image_files(image),
+        disk_layers: image.disk_layers().iter().map(disk_layer).collect(),
         cmdline: image.cmdline.clone(),
         ready_line: image.ready_line.clone().unwrap_or_default(),
         boot_timeout_ms: image.boot_timeout_ms,
@@ -155,6 +156,18 @@ pub fn image(state: &State, by: &Actor, image: &Image) -> v1::Image {
             Some(Firmware::Uefi) => v1::Firmware::Uefi,
         }
         .into(),
+    }
+}
+
+pub fn disk_layer(layer: &domain::DiskLayer) -> v1::DiskLayer {
+    let origin = layer.origin.as_ref();
+    v1::DiskLayer {
+        sha256: hex(&layer.blob.sha256),
+        size_bytes: layer.blob.size_bytes,
+        key: origin.map(|origin| hex(&origin.key)).unwrap_or_default(),
+        outline_sha256: origin
+            .map(|origin| hex(&origin.outline.sha256))
+            .unwrap_or_default(),
     }
 }
 

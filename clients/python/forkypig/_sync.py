@@ -148,6 +148,7 @@ class Cluster:
     import_snapshot = _wrapped(aio.Cluster.import_snapshot, Snapshot)
     import_disk = _plain(aio.Cluster.import_disk)
     pull = _wrapped(aio.Cluster.pull, Snapshot)
+    pull_image = _plain(aio.Cluster.pull_image)
     group = _wrapped(aio.Cluster.group, Group)
     create_secret = _plain(aio.Cluster.create_secret)
     secrets = _plain(aio.Cluster.secrets)

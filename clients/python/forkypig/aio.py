@@ -10,11 +10,11 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Protocol, Self
 
-from . import _archives, _egress, _streams
+from . import _archives, _egress, _images, _streams
 from ._api import Api, call
 from ._egress import Egress
 from ._results import CommandError, Error, Output, Result
@@ -61,7 +61,12 @@ class Cluster:
         self, name: str, image: str, *, cpus: int = 1, memory_mib: int = 0, group: str = "",
         ttl: float | None = None, sleep_after: float | None = None, egress: Egress | None = None,
     ) -> Vm:
-        """Boots a VM, and waits until it runs. It is deleted after `ttl`."""
+        """Boots a VM, and waits until it runs. It is deleted after `ttl`.
+
+        `image` is a name, or docker://NAME:TAG, which is imported if it is missing: see `pull_image`.
+        """
+        if ":" in image:
+            image = await self.pull_image(image)
         request = vm_pb2.CreateVmRequest(
             name=name, image=image, cpus=cpus, memory_bytes=memory_mib << 20, group=group, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), network=vm_pb2.Network(egress=_egress.message(egress)),
@@ -100,6 +105,18 @@ class Cluster:
         request = archive_pb2.PullSnapshotRequest(reference=reference, name=name, login=_login(login))
         made = await call(self.api.archives.PullSnapshot, request)
         return Snapshot(self.api, made.id, made.name)
+
+    async def pull_image(
+        self, image: str, *, refresh: bool = False, login: tuple[str, str] | None = None,
+        progress: _images.Progress | None = _images.print_progress,
+    ) -> str:
+        """Makes the node import docker://NAME:TAG if it is missing, and returns the image's name.
+
+        With `refresh`, it asks the registry in any case. `login` is a user and a password. `progress` gets lines of
+        text, which go to standard error by default.
+        """
+        request = archive_pb2.PullImageRequest(reference=_images.reference(image), refresh=refresh, login=_login(login))
+        return await call(partial(_images.pull, self.api, progress), request)
 
     async def group(self, name: str) -> Group:
         """Finds a group. `create(..., group=name)` makes one."""

@@ -10,7 +10,7 @@ use crate::{
     command::ImportImage,
     ids::{ImageId, NodeId},
     kind::ObjectKind,
-    model::{Image, Millis, ObjectId, State},
+    model::{Image, MAX_DISK_LAYERS, Millis, ObjectId, State},
     names,
     owners::{Actor, Owned as _, Ownership},
     problem::Problem,
@@ -20,6 +20,14 @@ use crate::{
 
 /// Maximum boot timeout in milliseconds.
 const MAX_BOOT_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
+
+impl State {
+    /// The nodes that hold some image with this file.
+    pub fn holders_of_blob(&self, sha256: &[u8; 32]) -> BTreeSet<NodeId> {
+        let images = self.images.values().filter(|image| image.has_blob(sha256));
+        images.flat_map(|image| &image.nodes).copied().collect()
+    }
+}
 
 pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &ImportImage) -> Outcome {
     let ImportImage {
@@ -98,6 +106,13 @@ fn check_fields(by: &Actor, command: &ImportImage) -> Result<(), Rejection> {
     }
     if disk.as_ref().is_some_and(|disk| disk.virtual_bytes == 0) {
         return Err(invalid("disk", Problem::EmptyDisk));
+    }
+    if disk
+        .as_ref()
+        .is_some_and(|disk| disk.lower.len() > MAX_DISK_LAYERS)
+    {
+        let max = MAX_DISK_LAYERS;
+        return Err(invalid("diskLayers", Problem::AtMost { max }));
     }
 
     check_line("cmdline", cmdline)?;

@@ -9,6 +9,9 @@ use crate::{
     owners::Ownership,
 };
 
+/// Maximum number of layers below the top file of an image's disk. Each VM's process opens them all.
+pub const MAX_DISK_LAYERS: usize = 24;
+
 /// An image: kernel, initrd and disk that VMs boot from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Image {
@@ -41,6 +44,34 @@ pub struct Image {
     pub is_layer: bool,
 }
 
+impl Image {
+    /// All files of the image. Other images may have the same ones.
+    pub fn blobs(&self) -> impl Iterator<Item = &Blob> {
+        let origins = self.disk_layers().iter().flat_map(|layer| &layer.origin);
+        let outlines = origins.map(|origin| &origin.outline);
+        let disk = self.disk.iter().flat_map(DiskBlob::files);
+        self.kernel
+            .iter()
+            .chain(&self.initrd)
+            .chain(disk)
+            .chain(outlines)
+    }
+
+    pub fn has_blob(&self, sha256: &[u8; 32]) -> bool {
+        self.blobs().any(|blob| blob.sha256 == *sha256)
+    }
+
+    /// The layers below the top file of the disk, lowest first.
+    pub fn disk_layers(&self) -> &[DiskLayer] {
+        self.disk.as_ref().map_or(&[], |disk| &disk.lower)
+    }
+
+    /// True if the disk consists of several files.
+    pub fn is_layered(&self) -> bool {
+        !self.disk_layers().is_empty()
+    }
+}
+
 /// The agent program in an image's guests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum GuestAgent {
@@ -68,13 +99,41 @@ pub struct Blob {
     pub size_bytes: u64,
 }
 
-/// A qcow2 disk without a backing file.
+/// A disk: a chain of qcow2 files. Names of backing files inside them are ignored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DiskBlob {
-    /// The qcow2 file.
+    /// The top file.
     pub blob: Blob,
     /// Disk size in bytes as the guest sees it.
     pub virtual_bytes: u64,
+    /// The layers below the top file, lowest first.
+    pub lower: Vec<DiskLayer>,
+}
+
+impl DiskBlob {
+    /// The qcow2 files, topmost first.
+    pub fn files(&self) -> impl Iterator<Item = &Blob> {
+        let lower = self.lower.iter().rev().map(|layer| &layer.blob);
+        std::iter::once(&self.blob).chain(lower)
+    }
+}
+
+/// The blocks in which a disk differs from the layers below.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskLayer {
+    /// The qcow2 file.
+    pub blob: Blob,
+    /// `None` if no import can build on the layer.
+    pub origin: Option<LayerOrigin>,
+}
+
+/// What the importing client says about a layer. Agents cannot check it, so it counts only for the image's owner.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LayerOrigin {
+    /// A hash of all that the layer and those below it were made of.
+    pub key: [u8; 32],
+    /// What a client needs to convert further layers on top of this one.
+    pub outline: Blob,
 }
 
 layouts! {
@@ -85,5 +144,7 @@ layouts! {
     enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
     enum Firmware { 0: Bios, 1: Uefi }
     struct Blob { sha256, size_bytes }
-    struct DiskBlob { blob, virtual_bytes }
+    struct DiskBlob { blob, virtual_bytes; 1: lower in "disk-layers" }
+    struct DiskLayer { blob, origin }
+    struct LayerOrigin { key, outline }
 }

@@ -85,6 +85,7 @@ impl World {
                     size_bytes: 20,
                 },
                 virtual_bytes: 64 * MIB,
+                lower: Vec::new(),
             }),
             cmdline: "console=ttyS0".into(),
             ready_line: Some("ready".into()),

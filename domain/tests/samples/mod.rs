@@ -60,6 +60,7 @@ fn disk() -> DiskBlob {
     DiskBlob {
         blob: blob(3),
         virtual_bytes: 1 << 30,
+        lower: Vec::new(),
     }
 }
 

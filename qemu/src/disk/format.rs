@@ -195,6 +195,14 @@ pub fn check_layer(file: &mut (impl Read + Seek)) -> Result<(), NotADisk> {
     }
 }
 
+/// Returns the size of the disk that the header of a qcow2 file states, in bytes.
+pub fn qcow2_virtual_bytes(file: &mut (impl Read + Seek)) -> io::Result<u64> {
+    let mut size = [0; 8];
+    file.seek(SeekFrom::Start(24))?;
+    file.read_exact(&mut size)?;
+    Ok(u64::from_be_bytes(size))
+}
+
 /// Returns whether a file begins with text in UTF-8.
 fn is_text(head: &[u8]) -> bool {
     let start = &head[..head.len().min(256)];

@@ -43,6 +43,8 @@ pub struct Launch {
     pub new_layer: bool,
     /// SHA-256 of the image's disk, which lies below the layers.
     pub image_disk: Option<String>,
+    /// SHA-256 of the image's files below `image_disk`, topmost first.
+    pub image_layers: Vec<String>,
     /// The console line that says that the guest has booted: see [`Console::open`].
     pub ready_line: ReadyLine,
     /// Connects the console with its readers and writer.

@@ -124,7 +124,11 @@ fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {
         name: &format!("fp-{}", launch.vm),
         hardware,
         start: launch.start.clone(),
-        disk: &disk::chain(&launch.layers, launch.image_disk.as_deref()),
+        disk: &disk::chain(
+            &launch.layers,
+            launch.image_disk.as_deref(),
+            &launch.image_layers,
+        ),
         seed: launch.seed.as_ref().map(|_| dir.seed_for_qemu()),
         network: launch.network,
         search: &engine.search.read(),

@@ -195,6 +195,7 @@ fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> VmReco
         layers: launch.layers.clone(),
         next_layer: None,
         image_disk: launch.image_disk.clone(),
+        image_layers: launch.image_layers.clone(),
         merge: None,
         replaced: Vec::new(),
         held: false,

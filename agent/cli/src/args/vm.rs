@@ -8,6 +8,7 @@ use units::{millis, parse_processors};
 
 use super::{
     Change,
+    build::TinyArg,
     choices::{Accel, HaArg, MachineArg, Restart, accelerator, nonzero_size},
     common::{Queue, label, timeout},
     device::DeviceArgs,
@@ -36,6 +37,7 @@ pub enum VmCommand {
     #[command(after_help = "\
 Examples:
   fpagent vm create demo --image tiny --wait
+  fpagent vm create web --image docker://nginx:stable    # imports the image if it is missing
   fpagent vm create web --image tiny --restart on-failure    # waits 1 s, 2 s, 4 s, … up to 5 min
   fpagent vm create web --image tiny --publish 80 443 --no-egress
   fpagent vm create web2 --image tiny --publish 8080:80    # forwards port 8080 of the node
@@ -281,9 +283,13 @@ impl ScheduledArgs {
 pub struct CreateArgs {
     /// Name of the VM, unique among the VMs of its owner.
     pub name: String,
-    /// Name or id of the image.
+    /// Name or id of the image, or a container image, which is imported if it is missing: docker://REGISTRY/NAME:TAG,
+    /// docker-archive:FILE, oci:DIR or oci-archive:FILE.
     #[arg(long)]
     pub image: String,
+    /// Ask the registry for the container image, also if it was pulled before.
+    #[arg(long)]
+    pub pull: bool,
     /// Number of virtual CPUs.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     pub cpus: u32,
@@ -366,6 +372,8 @@ pub struct CreateArgs {
     /// Options for the first boot.
     #[command(flatten)]
     pub first_boot: FirstBootArgs,
+    #[command(flatten)]
+    pub tiny: TinyArg,
     /// Label of the VM; repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub labels: Vec<(String, String)>,

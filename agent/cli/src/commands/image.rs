@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use builder::{
     import::{Container, FREE_BYTES, kernel, name_ports, pull},
+    pull::ImagePull,
     upload::{self, LocalFile},
     work::about,
 };
@@ -15,7 +16,10 @@ use proto::v1::{
 
 use super::{build, checksum};
 use crate::{
-    args::image::{ImageCommand, ImportArgs},
+    args::{
+        image::{ImageCommand, ImportArgs},
+        vm::CreateArgs,
+    },
     context::Context,
     signals::interruptible,
     views::image::ImageView,
@@ -131,6 +135,30 @@ pub(super) async fn delete(
         return context.say(format_args!("{} deleted", request.image));
     }
     context.data(&serde_json::json!({ "name": request.image, "deleted": true }))
+}
+
+/// Returns the name or id of the image for a new VM. Imports a container image that is missing.
+pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<String, Failure> {
+    let Some(location) = Location::parse(&args.image) else {
+        if args.pull || args.image.contains(':') {
+            return Err(Failure::usage(
+                format!("{:?} does not say where a container image is", args.image),
+                "write docker://NAME:TAG for one in a registry",
+            ));
+        }
+        return Ok(args.image.clone());
+    };
+    // The agent would refuse the name only after the import.
+    trust::names::check_name(&args.name).map_err(|error| Failure::usage(error, ""))?;
+
+    let image = ImagePull {
+        location,
+        pull: pull(&args.tiny.mirrors, args.pull),
+        guest: &args.tiny.folder,
+        owner: &args.owner.owner,
+    };
+    let pulled = interruptible(image.run(&context.reach_for(COPIED_WITHIN)?)).await;
+    Ok(pulled.map_err(|failure| about(&args.image, &failure))?.id)
 }
 
 async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {

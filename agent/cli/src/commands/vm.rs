@@ -8,7 +8,7 @@ use proto::v1::{
 };
 use serde::Serialize;
 
-use super::boot_progress;
+use super::{boot_progress, image};
 
 use crate::{
     args::{
@@ -18,6 +18,7 @@ use crate::{
     context::Context,
     first_boot,
     output::Row,
+    signals::interruptible,
     views::vm::VmView,
 };
 use client::{ask, change, failure::Failure, progress::Progress, reach::Reach};
@@ -159,14 +160,17 @@ async fn resize(context: &Context, request: ResizeVmRequest) -> Result<(), Failu
     }
 }
 
-async fn create(context: &Context, args: CreateArgs) -> Result<(), Failure> {
+async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> {
     let first_boot = first_boot::read(&args.first_boot)?;
+    args.image = image::for_vm(context, &args).await?;
+
     let text = format!("creating {}", args.name);
     let progress = Progress::spinner(text.clone());
     let request = args.request(first_boot);
     let shows_console = request.wait && !progress.is_hidden();
     let created = tokio::select! {
-        created = send_create(context, &request) => created?,
+        // After an import, signals no longer end the process by themselves.
+        created = interruptible(send_create(context, &request)) => created?,
         never = boot_progress::show(context, &request.name, &text, &progress), if shows_console => match never {},
     };
     drop(progress);

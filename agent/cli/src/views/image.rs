@@ -17,7 +17,11 @@ pub struct ImageView {
     /// Present only for its owner and for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sharing: Option<v1::Sharing>,
+    /// The size of `files` and `disk_layers`, including those that other images share.
+    pub size_bytes: u64,
     pub files: Vec<ImageFileView>,
+    /// The layers below the disk in `files`, lowest first.
+    pub disk_layers: Vec<DiskLayerView>,
     pub cmdline: String,
     pub ready_line: String,
     pub boot_timeout_ms: u64,
@@ -39,6 +43,14 @@ pub struct ImageFileView {
     pub virtual_bytes: u64,
 }
 
+/// A layer of an image's disk.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct DiskLayerView {
+    pub sha256: String,
+    pub size_bytes: u64,
+}
+
 impl From<v1::Image> for ImageView {
     fn from(image: v1::Image) -> Self {
         let guest_agent = guest_agent_word(image.guest_agent());
@@ -47,6 +59,9 @@ impl From<v1::Image> for ImageView {
             v1::Firmware::Bios => Some("bios"),
             v1::Firmware::Uefi => Some("uefi"),
         };
+        let file_bytes: u64 = image.files.iter().map(|file| file.size_bytes).sum();
+        let layer_bytes: u64 = image.disk_layers.iter().map(|layer| layer.size_bytes).sum();
+
         Self {
             guest_agent,
             firmware,
@@ -55,6 +70,12 @@ impl From<v1::Image> for ImageView {
             owner: image.owner,
             sharing: image.sharing,
             files: image.files.into_iter().map(ImageFileView::from).collect(),
+            disk_layers: image
+                .disk_layers
+                .into_iter()
+                .map(DiskLayerView::from)
+                .collect(),
+            size_bytes: file_bytes + layer_bytes,
             cmdline: image.cmdline,
             ready_line: image.ready_line,
             boot_timeout_ms: image.boot_timeout_ms,
@@ -71,6 +92,15 @@ impl From<v1::ImageFile> for ImageFileView {
             sha256: file.sha256,
             size_bytes: file.size_bytes,
             virtual_bytes: file.virtual_bytes,
+        }
+    }
+}
+
+impl From<v1::DiskLayer> for DiskLayerView {
+    fn from(layer: v1::DiskLayer) -> Self {
+        Self {
+            sha256: layer.sha256,
+            size_bytes: layer.size_bytes,
         }
     }
 }
@@ -99,7 +129,7 @@ impl Row for ImageView {
                 .map(|file| file.kind)
                 .collect::<Vec<_>>()
                 .join(","),
-            units::show_size(self.files.iter().map(|file| file.size_bytes).sum()),
+            units::show_size(self.size_bytes),
             if disk == 0 {
                 String::new()
             } else {

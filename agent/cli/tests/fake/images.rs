@@ -35,10 +35,27 @@ impl image_service_server::ImageService for Shared {
                     file.ok_or_else(|| Status::invalid_argument("no file was begun"))?
                         .size_bytes += count;
                 }
+                Some(Part::BeginDiskLayer(_)) => return unused(),
                 None => return Err(Status::invalid_argument("an empty part")),
             }
         }
         Ok(Response::new(image))
+    }
+
+    async fn find_image_files(
+        &self,
+        _request: Request<FindImageFilesRequest>,
+    ) -> Answer<FindImageFilesResponse> {
+        unused()
+    }
+
+    type ReadOutlineStream = Streaming<ReadOutlineResponse>;
+
+    async fn read_outline(
+        &self,
+        _request: Request<ReadOutlineRequest>,
+    ) -> Answer<Self::ReadOutlineStream> {
+        unused()
     }
 
     async fn list_images(

@@ -40,7 +40,8 @@ function ImageList(): VNode {
             }
             columns={{
               Name: (image) => <strong>{nameOf(image)}</strong>,
-              Size: ({ files }) => size(files?.reduce((sum, file) => sum + Number(file.sizeBytes ?? 0), 0)),
+              Size: ({ files = [], diskLayers = [] }) =>
+                size([...files, ...diskLayers].reduce((sum, file) => sum + Number(file.sizeBytes ?? 0), 0)),
               Hosts: ({ nodes }) => nodes?.join(", "),
               Imported: ({ createdAt }) => time(createdAt),
               Actions: (image) => <Actions of={[isOperator() && boot(image), mayChange(image) && remove(image)]} />,

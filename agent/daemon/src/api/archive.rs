@@ -1,8 +1,9 @@
-//! Exports, imports, pushes and pulls snapshots.
+//! Exports, imports, pushes and pulls snapshots, and pulls container images.
 
 mod command;
 mod export;
 mod import;
+mod pull_image;
 
 use std::sync::Arc;
 
@@ -12,8 +13,8 @@ use proto::{
     peer::worker_job::Work,
     v1::{
         ExportSnapshotRequest, ExportSnapshotResponse, ImportSnapshotRequest,
-        ImportSnapshotResponse, PullSnapshotRequest, PushSnapshotRequest, RegistryTransfer,
-        archive_service_server::ArchiveService,
+        ImportSnapshotResponse, PullImageRequest, PullImageResponse, PullSnapshotRequest,
+        PushSnapshotRequest, RegistryTransfer, archive_service_server::ArchiveService,
     },
 };
 use tokio::sync::mpsc;
@@ -25,6 +26,7 @@ use trust::{audit, authority::User};
 use self::{
     export::Exporter,
     import::{ImportCall, SnapshotImporter},
+    pull_image::ImagePuller,
 };
 use super::{
     call::{asked, author, requester, role},
@@ -48,6 +50,7 @@ from_node! {
         cluster: ClusterAccess,
         exporter: Exporter,
         importer: SnapshotImporter,
+        puller: ImagePuller,
         builds: Arc<Builds>,
         tasks: TaskTracker,
         cancel: CancellationToken,
@@ -133,6 +136,22 @@ impl ArchiveService for ArchiveApi {
         check_optional_name(&request.name)?;
         check_reference(&request.reference)?;
         self.in_worker(user, Work::Pull(request)).await
+    }
+
+    type PullImageStream = Answers<PullImageResponse>;
+
+    async fn pull_image(
+        &self,
+        request: Request<PullImageRequest>,
+    ) -> Result<Response<Self::PullImageStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let user = user_for(&by.owner, role(&request).and_then(requester).as_ref());
+        let request = request.into_inner();
+        audit::about(|| format!("image from {}", request.reference));
+        check_reference(&request.reference)?;
+
+        let answers = self.puller.pull(by, user, request, deadline).await?;
+        Ok(Response::new(answers))
     }
 }
 

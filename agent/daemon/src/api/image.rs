@@ -1,29 +1,35 @@
 //! Images: imports, commits, lists, changes and deletes them.
 
 pub(super) mod commit;
+mod known;
 pub(super) mod upload;
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use domain::{
     Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
-    SetBootTimeout, names, version::SECOND,
+    SetBootTimeout, features::DISK_LAYERS, names, version::SECOND,
 };
+use futures::{StreamExt as _, stream::BoxStream};
+use os::failpoint;
 use prost::Message as _;
 use proto::v1::{
-    CommitImageRequest, DeleteImageRequest, DeleteImageResponse, GetImageRequest, Image,
-    ImportImageHeader, ImportImageRequest, ListImagesRequest, ListImagesResponse,
+    CommitImageRequest, DeleteImageRequest, DeleteImageResponse, FindImageFilesRequest,
+    FindImageFilesResponse, GetImageRequest, Image, ImportImageHeader, ImportImageRequest,
+    ListImagesRequest, ListImagesResponse, ReadOutlineRequest, ReadOutlineResponse,
     ReplicateImageRequest, UpdateImageRequest, image_service_server::ImageService,
     import_image_request::Part,
 };
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
+use tokio_util::io::ReaderStream;
 use tonic::{Request, Response, Status, Streaming};
 use trust::audit;
 use ulid::Ulid;
 
 use self::{
     commit::Committer,
+    known::KnownFiles,
     upload::{UploadedFiles, Uploads},
 };
 use super::{
@@ -47,6 +53,11 @@ const BOOT_TIMEOUT_MS: u64 = 60_000;
 /// The same for an image that boots a distribution from its disk. Without KVM this takes minutes.
 const DISTRIBUTION_BOOT_TIMEOUT_MS: u64 = 15 * 60_000;
 
+/// Time in which a new cluster enables its features.
+const FEATURE_WAIT: Duration = Duration::from_secs(3);
+/// Bytes of an outline in one message.
+const OUTLINE_CHUNK: usize = 256 << 10;
+
 from_node! {
     /// Implements `ImageService`.
     ImageApi {
@@ -55,6 +66,7 @@ from_node! {
         storage: Arc<Storage>,
         uploads: Uploads,
         committer: Committer,
+        known: KnownFiles,
         replicator: Replicator,
     }
 }
@@ -76,16 +88,59 @@ impl ImageService for ImageApi {
         audit::about(|| made(&by, format!("image {}", header.name)));
         names::check_name("name", &header.name).map_err(ApiError::from)?;
 
-        let _until_it_is_referred_to = self.storage.begin_import();
-        let files = self.uploads.take_files(&mut parts).await?;
+        let _files_of_a_failed_import_go = CollectOnDrop(&self.storage);
+        let pin = self.storage.pins.pin();
+        let state = self.cluster.read(deadline).await?;
+        let known = self.known.take(&state, &by.owner, &header, &pin).await?;
+        failpoint::reached("image.known-files-here");
+        let files = self.uploads.take_files(&mut parts, known, &pin).await?;
+        failpoint::reached("image.files-kept");
+
         // The upload may have taken longer than a request usually may.
         let deadline = deadline.max(Instant::now() + DEFAULT_TIMEOUT);
         self.check_files(&header, &files, deadline).await?;
-
         let key = import_key(&header, &files);
         let command = self.import_command(header, files).into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
         Ok(Response::new(self.changed_image(&by, outcome)?))
+    }
+
+    async fn find_image_files(
+        &self,
+        request: Request<FindImageFilesRequest>,
+    ) -> Result<Response<FindImageFilesResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+
+        self.require_disk_layers(deadline).await?;
+        let state = self.cluster.read(deadline).await?;
+        Ok(Response::new(
+            self.known.find(&state, &by.owner, &request).await?,
+        ))
+    }
+
+    type ReadOutlineStream = BoxStream<'static, Result<ReadOutlineResponse, Status>>;
+
+    async fn read_outline(
+        &self,
+        request: Request<ReadOutlineRequest>,
+    ) -> Result<Response<Self::ReadOutlineStream>, Status> {
+        let (by, deadline) = asked(&request)?;
+        let request = request.into_inner();
+        let by = for_owner(by, &request.owner)?;
+
+        let state = self.cluster.read(deadline).await?;
+        let file = self
+            .known
+            .open_outline(&state, &by.owner, &request.sha256)
+            .await?;
+        let chunks = ReaderStream::with_capacity(tokio::fs::File::from_std(file), OUTLINE_CHUNK);
+        Ok(Response::new(
+            chunks
+                .map(|chunk| Ok(ReadOutlineResponse { chunk: chunk? }))
+                .boxed(),
+        ))
     }
 
     async fn commit_image(
@@ -193,7 +248,31 @@ impl ImageService for ImageApi {
     }
 }
 
+/// Asks for a collection of unused files, however a call ends.
+struct CollectOnDrop<'a>(&'a Storage);
+
+impl Drop for CollectOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.left_over.notify_one();
+    }
+}
+
 impl ImageApi {
+    /// Fails if an older agent keeps the cluster from using disk layers. A new cluster takes them up within moments.
+    async fn require_disk_layers(&self, deadline: Instant) -> Result<(), ApiError> {
+        let deadline = deadline.min(Instant::now() + FEATURE_WAIT);
+        self.cluster
+            .wait_for(deadline, |state| {
+                state.has_feature(DISK_LAYERS).then_some(())
+            })
+            .await;
+        if self.cluster.state().has_feature(DISK_LAYERS) {
+            return Ok(());
+        }
+        Err(ApiError::Unsupported(
+            "images cannot share layers before all agents of the cluster are upgraded".to_owned(),
+        ))
+    }
     /// Refuses files that do not fit together, or that the cluster cannot record yet.
     async fn check_files(
         &self,
@@ -207,6 +286,13 @@ impl ImageApi {
                 "an initrd or a command line needs a kernel",
             ));
         }
+        if !files.disk_layers.is_empty() && (files.disk.is_none() || files.kernel.is_none()) {
+            return Err(invalid(
+                "beginDiskLayer",
+                "an image with disk layers needs a kernel, and a disk on top of them",
+            ));
+        }
+
         if files.is_layer {
             self.cluster
                 .require_version(SECOND, deadline, "a layer cannot be imported")
@@ -257,6 +343,14 @@ impl ImageApi {
 
 /// Returns the request key of an import: a hash of the header and of all files. A repeated import has the same key.
 fn import_key(header: &ImportImageHeader, files: &UploadedFiles) -> RequestKey {
+    // A repeated import finds files that the first one has sent.
+    let header = &ImportImageHeader {
+        known_kernel: String::new(),
+        known_initrd: String::new(),
+        known_disk_layers: Vec::new(),
+        ..header.clone()
+    };
+
     let mut key = request_key(header, |header| &mut header.request_id);
     let mut hash = Sha256::new()
         .chain_update(key.body)
@@ -266,6 +360,9 @@ fn import_key(header: &ImportImageHeader, files: &UploadedFiles) -> RequestKey {
     }
     // Not the hash of the stored disk: another node may convert the same file in another way.
     hash.update(files.received_disk.unwrap_or_default());
+    for layer in &files.disk_layers {
+        hash.update(layer.blob.sha256);
+    }
     key.body = hash.finalize().into();
     key
 }

@@ -15,8 +15,8 @@ use domain::{AdvanceBuild, BUILD_LEASE, Build, BuildId, BuildState, Command, Ren
 use futures::FutureExt as _;
 use parking_lot::Mutex;
 use proto::{
-    peer::{BuildJob, worker_job::Work},
-    v1::StartBuildRequest,
+    peer::{BuildJob, PullImageJob, worker_job::Work},
+    v1::{PullImageRequest, StartBuildRequest},
 };
 use tokio::time::{Instant, sleep};
 
@@ -115,6 +115,15 @@ impl Builds {
             guest: inside(""),
             archives: inside("archives"),
         }
+    }
+
+    /// The work of importing a container image with this node's settings.
+    pub fn image_pull(&self, request: PullImageRequest) -> Work {
+        Work::PullImage(PullImageJob {
+            request: Some(request),
+            mirrors: self.mirrors.clone(),
+            guest: inside(""),
+        })
     }
 
     async fn keep_lease(&self, build: &Build) -> Infallible {

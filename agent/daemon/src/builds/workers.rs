@@ -75,10 +75,11 @@ impl Workers {
 
         let folder = self.store.new_work_folder()?;
         let is_build = matches!(work, Work::Build(_));
+        let needs_guest = is_build || matches!(work, Work::PullImage(_));
         let setup = WorkerSetup {
             folder: folder.path().to_owned(),
             user: self.first_user + slot.number,
-            guest: is_build.then(|| self.guest.clone()),
+            guest: needs_guest.then(|| self.guest.clone()),
             archives,
             is_isolated: self.can_isolate,
         };

@@ -6,10 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, State, VmId};
 use qemu::record::VmRecord;
 
-use crate::storage::{
-    blobs::{blobs_of, hex},
-    files::FileSet,
-};
+use crate::storage::{blobs::hex, files::FileSet};
 
 /// The files to which something refers: snapshots and images in the state, and the records of this node's VMs, which
 /// are given by VM id. Files of operations that are open or may come must be kept, too: see [`unreferenced`].
@@ -40,7 +37,7 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
     for image in state.images.values() {
         files
             .images
-            .extend(blobs_of(image).map(|blob| hex(&blob.sha256)));
+            .extend(image.blobs().map(|blob| hex(&blob.sha256)));
     }
     files
 }

@@ -7,10 +7,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use domain::{Blob, Image};
+use os::PAGE;
 use qemu::layout::Layout;
 
-use super::hash::Sha256;
+use super::{hash::Sha256, pins::BlobPin, seal};
 
 /// A kernel is an x86 boot image (Documentation/arch/x86/boot.rst: "HdrS" at 0x202) or an ELF file.
 const BZIMAGE_MAGIC: (u64, &[u8]) = (0x202, b"HdrS");
@@ -36,6 +36,26 @@ pub fn hex(bytes: &[u8]) -> String {
         let _ok = write!(text, "{byte:02x}");
         text
     })
+}
+
+/// Parses 32 bytes from lowercase hexadecimal.
+pub fn unhex(text: &str) -> Option<[u8; 32]> {
+    let digits: Vec<u8> = text.bytes().map(hex_digit).collect::<Option<_>>()?;
+    let bytes: Vec<u8> = digits
+        .chunks_exact(2)
+        .map(|pair| pair[0] << 4 | pair[1])
+        .collect();
+    (digits.len() == 64)
+        .then(|| bytes.try_into().ok())
+        .flatten()
+}
+
+fn hex_digit(byte: u8) -> Option<u8> {
+    match byte {
+        b'0'..=b'9' => Some(byte - b'0'),
+        b'a'..=b'f' => Some(byte - b'a' + 10),
+        _ => None,
+    }
 }
 
 /// A file that is being imported. Dropping it removes the file unless [`Incoming::keep`] succeeded.
@@ -106,6 +126,25 @@ impl Incoming {
         Ok(())
     }
 
+    /// Appends all of another file. Pages of zeros need no space on the disk.
+    pub fn copy_from(&mut self, source: &File) -> io::Result<()> {
+        let mut buffer = Vec::new();
+        while source.take(1 << 20).read_to_end(&mut buffer)? > 0 {
+            for page in buffer.chunks(PAGE) {
+                if page == [0; PAGE] {
+                    self.file.seek_relative(PAGE as i64)?;
+                } else {
+                    self.file.write_all(page)?;
+                }
+            }
+            self.hash.add(&buffer);
+            buffer.clear();
+        }
+
+        let end = self.file.stream_position()?;
+        self.file.set_len(end)
+    }
+
     /// States that another program writes the file, too.
     pub fn is_written_by_others(&mut self) {
         self.is_hash_of_file = false;
@@ -151,9 +190,8 @@ impl Incoming {
         }
     }
 
-    /// Moves the file among the images, under its hash. The file is synced to disk when this returns.
-    pub fn keep(mut self, layout: &Layout) -> io::Result<Taken> {
-        self.file.sync_all()?;
+    /// Moves the file among the images, under its hash, and pins it. The file is synced to disk when this returns.
+    pub fn keep(mut self, layout: &Layout, pin: &BlobPin) -> io::Result<Taken> {
         let taken = Taken {
             sha256: if self.is_hash_of_file {
                 self.hash.value()
@@ -162,10 +200,17 @@ impl Incoming {
             },
             bytes: self.file.metadata()?.len(),
         };
-        layout.share_image(&self.path)?;
+        pin.add(taken.sha256);
+
+        // An intact copy stays, so that old and new VMs share its pages in the host's cache.
         let target = layout.image(&hex(&taken.sha256));
-        fs::rename(&self.path, target)?;
-        self.kept = true;
+        if !(seal::is_sealed(&target) && seal::verify(&target, &taken.sha256).unwrap_or(false)) {
+            seal::seal(&self.file)?;
+            layout.share_image(&self.path)?;
+            self.file.sync_all()?;
+            fs::rename(&self.path, target)?;
+            self.kept = true;
+        }
         File::open(layout.images())?.sync_all()?;
         Ok(taken)
     }
@@ -216,15 +261,10 @@ pub fn remove_parts(layout: &Layout) -> io::Result<()> {
     Ok(())
 }
 
-/// The files of an image: kernel, initial RAM file system and disk, where present.
-pub fn blobs_of(image: &Image) -> impl Iterator<Item = &Blob> {
-    let disk = image.disk.as_ref().map(|disk| &disk.blob);
-    image.kernel.iter().chain(&image.initrd).chain(disk)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::storage::pins::Pins;
 
     fn layout() -> (tempfile::TempDir, Layout) {
         let dir = tempfile::tempdir().unwrap();
@@ -238,7 +278,7 @@ mod tests {
         let mut incoming = Incoming::begin(&layout, "a").unwrap();
         incoming.write(b"hel").unwrap();
         incoming.write(b"lo").unwrap();
-        let taken = incoming.keep(&layout).unwrap();
+        let taken = incoming.keep(&layout, &Pins::default().pin()).unwrap();
         assert_eq!(
             hex(&taken.sha256),
             "2cf24dba5fb0a30e26e83b2ac5b9e29e1b161e5c1fa7425e73043362938b9824"
@@ -252,7 +292,7 @@ mod tests {
         sparse.write_zeros(3).unwrap();
         sparse.write(b"b").unwrap();
         sparse.write_zeros(1).unwrap();
-        let taken = sparse.keep(&layout).unwrap();
+        let taken = sparse.keep(&layout, &Pins::default().pin()).unwrap();
         let content = b"a\0\0\0b\0";
         assert_eq!(
             fs::read(layout.image(&hex(&taken.sha256))).unwrap(),

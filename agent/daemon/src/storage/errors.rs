@@ -29,6 +29,11 @@ pub enum StorageError {
     SnapshotGone,
     #[error("the image {0:?} was deleted meanwhile")]
     ImageGone(String),
+    /// A file of an image does not match its name, or is gone.
+    #[error(
+        "its file {0} is damaged or missing, and no other node has it; import the image again, which replaces the file"
+    )]
+    BlobLost(String),
     /// The state has no such image.
     #[error("the image {0} is not known")]
     UnknownImage(ImageId),

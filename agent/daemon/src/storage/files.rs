@@ -82,6 +82,7 @@ impl FileSet {
         self.layers
             .extend(record.layer_files().map(|layer| layer.0));
         self.images.extend(record.image_disk.clone());
+        self.images.extend(record.image_layers.iter().cloned());
     }
 
     /// Removes all files of `others` from the set.

@@ -1,46 +1,47 @@
 //! Fetches the files of images to this node.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use client::failure::chain;
-use domain::{Blob, Image, ImageId, ReportImage};
+use domain::{Blob, DiskBlob, Image, ImageId, ReportImage};
+use futures::future::try_join_all;
 
-use super::{Storage, blobs::blobs_of, errors::StorageError, transfer::Usable};
+use super::{Storage, blobs::hex, errors::StorageError, seal, transfer::Usable};
+
+/// Pause before an image that could not be fetched is tried again.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 impl Storage {
-    /// Returns the image if some of its files are missing here, `None` if all are here.
-    fn lacking(&self, id: ImageId) -> Result<Option<Arc<Image>>, StorageError> {
-        let state = self.cluster.state();
-        let image = state.images.get(&id);
-        let image = image.ok_or(StorageError::UnknownImage(id))?;
-        Ok((!self.has_image(&state, id)).then(|| Arc::clone(image)))
+    fn image(&self, id: ImageId) -> Result<Arc<Image>, StorageError> {
+        let image = self.cluster.state().images.get(&id).cloned();
+        image.ok_or(StorageError::UnknownImage(id))
+    }
+
+    /// True if a file of an image is complete here, and needs no check.
+    fn is_ready(&self, image: &Image, blob: &Blob) -> bool {
+        let path = self.layout.image(&hex(&blob.sha256));
+        if image.is_layered() {
+            seal::is_sealed(&path)
+        } else {
+            path.symlink_metadata().is_ok_and(|file| file.is_file())
+        }
     }
 
     /// Fetches the missing files of an image, then reports to the cluster that this node has the image.
     pub async fn fetch_image(self: &Arc<Self>, id: ImageId) -> Result<(), StorageError> {
-        let Some(image) = self.lacking(id)? else {
-            return Ok(());
-        };
-        for blob in blobs_of(&image) {
-            self.ensure_blob(&image, blob, None).await?;
+        let image = self.image(id)?;
+        let _until_reported = self.pin_blobs(image.blobs());
+        for blob in image.blobs() {
+            if !self.is_ready(&image, blob) {
+                self.ensure_blob(&image, blob, None).await?;
+            }
         }
-        self.cluster
-            .report(
-                ReportImage {
-                    image: id,
-                    node: self.cluster.here(),
-                }
-                .into(),
-            )
-            .await;
-        Ok(())
-    }
 
-    /// Like [`Self::fetch_image`], but also waits for a disk that forks already use while it arrives.
-    pub async fn complete_image(self: &Arc<Self>, image: &Image) -> Result<(), StorageError> {
-        self.fetch_image(image.id).await?;
-        for blob in blobs_of(image) {
-            self.ensure_blob(image, blob, None).await?;
+        let node = self.cluster.here();
+        if !self.image(id).is_ok_and(|now| now.nodes.contains(&node)) {
+            self.cluster
+                .report(ReportImage { image: id, node }.into())
+                .await;
         }
         Ok(())
     }
@@ -48,18 +49,30 @@ impl Storage {
     /// Fetches what a fork needs of an image first: the disk. The other files, which the guest needs only for a reboot,
     /// follow in the background.
     pub async fn fetch_image_disk(self: &Arc<Self>, id: ImageId) -> Result<(), StorageError> {
-        let Some(image) = self.lacking(id)? else {
+        let image = self.image(id)?;
+        let is_held = image.nodes.contains(&self.cluster.here());
+        if is_held && image.blobs().all(|blob| self.is_ready(&image, blob)) {
             return Ok(());
-        };
-        if let Some(disk) = &image.disk {
-            self.begin_disk(&image, disk.blob.clone()).await?;
         }
+
+        let _until_fetch_has_begun = self.pin_blobs(image.blobs());
+        self.open_disk(&image).await?;
         self.begin_fetch(id);
         Ok(())
     }
 
-    /// Starts to fetch an image's disk, and waits until the disk can be used, which may be before all of it is here.
-    async fn begin_disk(
+    /// Waits until an image's disk can be used, which may be before all of it is here.
+    async fn open_disk(self: &Arc<Self>, image: &Arc<Image>) -> Result<(), StorageError> {
+        let mut downloads = Vec::new();
+        for blob in image.disk.iter().flat_map(DiskBlob::files) {
+            if !self.is_ready(image, blob) {
+                downloads.push(self.open_disk_file(image, blob.clone()));
+            }
+        }
+        try_join_all(downloads).await.map(drop)
+    }
+
+    async fn open_disk_file(
         self: &Arc<Self>,
         image: &Arc<Image>,
         blob: Blob,
@@ -69,10 +82,10 @@ impl Storage {
         let image = Arc::clone(image);
         let early = Arc::clone(&usable);
         let mut whole = self.tasks.spawn(async move {
+            let _until_complete = storage.pin_blobs([&blob]);
             tokio::select! {
                 () = storage.cancel.cancelled() => Err(StorageError::AgentEnds),
                 fetched = storage.ensure_blob(&image, &blob, Some(early)) => fetched,
-                () = storage.until_no_image(&image, &blob) => Err(StorageError::ImageGone(image.name.clone())),
             }
         });
 
@@ -83,24 +96,41 @@ impl Storage {
         }
     }
 
+    /// Like [`Self::fetch_image`], but lets VMs of a layered image boot while its disk arrives.
+    async fn fetch_on_demand(self: &Arc<Self>, image: &Arc<Image>) -> Result<(), StorageError> {
+        if image.is_layered() {
+            self.open_disk(image).await?;
+            for blob in image.blobs() {
+                if !self.layout.image(&hex(&blob.sha256)).exists() {
+                    self.ensure_blob(image, blob, None).await?;
+                }
+            }
+            self.wake.notify_one();
+        }
+        self.fetch_image(image.id).await
+    }
+
     /// Fetches an image in the background, unless a fetch of the image is already running.
     pub fn begin_fetch(self: &Arc<Self>, id: ImageId) {
+        let Ok(image) = self.image(id) else {
+            return;
+        };
         if !self.fetching.lock().insert(id) {
             return;
         }
+
+        let pin = self.pin_blobs(image.blobs());
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
-            tokio::select! {
-                () = storage.cancel.cancelled() => {}
-                result = storage.fetch_image(id) => if let Err(error) = result {
-                    tracing::warn!(image = %id, error = %chain(&error), "cannot fetch an image; trying again");
-                    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-                }
+            let fetched = storage.cancel.run_until_cancelled(storage.fetch_on_demand(&image)).await;
+            if let Some(Err(error)) = fetched {
+                tracing::warn!(image = %id, error = %chain(&error), "cannot fetch an image; trying again");
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
-            storage
-                .fetching
-                .lock()
-                .remove(&id);
+
+            drop(pin);
+            storage.fetching.lock().remove(&id);
+            storage.left_over.notify_one();
             storage.wake.notify_one();
         });
     }

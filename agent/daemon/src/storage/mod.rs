@@ -9,6 +9,8 @@ pub mod images;
 pub mod lineages;
 pub mod names;
 mod pieces;
+pub mod pins;
+mod seal;
 pub mod snapshots;
 mod sums;
 pub mod transfer;
@@ -17,17 +19,23 @@ use std::{
     collections::BTreeSet,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicUsize, Ordering},
+        atomic::{AtomicBool, Ordering},
     },
 };
 
-use domain::{ImageId, State};
+use domain::{Blob, ImageId, State};
 use parking_lot::Mutex;
 use qemu::layout::Layout;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use self::{lineages::FileUsers, snapshots::Store, sums::KnownSums, transfer::Transfers};
+use self::{
+    lineages::FileUsers,
+    pins::{BlobPin, Pins},
+    snapshots::Store,
+    sums::KnownSums,
+    transfer::Transfers,
+};
 use crate::{cluster::Cluster, host::Host, tasks::TaskTracker};
 
 /// The files of images and snapshots on this node.
@@ -47,9 +55,8 @@ pub struct Storage {
     saving_base: tokio::sync::Mutex<()>,
     /// Images that are being fetched.
     fetching: Mutex<BTreeSet<ImageId>>,
-    /// Number of image imports under way. Their files are complete before anything refers to them, so file collection
-    /// must spare them.
-    importing: AtomicUsize,
+    /// Files of images that imports, exports and downloads need.
+    pub pins: Pins,
     /// True while unused files are being collected.
     collecting: AtomicBool,
     /// Notified when there may be files that nothing refers to.
@@ -58,16 +65,6 @@ pub struct Storage {
     wake: Arc<Notify>,
     cancel: CancellationToken,
     tasks: TaskTracker,
-}
-
-/// An import under way, from [`Storage::begin_import`].
-#[derive(Debug)]
-pub struct Importing<'a>(&'a AtomicUsize);
-
-impl Drop for Importing<'_> {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 impl Storage {
@@ -90,7 +87,7 @@ impl Storage {
             known_sums: KnownSums::default(),
             saving_base: tokio::sync::Mutex::default(),
             fetching: Mutex::default(),
-            importing: AtomicUsize::new(0),
+            pins: Pins::default(),
             collecting: AtomicBool::new(false),
             left_over: Notify::new(),
             wake,
@@ -110,21 +107,19 @@ impl Storage {
         self.wake.notify_one();
     }
 
-    /// Protects image files from collection until the result is dropped.
-    pub fn begin_import(&self) -> Importing<'_> {
-        self.importing.fetch_add(1, Ordering::AcqRel);
-        Importing(&self.importing)
-    }
-
-    /// True while an image is being imported.
-    pub fn is_importing(&self) -> bool {
-        self.importing.load(Ordering::Acquire) > 0
+    /// Protects files of images from collection until the result is dropped.
+    pub fn pin_blobs<'a>(&self, blobs: impl IntoIterator<Item = &'a Blob>) -> BlobPin {
+        let pin = self.pins.pin();
+        pin.add_all(blobs);
+        pin
     }
 
     /// True if all files of an image are on this node.
     pub fn has_image(&self, state: &State, image: ImageId) -> bool {
         state.images.get(&image).is_some_and(|image| {
-            blobs::blobs_of(image).all(|blob| blobs::is_here(&self.layout, &blob.sha256))
+            image
+                .blobs()
+                .all(|blob| blobs::is_here(&self.layout, &blob.sha256))
         })
     }
 

@@ -269,6 +269,8 @@ pub struct ProcessProfile {
     pub image: ImageId,
     /// Name of the image's disk file.
     image_disk: Option<String>,
+    /// Names of the files below it.
+    image_layers: Vec<String>,
     /// QEMU version. After an upgrade, an old process cannot load snapshots from new ones.
     qemu: String,
 }
@@ -289,6 +291,7 @@ impl ProcessProfile {
             lineage,
             image: spec.image,
             image_disk: image_disk(image(state, spec)?),
+            image_layers: image_layers(image(state, spec)?),
         })
     }
 }
@@ -305,6 +308,7 @@ pub fn shapeless(id: VmId, profile: ProcessProfile, wiring: VmWiring) -> Launch 
         layers,
         new_layer: false,
         image_disk: profile.image_disk,
+        image_layers: profile.image_layers,
         ..skeleton(id, 1, profile.hardware, profile.limits, wiring)
     }
 }
@@ -322,11 +326,17 @@ fn image_disk(image: &Image) -> Option<String> {
     image.disk.as_ref().map(|disk| hex(&disk.blob.sha256))
 }
 
+fn image_layers(image: &Image) -> Vec<String> {
+    let topmost_first = image.disk_layers().iter().rev();
+    topmost_first.map(|layer| hex(&layer.blob.sha256)).collect()
+}
+
 /// Parameters for a VM whose disk is based on its image's disk.
 fn of_image(vm: &Child, hardware: Hardware, image: &Image, wiring: VmWiring) -> Launch {
     Launch {
         disk_bytes: vm.spec.disk_bytes,
         image_disk: image_disk(image),
+        image_layers: image_layers(image),
         ..skeleton(vm.id, vm.boot, hardware, limits(&vm.spec), wiring)
     }
 }
@@ -346,6 +356,7 @@ fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, wiring: VmW
         disk_bytes: 0,
         new_layer: true,
         image_disk: None,
+        image_layers: Vec::new(),
         ready_line: ReadyLine::None,
         seed: None,
         console: wiring.console,

@@ -18,6 +18,7 @@ pub(super) fn import_image() -> impl Strategy<Value = Command> {
                     size_bytes: 1,
                 },
                 virtual_bytes: MIB,
+                lower: Vec::new(),
             }),
             cmdline: String::new(),
             ready_line: None,

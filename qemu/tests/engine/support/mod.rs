@@ -229,6 +229,7 @@ impl Host {
             disk_bytes: self.disk,
             new_layer: true,
             image_disk: Some("disk.qcow2".into()),
+            image_layers: Vec::new(),
             ready_line: ReadyLine::None,
             console: Wire::default(),
             network: NetworkLine {

@@ -18,6 +18,11 @@ fn an_image_is_printed() {
         id: "01I".into(),
         name: "tiny".into(),
         files: vec![file],
+        disk_layers: vec![v1::DiskLayer {
+            sha256: "cd".into(),
+            size_bytes: 70,
+            ..v1::DiskLayer::default()
+        }],
         cmdline: "quiet".into(),
         ready_line: "ready".into(),
         boot_timeout_ms: 60_000,
@@ -36,6 +41,7 @@ fn an_image_is_printed() {
         &json!({
             "id": "01I", "name": "tiny", "owner": "ann", "sharing": {"everyone": true, "owners": []},
             "files": [{"kind": "disk", "sha256": "ab", "sizeBytes": 5, "virtualBytes": 1_073_741_824}],
+            "diskLayers": [{"sha256": "cd", "sizeBytes": 70}], "sizeBytes": 75,
             "cmdline": "quiet", "readyLine": "ready", "bootTimeoutMs": 60_000, "nodes": ["host-a"],
             "createdAt": "2023-11-14T22:13:20.250Z", "guestAgent": "qemu",
         }),

@@ -57,6 +57,8 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
         "forkypig.v1.ImageService",
         &[
             ("ImportImage", OPERATOR),
+            ("FindImageFiles", OPERATOR),
+            ("ReadOutline", OPERATOR),
             ("CommitImage", OPERATOR),
             ("ListImages", VIEWER),
             ("GetImage", VIEWER),

@@ -35,6 +35,7 @@ impl Draft {
                 size_bytes: 0,
             },
             virtual_bytes: 1,
+            lower: Vec::new(),
         };
         self.blobs.get(&key).cloned().unwrap_or(stand_in)
     }

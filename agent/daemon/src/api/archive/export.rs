@@ -140,7 +140,7 @@ impl Exporter {
             .filter_map(|id| state.images.get(&id).cloned())
             .collect();
         for image in images {
-            storage.complete_image(&image).await.map_err(failed)?;
+            storage.fetch_image(image.id).await.map_err(failed)?;
         }
 
         blocking(move || {
@@ -239,7 +239,6 @@ impl Exporter {
             .get(&snapshot.spec.image)
             .cloned();
         let image = image.ok_or_else(|| failed(StorageError::SnapshotGone))?;
-        let _protected = self.storage.begin_import();
         let disk = self
             .committer
             .flatten(snapshot, content_of(snapshot)?, &image)

@@ -476,6 +476,7 @@ impl SnapshotImporter {
         command.disk = Some(DiskBlob {
             blob,
             virtual_bytes,
+            lower: Vec::new(),
         });
 
         self.propose(by, command.into()).await?;
@@ -541,6 +542,7 @@ fn no_disk(blob: domain::Blob) -> DiskBlob {
     DiskBlob {
         blob,
         virtual_bytes: 0,
+        lower: Vec::new(),
     }
 }
 

@@ -3,11 +3,12 @@
 use std::{fs::File, future::Future, io, sync::Arc, time::Duration};
 
 use client::failure::chain;
-use domain::{Blob, DiskBlob, Firmware, MAX_LAYER_BYTES};
+use domain::{Blob, DiskBlob, DiskLayer, Firmware, LayerOrigin, MAX_DISK_LAYERS, MAX_LAYER_BYTES};
+use os::failpoint;
 use proto::v1::{ImageFileKind, ImportImageRequest, import_image_request::Part};
 use qemu::disk::{
     DiskError,
-    format::{BEGINNING, Format},
+    format::{BEGINNING, Format, check_layer, qcow2_virtual_bytes},
     import::Importer,
     partitions,
 };
@@ -23,7 +24,10 @@ use crate::{
     errors::{ApiError, invalid},
     host::Host,
     node::{Settings, from_node},
-    storage::blobs::{Incoming, Taken},
+    storage::{
+        blobs::{Incoming, Taken, unhex},
+        pins::BlobPin,
+    },
     vms::Vms,
 };
 
@@ -44,6 +48,17 @@ pub struct UploadedFiles {
     pub received_disk: Option<[u8; 32]>,
     /// True if `disk` is an application layer.
     pub is_layer: bool,
+    /// The layers below `disk`, lowest first.
+    pub disk_layers: Vec<DiskLayer>,
+    /// The key of the last disk layer, until its outline has arrived.
+    open_key: Option<[u8; 32]>,
+}
+
+/// What the file that is arriving will be.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    File(ImageFileKind),
+    DiskLayer { key: Option<[u8; 32]> },
 }
 
 impl UploadedFiles {
@@ -51,6 +66,10 @@ impl UploadedFiles {
     pub fn boot_firmware(&self) -> Option<Firmware> {
         self.firmware.filter(|_| self.kernel.is_none())
     }
+}
+
+pub fn parse_hash(field: &'static str, text: &str) -> Result<[u8; 32], ApiError> {
+    unhex(text).ok_or_else(|| invalid(field, "must be 64 lowercase hexadecimal digits"))
 }
 
 pub fn write_failed(error: io::Error) -> ApiError {
@@ -85,12 +104,14 @@ from_node! {
 }
 
 impl Uploads {
+    /// Receives the rest of an import, and adds it to the known `files`.
     pub async fn take_files(
         &self,
         parts: &mut Streaming<ImportImageRequest>,
+        mut files: UploadedFiles,
+        pin: &BlobPin,
     ) -> Result<UploadedFiles, ApiError> {
-        let mut files = UploadedFiles::default();
-        let mut current: Option<(ImageFileKind, Incoming)> = None;
+        let mut current: Option<(Purpose, Incoming)> = None;
         let mut since_check = 0;
 
         loop {
@@ -110,15 +131,27 @@ impl Uploads {
                     incoming.write(&chunk).map_err(write_failed)?;
                 }
                 Some(Some(Part::Zeros(count))) => {
-                    let Some((ImageFileKind::Disk, incoming)) = &mut current else {
+                    let Some((
+                        Purpose::File(ImageFileKind::Disk) | Purpose::DiskLayer { .. },
+                        incoming,
+                    )) = &mut current
+                    else {
                         return Err(invalid("part", "only a disk can have skipped zeros"));
                     };
                     incoming.write_zeros(count).map_err(write_failed)?;
                 }
                 Some(Some(Part::BeginFile(kind))) => {
-                    self.finish_file(&mut files, current.take()).await?;
+                    self.finish_upload(&mut files, current.take(), pin).await?;
                     let kind = ImageFileKind::try_from(kind).unwrap_or_default();
-                    current = Some((kind, self.new_file()?));
+                    current = Some((Purpose::File(kind), self.new_file()?));
+                }
+                Some(Some(Part::BeginDiskLayer(key))) => {
+                    self.finish_upload(&mut files, current.take(), pin).await?;
+                    let key = match key.as_str() {
+                        "" => None,
+                        key => Some(parse_hash("beginDiskLayer", key)?),
+                    };
+                    current = Some((Purpose::DiskLayer { key }, self.new_file()?));
                 }
                 Some(Some(Part::Header(_)) | None) => {
                     return Err(invalid(
@@ -127,7 +160,7 @@ impl Uploads {
                     ));
                 }
                 None => {
-                    self.finish_file(&mut files, current.take()).await?;
+                    self.finish_upload(&mut files, current.take(), pin).await?;
                     return Ok(files);
                 }
             }
@@ -146,23 +179,57 @@ impl Uploads {
         Incoming::begin(&self.vms.engine().layout, &name).map_err(write_failed)
     }
 
+    async fn finish_upload(
+        &self,
+        files: &mut UploadedFiles,
+        current: Option<(Purpose, Incoming)>,
+        pin: &BlobPin,
+    ) -> Result<(), ApiError> {
+        let Some((purpose, incoming)) = current else {
+            return Ok(());
+        };
+        if files.open_key.is_some() && purpose != Purpose::File(ImageFileKind::Outline) {
+            return Err(invalid(
+                "part",
+                "a disk layer with a key must be followed by its outline",
+            ));
+        }
+
+        match purpose {
+            Purpose::File(kind) => self.finish_file(files, kind, incoming, pin).await,
+            Purpose::DiskLayer { key } => {
+                if files.disk.is_some() || files.disk_layers.len() >= MAX_DISK_LAYERS {
+                    let problem =
+                        format!("at most {MAX_DISK_LAYERS} layers can be sent, before the disk");
+                    return Err(invalid("beginDiskLayer", &problem));
+                }
+                let blob = self.keep_disk_layer(incoming, pin).await?.blob;
+                files.disk_layers.push(DiskLayer { blob, origin: None });
+                files.open_key = key;
+                Ok(())
+            }
+        }
+    }
+
     /// Checks a complete file, keeps it, and adds it to `files`.
     pub async fn finish_file(
         &self,
         files: &mut UploadedFiles,
-        current: Option<(ImageFileKind, Incoming)>,
+        kind: ImageFileKind,
+        mut incoming: Incoming,
+        pin: &BlobPin,
     ) -> Result<(), ApiError> {
-        let Some((kind, mut incoming)) = current else {
-            return Ok(());
-        };
-        let is_first = files.kernel.is_none() && files.initrd.is_none() && files.disk.is_none();
+        let is_first = files.kernel.is_none()
+            && files.initrd.is_none()
+            && files.disk.is_none()
+            && files.disk_layers.is_empty();
         if !is_first && (files.is_layer || kind == ImageFileKind::Layer) {
             return Err(invalid("beginFile", "a layer must be the only file"));
         }
 
         match kind {
             ImageFileKind::Layer => {
-                let layer = self.keep_layer(incoming).await?;
+                let layer = self.keep_layer(incoming, pin).await?;
                 files.is_layer = true;
                 files.received_disk = Some(layer.blob.sha256);
                 files.disk = Some(layer);
@@ -173,7 +240,7 @@ impl Uploads {
                         "the kernel is neither a bzImage nor an ELF file".to_owned(),
                     ));
                 }
-                files.kernel = Some(self.keep(incoming).await?);
+                files.kernel = Some(self.keep(incoming, pin).await?);
             }
             ImageFileKind::Initrd => {
                 if !incoming.is_initrd().map_err(write_failed)? {
@@ -181,13 +248,31 @@ impl Uploads {
                         "the initrd is not a cpio archive, plain or compressed".to_owned(),
                     ));
                 }
-                files.initrd = Some(self.keep(incoming).await?);
+                files.initrd = Some(self.keep(incoming, pin).await?);
+            }
+            ImageFileKind::Disk if !files.disk_layers.is_empty() => {
+                files.received_disk = Some(incoming.received());
+                files.disk = Some(DiskBlob {
+                    lower: files.disk_layers.clone(),
+                    ..self.keep_disk_layer(incoming, pin).await?
+                });
             }
             ImageFileKind::Disk => {
                 files.received_disk = Some(incoming.received());
-                let (disk, firmware) = self.keep_disk(incoming).await?;
+                let (disk, firmware) = self.keep_disk(incoming, pin).await?;
                 files.disk = Some(disk);
                 files.firmware = firmware;
+            }
+            ImageFileKind::Outline => {
+                let Some((layer, key)) = files.disk_layers.last_mut().zip(files.open_key.take())
+                else {
+                    return Err(invalid(
+                        "beginFile",
+                        "an outline must follow a disk layer with a key",
+                    ));
+                };
+                let outline = self.keep(incoming, pin).await?;
+                layer.origin = Some(LayerOrigin { key, outline });
             }
             ImageFileKind::Unspecified => {
                 return Err(invalid(
@@ -199,7 +284,31 @@ impl Uploads {
         Ok(())
     }
 
-    async fn keep_layer(&self, mut incoming: Incoming) -> Result<DiskBlob, ApiError> {
+    /// Checks one file of a layered disk, and keeps it. Only the sandboxed QEMU of a VM reads more than its header.
+    pub async fn keep_disk_layer(
+        &self,
+        incoming: Incoming,
+        pin: &BlobPin,
+    ) -> Result<DiskBlob, ApiError> {
+        let mut file = File::open(incoming.path()).map_err(write_failed)?;
+        check_layer(&mut file).map_err(|problem| disk_failed(problem.into()))?;
+        let virtual_bytes = qcow2_virtual_bytes(&mut file)
+            .map_err(|error| disk_failed(DiskError::NotADisk(error.into())))?;
+
+        let blob = self.keep(incoming, pin).await?;
+        failpoint::reached("image.layer-kept");
+        Ok(DiskBlob {
+            blob,
+            virtual_bytes,
+            lower: Vec::new(),
+        })
+    }
+
+    async fn keep_layer(
+        &self,
+        mut incoming: Incoming,
+        pin: &BlobPin,
+    ) -> Result<DiskBlob, ApiError> {
         let virtual_bytes = incoming.path().metadata().map_err(write_failed)?.len();
         if virtual_bytes > MAX_LAYER_BYTES || !incoming.is_erofs().map_err(write_failed)? {
             let limit = units::show_size(MAX_LAYER_BYTES);
@@ -208,8 +317,9 @@ impl Uploads {
             )));
         }
         Ok(DiskBlob {
-            blob: self.keep(incoming).await?,
+            blob: self.keep(incoming, pin).await?,
             virtual_bytes,
+            lower: Vec::new(),
         })
     }
 
@@ -217,6 +327,7 @@ impl Uploads {
     async fn keep_disk(
         &self,
         incoming: Incoming,
+        pin: &BlobPin,
     ) -> Result<(DiskBlob, Option<Firmware>), ApiError> {
         let importer = self.importer();
         let path = incoming.path().to_owned();
@@ -244,8 +355,9 @@ impl Uploads {
         let firmware = partitions::firmware(&beginning.await.map_err(disk_failed)?);
 
         let blob = DiskBlob {
-            blob: self.keep(disk).await?,
+            blob: self.keep(disk, pin).await?,
             virtual_bytes,
+            lower: Vec::new(),
         };
         let firmware = firmware.map(|firmware| match firmware {
             partitions::Firmware::Bios => Firmware::Bios,
@@ -277,12 +389,13 @@ impl Uploads {
         }
     }
 
-    pub async fn keep(&self, incoming: Incoming) -> Result<Blob, ApiError> {
+    pub async fn keep(&self, incoming: Incoming, pin: &BlobPin) -> Result<Blob, ApiError> {
         if self.host.free_bytes().map_err(write_failed)? < self.host.reserves.disk {
             has_room(&self.host)?;
         }
         let layout = self.vms.engine().layout.clone();
-        let kept: Taken = spawn_blocking(move || incoming.keep(&layout))
+        let pin = pin.clone();
+        let kept: Taken = spawn_blocking(move || incoming.keep(&layout, &pin))
             .await
             .map_err(|panic| ApiError::Internal(panic.to_string()))?
             .map_err(write_failed)?;

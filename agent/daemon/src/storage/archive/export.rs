@@ -22,7 +22,7 @@ use crate::{
     blocking::in_parallel,
     storage::{
         Storage,
-        blobs::{blobs_of, hex},
+        blobs::hex,
         names::{base_name, stream_name},
         snapshots::files_of,
         transfer::FileName,
@@ -62,7 +62,7 @@ impl Export {
         let images = images.ok_or_else(|| io::Error::other("an image of the snapshot is gone"))?;
         let blobs = images
             .iter()
-            .flat_map(|image| blobs_of(image))
+            .flat_map(|image| image.blobs())
             .map(|blob| FileName::Image(blob.sha256));
         let bases = &storage.host.engine.bases;
         let map = bases.map_of(&stream_name(content.stream))?;

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use domain::{Blob, Image, SnapshotId};
+use domain::SnapshotId;
 
 use super::file::{self, Expected, FileName};
 use crate::storage::{Storage, blobs::remove_parts, errors::StorageError, files::FileSet};
@@ -15,17 +15,6 @@ impl Storage {
         let gone = published.wait_for(|now| !now.view.snapshots.contains_key(&id));
         // The channel cannot close while the node exists.
         drop(gone.await);
-    }
-
-    /// Waits until an image is deleted from the state, then gives up the download of its disk.
-    pub async fn until_no_image(self: &Arc<Self>, image: &Image, disk: &Blob) {
-        let mut published = self.cluster.raft.published();
-        let gone = published.wait_for(|now| !now.view.images.contains_key(&image.id));
-        // The channel cannot close while the node exists.
-        drop(gone.await);
-
-        let file = (FileName::Image(disk.sha256), Expected::Name);
-        self.give_up(&[file], "the image was deleted").await;
     }
 
     /// Gives up the download of files that are already in use, unless another task still fetches them. Kills the VMs
@@ -93,10 +82,14 @@ impl Storage {
                     .any(|(one, _)| Some(*one) == file)
             })
         });
-        let image = state.images.values().find(|image| {
-            let disk = image.disk.as_ref();
-            disk.is_some_and(|disk| Some(FileName::Image(disk.blob.sha256)) == file)
-        });
+        // Images that share the file differ in others, so one that a VM here uses comes first.
+        let of_vms = state
+            .vms
+            .of(self.cluster.here())
+            .filter_map(|vm| state.images.get(&vm.spec.image));
+        let image = of_vms
+            .chain(state.images.values())
+            .find(|image| matches!(file, Some(FileName::Image(sha256)) if image.has_blob(&sha256)));
 
         match (file, snapshot, image) {
             (_, Some(snapshot), _) => self.begin_obtaining(snapshot.id),

@@ -10,15 +10,13 @@ use std::{
     time::Duration,
 };
 
-use domain::{Blob, Image};
-use os::write_back::sync_folder;
 use tokio::time::{Instant, sleep};
 
 use super::{
-    file::{Expected, FileName},
+    file::FileName,
     file_error,
     receive::fetch,
-    wanted::{Progress, Readers, Sources, Usable, Wanted},
+    wanted::{Progress, Readers, Wanted},
 };
 use crate::storage::{Storage, errors::StorageError, names::base_name};
 
@@ -66,35 +64,6 @@ impl Storage {
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;
         Ok(fetch(self, wanted, progress).await?)
-    }
-
-    /// Fetches an image's file if it is missing, and syncs it to disk.
-    pub async fn ensure_blob(
-        self: &Arc<Self>,
-        image: &Image,
-        blob: &Blob,
-        early: Option<Arc<Usable>>,
-    ) -> Result<(), StorageError> {
-        let wanted = Wanted {
-            file: FileName::Image(blob.sha256),
-            expected: Expected::Name,
-            readers: Readers::All,
-            sources: Sources::HoldersOfImage(image.id),
-            urgent: false,
-            early,
-        };
-
-        let ensured = async {
-            self.ensure_file(&wanted, &Progress::default()).await?;
-            let synced = sync_folder(&self.layout.images());
-            synced.map_err(file_error("sync the images to disk"))
-        };
-        ensured
-            .await
-            .map_err(|error: StorageError| StorageError::Image {
-                name: image.name.clone(),
-                source: Box::new(error),
-            })
     }
 
     /// True if all of `file` is at `path`. A link means that it is incomplete, unless it leads to shared memory.

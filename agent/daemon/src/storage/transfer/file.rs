@@ -11,7 +11,7 @@ use qemu::{
 };
 
 use crate::storage::{
-    blobs::hex,
+    blobs::{hex, unhex},
     hash::Sha256,
     names::{base_name, layer_name, stream_name},
 };
@@ -172,26 +172,6 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
         Expected::Bytes(content.stream_checksum),
     );
     layers.rev().chain(memory).chain([stream]).collect()
-}
-
-/// Parses 32 bytes from lowercase hexadecimal.
-fn unhex(text: &str) -> Option<[u8; 32]> {
-    let digits: Vec<u8> = text.bytes().map(hex_digit).collect::<Option<_>>()?;
-    let bytes: Vec<u8> = digits
-        .chunks_exact(2)
-        .map(|pair| pair[0] << 4 | pair[1])
-        .collect();
-    (digits.len() == 64)
-        .then(|| bytes.try_into().ok())
-        .flatten()
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    }
 }
 
 fn parse_id(text: &str) -> Option<FileId> {

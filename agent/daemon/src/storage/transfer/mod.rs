@@ -6,6 +6,7 @@
 //! the snapshot once all files are synced to disk. Until then, the files are protected for the task that asked for
 //! them.
 
+mod blob;
 mod early;
 mod ensure;
 mod errors;

@@ -24,7 +24,12 @@ use super::{
     queue::Queue,
     wanted::{Progress, Readers, Sources, Wanted},
 };
-use crate::{blocking::blocking, helpers::lazy_files::Served, metrics, storage::Storage};
+use crate::{
+    blocking::blocking,
+    helpers::lazy_files::Served,
+    metrics,
+    storage::{Storage, seal},
+};
 
 /// How long to retry a file while no data arrives.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,12 +73,16 @@ impl Fetch<'_> {
         let state = cluster.state();
         let holders = match self.wanted.sources {
             Sources::Node(node) => return vec![node],
-            Sources::HoldersOfSnapshot(id) => state.snapshots.get(&id).map(|found| &found.nodes),
-            Sources::HoldersOfImage(id) => state.images.get(&id).map(|found| &found.nodes),
+            Sources::HoldersOfSnapshot(id) => state
+                .snapshots
+                .get(&id)
+                .map(|found| found.nodes.clone())
+                .unwrap_or_default(),
+            Sources::HoldersOfBlob(sha256) => state.holders_of_blob(&sha256),
         };
 
         let online = cluster.heartbeats.online().unwrap_or_default();
-        let mut nodes: Vec<NodeId> = holders.into_iter().flatten().copied().collect();
+        let mut nodes: Vec<NodeId> = holders.into_iter().collect();
         nodes.retain(|node| *node != cluster.here());
         nodes.sort_by_key(|node| !online.contains(node));
         nodes
@@ -251,6 +260,7 @@ impl Fetch<'_> {
                 // Images are not verified after a reboot of the host: a file under its final name counts as complete.
                 // So it must be synced before it gets the name.
                 let file = Arc::clone(&part.file);
+                seal::seal(&file)?;
                 blocking(move || file.sync_data()).await?;
                 layout.share_image(&part.path)?;
             }

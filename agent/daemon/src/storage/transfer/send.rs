@@ -160,6 +160,13 @@ async fn open(storage: &Arc<Storage>, file: Option<HeldFile>) -> Result<File, St
         .store
         .check_file(&name.relative())
         .map_err(|unusable| Status::not_found(unusable.to_string()))?;
+    if let FileName::Image(sha256) = name
+        && storage.is_damaged(sha256).await
+    {
+        return Err(Status::not_found(
+            "the file is damaged there; import the image again",
+        ));
+    }
 
     let storage = Arc::clone(storage);
     blocking(move || Ok(storage.open_file(name)))

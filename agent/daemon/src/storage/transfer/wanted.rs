@@ -5,7 +5,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
 };
 
-use domain::{ImageId, NodeId, SnapshotId};
+use domain::{NodeId, SnapshotId};
 use tokio::sync::watch;
 
 use super::file::{Expected, FileName};
@@ -29,7 +29,8 @@ pub struct Wanted {
 #[derive(Debug, Clone, Copy)]
 pub enum Sources {
     HoldersOfSnapshot(SnapshotId),
-    HoldersOfImage(ImageId),
+    /// The holders of all images that have the file with this hash.
+    HoldersOfBlob([u8; 32]),
     Node(NodeId),
 }
 

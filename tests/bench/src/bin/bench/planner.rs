@@ -183,6 +183,7 @@ impl World {
                 disk: Some(DiskBlob {
                     blob: blob(2),
                     virtual_bytes: 1 << 30,
+                    lower: Vec::new(),
                 }),
                 cmdline: String::new(),
                 ready_line: None,

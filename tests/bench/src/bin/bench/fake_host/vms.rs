@@ -34,6 +34,7 @@ impl FakeHost {
                 disk: Some(DiskBlob {
                     blob: blob(3, 64 << 20),
                     virtual_bytes: DISK,
+                    lower: Vec::new(),
                 }),
                 cmdline: String::new(),
                 ready_line: None,
