@@ -89,8 +89,7 @@ fn server(service: &Service) -> String {
         "pub mod {module}_server {{
             use crate::rpc::server;
 
-            {docs}#[tonic::async_trait]
-            pub trait {name}: Send + Sync + 'static {{
+            {docs}pub trait {name}: Send + Sync + 'static {{
                 {methods}
             }}
 
@@ -108,6 +107,8 @@ fn server(service: &Service) -> String {
     )
 }
 
+/// Not with `async_trait`: its bounds on lifetimes keep the compiler from caching that a type is `Send`. It then checks all
+/// of a node's types again for each method, which takes longer than the rest of the daemon's compilation.
 fn trait_method(method: &Method) -> String {
     let name = &method.name;
     let docs = docs(&method.comments);
@@ -129,8 +130,8 @@ fn trait_method(method: &Method) -> String {
 
     format!(
         "{stream_type}
-        {docs}async fn {name}(&self, request: tonic::Request<{input}>)
-            -> Result<tonic::Response<{output}>, tonic::Status>;\n"
+        {docs}fn {name}(&self, request: tonic::Request<{input}>)
+            -> impl Future<Output = Result<tonic::Response<{output}>, tonic::Status>> + Send;\n"
     )
 }
 

@@ -84,7 +84,6 @@ impl Service {
     }
 }
 
-#[tonic::async_trait]
 impl RaftService for Service {
     async fn append_entries(
         &self,

@@ -8,7 +8,6 @@ use super::{
     services::{Answer, unused},
 };
 
-#[tonic::async_trait]
 impl image_service_server::ImageService for Shared {
     async fn import_image(&self, request: Request<Streaming<ImportImageRequest>>) -> Answer<Image> {
         let mut parts = request.into_inner();

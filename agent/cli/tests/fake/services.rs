@@ -37,7 +37,6 @@ pub(super) fn unused<T>() -> Answer<T> {
     Err(Status::unimplemented("no test needs it"))
 }
 
-#[tonic::async_trait]
 impl vm_service_server::VmService for Shared {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Answer<Vm> {
         let request = request.into_inner();
@@ -225,7 +224,6 @@ impl vm_service_server::VmService for Shared {
     }
 }
 
-#[tonic::async_trait]
 impl snapshot_service_server::SnapshotService for Shared {
     async fn create_snapshot(&self, _request: Request<CreateSnapshotRequest>) -> Answer<Snapshot> {
         unused()
@@ -281,7 +279,6 @@ impl snapshot_service_server::SnapshotService for Shared {
     }
 }
 
-#[tonic::async_trait]
 impl cluster_service_server::ClusterService for Shared {
     async fn get_status(&self, _request: Request<GetStatusRequest>) -> Answer<GetStatusResponse> {
         let problems = vec!["host-b is offline".to_owned()];
@@ -390,7 +387,6 @@ impl cluster_service_server::ClusterService for Shared {
     }
 }
 
-#[tonic::async_trait]
 impl join_service_server::JoinService for Shared {
     async fn join(&self, request: Request<JoinRequest>) -> Answer<JoinResponse> {
         let Some(Peer {

@@ -57,7 +57,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl ClusterService for ClusterApi {
     async fn get_status(
         &self,

@@ -27,7 +27,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl DeviceService for DeviceApi {
     type ListDevicesStream = Answers<ListDevicesResponse>;
 

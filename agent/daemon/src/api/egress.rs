@@ -56,7 +56,6 @@ fn limit_message(owner: &str, limit: &Policy) -> EgressLimit {
     }
 }
 
-#[tonic::async_trait]
 impl EgressService for EgressApi {
     async fn set_egress(&self, request: Request<SetEgressRequest>) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;

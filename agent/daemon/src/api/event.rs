@@ -36,7 +36,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl EventService for EventApi {
     type ReadEventsStream = Answers<ReadEventsResponse>;
 

@@ -35,7 +35,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl GatewayService for GatewayApi {
     async fn create_key(
         &self,

@@ -34,7 +34,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl GuestService for GuestApi {
     type ExecStream = Answers<ExecResponse>;
 

@@ -94,7 +94,6 @@ impl<'a> Side<'a> {
     }
 }
 
-#[tonic::async_trait]
 impl HistoryService for HistoryApi {
     async fn get_history(
         &self,

@@ -31,7 +31,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl JoinService for JoinApi {
     async fn join(&self, request: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {
         let deadline = deadline(&request);

@@ -41,7 +41,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl LayerService for LayerApi {
     async fn set_layers(&self, request: Request<SetLayersRequest>) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;

@@ -37,7 +37,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl LeaseService for LeaseApi {
     async fn create_lease(
         &self,

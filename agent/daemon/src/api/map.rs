@@ -45,7 +45,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl MapService for MapApi {
     async fn start_map(
         &self,

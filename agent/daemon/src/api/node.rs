@@ -31,7 +31,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl NodeService for NodeApi {
     async fn list_nodes(
         &self,

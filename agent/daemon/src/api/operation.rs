@@ -64,7 +64,6 @@ impl OperationApi {
     }
 }
 
-#[tonic::async_trait]
 impl OperationService for OperationApi {
     type ListOperationsStream = Answers<ListOperationsResponse>;
 

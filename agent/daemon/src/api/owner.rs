@@ -32,7 +32,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl OwnerService for OwnerApi {
     async fn share(
         &self,

@@ -99,7 +99,6 @@ impl SessionApi {
     }
 }
 
-#[tonic::async_trait]
 impl SessionService for SessionApi {
     async fn create_link(
         &self,

@@ -74,7 +74,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl VmService for VmApi {
     async fn create_vm(&self, request: Request<CreateVmRequest>) -> Result<Response<Vm>, Status> {
         let (by, deadline) = asked(&request)?;
