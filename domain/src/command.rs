@@ -5,6 +5,7 @@
 //! Fields are named like the fields of the objects that they fill; exceptions are documented at the field or command.
 
 mod egress;
+mod eviction;
 mod fields;
 mod gateway;
 mod image;
@@ -17,8 +18,8 @@ mod template;
 mod vm;
 
 pub use self::{
-    egress::*, fields::*, gateway::*, image::*, life::*, map::*, membership::*, owner::*,
-    snapshot::*, template::*, vm::*,
+    egress::*, eviction::*, fields::*, gateway::*, image::*, life::*, map::*, membership::*,
+    owner::*, snapshot::*, template::*, vm::*,
 };
 use crate::layout::layouts;
 
@@ -141,4 +142,6 @@ commands! {
     92: AdvanceBuild in "templates",
     93: ImportSnapshot in "history",
     94: RedeemLink in "sessions",
+    95: Evict in "eviction",
+    96: SetImageCopies in "eviction",
 }

@@ -397,12 +397,13 @@ pub enum Resource {
     Disks,
     Snapshots,
     Images,
+    ImageSpace,
 }
 
 impl Resource {
     fn amount(self, number: u64) -> String {
         match self {
-            Self::Memory | Self::Disks => size(number),
+            Self::Memory | Self::Disks | Self::ImageSpace => size(number),
             Self::Vms | Self::Cpus | Self::Snapshots | Self::Images => number.to_string(),
         }
     }
@@ -415,10 +416,11 @@ impl Resource {
             Self::Disks => "of disks",
             Self::Snapshots => "snapshots",
             Self::Images => "images",
+            Self::ImageSpace => "of image space",
         }
     }
 }
 
 layouts! {
-    enum Resource { 0: Vms, 1: Cpus, 2: Memory, 3: Disks, 4: Snapshots, 5: Images }
+    enum Resource { 0: Vms, 1: Cpus, 2: Memory, 3: Disks, 4: Snapshots, 5: Images, 6: ImageSpace in "eviction" }
 }

@@ -70,6 +70,7 @@ impl Command {
             | Self::ReportMap(_)
             | Self::EndMap(_)
             | Self::Expire(_)
+            | Self::SetImageCopies(_)
             | Self::Purged(_) => true,
 
             Self::CreateToken(_)
@@ -124,6 +125,7 @@ impl Command {
             | Self::ImportSnapshot(_)
             | Self::PutSecret(_)
             | Self::DeleteSecret(_)
+            | Self::Evict(_)
             | Self::SetQuota(_)
             | Self::DeleteQuota(_) => false,
         }

@@ -1,6 +1,13 @@
 //! What owners use of their quotas.
 
-use crate::{model::State, problem::Problem, quotas::Usage, response::Rejection};
+use std::collections::BTreeMap;
+
+use crate::{
+    model::{Image, State},
+    problem::{Problem, Resource},
+    quotas::Usage,
+    response::Rejection,
+};
 
 impl State {
     /// Resources used by an owner.
@@ -20,6 +27,41 @@ impl State {
         all.sort_unstable();
         all.dedup();
         all.into_iter()
+    }
+
+    /// Bytes that an owner's images take together. Visits all images.
+    pub fn image_bytes_of(&self, owner: &str) -> u64 {
+        distinct_bytes(self.images_of(owner))
+    }
+
+    fn images_of(&self, owner: &str) -> impl Iterator<Item = &Image> {
+        self.images
+            .values()
+            .map(|image| &**image)
+            .filter(move |image| image.ownership.owner == owner)
+    }
+
+    /// Refuses a new image if the files that its owner does not have yet would exceed the quota.
+    pub(super) fn check_image_space(&self, image: &Image) -> Result<(), Rejection> {
+        let owner = &image.ownership.owner;
+        let Some(allowed) = self.quotas.get(owner).and_then(|quota| quota.image_bytes) else {
+            return Ok(());
+        };
+
+        let used = self.image_bytes_of(owner);
+        let total = distinct_bytes(self.images_of(owner).chain([image]));
+        if total <= allowed.max(used) {
+            return Ok(());
+        }
+        Err(Rejection::OverQuota {
+            owner: owner.clone(),
+            exceeded: vec![Problem::OverLimit {
+                resource: Resource::ImageSpace,
+                used,
+                allowed,
+                more: total - used,
+            }],
+        })
     }
 
     /// Refuses a request if `more` would exceed the owner's quota.
@@ -43,4 +85,13 @@ impl State {
             })
         }
     }
+}
+
+/// The size of the images' files, each counted once.
+fn distinct_bytes<'a>(images: impl Iterator<Item = &'a Image>) -> u64 {
+    let sizes: BTreeMap<_, _> = images
+        .flat_map(Image::blobs)
+        .map(|blob| (&blob.sha256, blob.size_bytes))
+        .collect();
+    sizes.into_values().fold(0, u64::saturating_add)
 }

@@ -1,5 +1,5 @@
 //! Usage and quotas of owners. Usage is counted with each change, so that reading it takes the same time for any number
-//! of objects. The exception is the disk space of snapshots, which is computed when it is needed.
+//! of objects. The exception is the disk space of snapshots and images, which is computed when it is needed.
 
 use crate::{
     layout::layouts,
@@ -108,6 +108,8 @@ pub struct Quota {
     pub images: Option<u64>,
     /// See [`State::snapshot_bytes_of`].
     pub snapshot_bytes: Option<u64>,
+    /// See [`State::image_bytes_of`].
+    pub image_bytes: Option<u64>,
 }
 
 impl Quota {
@@ -121,6 +123,7 @@ impl Quota {
             snapshots: limits.snapshots.or(self.snapshots),
             images: limits.images.or(self.images),
             snapshot_bytes: limits.snapshot_bytes.or(self.snapshot_bytes),
+            image_bytes: limits.image_bytes.or(self.image_bytes),
         }
     }
 
@@ -176,5 +179,8 @@ impl Vm {
 }
 
 layouts! {
-    struct Quota { vms, cpus, memory_bytes, disk_bytes, snapshots, images; 1: snapshot_bytes in "memory-layers" }
+    struct Quota {
+        vms, cpus, memory_bytes, disk_bytes, snapshots, images;
+        1: snapshot_bytes in "memory-layers", 2: image_bytes in "eviction",
+    }
 }

@@ -6,7 +6,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 23] = [
+const FILES: [&str; 25] = [
     "forkypig/v1/archive.proto",
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
@@ -26,10 +26,12 @@ const FILES: [&str; 23] = [
     "forkypig/v1/operation.proto",
     "forkypig/v1/owner.proto",
     "forkypig/v1/snapshot.proto",
+    "forkypig/v1/space.proto",
     "forkypig/v1/template.proto",
     "forkypig/v1/vm.proto",
     "forkypig/peer/v1/peer.proto",
     "forkypig/peer/v1/raft.proto",
+    "forkypig/peer/v1/space.proto",
 ];
 
 /// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.

@@ -37,7 +37,15 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ("set up a cluster", &["init", "run", "token", "join"]),
     (
         "operate a cluster",
-        &["status", "doctor", "node", "device", "authority"],
+        &[
+            "status",
+            "doctor",
+            "node",
+            "df",
+            "prune",
+            "device",
+            "authority",
+        ],
     ),
     ("backup and recovery", &["backup", "restore", "recover"]),
     ("tools", &["mcp", "completion", "help"]),

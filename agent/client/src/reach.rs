@@ -22,8 +22,8 @@ use proto::v1::{
     lease_service_client::LeaseServiceClient, map_service_client::MapServiceClient,
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
     owner_service_client::OwnerServiceClient, session_service_client::SessionServiceClient,
-    snapshot_service_client::SnapshotServiceClient, template_service_client::TemplateServiceClient,
-    vm_service_client::VmServiceClient,
+    snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
+    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -160,6 +160,7 @@ impl Attempt {
         events: EventServiceClient,
         archives: ArchiveServiceClient,
         history: HistoryServiceClient,
+        space: SpaceServiceClient,
         sessions: SessionServiceClient,
         templates: TemplateServiceClient,
     }

@@ -17,6 +17,7 @@ pub mod metrics;
 pub mod node;
 pub mod operations;
 pub mod reconcile;
+pub mod space;
 pub mod storage;
 pub mod tasks;
 pub mod vms;

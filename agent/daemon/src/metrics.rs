@@ -24,12 +24,15 @@ macro_rules! metrics {
 metrics! { counter -> IntCounterVec;
     CALLS: "calls_total" ["call", "outcome"], "answered calls, by outcome";
     CAPTURE_BYTES: "capture_bytes_total" ["when"], "memory copied by captures, ahead of the pause and while paused";
+    BOOTS: "boots_total" ["method"], "complete boots of VMs, by method: from a starter, or cold";
+    STARTERS: "starters_total" ["event"], "starters that were made, have failed, or were found damaged";
     CHILDREN: "fork_children_total" ["outcome"], "children of forks, by outcome";
     EGRESS: "egress_decisions_total" ["protocol", "outcome"],
         "connections and DNS queries of guests, allowed and refused";
     OPERATIONS: "operations_total" ["kind", "outcome"], "operations that have ended on this node, by outcome";
     PAGED_OUT: "paged_out_bytes_total" [], "memory of guests that was moved to disk";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
+    EVICTED: "evicted_bytes_total" [], "disk space freed by evicting spare copies and caches";
 }
 
 metrics! { histogram -> HistogramVec;
@@ -62,6 +65,7 @@ metrics! { gauge -> GaugeVec;
     AVAILABLE: "host_memory_available_bytes" [], "available memory of the host";
     EGRESS_OPEN: "egress_connections" [], "open connections and UDP sockets of guests";
     DISK: "disk_free_bytes" [], "free disk space in the data directory's file system";
+    DISK_EXCESS: "disk_excess_bytes" [], "disk space that the node wants to free; 0 below --evict-above";
 }
 
 const NO_LABELS: &[&str] = &[];
@@ -105,7 +109,11 @@ pub fn render() -> String {
 
 /// Gives the counters of rare events the value 0. Otherwise Prometheus would not see the first event as an increase.
 fn declare_rare_events() {
+    for event in ["failed", "damaged"] {
+        STARTERS.with_label_values(&[event]);
+    }
     PAGED_OUT.with_label_values(NO_LABELS);
+    EVICTED.with_label_values(NO_LABELS);
     for outcome in ["served", "timeout", "full"] {
         QUEUE_TIME.with_label_values(&[outcome]);
     }
@@ -139,6 +147,16 @@ pub fn commit(took: Duration) {
 /// Records the duration of a reconciler run.
 pub fn planned(took: Duration) {
     observe(&PLAN_TIME, &[], took);
+}
+
+/// Records a boot whose guest has become ready.
+pub fn boot(method: &str) {
+    BOOTS.with_label_values(&[method]).inc();
+}
+
+/// Records that a starter was made or given up.
+pub fn starter(event: &str) {
+    STARTERS.with_label_values(&[event]).inc();
 }
 
 /// Records a capture of a guest.
@@ -194,6 +212,11 @@ pub fn egress(counts: &egress::control::Counts) {
 /// Records bytes of a file that came from another node.
 pub fn fetched(bytes: usize) {
     FETCHED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}
+
+/// Records disk space that an eviction has freed.
+pub fn evicted(bytes: u64) {
+    EVICTED.with_label_values(NO_LABELS).inc_by(bytes);
 }
 
 /// Records an operation that has ended.

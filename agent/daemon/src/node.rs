@@ -20,11 +20,12 @@ use crate::{
     cluster::Cluster,
     host::Host,
     operations::Operations,
+    space::Space,
     storage::Storage,
     tasks::TaskTracker,
     vms::{
         Vms, activity::Activity, attach::Attacher, egress::Egress, guest::ports::Ports,
-        launcher::Launcher, network::Networks, pool::Pool,
+        launcher::Launcher, network::Networks, pool::Pool, starters::Starters,
     },
 };
 
@@ -37,11 +38,15 @@ pub struct Node {
     pub host: Arc<Host>,
     /// The files of images and snapshots.
     pub storage: Arc<Storage>,
+    /// The limit of the disk, and the order of evictions.
+    pub space: Space,
     pub vms: Arc<Vms>,
     /// Starts and loads processes for children.
     pub launcher: Arc<Launcher>,
     /// Ready forks.
     pub pool: Arc<Pool>,
+    /// What VMs of container images load instead of booting.
+    pub starters: Arc<Starters>,
     /// The networks of groups.
     pub networks: Arc<Networks>,
     /// The connections of guests to the outside.
@@ -86,6 +91,8 @@ pub struct Settings {
     pub first_start_timeout: Duration,
     /// Time of silence after which forks and captures continue without another node.
     pub lost_after: Duration,
+    /// Whether the builds that are requested through this node put their templates on all nodes.
+    pub templates_on_all_nodes: bool,
     /// Start time of the agent.
     pub started_at: SystemTime,
 }

@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{map, operation, removal, replicas, vm};
+use super::{eviction, map, operation, removal, replicas, vm};
 use crate::{
     KEPT_REMOVED,
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
@@ -173,6 +173,7 @@ fn forget(state: &mut State, node: NodeId) {
     state.nodes.remove(&node);
 
     replicas::forget_node(state, node);
+    eviction::forget_node(state, node);
     map::forget_node(state, node);
     state.tokens.retain(|_, token| token.node != Some(node));
     let waiting = state.tombstones.iter();

@@ -10,6 +10,7 @@ mod completion;
 mod devices;
 mod drain;
 mod egress;
+mod eviction;
 mod expiry;
 mod fields;
 mod fork;
@@ -242,6 +243,8 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetQuota(c) => quota::set(state, &c.owner, c.quota),
         Command::DeleteQuota(c) => quota::delete(state, &c.owner),
 
+        Command::SetImageCopies(c) => eviction::set_image_copies(state, by, c),
+        Command::Evict(c) => eviction::evict(state, now, c),
         Command::Purged(c) => removal::purged(state, c.node, &c.objects),
     }
 }

@@ -81,6 +81,8 @@ kinds! {
     ImageImported = "image.imported",
     /// Another node has fetched an image's files.
     ImageHeld = "image.held",
+    /// A node gave up its spare copy of an image.
+    ImageEvicted = "image.evicted",
     /// An image was shared with an owner or with everybody.
     ImageShared = "image.shared",
     /// The sharing of an image ended for an owner or for everybody.
@@ -138,6 +140,8 @@ kinds! {
     SnapshotHeld = "snapshot.held",
     /// A node no longer has a snapshot's files.
     SnapshotLost = "snapshot.lost",
+    /// A node gave up its spare copy of a snapshot.
+    SnapshotEvicted = "snapshot.evicted",
     /// A snapshot is on disk and survives a reboot of its host.
     SnapshotSecured = "snapshot.secured",
     /// The number of forks kept ready for a snapshot was changed.
@@ -216,5 +220,6 @@ layouts! {
         60: SnapshotUnshared, 61: SnapshotKept, 62: SnapshotChanged, 63: SnapshotDeleted, 64: OperationBegun,
         65: OperationProgressed, 66: OperationCancelling, 67: OperationComplete, 68: OperationFailed, 69: MapStarted,
         70: MapDriven, 71: MapFinished, 72: MapCancelled, 73: MapFailed, 74: MapDeleted,
+        75: ImageEvicted in "eviction", 76: SnapshotEvicted in "eviction",
     }
 }

@@ -175,3 +175,43 @@ fn a_full_quota_refuses_captures_but_not_forks_of_snapshots() {
     world.delete_snapshot("one");
     world.ok(capture);
 }
+
+#[test]
+fn a_file_of_several_lineages_counts_once() {
+    let mut world = World::new();
+    for (name, own) in [("one", 2), ("two", 3)] {
+        world.running("a");
+        world.take_layered(name, &[(1, 500), (own, 10)], &[]);
+        world.delete("a");
+    }
+    assert_eq!(world.state.snapshot_bytes_of(LOCAL_OWNER), 520 + 2 * STREAM);
+}
+
+#[test]
+fn the_quota_for_images_counts_a_shared_layer_once() {
+    let mut world = World::new();
+    assert_eq!(world.state.image_bytes_of(LOCAL_OWNER), 30);
+    world.ok(SetQuota {
+        owner: LOCAL_OWNER.into(),
+        quota: Quota {
+            image_bytes: Some(40),
+            ..Quota::default()
+        },
+    });
+
+    for (top, fits) in [(3, true), (4, true), (5, false)] {
+        let mut image = world.image(&format!("task-{top}"));
+        let disk = image.disk.as_mut().unwrap();
+        let blob = std::mem::replace(
+            &mut disk.blob,
+            Blob {
+                sha256: [top; 32],
+                size_bytes: 5,
+            },
+        );
+        disk.lower = vec![DiskLayer { blob, origin: None }];
+        assert_eq!(world.apply(image).is_ok(), fits);
+    }
+    assert_eq!(world.state.image_bytes_of(LOCAL_OWNER), 40);
+    assert_eq!(world.state.image_bytes_of("ann"), 0);
+}

@@ -118,6 +118,7 @@ const NAMELESS: &[&str] = &[
     "ClusterService/",
     "NodeService/",
     "DeviceService/",
+    "SpaceService/",
     "JoinService/",
     "SessionService/",
     "ImageService/ImportImage",
@@ -134,6 +135,10 @@ const NAMELESS: &[&str] = &[
     "TemplateService/ListBuilds",
     "ArchiveService/ImportSnapshot",
     "ArchiveService/PullSnapshot",
+    "ArchiveService/PullImage",
+    // These name files by their hashes: see `shared_layers` among the tests of guests.
+    "ImageService/FindImageFiles",
+    "ImageService/ReadOutline",
     // Only for administrators.
     "GatewayService/CreateKey",
     "GatewayService/ListKeys",

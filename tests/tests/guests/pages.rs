@@ -106,6 +106,13 @@ fn console() -> anyhow::Result<()> {
 }
 
 #[test]
+fn disk_space() -> anyhow::Result<()> {
+    let printed = Page::read("guides/disk-space.md")?.run(&Cluster::with_minimal(1)?)?;
+    assert!(printed.contains("last copy"), "{printed}");
+    Ok(())
+}
+
+#[test]
 fn groups() -> anyhow::Result<()> {
     let printed = Page::read("guides/groups.md")?
         .replace(&[("-n 3", "-n 1")])?

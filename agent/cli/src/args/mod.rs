@@ -22,6 +22,7 @@ pub mod map;
 pub mod owner;
 pub mod recovery;
 pub mod snapshot;
+pub mod space;
 pub mod template;
 pub mod vm;
 pub mod watch;
@@ -282,6 +283,12 @@ means that a check failed.")]
     /// Manage the nodes (hosts) of the cluster.
     #[command(subcommand, after_help = cluster::NODE_EXAMPLES)]
     Node(NodeCommand),
+    /// Show what takes the disk space of the nodes, and what can be freed.
+    #[command(after_help = space::DF_EXAMPLES)]
+    Df(space::DfArgs),
+    /// Free disk space: evict spare copies and the caches of builds.
+    #[command(after_help = space::PRUNE_EXAMPLES)]
+    Prune(space::PruneArgs),
     /// Manage images, from which VMs are created.
     #[command(subcommand, after_help = image::IMAGE_EXAMPLES)]
     Image(ImageCommand),

@@ -158,4 +158,7 @@ pub struct AmountArgs {
     /// captured; existing snapshots can still be forked.
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub snapshot_space: Option<u64>,
+    /// Size of all images, such as 200G. A layer that several of them share counts once.
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub image_space: Option<u64>,
 }

@@ -35,6 +35,7 @@ pub mod recover;
 pub mod restore;
 mod secret;
 pub mod snapshot;
+mod space;
 pub mod status;
 mod template;
 pub mod token;
@@ -81,6 +82,8 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Status => status::status(&context).await,
         CliCommand::Doctor(args) => doctor::run(&context, args).await,
         CliCommand::Node(command) => node::run(&context, command).await,
+        CliCommand::Df(args) => space::df(&context, args).await,
+        CliCommand::Prune(args) => space::prune(&context, args).await,
         CliCommand::Image(command) => image::run(&context, command).await,
         CliCommand::Layer(command) => layer::run(&context, command).await,
         CliCommand::Device(command) => device::run(&context, command).await,

@@ -53,6 +53,7 @@ pub(crate) async fn quota(context: &Context, command: QuotaCommand) -> Result<()
                     snapshots: amounts.snapshots,
                     images: amounts.images,
                     snapshot_bytes: amounts.snapshot_space,
+                    image_bytes: amounts.image_space,
                 }),
                 request_id: args.change.id(),
             };

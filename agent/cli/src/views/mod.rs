@@ -24,6 +24,7 @@ pub mod operation;
 pub mod owner;
 pub mod recovery;
 pub mod snapshot;
+pub mod space;
 mod summary;
 pub mod template;
 pub mod vm;

@@ -44,6 +44,7 @@ impl Row for QuotaView {
             "SNAPSHOTS",
             "IMAGES",
             "SNAPSHOT SPACE",
+            "IMAGE SPACE",
         ]
     }
 
@@ -58,6 +59,7 @@ impl Row for QuotaView {
             count_cell(used.snapshots, quota.snapshots),
             count_cell(used.images, quota.images),
             size_cell(used.snapshot_bytes, quota.snapshot_bytes),
+            size_cell(used.image_bytes, quota.image_bytes),
         ]
     }
 }
@@ -110,10 +112,11 @@ mod tests {
                 "0",
                 "0",
                 "1",
-                "48M of 2G"
+                "48M of 2G",
+                "0"
             ]
         );
-        assert_eq!(QuotaView::header(false).len(), 8);
+        assert_eq!(QuotaView::header(false).len(), 9);
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["quota"]["cpus"], serde_json::Value::Null);
         assert_eq!(json["used"]["vms"], 2);

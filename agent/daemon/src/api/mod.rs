@@ -46,6 +46,7 @@ mod replicate;
 mod secrets;
 mod session;
 mod snapshot;
+mod space;
 mod subjects;
 mod template;
 mod transitions;
@@ -70,7 +71,7 @@ use proto::{
         map_service_server::MapServiceServer, node_service_server::NodeServiceServer,
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
         session_service_server::SessionServiceServer,
-        snapshot_service_server::SnapshotServiceServer,
+        snapshot_service_server::SnapshotServiceServer, space_service_server::SpaceServiceServer,
         template_service_server::TemplateServiceServer, vm_service_server::VmServiceServer,
     },
 };
@@ -81,7 +82,7 @@ use self::{
     event::EventApi, gateway::GatewayApi, guest::GuestApi, history::HistoryApi, image::ImageApi,
     join::JoinApi, layer::LayerApi, lease::LeaseApi, map::MapApi, node::NodeApi,
     operation::OperationApi, owner::OwnerApi, peer::PeerApi, session::SessionApi,
-    snapshot::SnapshotApi, template::TemplateApi, vm::VmApi,
+    snapshot::SnapshotApi, space::SpaceApi, template::TemplateApi, vm::VmApi,
 };
 use crate::node::{FromNode as _, Node};
 
@@ -123,6 +124,7 @@ pub fn routes(
         .add_service(PeerServiceServer::new(PeerApi::from_node(node)))
         .add_service(SessionServiceServer::new(SessionApi::from_node(node)))
         .add_service(SnapshotServiceServer::new(SnapshotApi::from_node(node)))
+        .add_service(SpaceServiceServer::new(SpaceApi::from_node(node)))
         .add_service(TemplateServiceServer::new(TemplateApi::from_node(node)))
         .add_service(VmServiceServer::new(VmApi::from_node(node)))
         .add_service(raft)

@@ -95,6 +95,7 @@ impl OwnerService for OwnerApi {
                 snapshots: limits.snapshots,
                 images: limits.images,
                 snapshot_bytes: limits.snapshot_bytes,
+                image_bytes: limits.image_bytes,
             },
         }
         .into();
@@ -172,6 +173,7 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             snapshots: quota.snapshots,
             images: quota.images,
             snapshot_bytes: quota.snapshot_bytes,
+            image_bytes: quota.image_bytes,
         }),
         used: Some(Usage {
             vms: used.vms,
@@ -181,6 +183,7 @@ fn message(state: &State, owner: &str) -> OwnerQuota {
             snapshots: used.snapshots,
             images: used.images,
             snapshot_bytes: state.snapshot_bytes_of(owner),
+            image_bytes: state.image_bytes_of(owner),
         }),
     }
 }

@@ -7,17 +7,19 @@ use futures::{Stream, StreamExt as _};
 use os::failpoint;
 use proto::{
     peer::{
-        DescribeFileRequest, DescribeFileResponse, EnforceEgressRequest, EnforceEgressResponse,
-        FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest, FetchImageResponse,
-        GrowDiskRequest, GrowDiskResponse, HandSecretsRequest, HandSecretsResponse, ObserveRequest,
-        ObserveResponse, PrepareForkRequest, PrepareForkResponse, ReadConsoleRequest,
-        ReadConsoleResponse, ReadFileRequest, ReadFileResponse, ReadJournalRequest,
-        ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse, RenewLeaseRequest,
-        RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse, peer_service_server::PeerService,
+        Copies, DescribeFileRequest, DescribeFileResponse, EnforceEgressRequest,
+        EnforceEgressResponse, FetchAuthorityRequest, FetchAuthorityResponse, FetchImageRequest,
+        FetchImageResponse, GrowDiskRequest, GrowDiskResponse, HandSecretsRequest,
+        HandSecretsResponse, MeasureSpaceRequest, ObserveRequest, ObserveResponse,
+        PrepareForkRequest, PrepareForkResponse, PruneNodeRequest, PruneNodeResponse,
+        ReadConsoleRequest, ReadConsoleResponse, ReadFileRequest, ReadFileResponse,
+        ReadJournalRequest, ReadJournalResponse, ReceiveVmRequest, ReceiveVmResponse,
+        RenewLeaseRequest, RenewLeaseResponse, WaitGuestRequest, WaitGuestResponse,
+        peer_service_server::PeerService,
     },
     v1::{
         Build, ConsoleRequest, ConsoleResponse, CopyInRequest, CopyInResponse, CopyOutRequest,
-        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse,
+        CopyOutResponse, ExecRequest, ExecResponse, ForwardRequest, ForwardResponse, NodeSpace,
         ReadBuildRequest, ReadBuildResponse, StartBuildRequest, UploadArchiveRequest,
         UploadArchiveResponse,
     },
@@ -39,6 +41,7 @@ use super::{
     moving::receive,
     observe::{self, Observer},
     replicate::Replicator,
+    space::SpaceApi,
     wait::{self, Waiter},
 };
 use crate::{
@@ -63,13 +66,12 @@ from_node! {
         resizer: Resizer,
         egress: EgressNode,
         builds: BuildNode,
-        replicator: Replicator,
+        replicator: Replicator, space: SpaceApi,
         heartbeats: Heartbeats,
         guest_api: GuestApi,
     }
 }
 
-#[tonic::async_trait]
 impl PeerService for PeerApi {
     async fn renew_lease(
         &self,
@@ -262,6 +264,30 @@ impl PeerService for PeerApi {
                 .key_der()
         };
         Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
+    }
+
+    async fn confirm_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
+        Ok(Response::new(
+            self.space.confirm_here(request.into_inner()).await?,
+        ))
+    }
+
+    async fn measure_space(
+        &self,
+        request: Request<MeasureSpaceRequest>,
+    ) -> Result<Response<NodeSpace>, Status> {
+        Ok(Response::new(
+            self.space.measure_here(request.into_inner()).await?,
+        ))
+    }
+
+    async fn prune_node(
+        &self,
+        request: Request<PruneNodeRequest>,
+    ) -> Result<Response<PruneNodeResponse>, Status> {
+        Ok(Response::new(
+            self.space.prune_here(request.into_inner()).await?,
+        ))
     }
 
     async fn fetch_image(

@@ -3,7 +3,9 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use client::failure::chain;
-use domain::{Actor, ImageId, NodeId, Owned as _, State, names};
+use domain::{
+    Actor, ImageId, NodeId, Owned as _, SetImageCopies, State, features::EVICTION, names,
+};
 use futures::future::join_all;
 use proto::{
     peer::{FetchImageRequest, FetchImageResponse},
@@ -49,6 +51,16 @@ impl Replicator {
         image.check_ruled_by(by)?;
 
         let targets = self.targets(&state, &image.nodes, &request)?;
+        if state.has_feature(EVICTION) {
+            let command = SetImageCopies {
+                image: image.id.to_string(),
+                nodes: requested_copies(&state, image, &targets, &request)?,
+            };
+            self.cluster
+                .change_repeatable(by, command.into(), deadline)
+                .await?;
+        }
+
         let copies = targets
             .into_iter()
             .map(|node| self.copy_to(image.id, node, deadline));
@@ -165,6 +177,36 @@ impl Replicator {
             Err(panic) => Err(ApiError::Internal(panic.to_string()).into()),
         }
     }
+}
+
+/// The nodes that must not evict the image. Named nodes are added to the earlier ones, and a number replaces those.
+fn requested_copies(
+    state: &State,
+    image: &domain::Image,
+    targets: &[NodeId],
+    request: &ReplicateImageRequest,
+) -> Result<BTreeSet<NodeId>, ApiError> {
+    let mut holders = Vec::from_iter(image.nodes.iter().copied());
+    holders.retain(|node| is_schedulable(state, *node));
+    holders.sort_by_key(|node| !image.copies.contains(node));
+    if request.nodes.is_empty() {
+        return Ok(holders
+            .iter()
+            .chain(targets)
+            .copied()
+            .take(request.replicas as usize)
+            .collect());
+    }
+
+    let mut nodes = image.copies.clone();
+    // The new copies are meant in addition to the one that exists.
+    if !targets.is_empty() {
+        nodes.extend(holders.first());
+    }
+    for name in &request.nodes {
+        nodes.insert(names::node(state, name)?.id);
+    }
+    Ok(nodes)
 }
 
 fn is_schedulable(state: &State, node: NodeId) -> bool {

@@ -71,6 +71,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         }
 
         Command::ImportImage(ImportImage { name, .. }) => made(by, format!("image {name}")),
+        Command::SetImageCopies(copies) => format!("image {}", copies.image),
         Command::DeleteImage(DeleteImage { image })
         | Command::SetBootTimeout(SetBootTimeout { image, .. }) => {
             format!("image {image}")
@@ -170,6 +171,7 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::RestoreVms(_)
         | Command::SecureSnapshot(_)
         | Command::CreateVault(_)
+        | Command::Evict(_)
         | Command::Purged(_) => String::new(),
     }
 }

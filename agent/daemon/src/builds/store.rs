@@ -18,6 +18,15 @@ const KEPT: Duration = Duration::from_secs(24 * 3600);
 /// Begins the names of uploads in progress.
 const PARTIAL: &str = ".upload";
 
+/// An archive that a client has uploaded.
+#[derive(Debug)]
+pub struct StoredUpload {
+    pub owner: String,
+    pub name: String,
+    pub path: PathBuf,
+    pub used_at: SystemTime,
+}
+
 #[derive(Debug, Clone)]
 pub struct BuildStore(PathBuf);
 
@@ -87,6 +96,29 @@ impl BuildStore {
             .sum()
     }
 
+    /// The complete archives of all owners.
+    pub fn uploads(&self) -> Vec<StoredUpload> {
+        self.archives()
+            .filter(|path| !name_of(path).starts_with(PARTIAL))
+            .filter_map(|path| {
+                Some(StoredUpload {
+                    owner: name_of(path.parent()?).to_owned(),
+                    name: name_of(&path).to_owned(),
+                    used_at: last_use(&path)?,
+                    path,
+                })
+            })
+            .collect()
+    }
+
+    /// Deletes an archive, unless it was used after `time`. Returns whether it was deleted.
+    pub fn remove_unused_since(archive: &Path, time: SystemTime) -> io::Result<bool> {
+        if last_use(archive).is_none_or(|used| used > time) {
+            return Ok(false);
+        }
+        fs::remove_file(archive).map(|()| true)
+    }
+
     /// Deletes unused archives, and the logs of builds that the state has forgotten.
     pub fn sweep(&self, state: &State) -> io::Result<()> {
         entries(&self.0.join("logs"))
@@ -103,9 +135,12 @@ fn is_forgotten(state: &State, log: &Path) -> bool {
         .is_ok_and(|id: BuildId| !state.builds.contains_key(&id))
 }
 
+fn last_use(file: &Path) -> Option<SystemTime> {
+    fs::metadata(file).ok()?.modified().ok()
+}
+
 fn is_old(file: &Path) -> bool {
-    let used = fs::metadata(file).and_then(|metadata| metadata.modified());
-    used.is_ok_and(|used| used.elapsed().is_ok_and(|age| age > KEPT))
+    last_use(file).is_some_and(|used| used.elapsed().is_ok_and(|age| age > KEPT))
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -23,7 +23,7 @@ use trust::{
     },
 };
 
-use super::options::Accel;
+use super::options::{self, Accel};
 use super::{
     addresses::{apply_peer_addresses, listen_ip},
     host::{Host as HostSetup, inspect_host},
@@ -42,6 +42,7 @@ use crate::{
     },
     node::{Node, Settings},
     operations::{Operations, Services, Turns},
+    space::{Space, use_times::UseTimes},
     storage::{Storage, lineages, snapshots::Store, transfer::Transfers},
     tasks::TaskTracker,
     vms::{
@@ -52,6 +53,7 @@ use crate::{
         launcher::Launcher,
         network::Networks,
         pool::{self, Pool},
+        starters::{StarterContext, Starters},
     },
 };
 
@@ -98,9 +100,10 @@ pub(super) async fn assemble(
     let services = base.services(store, guest_requests);
     let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
     let builds = base.builds(data, own_calls)?;
+    let starters = base.starters(&services)?;
 
     Ok(Assembled {
-        node: Arc::new(base.into_node(services, egress, builds, audit)),
+        node: Arc::new(base.into_node(services, egress, builds, starters, audit)),
         tls,
         credentials,
         requests,
@@ -354,7 +357,28 @@ impl Base<'_> {
         })
     }
 
-    fn into_node(self, services: Services, egress: Egress, builds: Builds, audit: Audit) -> Node {
+    fn starters(&self, services: &Services) -> anyhow::Result<Starters> {
+        let context = StarterContext {
+            cluster: self.cluster.clone(),
+            host: self.host.clone(),
+            storage: services.storage.clone(),
+            vms: services.vms.clone(),
+            wake: self.wake.clone(),
+            cancel: self.cancel.clone(),
+            tasks: self.tasks.clone(),
+        };
+        Starters::open(context, self.options.starters == options::Switch::On)
+            .context("cannot inspect the starters")
+    }
+
+    fn into_node(
+        self,
+        services: Services,
+        egress: Egress,
+        builds: Builds,
+        starters: Starters,
+        audit: Audit,
+    ) -> Node {
         let Self {
             options,
             cluster,
@@ -378,6 +402,14 @@ impl Base<'_> {
 
         Node {
             builds: Arc::new(builds),
+            starters: Arc::new(starters),
+            space: Space {
+                limit: options.evict_above,
+                grace: options.evict_after,
+                use_times: UseTimes::open(host.engine.layout.root()),
+                evicting: Default::default(),
+                measuring: Default::default(),
+            },
             cluster,
             host,
             storage: services.storage.clone(),
@@ -409,6 +441,7 @@ fn node_settings(options: &RunOptions) -> Settings {
         helper_user: Some(User::Helper.with_shared_group(options)),
         first_start_timeout: options.first_start_timeout,
         lost_after: options.lost_after,
+        templates_on_all_nodes: options.templates_on_all_nodes,
         started_at: SystemTime::now(),
     }
 }

@@ -7,7 +7,7 @@ use egress::upstream::UpstreamProxy;
 use trust::names;
 use units::{parse_duration, parse_size};
 
-use crate::host::density::MergeMemory;
+use crate::{host::density::MergeMemory, space::limit::DiskLimit};
 
 /// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
@@ -154,6 +154,13 @@ pub struct RunOptions {
     /// Disk space reserved for the replicated log. Requests that would leave less are refused.
     #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_size)]
     pub reserve_disk: u64,
+    /// Above this, spare copies of images and snapshots and the caches of builds are evicted, least recently used first.
+    /// A share of the file system, or a size of the data directory, such as 200G. 100% turns eviction off.
+    #[arg(long, value_name = "SHARE|SIZE", default_value = "85%")]
+    pub evict_above: DiskLimit,
+    /// Time after its last use for which nothing is evicted. At most 30s while the file system is over 95% full.
+    #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
+    pub evict_after: Duration,
     /// Maximum rate at which images and snapshots are sent to other nodes, in bytes a second, such as 50M; at least 1M.
     /// Unlimited by default.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
@@ -194,6 +201,9 @@ pub struct RunOptions {
     /// The processor of the templates that this node builds. Use the same value on all nodes.
     #[arg(long, value_enum, default_value_t)]
     pub template_cpu: TemplateCpu,
+    /// Copy each new template to all nodes instead of two. Use the same value on all nodes.
+    #[arg(long)]
+    pub templates_on_all_nodes: bool,
     /// Whether the kernel tracks writes to guests' memory.
     #[arg(long, value_enum, default_value_t)]
     pub write_tracking: WriteTracking,
@@ -230,6 +240,10 @@ pub struct RunOptions {
     /// that was forked last, or else the newest VM. Each saves one fork the start of QEMU, and takes 11 MiB of memory.
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(..=100))]
     pub waiting_processes: u32,
+    /// Whether VMs of container images start from a starter: a snapshot of their kernel, which this node makes once for
+    /// each owner and machine size. With `off`, each of them boots, and the node deletes its starters.
+    #[arg(long, value_enum, default_value_t = Switch::On)]
+    pub starters: Switch,
     /// The proxy through which guests reach public addresses: http://[USER:PASSWORD@]HOST:PORT, or the same with socks5.
     /// Only TCP can use it. The host must still resolve names.
     #[arg(

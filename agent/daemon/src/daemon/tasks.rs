@@ -15,7 +15,7 @@ use crate::{
     host::{density, devices},
     leader::{newcomers, upgrade, upkeep},
     node::{FromNode as _, Node},
-    reconcile::{self, draining, schedules, sleep},
+    reconcile::{self, draining, eviction, holdings, schedules, sleep},
     storage::archive::staging,
     vms::{egress::EgressDriver, guest, pager::Pager, pool::Refill},
 };
@@ -58,6 +58,8 @@ pub(super) fn work(
         reconcile::run(Arc::clone(node)).boxed(),
         reconcile::sweep_periodically(Arc::clone(node)).boxed(),
         reconcile_when_caught_up(Arc::clone(node)).boxed(),
+        holdings::run(Arc::clone(node)).boxed(),
+        eviction::run(Arc::clone(node)).boxed(),
         refill_pool(node),
         draining::run(Arc::clone(node)).boxed(),
         schedules::run(Arc::clone(node)).boxed(),

@@ -93,7 +93,7 @@ impl ApiError {
             Self::DiskFull(_) => Answer::new(
                 ResourceExhausted,
                 Reason::DiskFull,
-                "free room on the node's disk, or delete VMs and snapshots",
+                "free room on the node's disk with `fpagent prune`, or delete what `fpagent df --verbose` lists",
             ),
             Self::NoMemory(_) => Answer::new(
                 ResourceExhausted,

@@ -1,14 +1,14 @@
-//! Finds files of this node that nothing refers to any more. Pure; `super::execute` removes the files.
+//! Finds files of this node that nothing refers to any more. Pure; `super::sweep` removes the files.
 #![deny(clippy::disallowed_types, clippy::disallowed_methods)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, State, VmId};
+use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, Retention, State, VmId};
 use qemu::record::VmRecord;
 
-use crate::storage::{blobs::hex, files::FileSet};
+use crate::storage::files::FileSet;
 
-/// The files to which something refers: snapshots and images in the state, and the records of this node's VMs, which
+/// The files to which something refers: snapshots in the state, and the records of this node's VMs, which
 /// are given by VM id. Files of operations that are open or may come must be kept, too: see [`unreferenced`].
 pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmRecord>) -> FileSet {
     let mut files = FileSet::default();
@@ -34,12 +34,19 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
         files.add_record(record);
     }
 
-    for image in state.images.values() {
-        files
-            .images
-            .extend(image.blobs().map(|blob| hex(&blob.sha256)));
-    }
     files
+}
+
+/// The hashes of the files of those images that `node` holds or needs.
+pub fn kept_blobs(state: &State, node: NodeId) -> BTreeSet<[u8; 32]> {
+    let retention = Retention::of(state, node);
+    let kept = state
+        .images
+        .values()
+        .filter(|image| retention.keeps_files_of(image));
+    kept.flat_map(|image| image.blobs())
+        .map(|blob| blob.sha256)
+        .collect()
 }
 
 /// The files in `present` that can be removed. Keeps files that are referenced, that belong to an open operation, or

@@ -1,33 +1,22 @@
 //! Carries out planned actions. Nothing here blocks: actions on VMs go to the VMs' tasks, and all others get their own
 //! task.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs, io,
-    path::Path,
-    sync::Arc,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{sync::Arc, time::Duration};
 
 use client::failure::chain;
 use domain::{
-    Command as Change, FailOperation, Forgotten, LostSnapshot, NodeId, ObjectId, OperationId,
-    OperationKind, OperationState, Purged, ReportVms, SnapshotId, State, VmId,
+    Command as Change, FailOperation, LostSnapshot, ObjectId, Purged, ReportVms, SnapshotId, State,
+    VmId,
 };
 use os::failpoint;
-use qemu::{layout::Layout, machine::Engine, names::VmName, record::VmRecord};
+use qemu::record::VmRecord;
 use tokio::time::Instant;
 
-use super::{
-    collect::{referenced, unreferenced},
-    plan::Action,
-    trim::{known_files, trim},
-};
+use super::{plan::Action, sweep::sweep};
 use crate::{
     host::admission,
     node::Node,
     storage::{
-        files::FileSet,
         names,
         snapshots::work::{self, Work},
     },
@@ -35,7 +24,9 @@ use crate::{
         VmHandle,
         command::{BootAttachments, VmCommand},
         errors::OperationError,
-        launch, vm_name,
+        launch,
+        starters::Choice,
+        vm_name,
     },
 };
 
@@ -64,7 +55,7 @@ pub fn execute(node: &Arc<Node>, state: &Arc<State>, action: Action) {
             paused,
         } => {
             start(node, vm, boot, Some(snapshot), |handle| {
-                restore_command(node, state, vm, snapshot, paused, handle)
+                restore_command(node, state, vm, snapshot, paused, handle).map(Some)
             });
         }
         Action::Pause(vm) => act(node, vm, VmCommand::Pause),
@@ -159,13 +150,13 @@ fn report_vms(node: &Arc<Node>, reports: Vec<domain::VmReport>) {
     report(node, change.into());
 }
 
-/// Starts a VM, in the lineage of a snapshot or in a new one.
+/// Starts a VM, in the lineage of a snapshot or in a new one. Without a command, a later plan repeats the start.
 fn start(
     node: &Arc<Node>,
     vm: VmId,
     boot: u64,
     snapshot: Option<SnapshotId>,
-    command: impl FnOnce(&VmHandle) -> Result<VmCommand, OperationError>,
+    command: impl FnOnce(&VmHandle) -> Result<Option<VmCommand>, OperationError>,
 ) {
     let state = node.cluster.state();
     let content = snapshot.and_then(|id| state.snapshots.get(&id)?.content.as_ref());
@@ -173,7 +164,7 @@ fn start(
     let disk = state.vms.get(&vm).and_then(|vm| vm.disk.as_ref());
     let lineage = match (content, disk.and_then(|disk| disk.first())) {
         _ if node.vms.get(vm).is_some() => Ok(None),
-        (Some(content), _) => node.vms.lineage_of(&names::base_name(content.base)),
+        (Some(content), _) => node.vms.lineage_of(content),
         (None, Some(layer)) => node.vms.lineage_of_layer(&names::layer_name(*layer)),
         (None, None) => Ok(None),
     };
@@ -185,9 +176,11 @@ fn start(
     let command = command(&handle).unwrap_or_else(|error| {
         let problem = error.reason();
         tracing::warn!(%vm, problem, "cannot start a VM");
-        VmCommand::CannotStart { boot, problem }
+        Some(VmCommand::CannotStart { boot, problem })
     });
-    handle.act(command);
+    if let Some(command) = command {
+        handle.act(command);
+    }
 }
 
 /// Reports that a VM cannot start without a user id. It has no task that could record the failure.
@@ -205,12 +198,13 @@ fn report_no_user(node: &Arc<Node>, vm: VmId, boot: u64, no_user: String) {
     report_vms(node, vec![failed]);
 }
 
+/// Returns `None` while the VM waits for its starter.
 fn boot_command(
     node: &Node,
     state: &State,
     vm: VmId,
     handle: &VmHandle,
-) -> Result<VmCommand, OperationError> {
+) -> Result<Option<VmCommand>, OperationError> {
     let spec = state.vms.get(&vm).ok_or(OperationError::Deleted)?;
     let record = VmRecord::load(&node.vms.engine().layout.vm(&vm_name(vm)))?;
     let layers = record.as_ref().map(VmRecord::layers_with_next);
@@ -241,15 +235,24 @@ fn boot_command(
 
     node.host.admit(admission::boot(spec.spec.memory_bytes))?;
     let timeout = launch::image(state, &spec.spec).map(launch::timeout)?;
-    Ok(VmCommand::Boot {
+    let starter = match node.starters.choose(state, spec, &launch, timeout) {
+        Choice::Load(starter) => Some(starter),
+        Choice::Boot => None,
+        Choice::Wait => return Ok(None),
+    };
+
+    Ok(Some(VmCommand::Boot {
         launch: Box::new(launch),
         timeout,
         equipment: BootAttachments {
             layer_disk: launch::layer_disk(state, &spec.spec.attachments.layers),
             devices: state.devices_of(vm, spec.node),
             installer,
+            image: spec.spec.image,
+            storage: node.storage.clone(),
+            starter,
         },
-    })
+    }))
 }
 
 fn restore_command(
@@ -348,161 +351,4 @@ fn collect(node: &Arc<Node>, objects: Vec<ObjectId>) {
         context.storage.end_collection();
         context.wake.notify_one();
     });
-}
-
-/// Reasons why unused files could not be removed.
-#[derive(Debug, thiserror::Error)]
-pub enum SweepError {
-    /// Without a quorum, the latest state is unknown, so all files are kept.
-    #[error("cannot read the latest state")]
-    Barrier(#[from] raft::node::ReadError),
-    /// A file could not be inspected or removed.
-    #[error("cannot remove a file")]
-    Io(#[from] io::Error),
-    /// A VM's record cannot be read, so its files are unknown.
-    #[error(transparent)]
-    Record(#[from] qemu::record::RecordError),
-}
-
-/// Removes files to which neither the latest state nor a VM of this node refers, and [trims](super::trim) the others.
-///
-/// The order protects files that are created, or change their owner, in the meantime. Files are listed before the open
-/// operations: an operation that starts later has no files in the list, and an operation that ends later has its files
-/// in the state. The records of VMs are read both before and after the state, because a capture passes files from a VM
-/// to a snapshot, and a fork passes files from a snapshot to a VM.
-pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
-    let engine = Arc::clone(node.vms.engine());
-    let (mut present, earlier_records) =
-        blocking(move || Ok((list_files(&engine.layout)?, records(&engine)?))).await?;
-    if node.storage.is_importing() {
-        present.images.clear();
-    }
-
-    // Read the downloads before the state: a finished download is in the state before it leaves this list.
-    let downloading = node.storage.transfers.wanted();
-    let mut in_flight = node.operations.in_flight();
-    let deadline = Instant::now() + Duration::from_secs(5);
-    node.cluster.raft.read_barrier(deadline).await?;
-    let state = node.cluster.state();
-
-    // Files that a VM's new node receives are kept until it is known where the VM lives, even if an agent dies.
-    let moves = state.operations.values().filter(|operation| {
-        operation.kind == OperationKind::Move && operation.state == OperationState::Open
-    });
-    in_flight.extend(moves.map(|operation| operation.id));
-
-    let engine = Arc::clone(node.vms.engine());
-    let here = node.cluster.here();
-    blocking(move || {
-        let candidates = present.without(&downloading);
-        let records = [earlier_records, records(&engine)?];
-        free_unused(&engine, &state, here, candidates, &in_flight, &records)
-    })
-    .await
-}
-
-fn list_files(layout: &Layout) -> io::Result<FileSet> {
-    let mut images = names(&layout.images(), "")?;
-    images.retain(|name| !name.ends_with(".part"));
-    Ok(FileSet {
-        bases: names(&layout.bases(), "")?,
-        streams: names(&layout.streams(), "")?,
-        layers: names(&layout.layers(), ".qcow2")?,
-        images,
-    })
-}
-
-/// Removes the `candidates` that nothing refers to, and trims the others. `records` were read before and after `state`.
-fn free_unused(
-    engine: &Engine,
-    state: &State,
-    node: NodeId,
-    candidates: FileSet,
-    in_flight: &BTreeSet<OperationId>,
-    records: &[BTreeMap<String, VmRecord>; 2],
-) -> Result<(), SweepError> {
-    let layout = &engine.layout;
-    let forgotten = state.forgotten.as_ref();
-    // Files that are complete, and that no running operation has created.
-    let settled = unreferenced(&candidates, &FileSet::default(), in_flight, forgotten).bases;
-
-    let mut free = candidates;
-    for records in records {
-        let referenced = referenced(state, node, records);
-        free = unreferenced(&free, &referenced, in_flight, forgotten);
-    }
-    if let Some(forgotten) = forgotten {
-        free.images
-            .retain(|image| !is_of(forgotten, &layout.images().join(image)));
-    }
-    remove_files(layout, free)?;
-
-    let mut known = known_files(state, node);
-    known.retain(|file| settled.contains(&file.0));
-    if !known.is_empty() {
-        let records = records.iter().flat_map(BTreeMap::values);
-        trim(&engine.bases, known, records, names(&layout.streams(), "")?)?;
-    }
-    Ok(())
-}
-
-fn remove_files(layout: &Layout, files: FileSet) -> io::Result<()> {
-    let folders = [
-        (layout.bases(), files.bases, ""),
-        (layout.streams(), files.streams, ""),
-        (layout.layers(), files.layers, ".qcow2"),
-        (layout.images(), files.images, ""),
-    ];
-    for (folder, names, ending) in folders {
-        for name in names {
-            tracing::debug!(folder = %folder.display(), name, "removing a file that nothing refers to");
-            match fs::remove_file(folder.join(format!("{name}{ending}"))) {
-                // Another task may have removed the file in the meantime.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                removed => removed?,
-            }
-            failpoint::reached("remove.file-removed");
-        }
-    }
-    Ok(())
-}
-
-/// Runs blocking file operations outside the async runtime's threads.
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, SweepError> + Send + 'static,
-) -> Result<T, SweepError> {
-    crate::blocking::blocking(move || Ok(work())).await?
-}
-
-/// Reads the records of all VMs on this node, by VM id.
-fn records(engine: &Engine) -> Result<BTreeMap<String, VmRecord>, SweepError> {
-    // Prevents renames during the listing: a folder that is renamed in between could be missed.
-    let _names_stay = engine.naming.read();
-    let mut records = BTreeMap::new();
-    for name in names(&engine.layout.vms(), "")? {
-        let record = VmRecord::load(&engine.layout.vm(&VmName(name.clone())))?;
-        records.extend(record.map(|record| (name, record)));
-    }
-    Ok(records)
-}
-
-/// True if a file was last written in a period that the state has lost.
-fn is_of(forgotten: &Forgotten, file: &Path) -> bool {
-    let written = fs::metadata(file).and_then(|metadata| metadata.modified());
-    let at = written.map(|at| at.duration_since(UNIX_EPOCH).unwrap_or_default());
-    at.is_ok_and(|at| {
-        let at = u64::try_from(at.as_millis()).unwrap_or(u64::MAX);
-        (forgotten.from..=forgotten.to).contains(&at)
-    })
-}
-
-fn names(folder: &Path, ending: &str) -> io::Result<BTreeSet<String>> {
-    let mut names = BTreeSet::new();
-    for entry in fs::read_dir(folder)? {
-        let name = entry?.file_name();
-        if let Some(name) = name.to_str().and_then(|name| name.strip_suffix(ending)) {
-            names.insert(name.to_owned());
-        }
-    }
-    Ok(names)
 }

@@ -3,13 +3,17 @@
 
 pub mod collect;
 pub mod draining;
+pub mod eviction;
 mod execute;
+pub mod holdings;
 mod observe;
 pub mod plan;
 pub mod removal;
 mod restart;
 pub mod schedules;
 pub mod sleep;
+pub mod survey;
+mod sweep;
 mod trim;
 
 use std::{
@@ -42,8 +46,8 @@ const FIRST_SWEEP: Duration = Duration::from_secs(2);
 /// Interval of the regular search. Deletions start a search at once.
 const SWEEP: Duration = Duration::from_secs(60);
 
-/// Pause between two attempts to start a search while another one runs.
-const TURN_PAUSE: Duration = Duration::from_millis(50);
+/// Each image adds this pause after a search, so that searches take a fixed small share of a processor.
+const SWEEP_PAUSE_PER_IMAGE: Duration = Duration::from_millis(1);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
 pub async fn sweep_periodically(node: Arc<Node>) {
@@ -54,19 +58,15 @@ pub async fn sweep_periodically(node: Arc<Node>) {
             () = node.storage.left_over.notified() => {}
             () = sleep(pause) => pause = SWEEP.min(pause * 2),
         }
-        // A running search may have listed the files too early, so wait for the next turn.
-        while !node.storage.begin_collection() {
-            tokio::select! {
-                () = node.cancel.cancelled() => return,
-                () = sleep(TURN_PAUSE) => {}
-            }
-        }
-        if let Err(error) = execute::sweep(&node).await {
+        if let Err(error) = sweep::sweep_in_turn(&node).await {
             tracing::debug!(error = %client::failure::chain(&error), "cannot remove unused files this time");
         }
-        node.storage.end_collection();
 
         let swept = Instant::now();
+        let images = node.cluster.state().images.len() as u32;
+        node.cancel
+            .run_until_cancelled(sleep(SWEEP_PAUSE_PER_IMAGE * images))
+            .await;
         while swept.elapsed() < execute::sweep_interval(&node) {
             if node.cancel.run_until_cancelled(sleep(TICK)).await.is_none() {
                 return;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use domain::{
-    ImageId, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId, VmSource,
+    Holding, ImageId, ObjectId, OperationState, Safety, Snapshot, SnapshotId, State, VmId, VmSource,
 };
 
 use super::plan::{FilesStatus, Observed, Scope};
@@ -134,18 +134,22 @@ fn active_vms(node: &Node) -> BTreeSet<VmId> {
     vms
 }
 
-/// The images that are here, among those that VMs and copies of snapshots need.
+/// The images that are here, among those that VMs and missing copies of snapshots need.
 fn images(node: &Node, state: &State, scope: &Scope) -> BTreeSet<ImageId> {
     let here = node.cluster.here();
     let copies = state
         .snapshots
         .managed()
-        .filter(|snapshot| snapshot.copies.contains(&here));
+        .filter(|snapshot| snapshot.copies.contains(&here) && !snapshot.nodes.contains(&here));
 
     let mut images: BTreeSet<_> = copies.flat_map(|snapshot| snapshot.spec.images()).collect();
     for vm in scope.vms_of(state, here) {
         images.extend(vm.spec.images());
     }
+    // A running sweep may remove the files of an image that is neither listed here nor pinned by its fetch.
+    let fetching = node.storage.fetching();
+    images
+        .retain(|image| state.is_held_by(Holding::Image(*image), here) || fetching.contains(image));
     images.retain(|image| node.storage.has_image(state, *image));
     images
 }

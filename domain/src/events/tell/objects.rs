@@ -2,6 +2,8 @@
 
 use super::{Audience, Event, EventKind, EventWriter, Subject};
 use crate::{
+    features::EVICTION,
+    ids::NodeId,
     model::{Image, Life, Operation, OperationKind, OperationState, Safety, Snapshot},
     owners::{Captured, EVERYONE, Ownership},
 };
@@ -65,11 +67,26 @@ impl EventWriter<'_> {
         });
     }
 
+    /// False for a node that loses its copies because it was removed.
+    fn can_evict(&self, node: NodeId) -> bool {
+        self.after.has_feature(EVICTION) && self.after.nodes.contains_key(&node)
+    }
+
     fn image(&mut self, then: &Image, now: &Image) {
         let events = self.events.len();
         for node in now.nodes.difference(&then.nodes) {
             let node = self.node_name(*node);
             self.image_event(EventKind::ImageHeld, now, String::new(), node);
+        }
+        for node in then.nodes.difference(&now.nodes) {
+            if self.can_evict(*node) {
+                self.image_event(
+                    EventKind::ImageEvicted,
+                    now,
+                    String::new(),
+                    self.node_name(*node),
+                );
+            }
         }
         let kinds = (EventKind::ImageShared, EventKind::ImageUnshared);
         for (kind, with) in sharing(&then.ownership, &now.ownership, kinds) {
@@ -148,8 +165,12 @@ impl EventWriter<'_> {
             self.snapshot_event_on(EventKind::SnapshotHeld, now, String::new(), node);
         }
         for node in then.nodes.difference(&now.nodes) {
-            let node = self.node_name(*node);
-            self.snapshot_event_on(EventKind::SnapshotLost, now, now.lost.clone(), node);
+            let kind = if self.can_evict(*node) && now.lost.is_empty() {
+                EventKind::SnapshotEvicted
+            } else {
+                EventKind::SnapshotLost
+            };
+            self.snapshot_event_on(kind, now, now.lost.clone(), self.node_name(*node));
         }
         if is_on_disk(now) && !is_on_disk(then) {
             self.snapshot_event(EventKind::SnapshotSecured, now, String::new());

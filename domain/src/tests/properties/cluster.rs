@@ -148,8 +148,9 @@ pub(super) fn quotas() -> impl Strategy<Value = Command> {
             disk_bytes: disk.map(|number| number * 64 * MIB),
             snapshots,
             images,
-            // These proposals are also encoded in versions 1 and 2, which cannot store this limit.
+            // These proposals are also encoded in versions 1 and 2, which cannot store these limits.
             snapshot_bytes: None,
+            image_bytes: None,
         };
         SetQuota { owner, quota }.into()
     });

@@ -42,7 +42,24 @@ pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -
             .find(|image| !observed.images.contains(image));
         missing.push(image.map_or(Missing::Snapshot(snapshot.id), Missing::Image));
     }
+    missing.extend(
+        images_of_held_copies(state, node)
+            .take(COPIES_AT_ONCE)
+            .map(Missing::Image),
+    );
     missing
+}
+
+/// The images that only other nodes hold, of requested copies that a fork has already brought here.
+fn images_of_held_copies(state: &State, node: NodeId) -> impl Iterator<Item = ImageId> {
+    state
+        .snapshots
+        .managed()
+        .filter(move |snapshot| snapshot.copies.contains(&node) && snapshot.nodes.contains(&node))
+        .flat_map(|snapshot| snapshot.spec.images())
+        .filter_map(|id| state.images.get(&id))
+        .filter(move |image| !image.nodes.is_empty() && !image.nodes.contains(&node))
+        .map(|image| image.id)
 }
 
 /// Plans the actions for snapshots. Lost snapshots are reported. Then one snapshot is verified or synced to disk:

@@ -81,7 +81,6 @@ fn without_guests<T>() -> Result<Response<T>, Status> {
 /// Type of streams that this host never returns.
 type NoStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-#[tonic::async_trait]
 impl PeerService for Calls {
     async fn renew_lease(
         &self,
@@ -198,6 +197,27 @@ impl PeerService for Calls {
         &self,
         _: Request<FetchAuthorityRequest>,
     ) -> Result<Response<FetchAuthorityResponse>, Status> {
+        without_guests()
+    }
+
+    async fn confirm_copies(
+        &self,
+        _: Request<proto::peer::Copies>,
+    ) -> Result<Response<proto::peer::Copies>, Status> {
+        without_guests()
+    }
+
+    async fn measure_space(
+        &self,
+        _: Request<proto::peer::MeasureSpaceRequest>,
+    ) -> Result<Response<proto::v1::NodeSpace>, Status> {
+        without_guests()
+    }
+
+    async fn prune_node(
+        &self,
+        _: Request<proto::peer::PruneNodeRequest>,
+    ) -> Result<Response<proto::peer::PruneNodeResponse>, Status> {
         without_guests()
     }
 
