@@ -6,7 +6,9 @@ use client::{failure::Failure, progress::Progress};
 use guest::container::BUSYBOX;
 use prost::Message as _;
 use proto::v1::exec_end::How;
-use proto::v1::{Accelerator, CreateVmRequest, EgressPolicy, ExecStart, Network, SnapshotState};
+use proto::v1::{
+    Accelerator, CreateVmRequest, EgressPolicy, ExecStart, Network, Reason, SnapshotState,
+};
 use serde_json::{Value, json};
 
 use crate::{
@@ -29,6 +31,25 @@ pub struct VmOptions {
     pub cpu_model: String,
     pub publish: Vec<u32>,
     pub egress: Option<EgressPolicy>,
+}
+
+impl VmOptions {
+    /// Describes such a VM of `image`.
+    pub(crate) fn request(&self, image: &str) -> CreateVmRequest {
+        CreateVmRequest {
+            image: image.to_owned(),
+            cpus: self.cpus,
+            memory_bytes: self.memory_bytes,
+            accelerator: self.accelerator.into(),
+            cpu_model: self.cpu_model.clone(),
+            publish: self.publish.clone(),
+            network: Some(Network {
+                egress: self.egress.clone(),
+                ..Network::default()
+            }),
+            ..CreateVmRequest::default()
+        }
+    }
 }
 
 /// How a build uses the snapshots of steps.
@@ -68,36 +89,38 @@ impl<'a> Steps<'a> {
         vm: &VmOptions,
         image: String,
     ) -> Result<Self, Failure> {
+        Self::boot_and_run(cluster, cache, vm, &image, None).await
+    }
+
+    /// Like [`Self::boot`], but runs `setup` before the first snapshot, which saves one.
+    pub async fn boot_and_run(
+        cluster: Cluster<'a>,
+        cache: CacheOptions,
+        vm: &VmOptions,
+        image: &str,
+        setup: Option<ExecStart>,
+    ) -> Result<Self, Failure> {
         let mut steps = Self::after(cluster, cache, String::new());
-        let accelerator = vm.accelerator.into();
         let mut inputs = vec![
             json!(image),
             json!(vm.cpus),
             json!(vm.memory_bytes),
-            json!(accelerator),
+            json!(i32::from(vm.accelerator)),
             json!(vm.publish),
         ];
         // All later steps, and the result, inherit the policy.
         inputs.extend(vm.egress.iter().map(|policy| json!(policy.encode_to_vec())));
         inputs.extend((!vm.cpu_model.is_empty()).then(|| json!(vm.cpu_model)));
+        inputs.extend(setup.iter().map(|setup| json!(setup.encode_to_vec())));
         let name = cache_name(&inputs.into());
 
         if !steps.reuse_or_lock(&name).await? {
             let _progress = Progress::spinner("booting");
-            let request = CreateVmRequest {
-                image,
-                cpus: vm.cpus,
-                memory_bytes: vm.memory_bytes,
-                accelerator,
-                cpu_model: vm.cpu_model.clone(),
-                publish: vm.publish.clone(),
-                network: Some(Network {
-                    egress: vm.egress.clone(),
-                    ..Network::default()
-                }),
-                ..CreateVmRequest::default()
-            };
-            steps.save(cluster.boot(request).await?, &name).await?;
+            let machine = cluster.boot(vm.request(image)).await?;
+            if let Some(setup) = setup {
+                machine.run(setup).await?;
+            }
+            steps.save(machine, &name).await?;
         }
         Ok(steps)
     }
@@ -162,9 +185,7 @@ impl<'a> Steps<'a> {
 
     async fn machine_for_step(&mut self) -> Result<RunningVm<'a>, Failure> {
         let machine = self.take_machine().await?;
-        machine
-            .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
-            .await?;
+        free_machine_id(&machine).await?;
         Ok(machine)
     }
 
@@ -205,7 +226,11 @@ impl<'a> Steps<'a> {
         if !self.cluster.suits(&found).await? {
             return Ok(false);
         }
-        self.cluster.keep(&found.id, Some(self.cache.ttl)).await?;
+        match self.cluster.keep(&found.id, Some(self.cache.ttl)).await {
+            // A node with a full disk has just evicted the snapshot.
+            Err(failure) if failure.reason == Reason::NotFound => return Ok(false),
+            kept => kept?,
+        }
         self.remove_machine().await?;
         eprintln!("    unchanged");
         self.snapshot = found.id;
@@ -224,4 +249,11 @@ impl<'a> Steps<'a> {
             .await?;
         self.cluster.unlock().await
     }
+}
+
+/// Lets the following programs change `/etc/machine-id`.
+pub(crate) async fn free_machine_id(machine: &RunningVm<'_>) -> Result<(), Failure> {
+    machine
+        .run(tool(&[BUSYBOX, "sh", "-c", FREE_MACHINE_ID]))
+        .await
 }

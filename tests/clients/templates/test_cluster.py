@@ -14,7 +14,7 @@ def test_twenty_builds_run_each_step_once(image, build):
         lines = [line.strip() for log in pool.map(one, [*range(5)] * 4) for line in log]
     own = [f"ran {kind}{number}" for kind in ["", "ready "] for number in range(5)]
     assert sorted(line for line in lines if line.startswith("ran ")) == sorted(["ran common", *own])
-    assert lines.count("importing the image") == 1
+    assert sorted(line.split()[2] for line in lines if line.startswith("converting layer")) == ["1", "2"]
     for number in range(5):
         with Sandbox.create(f"crowd-{number}") as box:
             assert box.files.read("own") == f"ran {number}\n"

@@ -62,6 +62,17 @@ fn the_client_of_e2b_builds_tags_and_deletes_templates() -> anyhow::Result<()> {
 }
 
 #[test]
+fn templates_share_the_installation_of_their_tools() -> anyhow::Result<()> {
+    let (gateways, registry) = start(2)?;
+    assert!(
+        pytest(&gateways, &registry, "test_tools.py")
+            .status()?
+            .success()
+    );
+    wait_until_nothing_is_left(&gateways)
+}
+
+#[test]
 fn a_template_of_debian_has_a_user_with_sudo() -> anyhow::Result<()> {
     let (gateways, registry) = start(1)?;
     let folder = gateways.cluster.folder();

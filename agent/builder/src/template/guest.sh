@@ -3,6 +3,11 @@
 # The guest's part of the build of a template. The first argument names a function.
 set -eu
 started=/var/log/forkypig-start
+managers='apt-get apk zypper pacman dnf microdnf yum'
+# The programs that E2B's clients run, and the others of E2B's templates. Each has the name of its package in Debian.
+essentials='bash:bash sudo:sudo curl:curl git:git ss:iproute2 pgrep:procps'
+others='jq:jq less:less ping:iputils-ping ssh:openssh-client sshd:openssh-server socat:socat fusermount3:fuse3
+    iptables:iptables nft:nftables'
 
 # Looks only at the image's programs. `command -v` would also find those that are built into busybox.
 has() { # PROGRAM
@@ -25,24 +30,34 @@ packages_for() { # MANAGER DEBIAN_NAME
     esac
 }
 
-# Installs the packages of missing programs. Fails only if another attempt could do better.
-install_missing() { # PROGRAM:DEBIAN_NAME...
-    local manager missing=''
-    for manager in apt-get apk zypper pacman dnf microdnf yum none; do
-        ! has $manager || break
+# Sets `manager`, and `missing` to Debian's names of the packages that the image lacks.
+find_missing() { # PROGRAMS
+    for manager in $managers none; do
+        ! has "$manager" || break
     done
-    for one; do
-        has "${one%:*}" || missing="$missing $(packages_for $manager "${one#*:}")"
+    missing=''
+    for one in $1; do
+        has "${one%:*}" || missing="$missing ${one#*:}"
     done
-    [ -n "$missing" ] || return 0
-    if [ $manager = none ]; then
-        echo "warning: the image has no known package manager, and lacks$missing"
-        return 0
-    fi
+}
 
-    echo "installing$missing"
-    # shellcheck disable=SC2086
-    set -- ca-certificates $missing
+# Prints the packages that `install_set` would install.
+installable() { # essentials|all
+    if [ "$1" = all ]; then find_missing "$essentials $others"; else find_missing "$essentials"; fi
+    [ "$manager" = none ] || printf %s "$missing"
+}
+
+# Installs the packages of missing programs. Fails only if another attempt could do better.
+install_missing() { # PROGRAMS
+    find_missing "$1"
+    [ -n "$missing" ] && [ "$manager" != none ] || return 0
+
+    set --
+    for one in $missing; do
+        set -- "$@" "$(packages_for "$manager" "$one")"
+    done
+    echo "installing $*"
+    set -- ca-certificates "$@"
     case $manager in
         apt-get)
             apt-get update -qq -o Acquire::Retries=0
@@ -55,13 +70,13 @@ install_missing() { # PROGRAM:DEBIAN_NAME...
     esac
 }
 
-# The programs that E2B's clients run.
-install_essentials() { install_missing bash:bash sudo:sudo curl:curl git:git ss:iproute2 pgrep:procps; }
-
-# The other programs of E2B's templates.
-install_tools() {
-    install_missing jq:jq less:less ping:iputils-ping ssh:openssh-client sshd:openssh-server socat:socat \
-        fusermount3:fuse3 iptables:iptables nft:nftables
+# Ends with 1 if the essentials cannot be installed, and with 3 if only the others cannot.
+install_set() { # essentials|all
+    trap 'exit 1' EXIT
+    install_missing "$essentials"
+    trap 'exit 3' EXIT
+    [ "$1" != all ] || install_missing "$others"
+    trap - EXIT
 }
 
 # Creates a home with the usual files, and gives all of its content to its user.
@@ -89,6 +104,8 @@ add_user() { # USER[:GROUP]
 
 # Adds what E2B's clients expect in every template.
 provision() {
+    find_missing "$essentials $others"
+    [ -z "$missing" ] || [ "$manager" != none ] || echo "warning: the image has no known package manager, and lacks$missing"
     has bash || { echo "the image needs bash, in which E2B's clients run all commands" >&2 && exit 1; }
     add_user user
     mkdir -p /etc/sudoers.d /etc/profile.d /code
@@ -127,14 +144,20 @@ login_variables() { # NAME...
 
 free_bytes() { echo $(($(stat -f -c '%a * %S' /))); }
 
+# Lets everybody change all that is in these folders.
+open_folders() { # FOLDER...
+    mkdir -p "$@"
+    find -H "$@" -xdev ! -type l ! -perm 777 -exec chmod 777 {} +
+}
+
 # Stores the settings of the template. As at E2B, `user` may then change what root's steps have left in three folders.
-configure() { # FILE TEXT FILE TEXT
+configure() { # FILE TEXT FILE TEXT [FOLDER_TO_OPEN...]
     printf %s "$2" >"$1"
     printf %s "$4" >"$3"
 
     ! id -u user >/dev/null 2>&1 || prepare_home user
-    mkdir -p /usr/local /code
-    find /usr/local/ /code/ -xdev ! -type l ! -perm 777 -exec chmod 777 {} +
+    shift 4
+    [ $# = 0 ] || open_folders "$@"
 
     # At E2B, systemd applies these at a boot after the steps.
     for settings in /etc/sysctl.d/*.conf /etc/sysctl.conf; do

@@ -5,6 +5,7 @@ mod origin;
 mod recipe;
 mod script;
 mod start;
+mod tools;
 mod variables;
 
 use std::time::Duration;

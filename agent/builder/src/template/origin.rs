@@ -1,18 +1,21 @@
 //! The machine from which the build of a template starts: a container image, or another template.
 
+use std::time::SystemTime;
+
 use client::{ask, failure::Failure};
 use container::image::{Location, Login, Pull};
 use guest::container::{BUSYBOX, CONFIG, Config};
 use proto::{
     peer::BuildJob,
-    v1::{self, RegistryLogin},
+    v1::{self, StartBuildRequest, build_step::Action},
 };
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::{
-    script::script,
+    script::{SCRIPT, script},
     start::{self, Start},
+    tools::{self, Imported, ToolSet, ToolsImport},
 };
 use crate::{
     base,
@@ -23,10 +26,16 @@ use crate::{
     work::{about, refused},
 };
 
+/// The folders in which everybody may change everything after the steps.
+pub const OPEN_FOLDERS: [&str; 2] = ["/usr/local", "/code"];
+
+/// A machine with the user and the programs that every template has at E2B.
 pub struct Origin<'a> {
     pub steps: Steps<'a>,
     pub config: Config,
     pub start: Start,
+    /// True if the import has opened [`OPEN_FOLDERS`], and no step can write there.
+    pub has_open_folders: bool,
 }
 
 impl<'a> Origin<'a> {
@@ -36,20 +45,48 @@ impl<'a> Origin<'a> {
         vm: &VmOptions,
         name: &str,
         job: &BuildJob,
-        login: Option<RegistryLogin>,
+        request: &StartBuildRequest,
     ) -> Result<Self, Failure> {
+        let login = request.login.clone();
         let pull = Pull {
             login: Login::Given(login.map(|login| (login.user, login.password))),
             ..pull(&job.mirrors, true)
         };
         let container = Container::find(&Location::Registry(name.to_owned()), pull).await?;
         let tiny = kernel(job.guest.as_ref())?;
-        let image = base::import(cluster, &container, &tiny, vm.free_bytes).await?;
+
+        // The guest would have to read every inode in these folders, and the template would keep them in its memory.
+        let mut has_open_folders = only_changes_settings(request);
+        let import = ToolsImport {
+            cluster,
+            container: &container,
+            tiny: &tiny,
+            vm,
+            created_at: created_at(job).unwrap_or_else(SystemTime::now),
+            open_folders: if has_open_folders {
+                OPEN_FOLDERS.map(Into::into).into()
+            } else {
+                Vec::new()
+            },
+        };
+        let steps = match import.run().await? {
+            Imported::Image(image) => {
+                Steps::boot_and_run(cluster, cache, vm, &image, Some(script(&["provision"])))
+                    .await?
+            }
+            Imported::NoToolsLayer => {
+                has_open_folders = false;
+                let image = base::import(cluster, &container, &tiny, vm.free_bytes).await?;
+                let mut steps = Steps::boot(cluster, cache, vm, image).await?;
+                provision(&mut steps).await?;
+                steps
+            }
+        };
 
         // As with E2B, the image's entry point does not run.
         let of_image = container.image.config;
         Ok(Self {
-            steps: Steps::boot(cluster, cache, vm, image).await?,
+            steps,
             config: Config {
                 env: of_image.env,
                 user: of_image.user,
@@ -57,12 +94,24 @@ impl<'a> Origin<'a> {
                 ..Config::default()
             },
             start: Start::default(),
+            has_open_folders,
         })
+    }
+
+    pub async fn of_template(
+        cluster: Cluster<'a>,
+        cache: CacheOptions,
+        vm: &VmOptions,
+        name: &str,
+    ) -> Result<Self, Failure> {
+        let mut origin = Self::open_template(cluster, cache, vm, name).await?;
+        provision(&mut origin.steps).await?;
+        Ok(origin)
     }
 
     /// Continues from a fork of the template. Boots its disk instead if the machine differs, or if its start command
     /// runs: that command must start after the new steps.
-    pub async fn of_template(
+    async fn open_template(
         cluster: Cluster<'a>,
         cache: CacheOptions,
         vm: &VmOptions,
@@ -114,8 +163,34 @@ impl<'a> Origin<'a> {
             steps,
             config,
             start,
+            has_open_folders: false,
         })
     }
+}
+
+/// Adds the user and the programs as steps. All later steps depend on these, and so on the script.
+async fn provision(steps: &mut Steps<'_>) -> Result<(), Failure> {
+    eprintln!("==> adding the user and the programs of sandboxes");
+    if tools::lacks(steps.machine().await?, ToolSet::All).await? {
+        tools::install_as_steps(steps).await?;
+    }
+
+    steps
+        .step(json!(["provision", SCRIPT]), async |machine| {
+            machine.run(script(&["provision"])).await
+        })
+        .await
+}
+
+fn only_changes_settings(request: &StartBuildRequest) -> bool {
+    request
+        .steps
+        .iter()
+        .all(|step| matches!(step.action, Some(Action::Env(_) | Action::User(_))))
+}
+
+fn created_at(job: &BuildJob) -> Option<SystemTime> {
+    job.build.as_ref()?.created_at?.try_into().ok()
 }
 
 fn is_same_machine(fork: &v1::Vm, vm: &VmOptions) -> bool {

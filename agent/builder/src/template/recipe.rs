@@ -20,8 +20,8 @@ use serde_json::json;
 
 use super::{
     disk,
-    origin::Origin,
-    script::{SCRIPT, as_user, script},
+    origin::{OPEN_FOLDERS, Origin},
+    script::{as_user, script},
     start::{self, Start},
     variables,
 };
@@ -47,6 +47,8 @@ pub struct Recipe<'a> {
     config: Config,
     /// The start command of the base.
     start: Start,
+    /// See [`Origin::has_open_folders`].
+    has_open_folders: bool,
 }
 
 impl<'a> Recipe<'a> {
@@ -77,15 +79,14 @@ impl<'a> Recipe<'a> {
         };
         eprintln!("==> FROM {name}");
         let opened = match base {
-            Base::Image(_) => {
-                Origin::of_image(cluster, cache, &vm, name, job, request.login.clone()).await
-            }
+            Base::Image(_) => Origin::of_image(cluster, cache, &vm, name, job, request).await,
             Base::Template(_) => Origin::of_template(cluster, cache, &vm, name).await,
         };
         let Origin {
-            mut steps,
+            steps,
             mut config,
             start,
+            has_open_folders,
         } = opened.map_err(|failure| about(name, &failure))?;
 
         if config.user.is_empty() {
@@ -95,13 +96,13 @@ impl<'a> Recipe<'a> {
             config.set_variable("PATH", PATH);
         }
 
-        provision(&mut steps).await?;
         Ok(Self {
             cluster,
             archives: job.archives.as_ref(),
             steps,
             config,
             start,
+            has_open_folders,
         })
     }
 
@@ -249,6 +250,7 @@ impl<'a> Recipe<'a> {
             mut steps,
             config,
             mut start,
+            has_open_folders,
             ..
         } = self;
         eprintln!("==> finalizing the template");
@@ -264,17 +266,13 @@ impl<'a> Recipe<'a> {
         }
 
         let texts = [json!(config).to_string(), json!(start).to_string()];
+        let mut configure = vec!["configure", CONFIG, &texts[0], start::FILE, &texts[1]];
+        if !has_open_folders {
+            configure.extend(OPEN_FOLDERS);
+        }
         steps
-            .step(json!(["start", texts]), async |machine| {
-                machine
-                    .run(script(&[
-                        "configure",
-                        CONFIG,
-                        &texts[0],
-                        start::FILE,
-                        &texts[1],
-                    ]))
-                    .await?;
+            .step(json!(configure), async |machine| {
+                machine.run(script(&configure)).await?;
                 start.run(machine).await
             })
             .await?;
@@ -319,26 +317,4 @@ async fn run_command(
         format!("failed to run command '{command:.500}': {problem}"),
         "",
     ))
-}
-
-/// Adds what every template has at E2B. All later steps depend on these, and so on the script.
-async fn provision(steps: &mut Steps<'_>) -> Result<(), Failure> {
-    eprintln!("==> adding the user and the programs of sandboxes");
-    for function in ["install_essentials", "install_tools"] {
-        let is_installed = steps
-            .optional_step(json!([function, SCRIPT]), script(&[function]))
-            .await?;
-        if !is_installed {
-            eprintln!(
-                "warning: cannot install these packages, so the template lacks them; the next build tries again"
-            );
-            break;
-        }
-    }
-
-    steps
-        .step(json!(["provision", SCRIPT]), async |machine| {
-            machine.run(script(&["provision"])).await
-        })
-        .await
 }

@@ -10,7 +10,12 @@ pub const SCRIPT: &str = include_str!("guest.sh");
 
 /// Describes a function of the script, which runs as root.
 pub fn script(words: &[&str]) -> ExecStart {
-    tool(&[&[BUSYBOX, "sh", "-c", SCRIPT, "template"], words].concat())
+    tool(&script_words(words))
+}
+
+/// Returns the command line that calls a function of the script.
+pub fn script_words<'a>(words: &[&'a str]) -> Vec<&'a str> {
+    [&[BUSYBOX, "sh", "-c", SCRIPT, "template"], words].concat()
 }
 
 /// Describes a function of the script that runs `command` with the user, variables and folder of `config`.
