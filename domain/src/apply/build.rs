@@ -5,6 +5,7 @@ use std::sync::Arc;
 use super::{life, template};
 use crate::{
     command::{AdvanceBuild, CreateBuild},
+    features::DISK_LAYERS,
     ids::{BuildId, LeaseId, SnapshotId},
     kind::ObjectKind,
     model::{Build, BuildState, Life, Millis, Snapshot, State},
@@ -22,6 +23,8 @@ pub const BUILD_LEASE: Millis = 30_000;
 const MAX_OPEN: usize = 500;
 /// Number of ended builds that are kept for each owner.
 const KEPT: usize = 500;
+/// Default number of nodes that hold a template.
+const COPIES: u32 = 2;
 
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateBuild) -> Outcome {
     let CreateBuild { id, spec, node } = command.clone();
@@ -111,7 +114,35 @@ fn publish(state: &mut State, now: Millis, build: &Build, id: SnapshotId) -> Res
     );
     snapshot.clear_names();
     snapshot.template.build = Some(build.id);
-    snapshot.template.is_everywhere = true;
+    request_copies(state, build, &mut snapshot);
     template::move_tags(state, now, snapshot, &build.spec.template, &build.spec.tags);
     Ok(())
+}
+
+/// Requests as many copies as the template's previous version has. The leader then chooses their nodes.
+fn request_copies(state: &State, build: &Build, snapshot: &mut Snapshot) {
+    let previous = previous_version(state, build);
+    snapshot.template.is_everywhere = !state.has_feature(DISK_LAYERS)
+        || build.spec.is_everywhere
+        || previous.is_some_and(|previous| previous.template.is_everywhere);
+    if snapshot.template.is_everywhere {
+        return;
+    }
+
+    let inherited = previous.map(|previous| previous.replicas.max(previous.template.max_copies));
+    snapshot.template.max_copies = inherited.filter(|count| *count > 0).unwrap_or(COPIES);
+    snapshot.replicas = state.wanted_copies(snapshot);
+    snapshot.copies = snapshot.nodes.first().copied().into_iter().collect();
+}
+
+/// The newest version from which the build takes a tag, or else the newest of all.
+fn previous_version<'a>(state: &'a State, build: &Build) -> Option<&'a Arc<Snapshot>> {
+    let spec = &build.spec;
+    state
+        .versions(&build.owner, &spec.template)
+        .max_by_key(|version| {
+            version
+                .references()
+                .any(|reference| template::is_selected(reference, &spec.template, &spec.tags))
+        })
 }

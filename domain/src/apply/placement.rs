@@ -13,6 +13,8 @@ use crate::{
     compatible,
     devices::enough_for,
     estimates::memory_of_boot,
+    features::DISK_LAYERS,
+    footprint::Footprint,
     ids::{NodeId, VmId},
     kind::ObjectKind,
     model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
@@ -104,14 +106,18 @@ pub(super) fn of_vm(
         cpus: spec.cpus,
         disk_bytes: EACH_DISK,
         one_each: nodes.one_each,
+        weighs_transfer: state.has_feature(DISK_LAYERS),
     };
-    let image_bytes = bytes_of(image);
+
+    let footprint = footprint(state, spec, None);
     let hosts = nodes.hosts(|node, host| {
         host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
-        if !image.nodes.contains(&node.id) {
-            host.moves_bytes = image_bytes;
-            host.disk_bytes = image_bytes;
-        }
+        host.moves_bytes = match &footprint {
+            Some(footprint) => footprint.missing_on(node.id),
+            None if image.nodes.contains(&node.id) => 0,
+            None => bytes_of(image),
+        };
+        host.disk_bytes = host.moves_bytes;
     });
     let chosen =
         with_devices(state, spec, &request, hosts).map_err(|refusal| refused(demand, refusal))?;
@@ -121,6 +127,13 @@ pub(super) fn of_vm(
         wanted: demand.count,
         reasons: Vec::new(),
     })
+}
+
+/// `None` while the cluster has agents that do not count shared files. All members must decide alike.
+fn footprint(state: &State, spec: &VmSpec, content: Option<&Content>) -> Option<Footprint> {
+    state
+        .has_feature(DISK_LAYERS)
+        .then(|| Footprint::of(state, spec, content))
 }
 
 /// The nodes that a request for one VM allows, regardless of room.
@@ -252,16 +265,35 @@ impl SourceSnapshot<'_> {
     }
 
     /// Data that `node` lacks, in bytes: the estimated total, and the part that is known exactly.
-    fn lacking(&self, state: &State, node: NodeId) -> (u64, u64) {
+    fn lacking(&self, state: &State, footprint: Option<&Footprint>, node: NodeId) -> (u64, u64) {
         if self.holders.contains(&node) {
             return (0, 0);
         }
-        let image = state.images.get(&self.spec.image);
-        let image = image.filter(|image| !image.nodes.contains(&node));
-        let image = image.map_or(0, |image| bytes_of(image));
+
         let has_base = state
             .vms
             .has_line(node, self.lineage, self.spec.memory_bytes);
+        let Some(footprint) = footprint else {
+            return self.lacking_unshared(state, node, has_base);
+        };
+
+        let known = footprint.missing_on(node);
+        let moves = match (self.content, has_base) {
+            // The node's VMs of this lineage have the older files, or are fetching them.
+            (Some(content), true) => known.min(content.added_bytes()),
+            (Some(_), false) => known,
+            (None, true) => STREAM_GUESS,
+            (None, false) => known.saturating_add(self.spec.memory_bytes),
+        };
+        (moves.max(1), known.min(moves))
+    }
+
+    /// Like [`Self::lacking`], as agents without [`DISK_LAYERS`] count.
+    fn lacking_unshared(&self, state: &State, node: NodeId, has_base: bool) -> (u64, u64) {
+        let image = state.images.get(&self.spec.image);
+        let image = image.filter(|image| !image.nodes.contains(&node));
+        let image = image.map_or(0, |image| bytes_of(image));
+
         let (moves, known) = match (self.content, has_base) {
             (Some(content), true) => (content.stream_bytes, content.stream_bytes),
             (Some(content), false) => {
@@ -301,15 +333,21 @@ pub(super) fn of_forks(
         cpus: moment.spec.cpus,
         disk_bytes: EACH_DISK,
         one_each: nodes.one_each,
+        weighs_transfer: order == Order::Spread && state.has_feature(DISK_LAYERS),
     };
 
     let stays = *placing == Placing::WithSource;
+    let footprint = if stays {
+        None
+    } else {
+        footprint(state, moment.spec, moment.content)
+    };
     let memory_bytes = moment.spec.memory_bytes;
     let hosts = nodes.hosts(|node, host| {
         if !stays {
             host.ineligible = host.ineligible.or_else(|| moment.ineligible(node));
         }
-        (host.moves_bytes, host.disk_bytes) = moment.lacking(state, node.id);
+        (host.moves_bytes, host.disk_bytes) = moment.lacking(state, footprint.as_ref(), node.id);
         if !state.vms.has_line(node.id, moment.lineage, memory_bytes) {
             host.shared_bytes = memory_bytes;
         }

@@ -11,6 +11,7 @@ use super::{fields::invalid, preconditions::wrong_snapshot_state};
 use crate::{
     command::{Candidate, ReplicateSnapshot, Room},
     compatible,
+    footprint::Footprint,
     ids::{NodeId, SnapshotId},
     model::{Content, Node, Snapshot, State},
     names,
@@ -22,6 +23,11 @@ use crate::{
 
 /// Memory load 1.0 in millionths.
 const FULL: u128 = 1_000_000;
+/// A node that has a template's layers is preferred until it has this many copies more than another node.
+const MAX_LEAD: usize = 16;
+
+/// For each node, the number of snapshots for whose copies it is chosen.
+type CopyCounts = BTreeMap<NodeId, usize>;
 
 /// The snapshot that copies are placed for.
 pub(super) struct Copied<'a> {
@@ -31,6 +37,59 @@ pub(super) struct Copied<'a> {
     pub holders: &'a BTreeSet<NodeId>,
     /// The snapshot's content. `None` if the capture is still to come.
     pub content: Option<&'a Content>,
+    /// Set for a template with a limited number of copies.
+    pub affinity: Option<Affinity<'a>>,
+}
+
+/// Draws the copies of a template to the nodes that have its layers.
+pub(super) struct Affinity<'a> {
+    footprint: Footprint,
+    counts: &'a CopyCounts,
+}
+
+/// How well a node suits a template; the least is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct AffinityRank {
+    is_crowded: bool,
+    missing_bytes: u64,
+    copies: usize,
+}
+
+impl Affinity<'_> {
+    fn copies_on(&self, node: NodeId) -> usize {
+        self.counts.get(&node).copied().unwrap_or_default()
+    }
+
+    /// Ranks the nodes among which a copy is placed.
+    fn ranks(&self, nodes: &[&Arc<Node>]) -> BTreeMap<NodeId, AffinityRank> {
+        let fewest = nodes
+            .iter()
+            .map(|node| self.copies_on(node.id))
+            .min()
+            .unwrap_or_default();
+
+        let mut ranks = BTreeMap::new();
+        for node in nodes {
+            let copies = self.copies_on(node.id);
+            let rank = AffinityRank {
+                is_crowded: copies >= fewest + MAX_LEAD,
+                missing_bytes: self.footprint.missing_on(node.id),
+                copies,
+            };
+            ranks.insert(node.id, rank);
+        }
+        ranks
+    }
+}
+
+impl Copied<'_> {
+    /// Disk space in bytes that a copy needs on `node`.
+    fn bytes_on(&self, node: NodeId) -> u64 {
+        match &self.affinity {
+            Some(affinity) => affinity.footprint.missing_on(node),
+            None => self.content.map_or(0, Content::bytes),
+        }
+    }
 }
 
 pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapshot) -> Outcome {
@@ -39,6 +98,7 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
         vm,
         replicas,
         candidates,
+        is_everywhere,
     } = command;
     let found = Arc::clone(names::snapshot_of(state, by, snapshot, vm.as_deref())?);
     found.check_ruled_by(by)?;
@@ -68,14 +128,20 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
         first: &first,
         holders: &online,
         content: Some(content),
+        affinity: None,
     };
-    let copies = chosen(state, &copied, *replicas, &rooms)?;
+    let copies = if *is_everywhere {
+        pick(state, &copied, state.nodes.len() as u32, &rooms).chosen
+    } else {
+        chosen(state, &copied, *replicas, &rooms)?
+    };
 
     if let Some(snapshot) = state.snapshots.get_mut(&found.id) {
         let snapshot = Arc::make_mut(snapshot);
-        snapshot.replicas = *replicas;
+        snapshot.replicas = copies.len() as u32;
         snapshot.copies = copies;
-        snapshot.template.is_everywhere = false;
+        snapshot.template.is_everywhere = *is_everywhere;
+        snapshot.template.max_copies = 0;
     }
     Ok(Response::Snapshot(found.id))
 }
@@ -92,6 +158,7 @@ pub(super) fn of_capture(
         first: &here,
         holders: &here,
         content: None,
+        affinity: None,
     };
     chosen(state, &copied, replicas, &rooms(candidates))
 }
@@ -108,6 +175,7 @@ pub(super) fn as_many_as_there_are(
         first: &here,
         holders: &here,
         content: None,
+        affinity: None,
     };
     pick(state, &copied, replicas, &rooms(candidates)).chosen
 }
@@ -119,6 +187,9 @@ pub(super) fn place(state: &mut State, candidates: &[Candidate], lost: &[NodeId]
             let snapshot = Arc::make_mut(snapshot);
             if snapshot.template.is_everywhere {
                 snapshot.replicas = copies.len() as u32;
+            } else {
+                // A template gets more copies when the cluster has grown.
+                snapshot.replicas = snapshot.replicas.max(copies.len() as u32);
             }
             snapshot.copies = copies;
         }
@@ -128,9 +199,12 @@ pub(super) fn place(state: &mut State, candidates: &[Candidate], lost: &[NodeId]
 
 /// Removes a node that left the cluster from all chosen copies.
 pub(super) fn forget_node(state: &mut State, node: NodeId) {
+    let remaining = state.nodes.keys().filter(|other| **other != node).count() as u32;
     let theirs = state.snapshots.values();
     let theirs: Vec<SnapshotId> = theirs
-        .filter(|snapshot| snapshot.copies.contains(&node))
+        .filter(|snapshot| {
+            snapshot.copies.contains(&node) || snapshot.template.max_copies > remaining
+        })
         .map(|snapshot| snapshot.id)
         .collect();
     for id in theirs {
@@ -139,6 +213,8 @@ pub(super) fn forget_node(state: &mut State, node: NodeId) {
             snapshot.copies.remove(&node);
             if snapshot.template.is_everywhere {
                 snapshot.replicas = snapshot.copies.len() as u32;
+            } else if snapshot.template.max_copies > 0 {
+                snapshot.replicas = snapshot.replicas.min(remaining);
             }
         }
     }
@@ -155,6 +231,7 @@ impl State {
     ) -> Vec<(SnapshotId, BTreeSet<NodeId>)> {
         let rooms = rooms(candidates);
         let is_lost = |node: &NodeId| lost.contains(node);
+        let mut counts = None;
         let mut replaced = Vec::new();
         for snapshot in self.snapshots.managed() {
             let count = self.wanted_copies(snapshot);
@@ -173,7 +250,11 @@ impl State {
                 continue;
             }
 
-            let copies = self.replaced(snapshot, &holders, &rooms, lost);
+            let counts = counts.get_or_insert_with(|| self.copy_counts());
+            let copies = self.replaced(snapshot, &holders, &rooms, lost, counts);
+            for node in copies.difference(&snapshot.copies) {
+                *counts.entry(*node).or_default() += 1;
+            }
             if copies != snapshot.copies {
                 replaced.push((snapshot.id, copies));
             }
@@ -181,9 +262,25 @@ impl State {
         replaced
     }
 
-    fn wanted_copies(&self, snapshot: &Snapshot) -> u32 {
+    fn copy_counts(&self) -> CopyCounts {
+        let mut counts = CopyCounts::new();
+        for node in self
+            .snapshots
+            .managed()
+            .flat_map(|snapshot| &snapshot.copies)
+        {
+            *counts.entry(*node).or_default() += 1;
+        }
+        counts
+    }
+
+    /// The number of nodes that should hold a snapshot in the cluster as it is now.
+    pub(super) fn wanted_copies(&self, snapshot: &Snapshot) -> u32 {
+        let nodes = self.nodes.len() as u32;
         if snapshot.template.is_everywhere {
-            self.nodes.len() as u32
+            nodes
+        } else if snapshot.template.max_copies > 0 {
+            nodes.min(snapshot.template.max_copies)
         } else {
             snapshot.replicas
         }
@@ -195,6 +292,7 @@ impl State {
         holders: &BTreeSet<NodeId>,
         rooms: &BTreeMap<NodeId, Option<Room>>,
         lost: &[NodeId],
+        counts: &CopyCounts,
     ) -> BTreeSet<NodeId> {
         let first: BTreeSet<NodeId> = snapshot
             .copies
@@ -206,6 +304,10 @@ impl State {
             first: &first,
             holders,
             content: snapshot.content.as_ref(),
+            affinity: (snapshot.template.max_copies > 0).then(|| Affinity {
+                footprint: Footprint::of(self, &snapshot.spec, snapshot.content.as_ref()),
+                counts,
+            }),
         };
         let count = self.wanted_copies(snapshot);
         let mut copies = pick(self, &copied, count, rooms).chosen;
@@ -251,7 +353,7 @@ struct Picked {
 }
 
 /// Chooses up to `count` nodes. The order of preference is: nodes in `first`, nodes that hold the snapshot, zones with
-/// few chosen nodes, nodes that could run the snapshot, low load, free disk space.
+/// few chosen nodes, nodes that could run the snapshot, [`Affinity`], low load, free disk space.
 fn pick(
     state: &State,
     copied: &Copied<'_>,
@@ -263,19 +365,24 @@ fn pick(
     let mut incompatible = Vec::new();
     for node in state.nodes.values() {
         let is_there = copied.first.contains(&node.id) || copied.holders.contains(&node.id);
-        match incompatible_with(node, copied.content, rooms).filter(|_| !is_there) {
+        match incompatible_with(node, copied.bytes_on(node.id), rooms).filter(|_| !is_there) {
             Some(reason) => incompatible.push(reason),
             None => eligible.push(node),
         }
     }
 
     while (chosen.len() as u64) < u64::from(count) {
+        let ranks = copied
+            .affinity
+            .as_ref()
+            .map(|affinity| affinity.ranks(&eligible));
         let best = eligible.iter().min_by_key(|node| {
             (
                 !copied.first.contains(&node.id),
                 !copied.holders.contains(&node.id),
                 count_in_zone(state, &chosen, node.zone()),
                 !could_run(state.version, node, copied.content),
+                ranks.as_ref().and_then(|ranks| ranks.get(&node.id)),
                 load(state, node),
                 Reverse(
                     rooms
@@ -309,7 +416,7 @@ fn count_in_zone(state: &State, chosen: &BTreeSet<NodeId>, zone: &str) -> usize 
 /// Why a node cannot receive a copy.
 fn incompatible_with(
     node: &Node,
-    content: Option<&Content>,
+    needed_bytes: u64,
     rooms: &BTreeMap<NodeId, Option<Room>>,
 ) -> Option<Problem> {
     let name = node.name.clone();
@@ -323,7 +430,7 @@ fn incompatible_with(
         return Some(Problem::NodeCordoned { node: name });
     }
 
-    let needed = content.map_or(0, Content::bytes) >> 20;
+    let needed = needed_bytes >> 20;
     let free_mib = u64::from(room.as_ref()?.disk_mib);
     (free_mib <= needed).then_some(Problem::NodeLacksDiskForCopy {
         node: name,

@@ -144,7 +144,7 @@ pub(super) fn delete(
 }
 
 /// An empty `tags` selects all tags of the template.
-fn is_selected((name, tag): (&str, &str), template: &str, tags: &[String]) -> bool {
+pub(super) fn is_selected((name, tag): (&str, &str), template: &str, tags: &[String]) -> bool {
     name == template && (tags.is_empty() || tags.iter().any(|one| one == tag))
 }
 

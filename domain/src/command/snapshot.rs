@@ -213,6 +213,8 @@ pub struct ReplicateSnapshot {
     pub vm: Option<String>,
     pub replicas: u32,
     pub candidates: Vec<Candidate>,
+    /// Selects all nodes, also those that join later, in place of `replicas`.
+    pub is_everywhere: bool,
 }
 
 /// Changes a VM's protection against the loss of its node. Fields that are `None` leave their setting unchanged.
@@ -317,7 +319,7 @@ layouts! {
     struct CancelOperation { operation }
     struct TagSnapshot { snapshot, name }
     struct WarmSnapshot { snapshot, vm, count }
-    struct ReplicateSnapshot { snapshot, vm, replicas, candidates }
+    struct ReplicateSnapshot { snapshot, vm, replicas, candidates; 1: is_everywhere in "disk-layers" }
     struct ProtectVm { vm, snapshots, ha, candidates }
     struct GuardVms { node, vms }
     struct RestoreVms { node, silent_for, candidates }

@@ -90,7 +90,7 @@ impl Snapshot {
     /// Removes the name and all tags.
     pub(crate) fn clear_names(&mut self) {
         self.name = None;
-        if std::mem::take(&mut self.template).is_everywhere {
+        if std::mem::take(&mut self.template).follows_nodes() {
             (self.replicas, self.copies) = Default::default();
         }
     }

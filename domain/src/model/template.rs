@@ -26,6 +26,15 @@ pub struct TemplateVersion {
     pub build: Option<BuildId>,
     /// Whether the number of replicas follows the number of nodes.
     pub is_everywhere: bool,
+    /// If not 0, the number of replicas follows the number of nodes up to this limit.
+    pub max_copies: u32,
+}
+
+impl TemplateVersion {
+    /// True if the cluster sets the number of replicas, and no user.
+    pub fn follows_nodes(&self) -> bool {
+        self.is_everywhere || self.max_copies > 0
+    }
 }
 
 /// The build of a template. Its steps, files, credentials and log are only on its node.
@@ -53,6 +62,8 @@ pub struct BuildSpec {
     pub free_bytes: u64,
     /// Free space on the disk after the steps.
     pub min_free_bytes: u64,
+    /// Whether the result is copied to all nodes, whatever the template's previous version had.
+    pub is_everywhere: bool,
     /// The user in whose name the build calls the API. `None` for the Unix socket.
     pub requester: Option<Requester>,
 }
@@ -87,9 +98,12 @@ impl Build {
 }
 
 layouts! {
-    struct TemplateVersion { tags, build, is_everywhere }
+    struct TemplateVersion { tags, build, is_everywhere; 1: max_copies in "disk-layers" }
     struct Build { id, owner, spec, node, state, created_at, ended_at }
-    struct BuildSpec { template, tags, cpus, memory_bytes, free_bytes, requester; 1: min_free_bytes in "free-disk" }
+    struct BuildSpec {
+        template, tags, cpus, memory_bytes, free_bytes, requester;
+        1: min_free_bytes in "free-disk", 2: is_everywhere in "disk-layers",
+    }
     enum BuildState {
         0: Waiting, 1: Running, 2: Ready(snapshot), 3: Failed { step, message }, 4: Cancelled,
         5: Expired { has_started },

@@ -35,7 +35,7 @@ fn next_place(
     here: u32,
 ) -> Option<Reverse<Place>> {
     let EligibleHost { host, most } = takers[number];
-    let load = host.load_with(request, here + 1);
+    let load = host.cost_with(request, here + 1);
     let moves = if here == 0 { host.moves_bytes } else { 0 };
     let vms = host.vms + here as usize;
     (here < most).then_some(Reverse((load, moves, vms, host.node, number, here)))

@@ -8,6 +8,10 @@ pub(super) const FULL: u128 = 1_000_000;
 /// Virtual processors per real processor at load 1.0. A higher number is no reason to refuse, since most virtual
 /// processors are idle.
 pub(super) const CPUS_EACH: u128 = 8;
+/// The load that an endless transfer counts as. No node is preferred to one whose load is lower by this much.
+const MAX_TRANSFER_LOAD: u128 = FULL / 4;
+/// Size of the transfer that counts as half of that, in bytes.
+const HALF_WEIGHT_BYTES: u128 = 256 << 20;
 
 /// Which nodes are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,6 +39,8 @@ pub struct Request {
     pub disk_bytes: u64,
     /// Whether a node may take at most one of the VMs.
     pub one_each: bool,
+    /// Whether data to transfer counts as load: see [`Host::cost_with`].
+    pub weighs_transfer: bool,
 }
 
 /// A node as the planner sees it for one request.
@@ -137,6 +143,19 @@ impl Host<'_> {
         let memory = memory * FULL / u128::from(self.memory_bytes.max(1));
         let cpus = cpus * FULL / (u128::from(self.cpus.max(1)) * CPUS_EACH);
         u64::try_from(memory.max(cpus)).unwrap_or(u64::MAX)
+    }
+
+    /// Like [`Self::load_with`], with the weight of the transfer. VMs thus go to the nodes that have their files until
+    /// these are busier than others. The weight grows ever more slowly, because a guest waits only for what it reads.
+    pub(super) fn cost_with(&self, request: &Request, count: u32) -> u64 {
+        let load = self.load_with(request, count);
+        if !request.weighs_transfer {
+            return load;
+        }
+
+        let bytes = u128::from(self.moves_bytes);
+        let weight = MAX_TRANSFER_LOAD * bytes / (bytes + HALF_WEIGHT_BYTES);
+        load.saturating_add(weight as u64)
     }
 }
 

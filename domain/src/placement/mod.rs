@@ -9,6 +9,8 @@
 //! - [`Order::Near`]: the least data to transfer, counted once for each node, then the lowest load.
 //! - [`Order::Lightest`]: the lowest load, then the least data to transfer.
 //!
+//! With [`Request::weighs_transfer`], `Spread` and `Lightest` compare the sum of load and transfer in place of each alone.
+//!
 //! The load of a placement is the highest load among the nodes that receive VMs.
 
 mod balance;

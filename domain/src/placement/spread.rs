@@ -55,9 +55,14 @@ fn next_place(
     here: u32,
 ) -> Option<Reverse<Place>> {
     let EligibleHost { host, most } = takers[number];
-    let load = host.load_with(request, here + 1);
+    let load = host.cost_with(request, here + 1);
+    let moves = if request.weighs_transfer {
+        0
+    } else {
+        host.moves_bytes
+    };
     let vms = host.vms + here as usize;
-    let place = (here, host.moves_bytes, load, vms, host.node, number);
+    let place = (here, moves, load, vms, host.node, number);
     (here < most).then_some(Reverse(place))
 }
 

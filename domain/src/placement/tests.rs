@@ -42,6 +42,7 @@ fn forks(count: u32, order: Order) -> Request {
         cpus: 1,
         disk_bytes: MIB,
         one_each: false,
+        weighs_transfer: false,
     }
 }
 
@@ -250,6 +251,7 @@ fn requests() -> impl Strategy<Value = Request> {
             cpus,
             disk_bytes: disk * MIB,
             one_each: one_each.is_some(),
+            weighs_transfer: false,
         },
     )
 }

@@ -126,6 +126,7 @@ fn naming(
             snapshot: named(snapshot),
             vm: None,
             replicas: 1,
+            is_everywhere: false,
             candidates: online([1, 2]),
         }
         .into(),

@@ -75,6 +75,7 @@ fn command() -> impl Strategy<Value = Command> {
             snapshot,
             vm: None,
             replicas,
+            is_everywhere: false,
             candidates: online(1..=last),
         }.into()),
         3 => schedules(),

@@ -30,6 +30,7 @@ fn replicate(replicas: u32, online_nodes: impl IntoIterator<Item = NodeId>) -> R
     ReplicateSnapshot {
         snapshot: "gold".into(),
         vm: None,
+        is_everywhere: false,
         replicas,
         candidates: online(online_nodes),
     }

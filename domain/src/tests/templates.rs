@@ -30,6 +30,7 @@ fn begin(world: &mut World, tags: &[&str]) -> (BuildId, SnapshotId) {
         memory_bytes: MIB,
         free_bytes: 0,
         min_free_bytes: 0,
+        is_everywhere: false,
         requester: None,
     };
     world.ok(CreateBuild { id, spec, node: 1 });
@@ -81,9 +82,13 @@ fn a_new_build_takes_over_its_tags_and_the_prepared_forks() {
 }
 
 #[test]
-fn a_template_is_copied_to_nodes_that_join_later() {
+fn a_template_of_older_agents_is_copied_to_nodes_that_join_later() {
     let mut world = world();
     let id = build(&mut world, &["v1"]);
+    world
+        .state
+        .features
+        .insert(features::DISK_LAYERS.to_owned());
     world.join("late");
     let nodes: Vec<NodeId> = world.state.nodes.keys().copied().collect();
     world.ok(PlaceCopies {

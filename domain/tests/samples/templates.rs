@@ -18,6 +18,7 @@ fn spec() -> BuildSpec {
         memory_bytes: 1 << 30,
         free_bytes: 3,
         min_free_bytes: 0,
+        is_everywhere: false,
         requester: Some(requester),
     }
 }
@@ -97,6 +98,7 @@ pub fn added_to(mut state: State) -> State {
         tags: ["api:v1".into()].into(),
         build: Some(id),
         is_everywhere: true,
+        max_copies: 0,
     };
     state
 }
@@ -110,4 +112,50 @@ pub fn free_disk() -> Option<(String, Proposal)> {
         create.spec.min_free_bytes = 4;
         Some(("free-disk".to_owned(), proposal))
     })
+}
+
+/// Proposals that put a template on all nodes.
+pub fn everywhere() -> [(String, Proposal); 2] {
+    let build = CreateBuild {
+        id: BuildId(7),
+        spec: BuildSpec {
+            is_everywhere: true,
+            ..spec()
+        },
+        node: 1,
+    };
+    let replicate = ReplicateSnapshot {
+        snapshot: "api".into(),
+        vm: None,
+        replicas: 0,
+        candidates: Vec::new(),
+        is_everywhere: true,
+    };
+
+    let first = super::proposals().remove(0).1;
+    [
+        ("build-everywhere", build.into()),
+        ("replicate-everywhere", replicate.into()),
+    ]
+    .map(|(name, command)| {
+        (
+            name.to_owned(),
+            Proposal {
+                command,
+                ..first.clone()
+            },
+        )
+    })
+}
+
+/// Limits the copies of a template in `state`.
+pub fn with_two_copies(state: State) -> State {
+    let mut state = added_to(state);
+    state.features.insert(features::DISK_LAYERS.to_owned());
+
+    let id = state.snapshots.values().next().unwrap().id;
+    let snapshot = Arc::make_mut(state.snapshots.get_mut(&id).unwrap());
+    snapshot.template.is_everywhere = false;
+    snapshot.template.max_copies = 2;
+    state
 }

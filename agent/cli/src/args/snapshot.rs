@@ -107,18 +107,23 @@ Examples:
         change: Change,
     },
     /// Set the number of hosts that hold a snapshot. Missing copies are made, and copies on lost
-    /// hosts are replaced.
+    /// hosts are replaced. The next build of a template inherits the number.
     #[command(after_help = "\
 Examples:
   fpagent snapshot replicate golden --replicas 2
   fpagent snapshot replicate web@golden --replicas 3 --wait
+  fpagent snapshot replicate api:stable --all-nodes
   fpagent snapshot show golden           # says replicated when done")]
     Replicate {
         /// Name, id or VM@NAME of the snapshot.
         snapshot: String,
         /// Number of hosts. Additional copies are not deleted.
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-        replicas: u32,
+        #[arg(required_unless_present = "all_nodes")]
+        replicas: Option<u32>,
+        /// Copy it to all hosts, also to those that join later.
+        #[arg(long, conflicts_with = "replicas")]
+        all_nodes: bool,
         /// Wait until the snapshot is on the disks of all these hosts.
         #[arg(long)]
         wait: bool,

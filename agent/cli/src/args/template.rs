@@ -7,6 +7,7 @@ Examples:
   fpagent template ls
   fpagent template tag api:v2 api:stable
   fpagent fork @api:stable
+  fpagent snapshot replicate api:stable --all-nodes    # instead of two
   fpagent template builds
 
 E2B's clients build templates with Template.build. Every command that takes a snapshot also takes NAME:TAG.";

@@ -82,13 +82,15 @@ pub(crate) async fn run(context: &Context, command: SnapshotCommand) -> Result<(
         SnapshotCommand::Replicate {
             snapshot,
             replicas,
+            all_nodes,
             wait,
             change,
         } => {
             let _progress = wait.then(|| Progress::spinner(format!("copying {snapshot}")));
             let request = ReplicateSnapshotRequest {
                 snapshot,
-                replicas,
+                replicas: replicas.unwrap_or(0),
+                all_nodes,
                 wait,
                 request_id: change.id(),
             };

@@ -42,6 +42,8 @@ pub struct SnapshotView {
     pub ready: u32,
     /// Requested number of hosts; 0 if none was requested.
     pub replicas: u32,
+    /// True if every host gets a copy, also one that joins later.
+    pub all_nodes: bool,
     pub copies_on_disk: u32,
     pub copies: Vec<String>,
     /// True if the snapshot belongs to its VM's schedule.
@@ -105,6 +107,7 @@ impl From<v1::Snapshot> for SnapshotView {
             warm: snapshot.warm,
             ready: snapshot.ready,
             replicas: snapshot.replicas,
+            all_nodes: snapshot.all_nodes,
             copies_on_disk: snapshot.copies_on_disk,
             copies: snapshot.copies,
             scheduled: snapshot.scheduled,

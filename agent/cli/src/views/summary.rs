@@ -156,6 +156,7 @@ impl Summary for SnapshotView {
                         format!("{} of {}", self.copies_on_disk, self.replicas),
                     ),
                 ),
+                ("copied to", only_if(self.all_nodes, "all nodes".to_owned())),
             ],
         );
 

@@ -30,7 +30,13 @@ use super::{
     subjects::made,
     wake::Waker,
 };
-use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
+use crate::{
+    convert,
+    errors::{ApiError, invalid},
+    host::Host,
+    node::from_node,
+    operations::Parent,
+};
 
 from_node! {
     /// Implements `SnapshotService`.
@@ -43,7 +49,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl SnapshotService for SnapshotApi {
     async fn create_snapshot(
         &self,
@@ -169,11 +174,20 @@ impl SnapshotService for SnapshotApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let key = request_key(&request, |request| &mut request.request_id);
+        if request.all_nodes && request.replicas > 0 {
+            return Err(invalid(
+                "replicas",
+                "cannot be combined with allNodes: leave out one of them",
+            )
+            .into());
+        }
+
         let (vm, name) = vm_and_name(&request.snapshot);
         let command = ReplicateSnapshot {
             snapshot: name.to_owned(),
             vm: vm.map(str::to_owned),
             replicas: request.replicas,
+            is_everywhere: request.all_nodes,
             candidates: self.cluster.candidates(self.host.room()),
         }
         .into();

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use domain::{
     Actor, AdvanceBuild, BuildId, BuildSpec, BuildState, CreateBuild, DEFAULT_TAG, DeleteTemplate,
-    NodeId, Requester, Response as Outcome, TagTemplate, names,
+    NodeId, Requester, Response as Outcome, TagTemplate, features::DISK_LAYERS, names,
 };
 use proto::v1::{
     Build, CancelBuildRequest, CreateBuildRequest, DeleteTemplateRequest, DeleteTemplateResponse,
@@ -26,7 +26,7 @@ use crate::{
     convert,
     errors::{ApiError, invalid},
     host::Host,
-    node::from_node,
+    node::{Settings, from_node},
 };
 
 /// The default size of a template, as with E2B.
@@ -41,12 +41,12 @@ from_node! {
     TemplateApi {
         cluster: ClusterAccess,
         host: Arc<Host>,
+        settings: Arc<Settings>,
         builds: BuildNode,
         snapshots: SnapshotApi,
     }
 }
 
-#[tonic::async_trait]
 impl TemplateService for TemplateApi {
     async fn create_build(
         &self,
@@ -60,10 +60,13 @@ impl TemplateService for TemplateApi {
             return Err(invalid("freeBytes", "must be at most 1 TiB").into());
         }
 
+        // Older agents do not know the option, and copy every template to all nodes.
+        let is_everywhere = (request.all_nodes || self.settings.templates_on_all_nodes)
+            && self.cluster.state().has_feature(DISK_LAYERS);
         let command = CreateBuild {
             id: BuildId(Ulid::new().0),
             node: self.node_for(&by.owner, &request.template),
-            spec: build_spec(request, requester),
+            spec: build_spec(request, requester, is_everywhere),
         };
         self.build_message(
             &by,
@@ -194,7 +197,11 @@ impl TemplateApi {
 }
 
 /// Reads a request for a build, and fills in the defaults.
-fn build_spec(request: CreateBuildRequest, requester: Option<Requester>) -> BuildSpec {
+fn build_spec(
+    request: CreateBuildRequest,
+    requester: Option<Requester>,
+    is_everywhere: bool,
+) -> BuildSpec {
     let mut tags = request.tags;
     if tags.is_empty() {
         tags.push(DEFAULT_TAG.to_owned());
@@ -213,6 +220,7 @@ fn build_spec(request: CreateBuildRequest, requester: Option<Requester>) -> Buil
         },
         free_bytes: request.free_bytes.max(MIN_FREE_BYTES),
         min_free_bytes: request.free_bytes,
+        is_everywhere,
         requester,
     }
 }

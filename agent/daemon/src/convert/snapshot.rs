@@ -126,6 +126,7 @@ pub fn snapshot(
         ready: 0,
         reason: snapshot.lost.clone(),
         replicas: snapshot.replicas,
+        all_nodes: snapshot.template.is_everywhere,
         scheduled: snapshot.is_scheduled,
         tags: snapshot.template.tags.iter().cloned().collect(),
         build: snapshot

@@ -30,6 +30,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 snapshot: "gold".into(),
                 vm: Some("a".into()),
                 replicas: 2,
+                is_everywhere: false,
                 candidates: candidates(),
             }
             .into(),

@@ -41,6 +41,7 @@ fn a_snapshot_is_printed() {
         warm: 2,
         ready: 1,
         replicas: 2,
+        all_nodes: false,
         scheduled: true,
         copies_on_disk: 1,
         copies: vec!["host-b".into(), "host-c".into()],
@@ -59,6 +60,7 @@ fn a_snapshot_is_printed() {
                         "scanMs": 0.0, "copyMs": 0.0, "contMs": 0.0, "writeMs": 0.0, "rounds": 2, "aheadBytes": 0,
                         "pausedBytes": 0, "newBase": false, "mode": "live", "note": ""},
             "warm": 2, "ready": 1, "replicas": 2, "copiesOnDisk": 1, "scheduled": true, "copies": ["host-b", "host-c"],
+            "allNodes": false,
         }),
     );
     check_columns(&snapshot);

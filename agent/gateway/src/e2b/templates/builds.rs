@@ -62,6 +62,7 @@ pub async fn create(team: &Team, new: NewBuild) -> Result<Answer, Status> {
         memory_bytes: u64::from(new.memory) << 20,
         free_bytes: u64::from(new.min_free_disk_mb) << 20,
         request_id: team.request_id(),
+        all_nodes: false,
     };
     let build = change!(team.caller, TemplateServiceClient::create_build, request).await?;
 
