@@ -26,14 +26,28 @@ const MAX_MEMORY: u64 = 4 << 40;
 const MAX_STREAM: u64 = 1 << 30;
 const MAX_EXTENTS: usize = 1 << 16;
 const MAX_DISK_LAYERS: usize = 64;
+const MAX_IMAGE_LAYERS: usize = 24;
 const MAX_FILES: usize = 400;
 
 /// Names a file. A file keeps its key in all clusters, so that a receiver can find the parts that it already has.
 pub type Key = u64;
 
-/// Names the parts of 64 MiB of a file. A segment is sent or left out as a whole.
+/// Names the parts of 64 MiB of a file. A registry stores each segment as one blob.
 pub fn segment(file: Key, part: u32) -> String {
     format!("{file}-{}", part / SEGMENT_PARTS)
+}
+
+/// The oldest version of the format that can express a manifest. Readers of version 1 know no layers of images.
+pub fn version_of(json: &[u8]) -> u32 {
+    #[derive(Deserialize)]
+    struct ImageField {
+        image: Image,
+    }
+
+    match serde_json::from_slice::<ImageField>(json) {
+        Ok(field) if field.image.is_layered() => 2,
+        _ => 1,
+    }
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,6 +69,9 @@ pub struct Manifest {
     /// The steps that led to the snapshot, newest first.
     pub history: Vec<Step>,
     pub files: BTreeMap<Key, FileEntry>,
+    /// The stream of the snapshot whose parts are left out. Many snapshots may each have other pages of one file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub since: Option<Key>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -82,12 +99,29 @@ pub struct Image {
     pub kernel: Option<Key>,
     pub initrd: Option<Key>,
     pub disk: Option<Key>,
+    /// The qcow2 files below `disk`, lowest first. Equal files have the same key.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_layers: Vec<Key>,
+    /// The size of a disk with layers. Its files may state a smaller one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
     pub cmdline: String,
     pub ready_line: Option<String>,
     pub boot_timeout_ms: u64,
     pub guest_agent: GuestAgent,
     /// Whether an image without a kernel boots with UEFI.
     pub uefi: bool,
+}
+
+impl Image {
+    pub fn is_layered(&self) -> bool {
+        !self.disk_layers.is_empty()
+    }
+
+    /// The files of the disk, each once.
+    pub fn disk_files(&self) -> BTreeSet<Key> {
+        self.disk_layers.iter().copied().chain(self.disk).collect()
+    }
 }
 
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
@@ -164,6 +198,7 @@ impl Manifest {
         // The later checks rely on each named file being listed.
         self.check_files()?;
         self.check_memory()?;
+        self.check_image()?;
 
         require(
             self.files[&self.stream].size <= MAX_STREAM,
@@ -194,6 +229,10 @@ impl Manifest {
         require(
             self.files.len() <= MAX_FILES && self.disk.len() <= MAX_DISK_LAYERS,
             "it has too many files",
+        )?;
+        require(
+            self.image.disk_layers.len() <= MAX_IMAGE_LAYERS,
+            "its image has too many layers",
         )?;
         require(
             self.layers.len() <= 32 && self.mounts.len() <= 32,
@@ -244,6 +283,24 @@ impl Manifest {
         Ok(())
     }
 
+    fn check_image(&self) -> Result<(), &'static str> {
+        let image = &self.image;
+        if !image.is_layered() {
+            return require(
+                image.disk_bytes.is_none(),
+                "its image has a size, but no layers",
+            );
+        }
+
+        require(image.disk.is_some(), "its image has layers, but no disk")?;
+        require(
+            image
+                .disk_bytes
+                .is_some_and(|bytes| (1..=self.machine.disk_bytes).contains(&bytes)),
+            "its image does not fit its disk",
+        )
+    }
+
     fn check_memory(&self) -> Result<(), &'static str> {
         for (key, runs) in self.used_pages().0 {
             let size = self.files[&key].size;
@@ -284,9 +341,10 @@ impl Manifest {
     }
 
     pub fn image_files(&self) -> impl Iterator<Item = Key> {
-        [self.image.kernel, self.image.initrd, self.image.disk]
+        [self.image.kernel, self.image.initrd]
             .into_iter()
             .flatten()
+            .chain(self.image.disk_files())
     }
 
     pub fn used_pages(&self) -> UsedPages {
@@ -319,23 +377,29 @@ impl Manifest {
             .collect()
     }
 
-    /// The segments that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from
-    /// a snapshot that used more of its pages.
+    /// The segments that have one of [`Self::parts_beyond`].
     pub fn segments_beyond(&self, earlier: &Self) -> BTreeSet<String> {
+        let parts = self.parts_beyond(earlier).into_iter();
+        parts.map(|(file, index)| segment(file, index)).collect()
+    }
+
+    /// The parts that cannot be taken from `earlier`. Files never change, so a part of memory can also be taken from
+    /// a snapshot that used more of its pages.
+    pub fn parts_beyond(&self, earlier: &Self) -> Vec<(Key, u32)> {
         let ours = self.used_pages();
         let theirs = earlier.used_pages();
 
-        let mut segments = BTreeSet::new();
+        let mut parts = Vec::new();
         for (file, index) in self.parts() {
             let is_covered = earlier.hash(file, index).is_some_and(|hash| {
                 Some(hash) == self.hash(file, index)
                     || is_proper_subset(&ours.of(file, index), &theirs.of(file, index))
             });
             if !is_covered {
-                segments.insert(segment(file, index));
+                parts.push((file, index));
             }
         }
-        segments
+        parts
     }
 }
 

@@ -11,8 +11,8 @@ use crate::{
     part,
 };
 
-/// The version of the format.
-pub const VERSION: u32 = 1;
+/// The newest version of the format. An archive states the oldest one that can express it.
+pub const VERSION: u32 = 2;
 /// The magic number and the length of the skippable frame, and our own mark.
 const START: &[u8] = b"\x50\x2a\x4d\x18\x18\0\0\0FORKPIG";
 const HEADER: usize = 32;
@@ -38,7 +38,12 @@ impl Record {
             Self::Manifest(json) => {
                 let mut compressor = zstd::bulk::Compressor::new(part::LEVEL)?;
                 compressor.include_checksum(true)?;
-                (b'M', 0, VERSION, compressor.compress(json)?.into())
+                (
+                    b'M',
+                    0,
+                    manifest::version_of(json),
+                    compressor.compress(json)?.into(),
+                )
             }
             Self::Part { file, index, frame } => (b'P', *file, *index, frame.clone()),
             Self::End => (b'E', 0, 0, Bytes::new()),
@@ -85,7 +90,9 @@ impl Decoder {
         let index = header.get_u32_le();
         let length = header.get_u32_le() as usize;
         match (kind, self.has_begun, length) {
-            (b'M', false, _) if index != VERSION => return Err(BadArchive::Version(index)),
+            (b'M', false, _) if !(1..=VERSION).contains(&index) => {
+                return Err(BadArchive::Version(index));
+            }
             (b'M', false, ..=manifest::MAX_BYTES) | (b'P', true, ..=MAX_PART) | (b'E', true, 0) => {
             }
             _ => return Err(unknown),

@@ -1,4 +1,4 @@
-//! Tests of the format. `v1.json` and the bytes here are version 1, and never change.
+//! Tests of the format. `v1.json`, `v2.json` and the bytes here are released, and never change.
 
 use std::fs;
 
@@ -12,6 +12,7 @@ use crate::{
 };
 
 const FIRST: &str = include_str!("v1.json");
+const SECOND: &str = include_str!("v2.json");
 
 fn changed(from: &str, to: &str) -> Result<Manifest, crate::BadArchive> {
     assert!(FIRST.contains(from));
@@ -81,8 +82,56 @@ fn a_snapshot_needs_only_the_segments_with_new_pages() {
     assert!(old.segments_beyond(&new).iter().eq(["1-0", "3-0"]));
 }
 
+#[test]
+fn only_an_image_with_layers_needs_the_second_version() {
+    const VERSION_AT: usize = 24;
+
+    for (json, version) in [(FIRST, 1), (SECOND, 2)] {
+        let written = serde_json::to_value(Manifest::parse(json.as_bytes()).unwrap()).unwrap();
+        assert_eq!(written, json.parse::<serde_json::Value>().unwrap());
+
+        let mut record = Record::Manifest(json.into()).encode().unwrap().to_vec();
+        assert_eq!(record[VERSION_AT], version);
+
+        for (stated, is_read) in [(version, true), (0, false), (3, false)] {
+            record[VERSION_AT] = stated;
+            let mut decoder = Decoder::default();
+            decoder.push(&record);
+            assert_eq!(decoder.take().is_ok(), is_read);
+        }
+    }
+}
+
+#[test]
+fn the_layers_of_an_image_are_checked() {
+    let many = format!("{:?}", [6; 25]);
+    for (from, to, words) in [
+        ("[6]", &*many, "too many layers"),
+        (
+            r#"7, "diskLayers": [6]"#,
+            r#"null, "diskLayers": [6, 7]"#,
+            "no disk",
+        ),
+        (
+            r#"[6], "diskBytes": 1"#,
+            r#"[6], "diskBytes": 2"#,
+            "does not fit",
+        ),
+    ] {
+        let problem = Manifest::parse(SECOND.replace(from, to).as_bytes()).unwrap_err();
+        assert!(problem.to_string().contains(words), "{to}: {problem}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
+
+    #[test]
+    fn a_chain_may_repeat_its_files_but_has_no_others(layers in prop::collection::vec(5..9u64, 0..4)) {
+        let parsed = Manifest::parse(SECOND.replace("[6]", &format!("{layers:?}")).as_bytes());
+        let is_valid = layers.contains(&6) && layers.iter().all(|key| [6, 7].contains(key));
+        prop_assert_eq!(parsed.is_ok(), is_valid);
+    }
     #[test]
     fn a_part_restores_exactly_the_used_pages(pages in prop::collection::vec((0..3u8, any::<bool>()), 1..40), cut in 0..PAGE) {
         let content = |keeps_all: bool| {

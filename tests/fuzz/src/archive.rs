@@ -25,6 +25,7 @@ fn manifest(json: &[u8]) {
         return;
     };
     assert!(manifest.segments_beyond(&manifest).is_empty());
+    assert!(manifest.image.is_layered() || archive::manifest::version_of(json) == 1);
     assert!(
         manifest
             .snapshot_files()

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, num::NonZeroUsize};
 
 use archive::{
     manifest::{self, SEGMENT_PARTS},
-    record::MAX_PART,
+    record::{MAX_PART, VERSION},
 };
 use client::failure::Failure;
 use container::{
@@ -17,12 +17,16 @@ use serde_json::json;
 
 use crate::import::advised;
 
-const CONFIG_TYPE: &str = "application/vnd.forkypig.snapshot.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.forkypig.snapshot.segment.v1+zstd";
 /// The annotation with the name of a layer's segment.
 const SEGMENT: &str = "org.forkypig.segment";
 /// Limit for the layers of all manifests: more than the largest archive has segments.
 const MAX_LAYERS: usize = 1 << 19;
+
+/// The media type of the configuration, for a version of the format.
+fn config_type(version: u32) -> String {
+    format!("application/vnd.forkypig.snapshot.config.v{version}+json")
+}
 
 #[derive(Deserialize)]
 struct Index {
@@ -50,11 +54,10 @@ impl Descriptor {
     pub fn of(blob: &[u8], segment: Option<String>) -> Self {
         Self {
             media_type: if segment.is_some() {
-                LAYER_TYPE
+                LAYER_TYPE.to_owned()
             } else {
-                CONFIG_TYPE
-            }
-            .to_owned(),
+                config_type(manifest::version_of(blob))
+            },
             digest: digest::of(blob),
             size: blob.len(),
             annotations: segment
@@ -110,10 +113,9 @@ impl Artifact {
     }
 
     fn parse(json: &[u8]) -> Result<Self, Failure> {
-        let Some(artifact) = serde_json::from_slice::<Self>(json)
-            .ok()
-            .filter(|one| one.config.media_type == CONFIG_TYPE)
-        else {
+        let Some(artifact) = serde_json::from_slice::<Self>(json).ok().filter(|one| {
+            (1..=VERSION).any(|version| one.config.media_type == config_type(version))
+        }) else {
             return Err(Failure::refused(
                 "this is not a snapshot that this version can read",
                 "for a container image, use `fpagent image import NAME docker://…`",

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use archive::manifest::{self, Key, Manifest};
 use domain::{
-    Accelerator, Blob, Content, DiskBlob, FileId, FileUse, Firmware, GuestAgent, HistoryStep,
-    Image, ImageId, ImportImage, ImportSnapshot, MachineModel, Mount, Network, NodeId, Note,
-    OperationId, Safety, SnapshotFiles, State, VmSpec,
+    Accelerator, Blob, Content, DiskBlob, DiskLayer, FileId, FileUse, Firmware, GuestAgent,
+    HistoryStep, Image, ImageId, ImportImage, ImportSnapshot, MachineModel, Mount, Network, NodeId,
+    Note, OperationId, Safety, SnapshotFiles, State, VmSpec,
 };
 use qemu::hardware::Device;
 use ulid::Ulid;
 
-use crate::storage::{archive::keys::new_id, transfer::FileName};
+use crate::storage::{archive::keys::new_id, blobs::unhex, transfer::FileName};
 
 /// Imported times are cut off here, in the year 5138: the API cannot express all later ones.
 const LATEST_TIME: u64 = 100_000_000_000_000;
@@ -28,11 +28,12 @@ pub struct Draft {
 
 impl Draft {
     /// A file that has not arrived gets a stand-in, for a trial of the command.
-    fn blob(&self, key: Key) -> DiskBlob {
+    fn blob(&self, manifest: &Manifest, key: Key) -> DiskBlob {
+        let file = &manifest.files[&key];
         let stand_in = DiskBlob {
             blob: Blob {
-                sha256: [0; 32],
-                size_bytes: 0,
+                sha256: file.sha256.as_deref().and_then(unhex).unwrap_or_default(),
+                size_bytes: file.size,
             },
             virtual_bytes: 1,
             lower: Vec::new(),
@@ -40,15 +41,31 @@ impl Draft {
         self.blobs.get(&key).cloned().unwrap_or(stand_in)
     }
 
+    /// The layers get no origins, or an archive could plant a layer under the key of a well-known base.
+    fn disk(&self, manifest: &Manifest) -> Option<DiskBlob> {
+        let image = &manifest.image;
+        let top = self.blob(manifest, image.disk?);
+        let lower = image.disk_layers.iter().map(|key| DiskLayer {
+            blob: self.blob(manifest, *key).blob,
+            origin: None,
+        });
+
+        Some(DiskBlob {
+            blob: top.blob,
+            virtual_bytes: image.disk_bytes.unwrap_or(top.virtual_bytes),
+            lower: lower.collect(),
+        })
+    }
+
     /// An image of one disk. The archive does not choose its name, because scripts trust the names of images.
-    fn plain_image(&self, disk: Option<Key>) -> ImportImage {
+    fn plain_image(&self, disk: Option<DiskBlob>) -> ImportImage {
         let id = ImageId(Ulid::new().0);
         ImportImage {
             id,
             name: format!("{:.50}-{}", self.name, &id.to_string().to_lowercase()[18..]),
             kernel: None,
             initrd: None,
-            disk: disk.map(|key| self.blob(key)),
+            disk,
             cmdline: String::new(),
             ready_line: None,
             boot_timeout_ms: 0,
@@ -59,10 +76,11 @@ impl Draft {
         }
     }
 
-    pub fn image(&self, image: &manifest::Image) -> ImportImage {
+    pub fn image(&self, manifest: &Manifest) -> ImportImage {
+        let image = &manifest.image;
         ImportImage {
-            kernel: image.kernel.map(|key| self.blob(key).blob),
-            initrd: image.initrd.map(|key| self.blob(key).blob),
+            kernel: image.kernel.map(|key| self.blob(manifest, key).blob),
+            initrd: image.initrd.map(|key| self.blob(manifest, key).blob),
             cmdline: image.cmdline.clone(),
             ready_line: image.ready_line.clone(),
             boot_timeout_ms: image.boot_timeout_ms,
@@ -76,7 +94,7 @@ impl Draft {
             } else {
                 Firmware::Bios
             }),
-            ..self.plain_image(image.disk)
+            ..self.plain_image(self.disk(manifest))
         }
     }
 
@@ -84,7 +102,7 @@ impl Draft {
     pub fn snapshot(&self, state: &State, manifest: &Manifest) -> ImportSnapshot {
         let content = content(manifest);
         let mut images = ImageSet::new(state, self);
-        let image = images.find_or_add(self.image(&manifest.image));
+        let image = images.find_or_add(self.image(manifest));
         let mut spec = vm_spec(manifest, image, content.accelerator);
         self.attach_layers(manifest, &mut images, &mut spec);
 
@@ -109,7 +127,7 @@ impl Draft {
         for (slot, key) in &manifest.layers {
             let layer = ImportImage {
                 is_layer: true,
-                ..self.plain_image(Some(*key))
+                ..self.plain_image(Some(self.blob(manifest, *key)))
             };
             layers.slots.insert(*slot, images.find_or_add(layer));
         }
@@ -153,9 +171,19 @@ impl<'a> ImageSet<'a> {
     }
 }
 
+/// Ignores the origins of layers.
+fn is_same_disk(old: Option<&DiskBlob>, new: Option<&DiskBlob>) -> bool {
+    match (old, new) {
+        (Some(old), Some(new)) => {
+            old.virtual_bytes == new.virtual_bytes && old.files().eq(new.files())
+        }
+        _ => old == new,
+    }
+}
+
 fn is_same(old: &Image, new: &ImportImage) -> bool {
-    (&old.kernel, &old.initrd, &old.disk, old.is_layer)
-        == (&new.kernel, &new.initrd, &new.disk, new.is_layer)
+    is_same_disk(old.disk.as_ref(), new.disk.as_ref())
+        && (&old.kernel, &old.initrd, old.is_layer) == (&new.kernel, &new.initrd, new.is_layer)
         && (&old.cmdline, &old.ready_line, old.guest_agent, old.firmware)
             == (&new.cmdline, &new.ready_line, new.guest_agent, new.firmware)
 }

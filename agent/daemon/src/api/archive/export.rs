@@ -68,7 +68,7 @@ impl Exporter {
         let chunks = match request.selection {
             Some(Selection::DiskOnly(true)) => self.disk(snapshot).await?,
             Some(Selection::ManifestOnly(true)) => {
-                in_pieces(&self.describe(by, snapshot).await?.json.into())
+                in_pieces(&self.describe(by, snapshot, None).await?.json.into())
             }
             Some(Selection::Segment(name)) => {
                 let (export, mut parts) = self.open(snapshot).await?;
@@ -77,7 +77,7 @@ impl Exporter {
             }
             Some(Selection::Since(earlier)) => {
                 let earlier = self
-                    .describe(by, names::snapshot(&state, by, &earlier)?)
+                    .describe(by, names::snapshot(&state, by, &earlier)?, None)
                     .await?
                     .manifest;
                 self.archive(by, snapshot, Some(earlier)).await?
@@ -130,6 +130,7 @@ impl Exporter {
         let state = self.cluster.state();
         let storage = Arc::clone(&self.storage);
         let snapshot = Arc::clone(snapshot);
+        let _until_opened = storage.pin_snapshot(snapshot.id, &content).await;
         let _pin = storage
             .obtain(snapshot.id, &content, Until::Whole)
             .await
@@ -139,7 +140,9 @@ impl Exporter {
             .images()
             .filter_map(|id| state.images.get(&id).cloned())
             .collect();
+        let blob_pin = storage.pins.pin();
         for image in images {
+            blob_pin.add_all(image.blobs());
             storage.fetch_image(image.id).await.map_err(failed)?;
         }
 
@@ -155,10 +158,12 @@ impl Exporter {
         &self,
         by: &Actor,
         snapshot: &Arc<Snapshot>,
+        since: Option<Key>,
     ) -> Result<Description, ApiError> {
         let (export, parts) = self.open(snapshot).await?;
         let mut manifest = Arc::clone(&export).manifest(parts).await.map_err(failed)?;
         manifest.history = self.history(by, snapshot);
+        manifest.since = since;
         blocking(move || {
             let json = serde_json::to_vec(&manifest)?;
             if json.len() > manifest::MAX_BYTES {
@@ -205,16 +210,14 @@ impl Exporter {
             export,
             manifest,
             json,
-        } = self.describe(by, snapshot).await?;
+        } = self
+            .describe(by, snapshot, earlier.as_ref().map(|earlier| earlier.stream))
+            .await?;
         blocking(move || {
-            let segments = earlier.map_or_else(
-                || manifest.segments(),
-                |earlier| manifest.segments_beyond(&earlier),
-            );
-            let mut parts: Vec<_> = manifest
-                .parts()
-                .filter(|(file, index)| segments.contains(&segment(*file, *index)))
-                .collect();
+            let mut parts = match earlier {
+                Some(earlier) => manifest.parts_beyond(&earlier),
+                None => manifest.parts().collect(),
+            };
             // The receiver hashes the image while the rest arrives.
             parts.sort_by_key(|(file, _)| manifest.files[file].sha256.is_none());
 

@@ -14,9 +14,13 @@ use archive::{
     record::{Decoder, Record},
 };
 use client::failure::chain;
-use domain::{Actor, Command, DiskBlob, ImportImage, Snapshot, features::HISTORY, names};
+use domain::{
+    Actor, Command, ImportImage, Snapshot,
+    features::{DISK_LAYERS, HISTORY},
+    names,
+};
 use os::failpoint;
-use proto::v1::{ImageFileKind, ImportSnapshotRequest, ImportSnapshotResponse};
+use proto::v1::{ImportSnapshotRequest, ImportSnapshotResponse};
 use tokio::{
     sync::mpsc,
     task::JoinSet,
@@ -24,16 +28,13 @@ use tokio::{
 };
 use tonic::{Status, Streaming};
 
-use super::command::Draft;
+use super::{command::Draft, image_files::ImageFiles};
 use crate::{
     api::{
         call::{DEFAULT_TIMEOUT, new_request_key},
         cluster_access::ClusterAccess,
         disk_space::has_room,
-        image::{
-            commit::Committer,
-            upload::{UploadedFiles, Uploads, write_failed},
-        },
+        image::upload::{Uploads, write_failed},
         snapshot::SnapshotApi,
     },
     blocking::{blocking, threads},
@@ -44,7 +45,7 @@ use crate::{
     storage::{
         Storage,
         archive::{keys::key_of, staging::Staging},
-        blobs::hex,
+        pins::BlobPin,
         snapshots::files_of,
         transfer::{FileName, Until},
     },
@@ -62,7 +63,7 @@ from_node! {
         host: Arc<Host>,
         storage: Arc<Storage>,
         uploads: Uploads,
-        committer: Committer,
+        image_files: ImageFiles,
         snapshots: SnapshotApi,
     }
 }
@@ -125,8 +126,8 @@ impl SnapshotImporter {
         let (manifest, json) = records.manifest().await?;
         let name = snapshot_name(&first.name, &manifest)?;
 
-        let importing = self.storage.begin_import();
-        let blobs = self.known_blobs(&by, &manifest).await;
+        let pin = self.storage.pins.pin();
+        let blobs = self.image_files.known(&by, &manifest, &pin).await;
         let mut draft = Draft {
             name,
             owner: by.owner.clone(),
@@ -136,7 +137,7 @@ impl SnapshotImporter {
         };
         let keys = self.admit(&by, &draft, &manifest, first.disk_only)?;
 
-        let similar = self.similar_files(&by, &keys).await;
+        let similar = self.similar_files(&by, &keys, manifest.since).await;
         let layout = self.host.engine.layout.clone();
         let owner = by.owner.clone();
         let staging = Arc::new(
@@ -152,12 +153,13 @@ impl SnapshotImporter {
             self.receive(&mut records, &staging).await?;
             failpoint::reached("import.received");
 
-            self.keep_blobs(&mut draft, &staging, first.disk_only)
+            self.image_files
+                .keep(&mut draft.blobs, &staging, &pin)
                 .await?;
             failpoint::reached("import.images-kept");
 
             if first.disk_only {
-                self.record_image(&by, &draft, &staging).await
+                self.record_image(&by, &draft, &staging, &pin).await
             } else {
                 self.record_snapshot(&by, &draft, &staging).await
             }
@@ -170,7 +172,7 @@ impl SnapshotImporter {
         {
             tracing::warn!(%error, "cannot delete the folder of an import");
         }
-        drop(importing);
+        drop(pin);
         self.storage.left_over.notify_one();
         imported
     }
@@ -195,7 +197,8 @@ impl SnapshotImporter {
         };
 
         keys.retain(|key| !draft.blobs.contains_key(key));
-        self.check_disk_space(manifest, &keys)?;
+        let is_stacked = is_disk_only && self.image_files.can_stack(manifest);
+        self.check_disk_space(manifest, &keys, is_stacked)?;
         Ok(keys)
     }
 
@@ -208,10 +211,15 @@ impl SnapshotImporter {
         if manifest.disk.is_empty() && manifest.image.disk.is_none() {
             return Err(invalid("diskOnly", "the snapshot has no disk"));
         }
-        let command = ImportImage {
+        let mut command = ImportImage {
             name: draft.name.clone(),
-            ..draft.image(&manifest.image)
+            ..draft.image(manifest)
         };
+        if let Some(disk) = &mut command.disk
+            && !self.image_files.can_stack(manifest)
+        {
+            disk.lower.clear();
+        }
         self.cluster.try_out(by, None, command.into()).map(drop)
     }
 
@@ -222,9 +230,14 @@ impl SnapshotImporter {
         manifest: &Manifest,
     ) -> Result<(), ApiError> {
         let state = self.cluster.state();
-        if !state.has_feature(HISTORY) {
+        let feature = if manifest.image.is_layered() {
+            DISK_LAYERS
+        } else {
+            HISTORY
+        };
+        if !state.has_feature(feature) {
             return Err(ApiError::Unsupported(
-                "snapshots cannot be imported before all agents are upgraded and running"
+                "this snapshot cannot be imported before all agents are upgraded and running"
                     .to_owned(),
             ));
         }
@@ -232,11 +245,16 @@ impl SnapshotImporter {
         self.cluster.try_out(by, None, command.into()).map(drop)
     }
 
-    fn check_disk_space(&self, manifest: &Manifest, keys: &BTreeSet<Key>) -> Result<(), ApiError> {
+    fn check_disk_space(
+        &self,
+        manifest: &Manifest,
+        keys: &BTreeSet<Key>,
+        is_stacked: bool,
+    ) -> Result<(), ApiError> {
         // The files of images are hashed with their holes, so their whole size is limited.
         let sparse: BTreeSet<Key> = manifest.snapshot_files().collect();
         let sizes = keys.iter().map(|key| {
-            if sparse.contains(key) {
+            if sparse.contains(key) && !is_stacked {
                 manifest.files[key].data_bytes
             } else {
                 manifest.files[key].size
@@ -259,43 +277,14 @@ impl SnapshotImporter {
         Ok(())
     }
 
-    /// Finds the archive's files of images among the images that `by` may see, and fetches them to this node.
-    async fn known_blobs(&self, by: &Actor, manifest: &Manifest) -> BTreeMap<Key, DiskBlob> {
-        let state = self.cluster.state();
-        let mut known = BTreeMap::new();
-        for (kind, key) in blob_kinds(manifest) {
-            let matching = state
-                .images
-                .values()
-                .filter(|image| image.ownership.is_seen_by(by) && !image.nodes.is_empty())
-                .find_map(|image| {
-                    let file = match kind {
-                        ImageFileKind::Kernel => no_disk(image.kernel.clone()?),
-                        ImageFileKind::Initrd => no_disk(image.initrd.clone()?),
-                        _ => image
-                            .disk
-                            .clone()
-                            .filter(|_| image.is_layer == (kind == ImageFileKind::Layer))?,
-                    };
-                    (manifest.files[&key].sha256 == Some(hex(&file.blob.sha256)))
-                        .then(|| (Arc::clone(image), file))
-                });
-            // If the image's nodes are lost, the archive must deliver the file.
-            if let Some((image, file)) = matching
-                && self
-                    .storage
-                    .ensure_blob(&image, &file.blob, None)
-                    .await
-                    .is_ok()
-            {
-                known.insert(key, file);
-            }
-        }
-        known
-    }
-
-    /// Opens the files with these keys, of the snapshots that `by` may see. Fetches the snapshot that has most of them.
-    async fn similar_files(&self, by: &Actor, keys: &BTreeSet<Key>) -> BTreeMap<Key, Vec<File>> {
+    /// Opens the files with these keys, of the snapshots that `by` may see. Fetches the snapshot with the stream `since`,
+    /// or else the one that has most of them.
+    async fn similar_files(
+        &self,
+        by: &Actor,
+        keys: &BTreeSet<Key>,
+        since: Option<Key>,
+    ) -> BTreeMap<Key, Vec<File>> {
         let state = self.cluster.state();
         let mut related: Vec<_> = state
             .snapshots
@@ -305,7 +294,15 @@ impl SnapshotImporter {
             .filter(|(_, files)| !files.is_empty())
             .collect();
         related.sort_by_key(|(snapshot, files)| {
-            (files.len(), snapshot.nodes.contains(&self.cluster.here()))
+            let stream = snapshot
+                .content
+                .as_ref()
+                .map(|content| key_of(FileName::Stream(content.stream)));
+            (
+                stream == since,
+                files.len(),
+                snapshot.nodes.contains(&self.cluster.here()),
+            )
         });
 
         let _pin = match related
@@ -385,36 +382,6 @@ impl SnapshotImporter {
         }
     }
 
-    /// Checks and stores the files of images, like those of any other image.
-    async fn keep_blobs(
-        &self,
-        draft: &mut Draft,
-        staging: &Staging,
-        is_disk_only: bool,
-    ) -> Result<(), ApiError> {
-        for (kind, key) in blob_kinds(&staging.manifest) {
-            if draft.blobs.contains_key(&key) || (is_disk_only && kind == ImageFileKind::Layer) {
-                continue;
-            }
-            let mut incoming = self.uploads.new_file()?;
-            let mut kept = UploadedFiles::default();
-            incoming
-                .replace_by(&staging.path(key), staging.take_hash(key))
-                .map_err(failed)?;
-            self.uploads
-                .finish_file(&mut kept, Some((kind, incoming)))
-                .await?;
-            draft.blobs.extend(
-                kept.kernel
-                    .or(kept.initrd)
-                    .map(no_disk)
-                    .or(kept.disk)
-                    .map(|file| (key, file)),
-            );
-        }
-        Ok(())
-    }
-
     async fn record_snapshot(
         &self,
         by: &Actor,
@@ -451,34 +418,27 @@ impl SnapshotImporter {
         by: &Actor,
         draft: &Draft,
         staging: &Staging,
+        pin: &BlobPin,
     ) -> Result<ImportSnapshotResponse, ApiError> {
+        let manifest = &staging.manifest;
         let mut command = ImportImage {
             name: draft.name.clone(),
-            ..draft.image(&staging.manifest.image)
+            ..draft.image(manifest)
         };
 
-        let mut files = staging
-            .disk_layers(self.host.engine.layout.readers())
-            .map_err(failed)?;
-        if let Some(below) = &command.disk {
-            files.push(
-                self.storage
-                    .open_file(FileName::Image(below.blob.sha256))
-                    .map_err(failed)?,
-            );
-        }
-
-        let virtual_bytes = staging.manifest.machine.disk_bytes;
-        let blob = self
-            .uploads
-            .keep(self.committer.merge(files, virtual_bytes).await?)
-            .await?;
-        command.disk = Some(DiskBlob {
-            blob,
-            virtual_bytes,
-            lower: Vec::new(),
+        command.disk = Some(match command.disk.take() {
+            Some(below) if self.image_files.can_stack(manifest) => {
+                self.image_files.stack(staging, below, pin).await?
+            }
+            below => {
+                let layers = staging
+                    .disk_layers(self.host.engine.layout.readers())
+                    .map_err(failed)?;
+                self.image_files
+                    .flatten(layers, below, manifest.machine.disk_bytes, pin)
+                    .await?
+            }
         });
-
         self.propose(by, command.into()).await?;
         let state = self.cluster.state();
         Ok(ImportSnapshotResponse {
@@ -518,32 +478,6 @@ fn files_with_keys(snapshot: &Snapshot, keys: &BTreeSet<Key>) -> Vec<FileName> {
         .flat_map(files_of)
         .filter(|file| keys.contains(&key_of(*file)))
         .collect()
-}
-
-/// The files of the image and of the application layers.
-fn blob_kinds(manifest: &Manifest) -> Vec<(ImageFileKind, Key)> {
-    let image = &manifest.image;
-    let own = [
-        (ImageFileKind::Kernel, image.kernel),
-        (ImageFileKind::Initrd, image.initrd),
-        (ImageFileKind::Disk, image.disk),
-    ];
-    let own = own.into_iter().filter_map(|(kind, key)| Some((kind, key?)));
-    own.chain(
-        manifest
-            .layers
-            .values()
-            .map(|key| (ImageFileKind::Layer, *key)),
-    )
-    .collect()
-}
-
-fn no_disk(blob: domain::Blob) -> DiskBlob {
-    DiskBlob {
-        blob,
-        virtual_bytes: 0,
-        lower: Vec::new(),
-    }
 }
 
 fn failed(error: impl Into<io::Error>) -> ApiError {

@@ -8,7 +8,9 @@ use archive::{
     record::Record,
 };
 use bytes::Bytes;
-use domain::{Accelerator, Blob, Content, Firmware, GuestAgent, Image, Snapshot, State, VmId};
+use domain::{
+    Accelerator, Blob, Content, DiskBlob, Firmware, GuestAgent, Image, Snapshot, State, VmId,
+};
 use futures::{TryStreamExt as _, stream::BoxStream};
 use os::PAGE;
 use qemu::{checksum, memory_map::MemoryMap, names::BaseName, stream::map_trailer};
@@ -62,7 +64,7 @@ impl Export {
         let images = images.ok_or_else(|| io::Error::other("an image of the snapshot is gone"))?;
         let blobs = images
             .iter()
-            .flat_map(|image| image.blobs())
+            .flat_map(|image| exported_blobs(image))
             .map(|blob| FileName::Image(blob.sha256));
         let bases = &storage.host.engine.bases;
         let map = bases.map_of(&stream_name(content.stream))?;
@@ -152,6 +154,12 @@ impl Export {
     }
 }
 
+/// The files of an image without its outlines, which count only for the owner who made them.
+fn exported_blobs(image: &Image) -> impl Iterator<Item = &Blob> {
+    let disk = image.disk.iter().flat_map(DiskBlob::files);
+    image.kernel.iter().chain(&image.initrd).chain(disk)
+}
+
 /// Describes a file without its parts. Verifies a stream, and leaves out its memory `map`, which the manifest has.
 fn file_entry(
     name: FileName,
@@ -212,6 +220,7 @@ fn outline(
         mounts: mounts.collect(),
         history: Vec::new(),
         files,
+        since: None,
     }
 }
 
@@ -236,6 +245,16 @@ fn describe(image: &Image) -> manifest::Image {
         kernel: image.kernel.as_ref().map(blob_key),
         initrd: image.initrd.as_ref().map(blob_key),
         disk: image.disk.as_ref().map(|disk| blob_key(&disk.blob)),
+        disk_layers: image
+            .disk_layers()
+            .iter()
+            .map(|layer| blob_key(&layer.blob))
+            .collect(),
+        disk_bytes: image
+            .disk
+            .as_ref()
+            .filter(|_| image.is_layered())
+            .map(|disk| disk.virtual_bytes),
         cmdline: image.cmdline.clone(),
         ready_line: image.ready_line.clone(),
         boot_timeout_ms: image.boot_timeout_ms,

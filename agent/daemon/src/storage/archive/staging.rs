@@ -108,6 +108,11 @@ impl Staging {
         })
     }
 
+    /// True if this import collects the file.
+    pub fn has(&self, file: Key) -> bool {
+        self.files.contains_key(&file)
+    }
+
     pub fn path(&self, file: Key) -> PathBuf {
         self.folder.join(file.to_string())
     }
