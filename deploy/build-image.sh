@@ -118,7 +118,7 @@ cat >"$work/image.env" <<ENV
 CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0 noreplace-smp$cmdline_more"
 READY_LINE="forkypig-guest ready"
 ENV
-[ "$kind" != tiny ] || echo CONTAINERS=2 >>"$work/image.env"
+[ "$kind" != tiny ] || echo CONTAINERS=3 >>"$work/image.env"
 
 rm -f "$out/.stamp"
 for file in vmlinuz initrd disk.qcow2 modules.tar.zst image.env; do

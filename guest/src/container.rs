@@ -19,6 +19,8 @@ pub const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:
 pub const WORD: &str = "fp.container";
 /// The same for an initrd whose agent applies [`ContainerSettings`].
 pub const WORD_WITH_SETTINGS: &str = "fp.container=2";
+/// The same for an initrd that can also run as a [starter](crate::starter). Older agents know only the first word.
+pub const WORDS_WITH_STARTER: &str = "fp.container=2 fp.starter";
 
 /// Returns whether a guest with this kernel command line applies [`ContainerSettings`].
 pub fn takes_settings(cmdline: &str) -> bool {

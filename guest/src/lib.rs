@@ -9,3 +9,4 @@ pub mod group;
 pub mod layers;
 pub mod ports;
 pub mod sandbox;
+pub mod starter;

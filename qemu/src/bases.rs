@@ -38,7 +38,7 @@ use crate::{
     names::{BaseName, StreamName},
     page_set::{PageSet, split},
     shared_memory::{self, SharedMemory},
-    sparse, stream,
+    sparse, starter_base, stream,
 };
 
 /// The keeper's program. `$0` is the path of the link.
@@ -162,10 +162,11 @@ impl Bases {
         }
     }
 
-    /// Frees all pages of a file on disk except `needed`. Does nothing to a file that is not on disk yet.
+    /// Frees all pages of a file on disk except `needed`. Does nothing to a file that is not on disk yet, or to the
+    /// [base of a starter](starter_base).
     pub fn trim(&self, name: &BaseName, needed: &PageSet) -> io::Result<()> {
         let path = self.layout.base(name);
-        if !fs::symlink_metadata(&path)?.is_file() {
+        if starter_base::has_mark(name) || !fs::symlink_metadata(&path)?.is_file() {
             return Ok(());
         }
         let file = File::options().write(true).open(path)?;

@@ -276,6 +276,11 @@ impl VmDir {
         format!("{}/initrd", self.relative)
     }
 
+    /// Path of the copy of a starter's stream, relative to the data directory.
+    pub fn starter_for_qemu(&self) -> String {
+        format!("{}/starter", self.relative)
+    }
+
     /// Subdirectory that the QEMU process owns.
     pub fn own(&self) -> PathBuf {
         self.path.join("qemu")

@@ -28,6 +28,7 @@ pub mod record;
 pub mod shared_memory;
 pub mod sparse;
 pub mod spec;
+pub mod starter_base;
 pub mod stream;
 pub mod sys;
 

@@ -79,6 +79,8 @@ pub enum Start {
     Firmware,
     /// Waits for a stream.
     Incoming,
+    /// Waits for the stream of a starter, which continues its boot with this machine's disk.
+    Starter,
     /// Waits in QEMU's `-preconfig` state for its disk layers, and after that for a stream. The image's disk, which
     /// will lie below the layers, is opened at the start.
     Shapeless,
@@ -286,7 +288,9 @@ impl Arguments {
                 self.push("append", cmdline.clone());
             }
             Start::Firmware => {}
-            Start::Incoming | Start::Shapeless => self.push("incoming", "defer".to_owned()),
+            Start::Incoming | Start::Starter | Start::Shapeless => {
+                self.push("incoming", "defer".to_owned())
+            }
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{
 };
 
 use client::failure::Failure;
-use guest::container::{WORD, WORD_WITH_SETTINGS};
+use guest::container::{WORD, WORD_WITH_SETTINGS, WORDS_WITH_STARTER};
 
 /// A folder with the tiny image.
 pub struct Tiny {
@@ -16,7 +16,7 @@ pub struct Tiny {
     pub disk: PathBuf,
     pub cmdline: String,
     pub ready_line: String,
-    /// The word on the kernel's command line that starts a container image. `None` if the initrd cannot do that.
+    /// The words on the kernel's command line that start a container image. `None` if the initrd cannot do that.
     pub container_word: Option<&'static str>,
     /// The archive with the kernel's modules for container images. Earlier versions have none.
     pub modules: Option<PathBuf>,
@@ -49,7 +49,8 @@ impl Tiny {
             ready_line,
             container_word: setting(&text, "CONTAINERS").map(|version| match &*version {
                 "yes" => WORD,
-                _ => WORD_WITH_SETTINGS,
+                "2" => WORD_WITH_SETTINGS,
+                _ => WORDS_WITH_STARTER,
             }),
             modules: Some(folder.join("modules.tar.zst")).filter(|file| file.exists()),
         })

@@ -81,9 +81,10 @@ fn record_claim(vm: &mut Instance, claim: &Claim) -> Result<(), MachineError> {
     vm.record.apply_claim(claim);
     vm.save_record()?;
 
-    let score = match vm.record.base {
-        None => oom::BOOTED,
-        Some(_) => oom::FORK,
+    let score = if vm.record.base.is_none() || vm.has_starter {
+        oom::BOOTED
+    } else {
+        oom::FORK
     };
     set_oom_score(claim.process.pid, score)
         .map_err(system("cannot set the out-of-memory score of QEMU"))

@@ -88,6 +88,8 @@ pub(super) struct Instance {
     pub raised_priority: Option<RaisedPriority>,
     /// Whether the agent has killed the process.
     pub was_killed: bool,
+    /// Whether this agent has loaded a starter into the process.
+    pub has_starter: bool,
     /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
     /// load streams, so the features are not needed.
     pub supports: Supports,
@@ -115,6 +117,7 @@ impl Instance {
             cgroup,
             raised_priority: None,
             was_killed: false,
+            has_starter: false,
             supports: Supports::default(),
         }
     }

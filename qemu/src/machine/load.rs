@@ -1,13 +1,13 @@
 //! Gives a waiting process its disk, maps the memory of a snapshot, and loads its stream.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use os::failpoint;
 use serde_json::Value;
 use tokio::time::Instant;
 
 use super::{
-    errors::{LoadProblem, MachineError, in_thread},
+    errors::{LoadProblem, MachineError, in_thread, system},
     instance::{Instance, log_tail},
 };
 use crate::{
@@ -45,15 +45,40 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    /// Loads a stream. The machine must have been started for one.
-    pub async fn load(
+    /// Loads the stream of a starter. That belongs to no lineage, so the process gets a copy.
+    pub async fn load_starter(
         &mut self,
         vm: &mut Instance,
         stream: &CheckedStream,
     ) -> Result<(), MachineError> {
+        let file = vm.dir.starter_for_qemu();
+        let copy = vm.engine.layout.root().join(&file);
+        vm.has_starter = true;
+
+        let loading = async {
+            fs::copy(vm.engine.layout.stream(stream.name()), &copy)
+                .and_then(|_| layout::share(&copy, vm.record.lineage()))
+                .and_then(|()| failpoint::write("starter.stream-copied"))
+                .map_err(system("cannot copy the starter's stream"))?;
+            self.load(vm, stream, &file).await
+        };
+        let loaded = loading.await;
+
+        loaded.and(
+            layout::remove_if_there(&copy).map_err(system("cannot remove the copy of a stream")),
+        )
+    }
+
+    /// Loads a stream from `file`, relative to the data directory. The machine must have been started for one.
+    pub async fn load(
+        &mut self,
+        vm: &mut Instance,
+        stream: &CheckedStream,
+        file: &str,
+    ) -> Result<(), MachineError> {
         let begun = Instant::now();
         vm.raised_priority = Some(vm.raise_priority());
-        let loaded = self.load_stream(vm, stream).await;
+        let loaded = self.load_stream(vm, stream, file).await;
         vm.explained(loaded, "the load of a snapshot").await?;
         tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "loaded a stream");
         Ok(())
@@ -63,12 +88,13 @@ impl Loader {
         &mut self,
         vm: &mut Instance,
         stream: &CheckedStream,
+        file: &str,
     ) -> Result<(), MachineError> {
         let begun = Instant::now();
         self.map_memory(vm, stream).await?;
         tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
 
-        start_migration(vm, stream.name()).await?;
+        start_migration(vm, file).await?;
         // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
         vm.save_record()?;
         failpoint::reached_by("restore.loading", vm.pid());
@@ -204,7 +230,7 @@ async fn new_disk(vm: &Instance, top: &LayerName, bytes: u64) -> Result<Value, M
     ))
 }
 
-async fn start_migration(vm: &Instance, stream: &StreamName) -> Result<(), QmpError> {
+async fn start_migration(vm: &Instance, file: &str) -> Result<(), QmpError> {
     // QEMU reports the end of a load as an event only with this capability.
     let events = MigrateSetCapabilities {
         capabilities: vec![Capability {
@@ -213,7 +239,7 @@ async fn start_migration(vm: &Instance, stream: &StreamName) -> Result<(), QmpEr
         }],
     };
     let load = MigrateIncoming {
-        uri: format!("file:{}", layout::stream(stream)),
+        uri: format!("file:{file}"),
         exit_on_error: vm.supports.exit_on_error.then_some(false),
     };
 

@@ -26,6 +26,7 @@ mod rest;
 mod seed;
 mod spawn;
 mod start;
+pub mod starter;
 
 use std::{collections::BTreeSet, os::fd::OwnedFd, sync::Arc};
 
@@ -51,6 +52,7 @@ use crate::{
     console::Wire,
     hardware::Device,
     layer_disk::LayerDisk,
+    layout,
     memory::MainMemory,
     names::{BaseName, LayerName, StreamName, VmName},
     page_set::page_count,
@@ -238,7 +240,18 @@ impl Machine {
 
     /// Loads a stream. The machine must have been started for one.
     pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
-        self.loader.load(&mut self.vm, stream).await
+        let file = layout::stream(stream.name());
+        self.loader.load(&mut self.vm, stream, &file).await
+    }
+
+    /// Loads the stream of a starter, and tells its guest the size of this machine's disk, at least `disk_bytes`.
+    pub async fn load_starter(
+        &mut self,
+        stream: &CheckedStream,
+        disk_bytes: u64,
+    ) -> Result<(), MachineError> {
+        self.loader.load_starter(&mut self.vm, stream).await?;
+        self.disk.grow(&mut self.vm, disk_bytes).await
     }
 
     /// Gives a process from the pool the name of its VM.

@@ -200,8 +200,12 @@ fn supplementary_groups(engine: &Engine, launch: &Launch) -> Vec<u32> {
 /// private file mapping, which has no huge pages. In the rest of a fork's process they would waste the memory that
 /// copy-on-write saves.
 fn uses_huge_pages(engine: &Engine, launch: &Launch) -> bool {
+    // Nearly all memory of a starter is still anonymous. Under KVM, the first touch of each page leaves the guest.
+    let fills_new_memory = launch.start.boots()
+        || launch.start == spec::Start::Starter && launch.hardware.accelerator == Accelerator::Kvm;
+
     // A mark covers a whole huge page: an idle guest would seem to have written 46 MiB.
-    launch.start.boots() && engine.tracking != Some(Tracking::Marks)
+    fills_new_memory && engine.tracking != Some(Tracking::Marks)
 }
 
 fn explain_failure(program: &Program, launch: &Launch, error: io::Error) -> MachineError {

@@ -1,8 +1,8 @@
 //! The commands to a VM's task.
 
-use std::{io, os::fd::OwnedFd, time::Duration};
+use std::{io, os::fd::OwnedFd, sync::Arc, time::Duration};
 
-use domain::HostDevice;
+use domain::{HostDevice, ImageId};
 use os::priority::RaisedPriority;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
@@ -15,12 +15,18 @@ use qemu::{
 };
 use tokio::{sync::oneshot, time::Instant};
 
-use super::status::Throttle;
-use crate::{helpers::fence::FenceError, host::devices::binding::BindError};
+use super::{starter::Starter, status::Throttle};
+use crate::{helpers::fence::FenceError, host::devices::binding::BindError, storage::Storage};
 
 /// What a guest gets before it boots.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct BootAttachments {
+    /// The image below its disk.
+    pub image: ImageId,
+    /// Fetches the files of that image which are missing or damaged.
+    pub storage: Arc<Storage>,
+    /// What the VM loads instead of booting its kernel.
+    pub starter: Option<Arc<Starter>>,
     /// The files of its layers.
     pub layer_disk: LayerDisk,
     /// Its devices. The firmware reserves addresses only for devices that it finds.

@@ -342,7 +342,13 @@ fn of_image(vm: &Child, hardware: Hardware, image: &Image, wiring: VmWiring) -> 
 }
 
 /// Common parameters.
-fn skeleton(id: VmId, boot: u64, hardware: Hardware, limits: Limits, wiring: VmWiring) -> Launch {
+pub(super) fn skeleton(
+    id: VmId,
+    boot: u64,
+    hardware: Hardware,
+    limits: Limits,
+    wiring: VmWiring,
+) -> Launch {
     Launch {
         vm: super::vm_name(id),
         boot,

@@ -120,7 +120,7 @@ impl Launcher {
     /// The backing of a snapshot whose files are on this node.
     pub fn backing(&self, content: &Content) -> Result<Backing, NoUser> {
         Ok(Backing {
-            lineage: self.vms.lineage_of(&names::base_name(content.base))?,
+            lineage: self.vms.lineage_of(content)?,
             layers: content
                 .layers
                 .iter()
@@ -227,8 +227,12 @@ impl Launcher {
             Some(starting) => starting.turns_out_usable(child, backing).await,
             None => false,
         };
+        let is_damaged = self
+            .vms
+            .get(child.id)
+            .is_some_and(|handle| self.storage.damaged.is_open_in(handle.pid()));
         let start = async {
-            if !is_waiting {
+            if !is_waiting || is_damaged {
                 self.storage.fetch_image_disk(child.spec.image).await?;
                 self.start(child, hardware, backing, None).await?;
             }

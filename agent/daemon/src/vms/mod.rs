@@ -17,6 +17,8 @@ pub mod pool;
 mod registry;
 pub mod report;
 pub mod secrets;
+pub mod starter;
+pub mod starters;
 pub mod status;
 pub mod task;
 mod users;

@@ -12,16 +12,14 @@ use std::{
 
 use async_trait::async_trait;
 use client::failure::chain;
-use domain::VmId;
-use qemu::{
-    names::{BaseName, LayerName},
-    record::VmRecord,
-};
+use domain::{Content, VmId};
+use qemu::{names::LayerName, record::VmRecord, starter_base};
 
 use super::{VmHandle, Vms, command::VmCommand, registry::Registry, vm_name};
 use crate::storage::{
     files::FileSet,
     lineages::{FileUsers, NoUser, Reserved, USERS},
+    transfer::FileName,
 };
 
 impl Vms {
@@ -59,10 +57,20 @@ impl Vms {
         Ok(groups)
     }
 
-    /// Group id of the lineage to which a base belongs; `None` if the agent does not change users.
-    pub fn lineage_of(&self, base: &BaseName) -> Result<Option<u32>, NoUser> {
-        let file = self.engine.layout.base(base);
-        self.lineage_of_file(&file, || format!("base {base}"))
+    /// Group id of the lineage to which a snapshot's files belong; `None` if the agent does not change users.
+    pub fn lineage_of(&self, content: &Content) -> Result<Option<u32>, NoUser> {
+        let memory = content.memory().map(|used| used.file);
+        let own_memory = memory.filter(|file| starter_base::checksum(*file).is_none());
+        // The stream comes last, because a VM that moves sends its other files ahead.
+        let file = own_memory
+            .map(FileName::Base)
+            .chain(content.layers.iter().copied().map(FileName::Layer))
+            .next()
+            .unwrap_or(FileName::Stream(content.stream));
+
+        self.lineage_of_file(&file.path(&self.engine.layout), || {
+            format!("file {}", file.relative())
+        })
     }
 
     /// As [`Vms::lineage_of`], for a disk layer.

@@ -4,7 +4,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{State, VmId};
+use domain::{Holding, State, VmId};
 use parking_lot::Mutex;
 use qemu::machine::{Launch, StartPriority};
 use tokio::time::Instant;
@@ -76,8 +76,13 @@ impl WaitingProcesses {
         let mut waiting = self.waiting.lock();
         let found = waiting
             .iter()
-            .position(|process| process.kind == *kind && process.handle.pid() != 0)?;
+            .position(|process| process.kind == *kind && self.is_usable(process))?;
         Some(waiting.swap_remove(found))
+    }
+
+    fn is_usable(&self, process: &WaitingProcess) -> bool {
+        let pid = process.handle.pid();
+        pid != 0 && !self.storage.damaged.is_open_in(pid)
     }
 
     /// Ensures that a process of this kind is waiting, for a child that will soon be created here.
@@ -105,7 +110,8 @@ impl WaitingProcesses {
         let last = self.last.lock().clone();
         if let Some((kind, at)) = last
             && at.elapsed() < RECENT
-            && state.images.contains_key(&kind.image)
+            // An image that this node has evicted would be fetched back.
+&& (state.is_held_by(Holding::Image(kind.image), self.cluster.here()) || self.storage.fetching().contains(&kind.image))
         {
             return Some(kind);
         }
@@ -128,7 +134,7 @@ impl WaitingProcesses {
         let mut waiting = self.waiting.lock();
         let leaving: Vec<WaitingProcess> = waiting
             .extract_if(.., |process| {
-                process.handle.pid() == 0 || needed_kind.as_ref() != Some(&process.kind)
+                !self.is_usable(process) || needed_kind.as_ref() != Some(&process.kind)
             })
             .collect();
         if leaving.iter().any(|process| process.handle.pid() == 0) {

@@ -60,7 +60,9 @@ pub fn run() -> ExitCode {
         container = start::or_log("cannot start the container", Container::create());
     }
     let begun = Instant::now();
-    let mut plan = Plan::new(start::script(system.rc), agent::is_wanted());
+    // In a starter, the agent completes the boot.
+    let rc = Some(system.rc).filter(|_| !agent::starter::is_waiting());
+    let mut plan = Plan::new(rc.and_then(start::script), agent::is_wanted());
     if system.is_container {
         plan.omit_shell();
     }

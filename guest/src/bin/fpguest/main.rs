@@ -7,6 +7,7 @@ mod agent;
 mod ask;
 mod init;
 mod options;
+mod record;
 mod survey;
 
 use std::{
@@ -66,6 +67,7 @@ fn main() -> ExitCode {
         options::Command::Agent => agent::run(),
         options::Command::Entrypoint => init::entrypoint::run(),
         options::Command::Ask(ask) => ask::run(&ask),
+        options::Command::Record { program } => record::run(&program, &rest[1..]),
         options::Command::Survey => survey::run(rest),
         options::Command::Up => ask::wait_until_known(),
     });

@@ -13,6 +13,8 @@ pub enum Command {
     Ask(Ask),
     /// `fpguest up`
     Up,
+    /// `fpguest record PROGRAM [ARGUMENT...]`
+    Record { program: String },
     /// `fpguest survey`, which reads its own arguments
     Survey,
 }
@@ -42,6 +44,13 @@ fn needs(name: &str, argument: &'static str) -> UsageError {
 /// Parses the arguments of a command.
 pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
     let ask = match command {
+        "record" => {
+            let program = words
+                .first()
+                .ok_or_else(|| needs(command, "PROGRAM"))?
+                .clone();
+            return Ok(Command::Record { program });
+        }
         "survey" => return Ok(Command::Survey),
         "fork" => parse_fork(words)?,
         "exit" => {

@@ -404,7 +404,7 @@ pub(super) fn copy_pages(
 
 /// Chooses the holes of a base that become extents of zeros. These are anonymous memory in a process, which needs no
 /// page of the file.
-pub(super) fn large_holes(mut holes: Vec<Range<u32>>) -> Vec<Range<u32>> {
+pub(in crate::machine) fn large_holes(mut holes: Vec<Range<u32>>) -> Vec<Range<u32>> {
     holes.retain(|hole| hole.len() >= BLOCK_PAGES as usize);
     holes.sort_by_key(|hole| std::cmp::Reverse(hole.len()));
     holes.truncate(MAX_HOLES);

@@ -45,7 +45,7 @@ use crate::{
     spec::Start,
 };
 
-pub(super) use self::overlay::expected;
+pub(super) use self::{draft::large_holes, overlay::expected};
 pub use self::{
     early::settings::EarlyBases,
     errors::{CaptureError, MemberFailure},

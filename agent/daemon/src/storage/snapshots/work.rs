@@ -19,6 +19,7 @@ use qemu::{
     checksum::{self, Checksum},
     layout,
     names::BaseName,
+    starter_base,
 };
 use tokio::time::sleep;
 
@@ -308,6 +309,14 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
         .await
         .map_err(at(&path))?;
 
+    if storage
+        .store
+        .is_unverified(&layout::base(&base_name(content.base)))
+    {
+        let verified = verify_starter_base(storage, content.base).await;
+        verified.map_err(at(&storage.layout.base(&base_name(content.base))))?;
+    }
+
     // Each snapshot uses other pages of the same files. So they are compared for each, and its stream counts as
     // unverified until then.
     if found == content.stream_checksum {
@@ -315,6 +324,7 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
             .await?
             .into_iter()
             .zip(&sums.memory)
+            .filter(|((name, _), _)| !starter_base::has_mark(name))
         {
             let file = layout::base(&name);
             let found = storage
@@ -325,6 +335,19 @@ async fn verify(storage: &Arc<Storage>, content: &Content) -> Result<(), WorkErr
         }
     }
     compare(storage, stream, content.stream_checksum, found)
+}
+
+/// Compares the base of a starter with the checksum in its id, and records whether it is damaged. Does nothing for other
+/// bases.
+pub async fn verify_starter_base(storage: &Storage, base: FileId) -> io::Result<()> {
+    let Some(written) = starter_base::checksum(base) else {
+        return Ok(());
+    };
+
+    let name = base_name(base);
+    let _hurry = storage.store.hurry();
+    let found = storage.sum_file(&storage.layout.base(&name)).await?;
+    compare(storage, layout::base(&name), written, found).map_err(io::Error::other)
 }
 
 fn compare(

@@ -167,6 +167,12 @@ impl Pool {
         self.wake();
     }
 
+    /// Ends a fork that was taken and must not be used.
+    pub fn discard(&self, fork: ReadyFork) {
+        self.leaving.lock().push(fork.into());
+        self.wake();
+    }
+
     /// Wakes the pool's task, because forks were taken or an operation has ended.
     pub fn wake(&self) {
         self.changed.notify_one();

@@ -23,6 +23,7 @@ pub(super) struct Boot {
     pub equipment: BootAttachments,
     pub timeout: Duration,
     pub attempt: u32,
+    pub method: BootMethod,
     pub deadline: Instant,
     /// Becomes true when the guest has printed its ready line.
     pub ready: watch::Receiver<bool>,
@@ -39,6 +40,14 @@ pub(super) enum AgentAnswer {
     Sufficient,
     /// The agent was just installed. The boot needs both the ready line and the answer.
     Required,
+}
+
+/// How an attempt to boot starts the guest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum BootMethod {
+    Starter,
+    /// The kernel or the firmware runs from its beginning.
+    Cold,
 }
 
 impl Boot {

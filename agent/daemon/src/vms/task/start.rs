@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use client::failure::chain;
+use os::failpoint;
 use qemu::{
     checksum::{CheckedStream, StreamRef},
     console,
     exits::Cause,
     layer_disk::LayerDisk,
-    machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome},
+    machine::{Launch, LoadProblem, Machine, MachineError, Rescue, RescueOutcome, StartPriority},
     names::VmName,
     record::Stage,
     spec::Start,
@@ -17,13 +18,16 @@ use tokio::time::Instant;
 
 use super::{
     VmTask,
-    boot::{AgentAnswer, Boot},
+    boot::{AgentAnswer, Boot, BootMethod},
     devices,
 };
 use crate::{
     helpers::fence::FenceError,
+    metrics,
+    storage::errors::StorageError,
     vms::{
         command::{AfterLoad, BootAttachments, CommandError},
+        starter::Starter,
         status::VmPhase,
     },
 };
@@ -43,6 +47,16 @@ enum CannotRun {
     /// The fencing does not allow the VM to run.
     #[error("it is not allowed to run here now")]
     Fenced(#[source] FenceError),
+    /// The disk of the VM's image is missing or damaged.
+    #[error(transparent)]
+    Image(#[from] StorageError),
+}
+
+/// A process whose guest has begun to boot.
+struct Booting {
+    machine: Machine,
+    agent: AgentAnswer,
+    method: BootMethod,
 }
 
 impl VmTask {
@@ -75,8 +89,12 @@ impl VmTask {
         let boot = launch.boot;
         self.publish(VmPhase::Booting { boot });
 
-        match self.boot_machine(&mut launch, &mut equipment).await {
-            Ok((machine, agent)) => {
+        match self.start_guest(&mut launch, &mut equipment, attempt).await {
+            Ok(Booting {
+                machine,
+                agent,
+                method,
+            }) => {
                 let ready = machine.ready();
                 self.set_machine(machine);
                 self.boot = Some(Boot {
@@ -84,6 +102,7 @@ impl VmTask {
                     equipment,
                     timeout,
                     attempt,
+                    method,
                     deadline: Instant::now() + timeout,
                     ready,
                     contact: self.guest.watch(),
@@ -94,12 +113,74 @@ impl VmTask {
         }
     }
 
+    /// Starts the guest from its starter, in the first attempt. Boots it otherwise, or if the starter does not load.
+    async fn start_guest(
+        &self,
+        launch: &mut Launch,
+        equipment: &mut BootAttachments,
+        attempt: u32,
+    ) -> Result<Booting, CannotRun> {
+        equipment.storage.fetch_image_disk(equipment.image).await?;
+
+        if let Some(starter) = equipment.starter.as_ref().filter(|_| attempt == 1) {
+            match self
+                .load_starter(starter, launch, &equipment.layer_disk)
+                .await
+            {
+                Ok(mut machine) => {
+                    failpoint::reached("starter.loaded");
+                    self.admit_and_resume(&mut machine).await?;
+                    failpoint::reached("starter.resumed");
+                    return Ok(Booting {
+                        machine,
+                        agent: AgentAnswer::Ignored,
+                        method: BootMethod::Starter,
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(vm = %self.name, error = %chain(&error), "cannot load a starter; booting")
+                }
+            }
+        }
+
+        self.boot_machine(launch, equipment).await
+    }
+
+    /// Starts a process with the VM's disk, and loads a starter into it.
+    async fn load_starter(
+        &self,
+        starter: &Starter,
+        launch: &Launch,
+        layer_disk: &LayerDisk,
+    ) -> Result<Machine, MachineError> {
+        let stream = CheckedStream::check(&self.engine.bases, starter.stream.clone())
+            .await
+            .map_err(|error| MachineError::Load(LoadProblem::BadStream(chain(&error))))?;
+
+        let incoming = Launch {
+            start: Start::Starter,
+            priority: StartPriority::Awaited,
+            ..launch.clone()
+        };
+        let mut machine = Machine::launch(&self.engine, incoming).await?;
+
+        let loading = async {
+            machine.load_starter(&stream, launch.disk_bytes).await?;
+            machine.set_layer_disk(layer_disk).await
+        };
+        if let Err(error) = loading.await {
+            machine.kill().await?;
+            return Err(error);
+        }
+        Ok(machine)
+    }
+
     /// Installs the guest agent if necessary, starts a process, gives it its attachments, and starts its guest.
     async fn boot_machine(
         &self,
         launch: &mut Launch,
         equipment: &mut BootAttachments,
-    ) -> Result<(Machine, AgentAnswer), CannotRun> {
+    ) -> Result<Booting, CannotRun> {
         let has_new_agent = match equipment.installer.take() {
             Some(installer) => self.install_agent(installer, launch).await?,
             None => false,
@@ -117,7 +198,11 @@ impl VmTask {
         }
 
         self.admit_and_resume(&mut machine).await?;
-        Ok((machine, agent))
+        Ok(Booting {
+            machine,
+            agent,
+            method: BootMethod::Cold,
+        })
     }
 
     /// Returns whether the installer has put a new agent on the disk.
@@ -147,7 +232,24 @@ impl VmTask {
         Ok(())
     }
 
+    /// Counts a complete boot. A starter gets the blame for a failure only now: until then, it may have been the disk's.
+    fn note_success(&self, boot: &Boot) {
+        if boot.method == BootMethod::Starter {
+            return metrics::boot("starter");
+        }
+
+        metrics::boot("cold");
+        if let Some(starter) = &boot.equipment.starter {
+            tracing::warn!(vm = %self.name, "a VM has booted after its starter failed; dropping the starter");
+            metrics::starter("failed");
+            starter.mark_faulty();
+        }
+    }
+
     pub(super) async fn finish_boot(&mut self) {
+        if let Some(boot) = &self.boot {
+            self.note_success(boot);
+        }
         if self.boot.take().is_some_and(|boot| boot.ends_at_login()) {
             self.guest.expect_agent(self.guest.answers());
         }

@@ -93,6 +93,18 @@ impl Tools {
             .collect()
     }
 
+    /// Opens what is not on the disk, so that the VMs of a starter inherit it.
+    pub fn open_ahead(&mut self) -> io::Result<()> {
+        let folder = state_folder(&self.root)?;
+        self.machine_id = Some(open_for_rewriting(&folder.join(MACHINE_ID))?);
+        self.incarnation = Some(open_for_rewriting(&folder.join(INCARNATION))?);
+
+        if let Some(first) = first_card(Path::new(CARDS))? {
+            self.card = Some(Card::named(&first.name)?);
+        }
+        Ok(())
+    }
+
     fn add_entropy(&mut self, bytes: &[u8]) -> io::Result<()> {
         let random = match &self.random {
             Some(random) => random,

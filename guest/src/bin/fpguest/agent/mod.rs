@@ -20,6 +20,7 @@ mod runner;
 mod sandbox;
 mod settle;
 mod shared;
+pub mod starter;
 mod tcp;
 mod trust;
 pub mod users;
@@ -48,6 +49,7 @@ use self::{
     identity::Root,
     port::Port,
     shared::{Agent, PORT_PAUSE},
+    starter::Starter,
 };
 
 /// Returns whether the agent should run in this guest.
@@ -85,7 +87,8 @@ pub fn run() -> io::Result<()> {
         agent.me().layers = layers::Layers::remembered();
         local::listen(&agent)?;
         let port = find_port().await?;
-        serve(&agent, Wire::new(port)).await
+        let starter = starter::is_waiting().then(|| prepare_starter(&agent));
+        serve(&agent, Wire::new(port), starter.transpose()?).await
     })
 }
 
@@ -98,7 +101,16 @@ async fn find_port() -> io::Result<Port> {
     }
 }
 
-async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
+fn prepare_starter(agent: &Agent) -> io::Result<Starter> {
+    agent.me().tools.open_ahead()?;
+    Starter::prepare()
+}
+
+async fn serve(
+    agent: &Arc<Agent>,
+    mut wire: Wire<Port>,
+    mut starter: Option<Starter>,
+) -> io::Result<()> {
     let mut link: Option<Link> = None;
     // The host may still use a session with a previous process of this agent. The frame is short
     // enough, so sending cannot fail.
@@ -122,6 +134,9 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
         };
 
         if frame.kind == FrameKind::Hello {
+            if let Some(starter) = starter.take() {
+                become_vm(agent, &starter, &frame).or_else(|error| starter.give_up(&error))?;
+            }
             greet(agent, &mut wire, &mut link, &frame);
             continue;
         }
@@ -142,6 +157,18 @@ async fn serve(agent: &Arc<Agent>, mut wire: Wire<Port>) -> io::Result<()> {
             Err(violation) => lose(agent, &mut wire, link.take(), &violation.to_string()),
         }
     }
+}
+
+/// Completes the boot of a VM that was loaded from a starter. `frame` is the host's first greeting.
+fn become_vm(agent: &Arc<Agent>, starter: &Starter, frame: &Frame) -> io::Result<()> {
+    let hello = Hello::decode(frame.payload.clone())?;
+    let identity = hello.identity.as_ref().ok_or(io::ErrorKind::InvalidData)?;
+
+    starter.enter_disk(&hello.entropy)?;
+    agent.me().failed_growth = grow::at_boot();
+    take_identity(agent, &hello, identity);
+
+    starter.start_entrypoint()
 }
 
 /// Ends a session and asks the host to begin a new one. The host may still use the old session,
@@ -197,8 +224,8 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
         incarnation,
         failed,
         took_us: begun.elapsed().as_micros() as u64,
-        os: agent.image.os.clone(),
-        kernel: agent.image.kernel.clone(),
+        os: agent.image().os.clone(),
+        kernel: agent.image().kernel.clone(),
         wants_host_keys: me.wants_host_keys,
         settled: me.settled,
     };
@@ -300,7 +327,7 @@ fn prepare_follow_up(agent: &Arc<Agent>, identity: Arc<Identity>) {
     let (sender, receiver) = oneshot::channel();
     let mut me = agent.me();
     // A VM that was reset or booted keeps its SSH host keys.
-    me.wants_host_keys = identity.origin() == Origin::Fork && agent.image.wants_host_keys;
+    me.wants_host_keys = identity.origin() == Origin::Fork && agent.image().wants_host_keys;
     me.settle = Some(sender);
     drop(me);
 

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -27,7 +27,8 @@ pub(super) const PORT_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug)]
 pub(super) struct Agent {
     pub(super) root: Root,
-    pub(super) image: Image,
+    /// Read at the first greeting, because a starter has no disk until then.
+    image: OnceLock<Image>,
     me: Mutex<IdentityState>,
     /// The current session.
     pub(super) link: watch::Sender<Option<Link>>,
@@ -41,7 +42,7 @@ pub(super) struct Agent {
 impl Agent {
     pub(super) fn new(root: Root) -> Self {
         Self {
-            image: Image::of(&root),
+            image: OnceLock::new(),
             root,
             me: Mutex::default(),
             link: watch::Sender::new(None),
@@ -49,6 +50,10 @@ impl Agent {
             calls: exec::Calls::default(),
             sandbox: sandbox::Service::default(),
         }
+    }
+
+    pub(super) fn image(&self) -> &Image {
+        self.image.get_or_init(|| Image::of(&self.root))
     }
 
     pub(super) fn me(&self) -> MutexGuard<'_, IdentityState> {
