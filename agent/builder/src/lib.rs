@@ -10,6 +10,7 @@ mod copy;
 pub mod dockerfile;
 pub mod import;
 pub mod machine;
+pub mod pull;
 pub mod snapshots;
 pub mod steps;
 mod template;

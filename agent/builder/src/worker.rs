@@ -10,14 +10,16 @@ use client::{
     failure::Failure,
     reach::{Address, Reach},
 };
-use container::image::Login;
+use container::image::{Location, Login, Pull};
 use prost::Message as _;
 use proto::{
-    peer::{WorkerJob, WorkerResult, worker_job::Work},
+    peer::{PullImageJob, WorkerJob, WorkerResult, worker_job::Work},
     v1::RegistryLogin,
 };
 
-use crate::{cluster::CALL_TIMEOUT, snapshots::registry, template, work::refused};
+use crate::{
+    cluster::CALL_TIMEOUT, import, pull::ImagePull, snapshots::registry, template, work::refused,
+};
 
 /// Reads a job from the socket that the process was given, and answers with its result.
 pub async fn run() -> Result<(), Failure> {
@@ -48,6 +50,7 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
         Work::Build(build) => {
             result.snapshot = template::build(&reach, &build, &mut result.failed_step).await?
         }
+        Work::PullImage(job) => result.image = pull_image(&reach, job).await?,
         Work::Push(push) => {
             result.transfer = Some(
                 registry::push(
@@ -74,6 +77,21 @@ async fn carry_out(job: WorkerJob, result: &mut WorkerResult) -> Result<(), Fail
         }
     }
     Ok(())
+}
+
+/// Returns the id of the image.
+async fn pull_image(reach: &Reach, job: PullImageJob) -> Result<String, Failure> {
+    let request = job.request.unwrap_or_default();
+    let pull = ImagePull {
+        location: Location::Registry(request.reference),
+        pull: Pull {
+            login: job_login(request.login),
+            ..import::pull(&job.mirrors, request.refresh)
+        },
+        guest: job.guest.as_ref(),
+        owner: "",
+    };
+    Ok(pull.run(reach).await?.id)
 }
 
 /// The login of a job. A worker never uses logins that are stored on its host.

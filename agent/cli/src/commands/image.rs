@@ -111,7 +111,14 @@ pub(crate) async fn run(context: &Context, command: ImageCommand) -> Result<(), 
 
 /// Lists the images, or the application layers.
 pub(super) async fn list(reach: &Reach, layers: bool) -> Result<Vec<ImageView>, Failure> {
-    let listed = ask!(reach, images.list_images, ListImagesRequest { layers })?;
+    let listed = ask!(
+        reach,
+        images.list_images,
+        ListImagesRequest {
+            layers,
+            unused_bases: false
+        }
+    )?;
     Ok(listed.images.into_iter().map(ImageView::from).collect())
 }
 
@@ -157,7 +164,7 @@ pub(super) async fn for_vm(context: &Context, args: &CreateArgs) -> Result<Strin
         guest: &args.tiny.folder,
         owner: &args.owner.owner,
     };
-    let pulled = interruptible(image.run(&context.reach_for(COPIED_WITHIN)?)).await;
+    let pulled = image.run(&context.reach_for(COPIED_WITHIN)?).await;
     Ok(pulled.map_err(|failure| about(&args.image, &failure))?.id)
 }
 
@@ -174,6 +181,7 @@ async fn import(context: &Context, args: ImportArgs) -> Result<(), Failure> {
         guest_agent: GuestAgent::from(args.guest_agent).into(),
         owner: args.owner.owner,
         request_id: args.change.id(),
+        ..ImportImageHeader::default()
     };
 
     let source = args.file.as_ref().and_then(|file| file.to_str());

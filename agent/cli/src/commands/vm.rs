@@ -1,5 +1,6 @@
 //! `fpagent vm`: creates, shows, changes and deletes VMs.
 
+use container::image::Location;
 use futures::{StreamExt as _, stream};
 use proto::v1::{
     CreateVmRequest, DeleteVmRequest, DeleteVmResponse, Firmware, GetImageRequest, GetVmRequest,
@@ -29,6 +30,10 @@ const REMOVED_AT_ONCE: usize = 256;
 
 pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Failure> {
     match command {
+        // An import has temporary files.
+        VmCommand::Create(args) if Location::parse(&args.image).is_some() => {
+            interruptible(create(context, *args)).await
+        }
         VmCommand::Create(args) => create(context, *args).await,
         VmCommand::Ls => list(context).await,
         VmCommand::Show { vm } => {
@@ -169,8 +174,7 @@ async fn create(context: &Context, mut args: CreateArgs) -> Result<(), Failure> 
     let request = args.request(first_boot);
     let shows_console = request.wait && !progress.is_hidden();
     let created = tokio::select! {
-        // After an import, signals no longer end the process by themselves.
-        created = interruptible(send_create(context, &request)) => created?,
+        created = send_create(context, &request) => created?,
         never = boot_progress::show(context, &request.name, &text, &progress), if shows_console => match never {},
     };
     drop(progress);

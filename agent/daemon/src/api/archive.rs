@@ -2,6 +2,7 @@
 
 mod command;
 mod export;
+mod image_files;
 mod import;
 mod pull_image;
 
@@ -57,7 +58,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl ArchiveService for ArchiveApi {
     type ExportSnapshotStream = Answers<ExportSnapshotResponse>;
 
