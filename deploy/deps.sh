@@ -18,7 +18,7 @@ Options:
            also install what deploy/test.sh needs without options: cargo-nextest, linters for shell scripts
            and Python, ip for network namespaces, strace to record disk writes, and a few small tools
   --test   also install what all tests need: mmdebstrap for the Debian guest image and for hosts with other
-           QEMU versions, GRUB and OVMF for cloud disks, skopeo and a registry (in .local/docker-registry)
+           QEMU versions, GRUB and OVMF for cloud disks, skopeo, umoci and a registry (in .local/docker-registry)
            for container images, and libfaketime to change clocks. Installs the clients that test the HTTP
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
@@ -57,7 +57,7 @@ if [ "$with_tests" = 1 ] || [ "$with_release" = 1 ]; then
 fi
 if [ "$with_all_tests" = 1 ]; then
     needed+=(faketime:faketime grub-mkimage:grub-common mcopy:mtools mkfs.vfat:dosfstools
-        mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo unzip:unzip
+        mmdebstrap:mmdebstrap sfdisk:fdisk skopeo:skopeo umoci:umoci unzip:unzip
         /usr/lib/grub/i386-pc/boot.img:grub-pc-bin /usr/lib/grub/x86_64-efi/linux.mod:grub-efi-amd64-bin
         /usr/share/ovmf/OVMF.fd:ovmf)
     # Ubuntu has Chromium only as a snap.
