@@ -13,6 +13,21 @@ pub fn of(bytes: &[u8]) -> String {
     show(&ring::digest::digest(&SHA256, bytes))
 }
 
+/// Returns the digest of all that `content` yields.
+pub(crate) fn of_reader(content: impl Read) -> io::Result<String> {
+    let mut content = Hashing::new(content);
+    io::copy(
+        &mut io::BufReader::with_capacity(1 << 17, &mut content),
+        &mut io::sink(),
+    )?;
+    Ok(content.digest())
+}
+
+/// Returns the digits of a digest.
+pub fn digits(digest: &str) -> &str {
+    digest.trim_start_matches(PREFIX)
+}
+
 /// True if the content has this digest, which may also be one of SHA-512.
 pub(crate) fn matches(digest: &str, content: impl Read) -> io::Result<bool> {
     let algorithm = if digest.starts_with(SHA512_PREFIX) {

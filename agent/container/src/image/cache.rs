@@ -1,10 +1,10 @@
-//! Keeps what was downloaded from registries, in the user's folder for caches.
+//! Keeps downloads from registries and the digests of local files, in the user's folder for caches.
 
 use std::{
     env,
     fs::{self, DirBuilder, File, TryLockError},
     io::{self, Write as _},
-    os::unix::fs::DirBuilderExt as _,
+    os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     time::{Duration, SystemTime},
 };
@@ -15,18 +15,51 @@ use crate::{archive::about, digest};
 const KEPT: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Pause between two looks at a file that another download writes.
 const PAUSE: Duration = Duration::from_millis(100);
+/// Two changes of a file within this time may leave the same time stamp.
+const TIME_RESOLUTION: Duration = Duration::from_secs(3);
+
+/// Returns the digest of a file. Reads it only if it has changed since the last call: hashing a kernel takes as long
+/// as converting a small layer.
+pub fn file_digest(path: &Path) -> io::Result<String> {
+    let file = File::open(path)?;
+    let status = file.metadata()?;
+    let changed = SystemTime::UNIX_EPOCH + Duration::from_secs(status.ctime().unsigned_abs());
+    let is_settled = changed.elapsed().is_ok_and(|age| age > TIME_RESOLUTION);
+    let Some(cache) = Cache::of_user("digests").ok().filter(|_| is_settled) else {
+        return digest::of_reader(file);
+    };
+
+    let key = format!(
+        "{path:?} {} {} {} {}.{}",
+        status.dev(),
+        status.ino(),
+        status.len(),
+        status.ctime(),
+        status.ctime_nsec()
+    );
+    let kept = cache
+        .document(&key)
+        .and_then(|text| String::from_utf8(text).ok());
+    if let Some(kept) = kept.filter(|kept| digest::digits(kept).len() == 64) {
+        return Ok(kept);
+    }
+
+    let digest = digest::of_reader(file)?;
+    let _only_saves_time = cache.store(&key, digest.as_bytes());
+    Ok(digest)
+}
 
 /// A folder with one file for each key: a digest, or the name of an image.
 pub(super) struct Cache(PathBuf);
 
 impl Cache {
-    /// Opens `fpagent/images` in `$XDG_CACHE_HOME` or `~/.cache`.
-    pub fn of_user() -> io::Result<Self> {
+    /// Opens `fpagent/NAME` in `$XDG_CACHE_HOME` or `~/.cache`.
+    pub fn of_user(name: &str) -> io::Result<Self> {
         let cache_home = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty());
         let caches = cache_home.map(PathBuf::from);
         let caches = caches.or_else(|| Some(env::home_dir()?.join(".cache")));
         let caches = caches.ok_or_else(|| io::Error::other("HOME is not set"))?;
-        let folder = caches.join("fpagent/images");
+        let folder = caches.join("fpagent").join(name);
         Self::open(&folder).map_err(|error| about(&folder, &error))
     }
 

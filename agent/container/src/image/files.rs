@@ -23,7 +23,7 @@ const DOCUMENT_BYTES: u64 = 16 << 20;
 pub struct Blob {
     path: PathBuf,
     offset: u64,
-    size: u64,
+    pub(super) size: u64,
 }
 
 impl Blob {

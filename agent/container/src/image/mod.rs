@@ -9,7 +9,7 @@ mod login;
 mod registry;
 mod repository;
 
-use std::path::PathBuf;
+use std::{ops::Range, path::PathBuf};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use guest::container::Config;
@@ -22,6 +22,7 @@ use self::{
 use crate::{digest, scratch::Scratch};
 
 pub use self::{
+    cache::file_digest,
     connection::{Access, INDEX_TYPE, MANIFEST_TYPE, Warn},
     errors::ImageError,
     files::Blob,
@@ -66,6 +67,8 @@ impl Location {
 /// A layer on this machine.
 #[derive(Debug)]
 pub struct Layer {
+    /// The position in its image, from 1.
+    pub number: usize,
     /// A tar archive, which may be compressed.
     pub blob: Blob,
     /// The digest that the archive must have without compression.
@@ -152,30 +155,52 @@ impl Image {
         })
     }
 
+    /// The digests of the layers without compression, the lowest first.
+    pub fn digests(&self) -> &[String] {
+        &self.digests
+    }
+
+    /// The bytes of each layer as it is stored, which is usually compressed.
+    pub fn sizes(&self) -> Vec<u64> {
+        match &self.blobs {
+            Blobs::Local(layers) => layers.iter().map(|layer| layer.size).collect(),
+            Blobs::Remote(_, layers) => layers.iter().map(|layer| layer.size).collect(),
+        }
+    }
+
     /// The bytes that [`Image::layers`] downloads.
-    pub fn download_bytes(&self) -> u64 {
+    pub fn download_bytes(&self, range: Range<usize>) -> u64 {
         match &self.blobs {
             Blobs::Local(_) => 0,
-            Blobs::Remote(_, layers) => layers
+            Blobs::Remote(_, layers) => layers[range]
                 .iter()
                 .map(|layer| layer.size)
                 .fold(0, u64::saturating_add),
         }
     }
 
-    /// Returns the layers, the lowest first. Downloads those of a registry.
-    pub async fn layers(&self, scratch: &Scratch) -> Result<Vec<Layer>, ImageError> {
-        scratch.check_room(self.download_bytes())?;
+    /// Returns some layers, the lowest first. Downloads those of a registry.
+    pub async fn layers(
+        &self,
+        range: Range<usize>,
+        scratch: &Scratch,
+    ) -> Result<Vec<Layer>, ImageError> {
+        scratch.check_room(self.download_bytes(range.clone()))?;
         let blobs = match &self.blobs {
-            Blobs::Local(layers) => layers.clone(),
+            Blobs::Local(layers) => layers[range.clone()].to_vec(),
             Blobs::Remote(registry, layers) => {
-                let downloads = stream::iter(layers).map(|layer| registry.download(layer, scratch));
+                let downloads = stream::iter(&layers[range.clone()])
+                    .map(|layer| registry.download(layer, scratch));
                 downloads.buffered(DOWNLOADS).try_collect().await?
             }
         };
-        let layers = blobs.into_iter().zip(self.digests.clone());
-        Ok(layers
-            .map(|(blob, digest)| Layer { blob, digest })
+        Ok(range
+            .zip(blobs)
+            .map(|(index, blob)| Layer {
+                number: index + 1,
+                blob,
+                digest: self.digests[index].clone(),
+            })
             .collect())
     }
 }

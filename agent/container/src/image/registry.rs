@@ -50,7 +50,7 @@ impl Registry {
         pull: &Pull,
         scratch: &Scratch,
     ) -> Result<(Self, Vec<u8>), ImageError> {
-        let cache = Cache::of_user().or_else(|error| {
+        let cache = Cache::of_user("images").or_else(|error| {
             (pull.warn)("downloads are not kept", &error);
             Cache::open(&scratch.folder().join("cache"))
         });

@@ -9,11 +9,16 @@ use std::{
 
 use tar::EntryType;
 
-use super::tree::{Node, NodeKind, Tree};
+use super::{
+    ext4::attribute_block,
+    spool::Spool,
+    system,
+    tree::{Attributes, Node, NodeKind, Tree},
+};
 use crate::{
     archive::{self, Entry, inside, invalid},
     digest::Hashing,
-    image::Layer,
+    image::Blob,
     scratch::Scratch,
 };
 
@@ -23,37 +28,70 @@ const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &[u8] = b".wh..opq";
 /// Linux's limit for a path, in bytes.
 const MAX_PATH: usize = 4095;
-/// Limit for the names and values of a file's extended attributes, in bytes: ext4 stores them in one block.
-const ATTRIBUTE_BYTES: usize = 4096;
+/// Limit for the memory that the result of [`touched`] takes.
+const MAX_LIST_BYTES: usize = 1 << 30;
+/// Linux's limits for the numbers of a device.
+const MAX_MAJOR: u32 = (1 << 12) - 1;
+const MAX_MINOR: u32 = (1 << 20) - 1;
 
-/// Applies an archive as a new layer. Returns its digest without compression.
-pub(super) fn unpack(
-    tree: &mut Tree,
-    file: impl io::Read,
-    scratch: &Scratch,
-) -> io::Result<String> {
-    tree.begin_layer();
-    let mut content = Hashing::new(archive::decompress(file)?);
-    archive::for_each(&mut content, |path, entry| add(tree, path, entry, scratch))?;
-    Ok(content.digest())
+/// An entry of a layer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Touched {
+    /// Relative to the root. Links are not resolved, and whiteouts keep their names.
+    pub path: PathBuf,
+    pub is_folder: bool,
 }
 
-pub(super) fn apply(tree: &mut Tree, layer: &Layer, scratch: &Scratch) -> io::Result<()> {
-    if unpack(tree, layer.blob.open()?, scratch)? != layer.digest {
-        return Err(invalid(
-            "its checksum is wrong; save or copy the image again",
-        ));
-    }
-    Ok(())
+/// Lists the entries of a layer.
+pub fn touched(blob: &Blob, scratch: &Scratch) -> io::Result<Vec<Touched>> {
+    let mut all = Vec::new();
+    let mut bytes = 0;
+    archive::for_each(&mut archive::decompress(blob.open()?)?, |path, entry| {
+        bytes += size_of::<Touched>() + path.as_os_str().len();
+        if bytes > MAX_LIST_BYTES {
+            return Err(invalid("the layer has too many files"));
+        }
+        all.push(Touched {
+            path: path.to_owned(),
+            is_folder: entry.header().entry_type().is_dir(),
+        });
+
+        scratch.check_room(entry.size())?;
+        scratch.advance(io::copy(entry, &mut io::sink())?)
+    })?;
+    Ok(all)
+}
+
+pub(super) struct Unpacked {
+    /// Of the archive without compression.
+    pub digest: String,
+    /// See [`system::is_changed_by`].
+    pub changes_system: bool,
+}
+
+/// Applies an archive.
+pub(super) fn unpack(tree: &mut Tree, blob: &Blob, spool: &mut Spool<'_>) -> io::Result<Unpacked> {
+    let mut content = Hashing::new(archive::decompress(blob.open()?)?);
+    let mut changes_system = false;
+    archive::for_each(&mut content, |path, entry| {
+        add(tree, path, entry, spool)?;
+        changes_system =
+            changes_system || system::is_changed_by(path, entry.header().entry_type().is_dir());
+        Ok(())
+    })?;
+    Ok(Unpacked {
+        digest: content.digest(),
+        changes_system,
+    })
 }
 
 fn add(
     tree: &mut Tree,
     path: &Path,
     entry: &mut Entry<'_, '_>,
-    scratch: &Scratch,
+    spool: &mut Spool<'_>,
 ) -> io::Result<()> {
-    scratch.advance(0)?;
+    spool.scratch.advance(0)?;
     // Runtimes ignore the owner and mode that a layer gives to the root.
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Ok(());
@@ -74,13 +112,12 @@ fn add(
         EntryType::Fifo => NodeKind::Pipe,
         device @ (EntryType::Char | EntryType::Block) => NodeKind::Device {
             is_block: device == EntryType::Block,
-            major: header.device_major()?.unwrap_or_default(),
-            minor: header.device_minor()?.unwrap_or_default(),
+            major: device_number(header.device_major()?, MAX_MAJOR)?,
+            minor: device_number(header.device_minor()?, MAX_MINOR)?,
         },
         EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
-            scratch.check_room(entry.size())?;
-            let (content, size) = scratch.store(entry)?;
-            NodeKind::File { content, size }
+            spool.scratch.check_room(entry.size())?;
+            NodeKind::File(spool.store(entry)?)
         }
         _ => return Err(invalid("this type of file is unknown")),
     };
@@ -91,9 +128,15 @@ fn add(
         uid: owner_id(header.uid()?)?,
         gid: owner_id(header.gid()?)?,
         modified: header.mtime()?,
-        attributes: attributes(entry, scratch)?,
+        attributes: attributes(entry)?,
     };
     tree.put(path, node)
+}
+
+fn device_number(number: Option<u32>, limit: u32) -> io::Result<u32> {
+    Some(number.unwrap_or_default())
+        .filter(|number| *number <= limit)
+        .ok_or_else(|| invalid("the device's number is too large"))
 }
 
 fn owner_id(id: u64) -> io::Result<u32> {
@@ -103,17 +146,17 @@ fn owner_id(id: u64) -> io::Result<u32> {
 fn target(entry: &Entry<'_, '_>) -> io::Result<PathBuf> {
     let target = entry
         .link_name()?
-        .filter(|target| target.as_os_str().len() <= MAX_PATH);
+        .filter(|target| (1..=MAX_PATH).contains(&target.as_os_str().len()))
+        .filter(|target| !target.as_os_str().as_bytes().contains(&0));
     Ok(target
-        .ok_or_else(|| invalid("the link's target is empty or too long"))?
+        .ok_or_else(|| invalid("the link's target is empty, too long or contains NUL"))?
         .into())
 }
 
 /// Returns a file's capabilities and the attributes of users. Others, such as SELinux labels, describe the machine that
 /// built the image.
-fn attributes(entry: &mut Entry<'_, '_>, scratch: &Scratch) -> io::Result<Vec<(Vec<u8>, PathBuf)>> {
-    let mut all = Vec::new();
-    let mut bytes = 0;
+fn attributes(entry: &mut Entry<'_, '_>) -> io::Result<Attributes> {
+    let mut all = Attributes::new();
     for extension in entry.pax_extensions()?.into_iter().flatten() {
         let extension = extension?;
         if extension.key_bytes().starts_with(b"GNU.sparse.") {
@@ -122,13 +165,13 @@ fn attributes(entry: &mut Entry<'_, '_>, scratch: &Scratch) -> io::Result<Vec<(V
         if let Some(name) = extension.key_bytes().strip_prefix(b"SCHILY.xattr.")
             && (name == b"security.capability" || name.starts_with(b"user."))
         {
-            let mut value = extension.value_bytes();
-            bytes += name.len() + value.len();
-            if bytes > ATTRIBUTE_BYTES {
-                return Err(invalid("the extended attributes are larger than 4 KiB"));
-            }
-            all.push((name.to_vec(), scratch.store(&mut value)?.0));
+            all.insert(name.to_vec(), extension.value_bytes().to_vec());
         }
+    }
+
+    // Checked here, where the error can name the file.
+    if !all.is_empty() {
+        attribute_block(&all)?;
     }
     Ok(all)
 }

@@ -1,9 +1,16 @@
-use std::{fs, io::Read as _, path::Path, process::Command};
+mod disk;
+mod model;
+
+use std::{error::Error as _, fs, io::Read as _, path::Path};
 
 use tar::{EntryType, Header};
 
-use super::{tree::ROOT, *};
-use crate::{archive, digest, image::Blob};
+use self::disk::{Disk, settings};
+use super::{
+    spool::{BLOCK, Content},
+    *,
+};
+use crate::{archive, digest};
 
 fn header(kind: EntryType, path: &str, size: u64) -> Header {
     let mut header = Header::new_gnu();
@@ -46,50 +53,71 @@ fn pack(entries: &[&str]) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-fn layer(bytes: &[u8], scratch: &Scratch) -> Layer {
+fn blob(bytes: &[u8], scratch: &Scratch) -> Blob {
     let (path, _) = scratch
         .store(&mut &*zstd::encode_all(bytes, 1).unwrap())
         .unwrap();
-    Layer {
-        blob: Blob::whole(path).unwrap(),
-        digest: digest::of(bytes),
-    }
+    Blob::whole(path).unwrap()
 }
 
-fn unpack(layers: &[&[&str]], scratch: &Scratch) -> Result<Root, LayerError> {
-    let layers: Vec<_> = layers
+fn layer(bytes: &[u8], scratch: &Scratch) -> Input {
+    Input::Layer(Layer {
+        number: 1,
+        blob: blob(bytes, scratch),
+        digest: digest::of(bytes),
+    })
+}
+
+fn inputs(layers: &[&[&str]], scratch: &Scratch) -> Vec<Input> {
+    layers
         .iter()
         .map(|entries| layer(&pack(entries), scratch))
-        .collect();
-    Root::unpack(&layers, scratch)
+        .collect()
+}
+
+fn convert(layers: &[&[&str]], scratch: &Scratch) -> Disk {
+    Disk::convert(&inputs(layers, scratch), 1, &settings(64 << 20), scratch)
 }
 
 /// The regular files that the layers leave.
 fn files(layers: &[&[&str]]) -> Vec<String> {
-    fn list(tree: &Tree, id: usize, path: &Path) -> Vec<String> {
+    fn list(tree: &Tree, id: usize, path: &Path, spool: &mut Spool<'_>) -> Vec<String> {
         match &tree.nodes[id].kind {
             NodeKind::Folder(children) => children
                 .iter()
-                .flat_map(|(name, child)| list(tree, child.id, &path.join(name)))
+                .flat_map(|(name, child)| list(tree, child.id, &path.join(name), spool))
                 .collect(),
-            NodeKind::File { content, .. } => vec![format!(
-                "{}={}",
-                path.display(),
-                fs::read_to_string(content).unwrap()
-            )],
+            NodeKind::File(content) => {
+                let mut text = vec![0; content.size as usize];
+                spool.read(content.runs[0].in_spool, &mut text).unwrap();
+                vec![format!("{}={}", path.display(), text.escape_ascii())]
+            }
             _ => Vec::new(),
         }
     }
     let scratch = Scratch::new().unwrap();
-    list(&unpack(layers, &scratch).unwrap().0, ROOT, "".as_ref())
+    let mut root = Root::default();
+    let mut spool = root.unpack(&inputs(layers, &scratch), &scratch).unwrap();
+    list(&root.tree, ROOT, "".as_ref(), &mut spool)
 }
 
-fn refusal(layer: Layer, scratch: &Scratch) -> String {
-    Root::unpack(&[layer], scratch)
-        .err()
-        .unwrap()
-        .source
-        .to_string()
+fn refusal(layer: Input, scratch: &Scratch) -> String {
+    let error = Root::default()
+        .write_lower(&[layer], "", scratch)
+        .unwrap_err();
+    error.source().unwrap().to_string()
+}
+
+/// Packs an empty file with PAX records.
+fn with_records(records: &[(&str, &[u8])]) -> Vec<u8> {
+    let mut archive = tar::Builder::new(Vec::new());
+    archive
+        .append_pax_extensions(records.iter().copied())
+        .unwrap();
+    archive
+        .append(&header(EntryType::Regular, "file", 0), io::empty())
+        .unwrap();
+    archive.into_inner().unwrap()
 }
 
 #[test]
@@ -135,14 +163,27 @@ fn bad_layers_are_refused() {
         (pack(&["a->a", "a/x=1"]), "too many links"),
         (pack(&["a=1", "a/x=1"]), "not a directory"),
         (huge.as_bytes().to_vec(), "TMPDIR"),
+        (
+            with_records(&[("path", b"a\0b")]),
+            "does not allow this name",
+        ),
+        (
+            with_records(&[("SCHILY.xattr.user.", b"a")]),
+            "invalid name",
+        ),
+        (
+            with_records(&[("SCHILY.xattr.user.a", &[1; 4041])]),
+            "larger than 4 KiB",
+        ),
     ] {
         let said = refusal(layer(&bytes, &scratch), &scratch);
         assert!(said.contains(problem), "{said}");
     }
-    let changed = Layer {
+    let changed = Input::Layer(Layer {
+        number: 1,
         digest: digest::of(b""),
-        ..layer(&pack(&["a=1"]), &scratch)
-    };
+        blob: blob(&pack(&["a=1"]), &scratch),
+    });
     assert!(refusal(changed, &scratch).contains("checksum"));
 }
 
@@ -156,40 +197,37 @@ fn endless_names_and_padding_are_refused() {
 }
 
 #[test]
-fn large_folders_keep_all_kinds_of_entries() {
+fn large_folders_get_an_index_and_are_only_written_when_they_change() {
     let scratch = Scratch::new().unwrap();
-    // `big/z` is large itself, and is created in a staging folder.
-    let mut entries = vec![
-        "big/z/sub/deep=text".to_owned(),
-        "link=>big/z/sub/deep".to_owned(),
-    ];
-    for number in 0..600 {
-        entries.extend([
-            format!("big/{number}={number}"),
-            format!("big/z/{number}->a"),
-        ]);
+    let mut root = Root::default();
+    // More inodes than a group has, and more leaves than one level of the index has room for.
+    for number in 0..8300 {
+        let width = if number < 500 { number / 2 } else { 250 };
+        put(
+            &mut root.tree,
+            &format!("big/é{number:0width$}"),
+            Node::new(NodeKind::Pipe, 0o600),
+        )
+        .unwrap();
     }
-    let entries: Vec<_> = entries.iter().map(String::as_str).collect();
-    let root = unpack(&[&entries], &scratch).unwrap();
-    let disk = root.write_disk(64 << 20, &scratch).unwrap();
-    let run = |program: &str, arguments: &[&str]| {
-        let ran = Command::new(program)
-            .args(arguments)
-            .arg(&disk)
-            .output()
-            .unwrap();
-        assert!(ran.status.success(), "{ran:?}");
-        String::from_utf8(ran.stdout).unwrap()
-    };
-    run("/sbin/e2fsck", &["-fn"]);
-    let ask = |command: &str| run("/sbin/debugfs", &["-R", command]);
-    assert_eq!(ask("cat /big/z/sub/../../99") + &ask("cat /link"), "99text");
-    let counts = ["/big", "/big/z", "/lost+found"].map(|folder| {
-        let listed = ask(&format!("ls -p {folder}"));
-        let is_entry = |line: &&str| line.starts_with('/') && !line.starts_with("/0/");
-        listed.lines().filter(is_entry).count() - 2
-    });
-    assert_eq!(counts, [601, 601, 0]);
+    let mut chain = Vec::new();
+    for input in inputs(
+        &[
+            &["big/sub/a=1"],
+            &["big/sub/b=2"],
+            &["big/.wh.é0=", "big/c=3"],
+        ],
+        &scratch,
+    ) {
+        chain.push(root.write_lower(&[input], "", &scratch).unwrap().qcow2);
+    }
+    chain.push(root.write_top(&[], &settings(0), &scratch).unwrap());
+
+    let disk = Disk::check(chain);
+    disk.shows("htree /big", &["Indirect levels: 1"]);
+    assert_eq!(disk.ask("cat /big/sub/../c"), "3");
+    assert_eq!(disk.ask("ls -p /big").matches("/010600/").count(), 8299);
+    assert!(disk.chain[1].metadata().unwrap().len() < 100 << 10);
 }
 
 #[test]
@@ -198,79 +236,166 @@ fn the_disk_is_sound_and_has_names_owners_and_links() {
     let links: Vec<_> = (0..300)
         .map(|number| format!("bin/{number:090}=>a"))
         .collect();
-    let mut entries = vec![
+    let links: Vec<_> = links.iter().map(String::as_str).collect();
+    let lower = [
         "a=text",
-        "<2>/",
-        "<2>/-f \"x\" é\\=odd",
+        "odd/line\nbreak é=",
         "l->a b",
         "m=>l",
-        "lost+found/",
+        "lost+found/x=",
     ];
-    entries.extend(links.iter().map(String::as_str));
-    let mut root = unpack(&[&entries], &scratch).unwrap();
-    let device = NodeKind::Device {
-        is_block: false,
-        major: 1,
-        minor: 3,
-    };
-    root.0
-        .put("null".as_ref(), Node::new(device, 0o666))
-        .unwrap();
-    root.0
-        .put("pipe".as_ref(), Node::new(NodeKind::Pipe, 0o600))
-        .unwrap();
-    root.make_bootable(&Config::default(), &scratch).unwrap();
-    let disk = root.write_disk(64 << 20, &scratch).unwrap();
+    let disk = convert(&[&lower, &[], &links], &scratch);
 
-    let checked = Command::new("/sbin/e2fsck")
-        .arg("-fn")
-        .arg(&disk)
-        .output()
-        .unwrap();
-    assert!(checked.status.success(), "{checked:?}");
-    for (command, words) in [
+    disk.shows(
+        "stat /a",
+        &[
+            "04750",
+            "User: 100000",
+            "Group: 7",
+            "Links: 301",
+            "mtime: 0x60000000",
+            "user.a",
+        ],
+    );
+    disk.shows("stat /etc/hosts", &["0644", "User: 0 Group: 0"]);
+    disk.shows("stat /l", &["\"a b\"", "Links: 2"]);
+    disk.shows("ls -p /odd", &["line break é"]);
+    disk.shows("htree /bin", &["Indirect levels: 0"]);
+}
+
+#[test]
+fn a_flat_disk_has_devices_huge_files_late_times_and_attributes() {
+    let scratch = Scratch::new().unwrap();
+    let mut root = Root::default();
+    for (path, kind) in [
         (
-            "stat /a",
-            &[
-                "04750",
-                "User: 100000",
-                "Group: 7",
-                "Links: 301",
-                "mtime: 0x60000000",
-                "user.a",
-            ][..],
+            "null",
+            NodeKind::Device {
+                is_block: false,
+                major: 1,
+                minor: 3,
+            },
         ),
-        ("stat /etc/hosts", &["0644", "User: 0 Group: 0"]),
-        ("stat /l", &["\"a b\"", "Links: 2"]),
-        ("stat /null", &["01:03"]),
-        ("cat \"/<2>/-f \"\"x\"\" é\\\"", &["odd"]),
+        (
+            "nvme",
+            NodeKind::Device {
+                is_block: true,
+                major: 259,
+                minor: 300,
+            },
+        ),
+        (
+            "huge",
+            NodeKind::File(Content {
+                size: 43 << 30,
+                runs: Vec::new(),
+            }),
+        ),
     ] {
-        let said = Command::new("/sbin/debugfs")
-            .args(["-R", command])
-            .arg(&disk)
-            .output()
-            .unwrap();
-        let said = String::from_utf8(said.stdout).unwrap();
-        let said = said.split_whitespace().collect::<Vec<_>>().join(" ");
-        assert!(
-            words.iter().all(|word| said.contains(word)),
-            "{command}: {said}"
-        );
+        put(
+            &mut root.tree,
+            path,
+            Node {
+                modified: 5_000_000_000,
+                ..Node::new(kind, 0o600)
+            },
+        )
+        .unwrap();
+    }
+    let file = with_records(&[
+        ("SCHILY.xattr.user.empty", b""),
+        ("SCHILY.xattr.user.z", &[7; 3000]),
+        ("SCHILY.xattr.security.capability", b"abcde"),
+    ]);
+
+    let disk = Disk::check(vec![
+        root.write_top(&[layer(&file, &scratch)], &settings(2 << 30), &scratch)
+            .unwrap(),
+    ]);
+    disk.shows("stat /null", &["01:03", "2128"]);
+    disk.shows("stat /nvme", &["block special", "259:300"]);
+    disk.shows("stat /huge", &["Size: 46170898432", "ETB0"]);
+    disk.shows(
+        "ea_list /file",
+        &[
+            "user.empty (0)",
+            "user.z (3000)",
+            "security.capability (5) = \"abcde\"",
+        ],
+    );
+
+    let totals = disk.ask("stats -h");
+    let free = totals
+        .split_once("Free blocks: ")
+        .unwrap()
+        .1
+        .split(' ')
+        .next()
+        .unwrap();
+    assert!(
+        (2048..2200).contains(&(free.parse::<u64>().unwrap() / 256)),
+        "{totals}"
+    );
+}
+
+#[test]
+fn deleted_files_cannot_be_read_on_the_disk() {
+    let scratch = Scratch::new().unwrap();
+    let disk = convert(&[&["a=secret", "b=public"], &[".wh.a="]], &scratch);
+
+    let raw = fs::read(disk.raw).unwrap();
+    let has = |text: &[u8]| raw.chunks(BLOCK).any(|block| block.starts_with(text));
+    assert!(has(b"public") && !has(b"secret"));
+}
+
+#[test]
+fn the_top_file_adds_modules_and_opens_folders_without_copying_them() {
+    let scratch = Scratch::new().unwrap();
+    let module = format!("lib/modules/6/a.ko={}", "m".repeat(1 << 20));
+    let settings = TopSettings {
+        open_folders: vec!["/usr/local".into()],
+        ..settings(2 << 30)
+    };
+    for entries in [
+        &[".wh..wh..opq="][..],
+        &["lib->usr/lib"],
+        &["lib/modules/6/a.ko=old"],
+    ] {
+        let mut all = vec![Input::Modules(blob(&pack(&[&module]), &scratch))];
+        all.extend(inputs(&[entries, &["usr/local/a/b=1"]], &scratch));
+        let disk = Disk::convert(&all, 1, &settings, &scratch);
+
+        assert_eq!(disk.ask("cat /lib/modules/6/a.ko").len(), 1 << 20);
+        disk.shows("stat /usr/local/a/b", &["0777"]);
+        assert!(disk.chain[3].metadata().unwrap().len() < 256 << 10);
     }
 }
 
 #[test]
-fn a_name_cannot_start_another_command() {
+fn damaged_outlines_are_refused_or_harmless() {
     let scratch = Scratch::new().unwrap();
-    let write = |root: Root| root.write_disk(64 << 20, &scratch).unwrap_err().to_string();
-    for entry in ["a\nmkdir b=", "a->b\rmkdir c"] {
-        assert!(write(unpack(&[&[entry]], &scratch).unwrap()).contains("line breaks"));
-    }
-    let mut tree = Tree::new();
-    tree.put(
-        "a".as_ref(),
-        Node::new(NodeKind::Link("\"".repeat(4095).into()), 0o777),
+    let extra = Input::Extra(blob(&pack(&["a/b=1", "c=>a/b", "d->e"]), &scratch));
+    let outline = fs::read(
+        Root::default()
+            .write_lower(&[extra], "", &scratch)
+            .unwrap()
+            .outline,
     )
     .unwrap();
-    assert!(write(Root(tree)).contains("too long"));
+    assert_eq!(OutlineHeader::read(&outline).unwrap().extra_paths.len(), 3);
+    for length in 0..outline.len() {
+        assert!(Root::resume(&[outline[..length].to_vec()]).is_err());
+    }
+
+    let plain = zstd::decode_all(&*outline).unwrap();
+    let upper = inputs(&[&[".wh.a=", "d=2"]], &scratch);
+    for (index, value) in
+        (0..plain.len()).flat_map(|index| [0, 1, 2, 0x7f, 0xff].map(|value| (index, value)))
+    {
+        let mut changed = plain.clone();
+        changed[index] = value;
+        if let Ok(root) = Root::resume(&[zstd::encode_all(&*changed, 1).unwrap()]) {
+            let _must_not_panic = root.write_top(&upper, &settings(0), &scratch);
+        }
+    }
 }

@@ -1,26 +1,37 @@
 //! A tree of files in memory. Resolves paths as the guest will: no link leads out of the root.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ffi::{OsStr, OsString},
-    io,
+    io, mem,
     path::{Path, PathBuf},
 };
 
-use crate::archive::invalid;
+use rustix::fs::FileType;
+
+use super::spool::Content;
+use crate::archive::{about, invalid};
 
 /// Limit for the files and names that all layers create. Each takes about 300 bytes of memory.
-const MAX_NAMES: usize = 5_000_000;
+pub(super) const MAX_NAMES: usize = 5_000_000;
 /// Limit for folders in folders. Functions that walk the tree are recursive.
 const DEEPEST: usize = 256;
 /// Linux's limit for the symbolic links on one path.
 const MAX_LINKS: usize = 40;
 /// Linux's limit for a name, in bytes.
 const MAX_NAME: usize = 255;
+/// ext4's limit for the names of a file.
+pub(super) const MAX_HARD_LINKS: u64 = 65_000;
 
 /// Number of a node. Hard links share it.
 pub(super) type Id = usize;
 pub(super) const ROOT: Id = 0;
+/// A second root, which the layers of an image cannot reach. Its files wait for [`Tree::merge_stash`].
+pub(super) const STASH: Id = 1;
+
+pub(super) type Children = BTreeMap<OsString, Child>;
+/// Extended attributes, by name.
+pub(super) type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
 #[derive(Debug)]
 pub(super) struct Node {
@@ -31,8 +42,7 @@ pub(super) struct Node {
     pub gid: u32,
     /// Seconds since 1970.
     pub modified: u64,
-    /// Extended attributes: names, and the files with their values.
-    pub attributes: Vec<(Vec<u8>, PathBuf)>,
+    pub attributes: Attributes,
 }
 
 impl Node {
@@ -44,18 +54,22 @@ impl Node {
             uid: 0,
             gid: 0,
             modified: 0,
-            attributes: Vec::new(),
+            attributes: Attributes::new(),
         }
+    }
+
+    fn has_inode_of(&self, other: &Self) -> bool {
+        self.mode == other.mode
+            && self.uid == other.uid
+            && self.gid == other.gid
+            && self.modified == other.modified
     }
 }
 
 #[derive(Debug)]
 pub(super) enum NodeKind {
-    Folder(BTreeMap<OsString, Child>),
-    File {
-        content: PathBuf,
-        size: u64,
-    },
+    Folder(Children),
+    File(Content),
     Link(PathBuf),
     Pipe,
     Device {
@@ -73,6 +87,24 @@ impl NodeKind {
     pub fn is_folder(&self) -> bool {
         matches!(self, Self::Folder(_))
     }
+
+    fn entries(&self) -> usize {
+        match self {
+            Self::Folder(children) => children.len(),
+            _ => 0,
+        }
+    }
+
+    pub fn file_type(&self) -> FileType {
+        match self {
+            Self::Folder(_) => FileType::Directory,
+            Self::File(_) => FileType::RegularFile,
+            Self::Link(_) => FileType::Symlink,
+            Self::Pipe => FileType::Fifo,
+            Self::Device { is_block: true, .. } => FileType::BlockDevice,
+            Self::Device { .. } => FileType::CharacterDevice,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -82,25 +114,138 @@ pub(super) struct Child {
     layer: usize,
 }
 
+impl Child {
+    pub fn of_lower_layer(id: Id) -> Self {
+        Self { id, layer: 0 }
+    }
+}
+
+/// The nodes that can be reached from the roots.
+pub(super) struct Census {
+    /// The entries of a folder follow each other.
+    pub order: Vec<Id>,
+    /// For each node, the number of its names, including `.` and `..`.
+    pub links: Vec<u64>,
+    /// For each folder, the one above it.
+    pub parents: Vec<Id>,
+}
+
+impl Census {
+    fn visit(&mut self, nodes: &[Node], folder: Id, depth: usize) -> io::Result<()> {
+        let NodeKind::Folder(children) = &nodes[folder].kind else {
+            return Ok(());
+        };
+        // Only a damaged outline fails here. The stash may add to the depth of the layers.
+        if self.links[folder] > 0 || depth > 2 * DEEPEST {
+            return Err(invalid("the folders form no tree"));
+        }
+        self.links[folder] = 2;
+
+        let mut subfolders = Vec::new();
+        for &Child { id, .. } in children.values() {
+            self.order.push(id);
+            match nodes.get(id) {
+                None => return Err(invalid("a name has no file")),
+                Some(node) if node.kind.is_folder() => subfolders.push(id),
+                Some(_) if self.links[id] == MAX_HARD_LINKS => {
+                    return Err(invalid("a file has more than 65,000 hard links"));
+                }
+                Some(_) => self.links[id] += 1,
+            }
+        }
+
+        for id in subfolders {
+            self.links[folder] += 1;
+            self.parents[id] = folder;
+            self.visit(nodes, id, depth + 1)?;
+        }
+        Ok(())
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Tree {
     pub nodes: Vec<Node>,
+    /// Folders whose entries or extended attributes differ from the disk. Other nodes are replaced instead.
+    pub changed_folders: BTreeSet<Id>,
+    /// Nodes whose mode, owner or time differs from the disk.
+    pub changed_inodes: BTreeSet<Id>,
+    /// The folder at which paths begin.
+    root: Id,
     layer: usize,
     names: usize,
 }
 
 impl Tree {
     pub fn new() -> Self {
-        let nodes = vec![Node::new(NodeKind::folder(), 0o755)];
         Self {
-            nodes,
+            nodes: [0o755, 0o700]
+                .map(|mode| Node::new(NodeKind::folder(), mode))
+                .into(),
+            changed_folders: BTreeSet::new(),
+            changed_inodes: BTreeSet::new(),
+            root: ROOT,
             layer: 0,
             names: 0,
         }
     }
 
-    pub fn begin_layer(&mut self) {
+    /// Starts a layer whose paths begin at `root`.
+    pub fn begin_layer(&mut self, root: Id) {
+        self.root = root;
         self.layer += 1;
+    }
+
+    /// Sets a node as an outline describes it. `id` is at most the next one.
+    pub fn restore(&mut self, id: Id, node: Node) -> io::Result<()> {
+        self.names += node.kind.entries();
+        match self.nodes.get_mut(id) {
+            Some(old) if old.kind.file_type() != node.kind.file_type() => {
+                return Err(invalid("a file has changed its type"));
+            }
+            Some(old) => self.names -= mem::replace(old, node).kind.entries(),
+            None => self.nodes.push(node),
+        }
+        if self.names.max(id) > MAX_NAMES {
+            return Err(invalid("the layers have more than five million files"));
+        }
+        Ok(())
+    }
+
+    pub fn census(&self) -> io::Result<Census> {
+        let mut census = Census {
+            order: Vec::new(),
+            links: vec![0; self.nodes.len()],
+            parents: vec![ROOT; self.nodes.len()],
+        };
+        census.visit(&self.nodes, ROOT, 0)?;
+        if census.links[STASH] == 0 {
+            census.visit(&self.nodes, STASH, 0)?;
+        }
+        Ok(census)
+    }
+
+    /// Moves the files of the stash to the root, like a last layer. The empty stash becomes `/lost+found`.
+    pub fn merge_stash(&mut self) -> io::Result<()> {
+        self.begin_layer(ROOT);
+        self.move_entries(STASH, "/".as_ref())?;
+        self.changed_folders.insert(STASH);
+        self.name(ROOT, "lost+found".as_ref(), STASH)
+    }
+
+    fn move_entries(&mut self, source: Id, path: &Path) -> io::Result<()> {
+        let target = self.folder(path).map_err(|error| about(path, &error))?;
+        for (name, child) in mem::take(self.children(source)?) {
+            let is_folder = self.nodes[child.id].kind.is_folder();
+            if is_folder && self.children(target)?.contains_key(&name) {
+                self.move_entries(child.id, &path.join(name))?;
+            } else {
+                self.name(target, &name, child.id)?;
+                // Its entry `..` changes.
+                self.changed_folders.extend(is_folder.then_some(child.id));
+            }
+        }
+        Ok(())
     }
 
     /// Returns the folder at `path`. Follows links, and creates missing folders.
@@ -114,7 +259,7 @@ impl Tree {
                 b".." => trail.truncate(trail.len().saturating_sub(1)),
                 b"/" => trail.clear(),
                 _ => {
-                    let id = self.enter(trail.last().copied().unwrap_or(ROOT), &name)?;
+                    let id = self.enter(trail.last().copied().unwrap_or(self.root), &name)?;
                     if let NodeKind::Link(target) = &self.nodes[id].kind {
                         rest.extend(target.iter().rev().map(OsStr::to_owned));
                         links += 1;
@@ -127,7 +272,7 @@ impl Tree {
                 return Err(invalid("the path has too many links or folders"));
             }
         }
-        let id = trail.last().copied().unwrap_or(ROOT);
+        let id = trail.last().copied().unwrap_or(self.root);
         self.children(id).map(|_| id)
     }
 
@@ -141,13 +286,39 @@ impl Tree {
     pub fn put(&mut self, path: &Path, mut node: Node) -> io::Result<()> {
         let (folder, name) = self.place(path)?;
         if let Some(old) = self.children(folder)?.get(name).copied()
-            && let (NodeKind::Folder(old), NodeKind::Folder(new)) =
-                (&mut self.nodes[old.id].kind, &mut node.kind)
+            && self.nodes[old.id].kind.is_folder()
+            && node.kind.is_folder()
         {
-            new.append(old);
+            if node.attributes != self.nodes[old.id].attributes {
+                self.changed_folders.insert(old.id);
+            } else if !node.has_inode_of(&self.nodes[old.id]) {
+                self.changed_inodes.insert(old.id);
+            }
+            node.kind = NodeKind::Folder(mem::take(self.children(old.id)?));
+            self.nodes[old.id] = node;
+            return self.enter(folder, name).map(drop);
         }
         self.nodes.push(node);
         self.name(folder, name, self.nodes.len() - 1)
+    }
+
+    /// Lets every user change a folder and all below it. Creates it if it is missing.
+    pub fn open_to_all(&mut self, path: &Path) -> io::Result<()> {
+        let mut pending = vec![self.folder(path)?];
+        while let Some(id) = pending.pop() {
+            let node = &mut self.nodes[id];
+            match &node.kind {
+                NodeKind::Link(_) => continue,
+                NodeKind::Folder(children) => {
+                    pending.extend(children.values().map(|child| child.id))
+                }
+                _ => {}
+            }
+            if mem::replace(&mut node.mode, 0o777) != 0o777 {
+                self.changed_inodes.insert(id);
+            }
+        }
+        Ok(())
     }
 
     /// Makes `path` another name of `target`.
@@ -170,6 +341,7 @@ impl Tree {
             match self.children(folder)?.get(&name).copied() {
                 Some(child) if child.layer < self.layer => {
                     self.children(folder)?.remove(&name);
+                    self.changed_folders.insert(folder);
                 }
                 Some(child) if self.nodes[child.id].kind.is_folder() => {
                     self.hide(child.id, None)?
@@ -204,19 +376,30 @@ impl Tree {
         if self.names > MAX_NAMES {
             return Err(invalid("the layers have more than five million files"));
         }
-        if name.len() > MAX_NAME {
-            return Err(invalid("a name is longer than 255 bytes"));
-        }
+        check_name(name)?;
+
+        self.changed_folders.insert(folder);
         let layer = self.layer;
         self.children(folder)?
             .insert(name.to_owned(), Child { id, layer });
         Ok(())
     }
 
-    fn children(&mut self, folder: Id) -> io::Result<&mut BTreeMap<OsString, Child>> {
+    fn children(&mut self, folder: Id) -> io::Result<&mut Children> {
         match &mut self.nodes[folder].kind {
             NodeKind::Folder(children) => Ok(children),
             _ => Err(io::ErrorKind::NotADirectory.into()),
         }
     }
+}
+
+pub(super) fn check_name(name: &OsStr) -> io::Result<()> {
+    let name = name.as_encoded_bytes();
+    if name.len() > MAX_NAME {
+        return Err(invalid("a name is longer than 255 bytes"));
+    }
+    if matches!(name, b"" | b"." | b"..") || name.contains(&0) || name.contains(&b'/') {
+        return Err(invalid("Linux does not allow this name"));
+    }
+    Ok(())
 }
