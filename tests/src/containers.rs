@@ -28,7 +28,6 @@ printf 'root:x:0:0::/root:/bin/sh\nweb:x:70:71::/srv:/bin/sh\n' >1/etc/passwd &&
 cp /bin/bash 1/usr/bin/ && cp --parents $(ldd /bin/bash | grep -o '/[^ ]*') 1/
 touch 1/gone 2/.wh.gone
 tar -cf 1.tar -C 1 . && tar -cf 2.tar --owner 70 --group 71 -C 2 .
-sha256sum 1.tar 2.tar | sed 's/^/sha256:/; s/ .*//'
 "#;
 
 /// Runs a script in `folder`, and returns its output.
@@ -48,16 +47,51 @@ pub fn script(folder: &Path, text: &str) -> anyhow::Result<String> {
 
 /// Writes a small image to `folder/file`, as `docker save` does.
 pub fn save(folder: &Path, file: &str, architecture: &str, config: &Value) -> anyhow::Result<()> {
-    let digests = script(folder, LAYERS)?;
+    script(folder, LAYERS)?;
+    pack(folder, file, architecture, config, &[])
+}
+
+/// Writes the image `NAME.tar`: the layers of the last [`save`], and on top of them those of [`layer`].
+pub fn save_on_top(folder: &Path, name: &str, layers: &[&str]) -> anyhow::Result<()> {
+    pack(folder, &format!("{name}.tar"), "amd64", &json!({}), layers)
+}
+
+/// Makes a layer of the files that `commands` create in an empty folder.
+pub fn layer(folder: &Path, name: &str, commands: &str) -> anyhow::Result<()> {
+    script(
+        folder,
+        &format!("mkdir -p parts/{name}; cd parts/{name}; {commands}; tar -cf ../{name}.tar ."),
+    )
+    .map(drop)
+}
+
+fn pack(
+    folder: &Path,
+    file: &str,
+    architecture: &str,
+    config: &Value,
+    upper: &[&str],
+) -> anyhow::Result<()> {
+    let layers: Vec<_> = ["1", "2"]
+        .iter()
+        .chain(upper)
+        .map(|name| format!("{name}.tar"))
+        .collect();
+    let names = layers.join(" ");
+    let digests = script(
+        folder,
+        &format!("cd parts; sha256sum {names} | sed 's/^/sha256:/; s/ .*//'"),
+    )?;
     let rootfs = json!({"type": "layers", "diff_ids": digests.lines().collect::<Vec<_>>()});
     let config =
         json!({"os": "linux", "architecture": architecture, "config": config, "rootfs": rootfs});
-    let manifest = json!([{"Config": "image.json", "RepoTags": ["small:latest"], "Layers": ["1.tar", "2.tar"]}]);
+    let manifest =
+        json!([{"Config": "image.json", "RepoTags": ["small:latest"], "Layers": layers}]);
     fs::write(folder.join("parts/image.json"), config.to_string())?;
     fs::write(folder.join("parts/manifest.json"), manifest.to_string())?;
     script(
         folder,
-        &format!("tar -cf {file} -C parts manifest.json image.json 1.tar 2.tar"),
+        &format!("tar -cf {file} -C parts manifest.json image.json {names}"),
     )
     .map(drop)
 }

@@ -1,12 +1,8 @@
 //! The images from which builds boot. They are named after a hash of their inputs.
 
-use std::{
-    fs,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use client::failure::Failure;
-use container::digest;
 use guest::container::Config;
 use proto::v1::{Image, ImportImageHeader, Reason};
 use serde_json::{Value, json};
@@ -14,9 +10,8 @@ use ulid::Ulid;
 
 use crate::{
     cluster::{Cluster, MARK, PREFIX, cache_name},
-    import::Container,
+    import::{Container, Stack, sha256},
     tiny::Tiny,
-    work::{about, refused},
 };
 
 /// A younger base image is not deleted, because another build may be about to boot it.
@@ -29,12 +24,38 @@ pub async fn import(
     tiny: &Tiny,
     free_bytes: u64,
 ) -> Result<String, Failure> {
-    // The initrd contains the kernel's modules, so it changes with the kernel.
-    let initrd =
-        fs::read(&tiny.initrd).map_err(|error| about(tiny.initrd.display(), &refused(error)))?;
+    import_stack(
+        cluster,
+        container,
+        &Stack::of(&container.image),
+        tiny,
+        free_bytes,
+    )
+    .await
+}
+
+/// Like [`import`], for the layers of `stack`. Container images that have these layers in common get the same result.
+pub async fn import_stack(
+    cluster: Cluster<'_>,
+    container: &Container,
+    stack: &Stack,
+    tiny: &Tiny,
+    free_bytes: u64,
+) -> Result<String, Failure> {
+    let digests = container.image.digests();
+    let mut idle = Config::default();
+    if stack.layers == digests.len() {
+        idle.working_dir
+            .clone_from(&container.image.config.working_dir);
+    }
+
     let inputs = json!([
-        container.image.id,
-        digest::of(&initrd),
+        digests[..stack.layers],
+        stack.extra.as_ref().map(|extra| (&extra.id, extra.after)),
+        stack.open_folders,
+        idle.working_dir,
+        // The initrd contains the kernel's modules, so it changes with the kernel.
+        sha256(&tiny.initrd)?,
         tiny.cmdline,
         free_bytes
     ]);
@@ -46,13 +67,9 @@ pub async fn import(
             request_id: Ulid::new().to_string(),
             ..ImportImageHeader::default()
         };
-        let idle = Config {
-            working_dir: container.image.config.working_dir.clone(),
-            ..Config::default()
-        };
         eprintln!("    importing the image");
         container
-            .import(cluster.reach, tiny, header, &idle, free_bytes)
+            .import_stack(cluster.reach, tiny, header, stack, &idle, free_bytes)
             .await
     })
     .await
@@ -88,7 +105,7 @@ pub fn is_built(image: &Image) -> bool {
 
 /// Deletes the images of `FROM` whose snapshots have expired. The cluster refuses to delete the others.
 pub async fn remove_unused(cluster: Cluster<'_>) -> Result<(), Failure> {
-    for image in cluster.images().await? {
+    for image in cluster.unused_bases().await? {
         let created = image
             .created_at
             .and_then(|time| SystemTime::try_from(time).ok());

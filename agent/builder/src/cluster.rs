@@ -150,7 +150,7 @@ impl<'a> Cluster<'a> {
                 locked => return locked.map(drop),
             }
             if !std::mem::replace(&mut request.wait, true) {
-                eprintln!("    waiting for another build that does the same");
+                eprintln!("    waiting for another build or import that does the same");
             }
         }
     }
@@ -262,24 +262,28 @@ impl<'a> Cluster<'a> {
         .map(drop)
     }
 
-    /// Lists the images of the build's owner.
-    pub async fn images(self) -> Result<Vec<Image>, Failure> {
+    /// Lists the owner's base images on which nothing depends. Older agents list all of its images.
+    pub async fn unused_bases(self) -> Result<Vec<Image>, Failure> {
         let mut images = ask!(
             self.reach,
             images.list_images,
-            v1::ListImagesRequest::default()
+            v1::ListImagesRequest {
+                layers: false,
+                unused_bases: true
+            }
         )?
         .images;
         images.retain(|image| image.owner == self.lease.owner());
         Ok(images)
     }
 
+    /// Finds an image of the build's owner.
     pub async fn image(self, name: &str) -> Result<Option<Image>, Failure> {
-        Ok(self
-            .images()
-            .await?
-            .into_iter()
-            .find(|image| image.name == name))
+        let request = v1::GetImageRequest {
+            image: format!("{}/{name}", self.lease.owner()),
+            layer: false,
+        };
+        optional(ask!(self.reach, images.get_image, request.clone()))
     }
 
     pub async fn commit(self, snapshot: &str, name: &str) -> Result<Image, Failure> {

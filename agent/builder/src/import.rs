@@ -1,23 +1,33 @@
-//! Imports container images: downloads the layers, makes a disk of them, and sends it with our kernel.
+//! Imports container images: makes a disk of the layers, and sends it with our kernel. Layers that the owner's other
+//! images have are neither downloaded nor converted again.
 
-use std::path::Path;
+mod download;
+mod importer;
+mod known;
+mod lock;
+mod stack;
+
+use std::{ops::Range, path::Path};
 
 use client::{
     failure::{Failure, chain},
     reach::Reach,
 };
 use container::{
-    image::{Image, ImageError, Location, Login, Pull},
-    root::Root,
+    image::{Image, Location, Login, Pull},
+    root::{self, TopSettings, Touched},
 };
 use guest::container::Config;
-use proto::v1::{self, ImageFileKind, ImportImageHeader};
+use proto::v1::{self, ImportImageHeader};
 use tokio::runtime::Handle;
 
-use crate::{
-    tiny::Tiny,
-    upload::{self, LocalFile},
-    work::{Work, about, refused},
+use self::{importer::Importer, known::Catalog};
+use crate::{tiny::Tiny, work::Work};
+
+pub(crate) use self::{download::advised, stack::sha256};
+pub use self::{
+    lock::Lock,
+    stack::{Extra, Stack},
 };
 
 /// Free space on the disk of an imported image, in bytes. `vm create --disk` adds more.
@@ -61,6 +71,15 @@ pub(crate) fn warn(what: &str, error: &dyn std::error::Error) {
     eprintln!("warning: {what}: {}", chain(error));
 }
 
+/// An [`Extra`] that the cluster has on some layers of an image.
+pub struct KnownExtra {
+    /// Number of the image's layers below it.
+    pub after: usize,
+    /// Number of the image's layers, below and above it, that the cluster has in one chain with it.
+    pub covered: usize,
+    pub paths: Vec<Touched>,
+}
+
 /// A container image that can be imported.
 pub struct Container {
     pub image: Image,
@@ -102,38 +121,24 @@ impl Container {
         &self,
         reach: &Reach,
         tiny: &Tiny,
-        mut header: ImportImageHeader,
+        header: ImportImageHeader,
         config: &Config,
         free: u64,
     ) -> Result<v1::Image, Failure> {
-        let Self { image, work } = self;
-        let kernel = LocalFile::check(ImageFileKind::Kernel, &tiny.kernel).await?;
-        let initrd = LocalFile::check(ImageFileKind::Initrd, &tiny.initrd).await?;
+        self.import_stack(reach, tiny, header, &Stack::of(&self.image), config, free)
+            .await
+    }
 
-        let layers = work.shown(
-            "downloading",
-            image.download_bytes(),
-            image.layers(work.scratch()),
-        );
-        let layers = layers.await.map_err(advised)?;
-
-        let mut root = work
-            .run("unpacking", move |scratch| Root::unpack(&layers, scratch))
-            .await?;
-        if let Some(modules) = &tiny.modules {
-            root.add(modules, work.scratch())
-                .map_err(|error| about(modules.display(), &refused(error)))?;
-        }
-        root.make_bootable(config, work.scratch())
-            .map_err(refused)?;
-
-        let disk = work
-            .run("writing the disk", move |scratch| {
-                root.write_disk(free, scratch)
-            })
-            .await?;
-        let disk = LocalFile::check(ImageFileKind::Disk, &disk).await?;
-
+    /// Like [`Self::import`], with other layers than exactly those of the image.
+    pub(crate) async fn import_stack(
+        &self,
+        reach: &Reach,
+        tiny: &Tiny,
+        mut header: ImportImageHeader,
+        stack: &Stack,
+        config: &Config,
+        free: u64,
+    ) -> Result<v1::Image, Failure> {
         header.cmdline = [
             &tiny.cmdline,
             tiny.container_word.unwrap_or_default(),
@@ -145,12 +150,107 @@ impl Container {
         if header.ready_line.is_empty() {
             header.ready_line.clone_from(&tiny.ready_line);
         }
-        upload::send(reach, &header, &[kernel, initrd, disk]).await
-    }
-}
 
-pub(crate) fn advised(error: ImageError) -> Failure {
-    Failure::refused(chain(&error), error.advice())
+        let importer = Importer {
+            reach,
+            image: &self.image,
+            tiny,
+            header,
+            levels: stack::levels(&self.image, stack, tiny)?,
+            top: TopSettings {
+                config: config.clone(),
+                free_bytes: free,
+                open_folders: stack.open_folders.clone(),
+            },
+            boot_files: [sha256(&tiny.kernel)?, sha256(&tiny.initrd)?],
+        };
+        Box::pin(importer.run()).await
+    }
+
+    /// Returns how many of the lowest layers the owner has. `None` if the cluster knows no disk layers.
+    pub async fn known_layers(&self, reach: &Reach, tiny: &Tiny) -> Result<Option<usize>, Failure> {
+        self.known_of(&Stack::of(&self.image), reach, tiny).await
+    }
+
+    async fn known_of(
+        &self,
+        stack: &Stack,
+        reach: &Reach,
+        tiny: &Tiny,
+    ) -> Result<Option<usize>, Failure> {
+        let levels = stack::levels(&self.image, stack, tiny)?;
+        let known = Catalog::own(reach).find(&levels, &[]).await?;
+        Ok(known.map(|known| known.layers(&levels)))
+    }
+
+    /// Returns the number of the last known layer that may change the system, or 0: see [`root::system`].
+    pub async fn known_system_layers(&self, reach: &Reach, tiny: &Tiny) -> Result<usize, Failure> {
+        let catalog = Catalog::own(reach);
+        let levels = stack::levels(&self.image, &Stack::of(&self.image), tiny)?;
+        let known = catalog.find(&levels, &[]).await?.unwrap_or_default();
+        let Some(top) = known.chain.last() else {
+            return Ok(0);
+        };
+
+        let layers = known.layers(&levels);
+        Ok(catalog
+            .header(top)
+            .await?
+            .map_or(layers, |header| header.system_layers.min(layers)))
+    }
+
+    /// Finds the highest place in the image at which the owner has the extra layer `id`. Downloads no layer.
+    pub async fn find_extra(
+        &self,
+        reach: &Reach,
+        tiny: &Tiny,
+        id: &str,
+    ) -> Result<Option<KnownExtra>, Failure> {
+        let catalog = Catalog::own(reach);
+        let mut stack = Stack::of(&self.image);
+        let levels = stack::levels(&self.image, &stack, tiny)?;
+        let places = levels.len() - stack.layers..=levels.len();
+        let keys: Vec<_> = places
+            .map(|place| stack::extra_key(&levels[..place], id))
+            .collect();
+
+        let found = catalog.find_keys(&keys, &[]).await?;
+        let file = found
+            .and_then(|mut found| found.disk_layers.pop())
+            .unwrap_or_default();
+        let Some(after) = keys.iter().position(|key| *key == file.key) else {
+            return Ok(None);
+        };
+
+        stack.extra = Some(Extra {
+            id: id.to_owned(),
+            after,
+            archive: None,
+        });
+        let covered = self
+            .known_of(&stack, reach, tiny)
+            .await?
+            .unwrap_or(0)
+            .max(after);
+        Ok(catalog.header(&file).await?.map(|header| KnownExtra {
+            after,
+            covered,
+            paths: header.extra_paths,
+        }))
+    }
+
+    /// Lists the entries of each of these layers. A later import does not download them again.
+    pub async fn touched(&self, layers: Range<usize>) -> Result<Vec<Vec<Touched>>, Failure> {
+        let mut all = Vec::new();
+        for layer in download::layers(&self.image, layers, &self.work).await? {
+            let listing = self.work.run("reading the layers", move |scratch| {
+                root::touched(&layer.blob, scratch)
+                    .map_err(|error| root::DiskError::Layer(layer.number, error))
+            });
+            all.push(listing.await?);
+        }
+        Ok(all)
+    }
 }
 
 /// Tells the user the ports of `EXPOSE`.

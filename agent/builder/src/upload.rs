@@ -147,7 +147,10 @@ impl Parts {
             return Ok(None);
         };
         self.current = Some(UploadSource::open(&file).await?);
-        Ok(Some(Part::BeginFile(file.kind().into())))
+        Ok(Some(match file.layer_key {
+            Some(key) => Part::BeginDiskLayer(key),
+            None => Part::BeginFile(file.kind().into()),
+        }))
     }
 }
 

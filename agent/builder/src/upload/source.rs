@@ -50,6 +50,8 @@ pub struct LocalFile {
     kind: ImageFileKind,
     path: PathBuf,
     reading: Reading,
+    /// Set for a file below the top of a disk.
+    pub(super) layer_key: Option<String>,
     /// Size in bytes.
     pub size: u64,
 }
@@ -78,7 +80,16 @@ impl LocalFile {
             kind,
             path: path.to_owned(),
             reading,
+            layer_key: None,
             size,
+        })
+    }
+
+    /// Like [`Self::check`], for a file below the top of a disk.
+    pub(crate) async fn disk_layer(path: &Path, key: &str) -> Result<Self, Failure> {
+        Ok(Self {
+            layer_key: Some(key.to_owned()),
+            ..Self::check(ImageFileKind::Disk, path).await?
         })
     }
 
@@ -397,5 +408,6 @@ pub fn file_kind_word(kind: ImageFileKind) -> &'static str {
         ImageFileKind::Initrd => "initrd",
         ImageFileKind::Disk => "disk",
         ImageFileKind::Layer => "layer",
+        ImageFileKind::Outline => "outline",
     }
 }
