@@ -2,23 +2,23 @@
 //!
 //! Such a base is part of the snapshots of many lineages, and its node may add more at any time. So it belongs to no
 //! lineage, is never trimmed, and is verified as a whole. Its id tells every node so: it has the time of a ULID, a mark
-//! of 48 bits, and the file's [checksum](crate::checksum::Sparse).
+//! of 48 bits, and the file's checksum as a sparse file.
 
 use ulid::Ulid;
 
-use crate::{checksum::Checksum, names::BaseName};
+use crate::names::BaseName;
 
 const MARK: u128 = 0x57a2_7e2b_a5e1;
 
 /// Returns a new id for a base with this checksum.
-pub fn new_id(checksum: Checksum) -> u128 {
+pub fn new_id(checksum: u32) -> u128 {
     let time = Ulid::new().timestamp_ms();
-    Ulid::from_parts(time, MARK << Checksum::BITS | u128::from(checksum)).0
+    Ulid::from_parts(time, MARK << u32::BITS | u128::from(checksum)).0
 }
 
 /// Returns the checksum of a starter's base, or `None` for the id of any other file.
-pub fn checksum(id: u128) -> Option<Checksum> {
-    (Ulid(id).random() >> Checksum::BITS == MARK).then_some(id as Checksum)
+pub fn checksum(id: u128) -> Option<u32> {
+    (Ulid(id).random() >> u32::BITS == MARK).then_some(id as u32)
 }
 
 /// Returns whether this is the name of a starter's base.
@@ -32,7 +32,7 @@ mod tests {
 
     #[test]
     fn only_the_id_of_a_starters_base_has_a_checksum() {
-        for sum in [0, 7, Checksum::MAX] {
+        for sum in [0, 7, u32::MAX] {
             assert_eq!(checksum(new_id(sum)), Some(sum));
             assert!(has_mark(&BaseName(Ulid(new_id(sum)).to_string())));
         }

@@ -164,8 +164,7 @@ fn become_vm(agent: &Arc<Agent>, starter: &Starter, frame: &Frame) -> io::Result
     let hello = Hello::decode(frame.payload.clone())?;
     let identity = hello.identity.as_ref().ok_or(io::ErrorKind::InvalidData)?;
 
-    starter.enter_disk(&hello.entropy)?;
-    agent.me().failed_growth = grow::at_boot();
+    agent.me().failed_growth = starter.enter_disk(&hello.entropy)?;
     take_identity(agent, &hello, identity);
 
     starter.start_entrypoint()

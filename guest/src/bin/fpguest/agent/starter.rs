@@ -4,15 +4,20 @@
 //! No program is executed after that greeting. Under emulation, each VM would have to translate its code.
 
 use std::{
+    ffi::CStr,
     fs::{self, File},
     io::{self, Seek as _, SeekFrom, Write as _},
+    os::unix::fs::FileExt as _,
     path::Path,
     process::{Command, Stdio},
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use fp_guest::starter::{EMPTY_DISK_BYTES, WAITING_LINE};
+use fp_guest::{
+    channel::message::Failed,
+    starter::{EMPTY_DISK_BYTES, WAITING_LINE},
+};
 use rustix::{
     fs::{Mode, OFlags, open},
     mount::{MountFlags, UnmountFlags, mount, mount_move, unmount},
@@ -20,11 +25,13 @@ use rustix::{
     system::{RebootCommand, reboot},
 };
 
-use super::kernel;
+use super::{grow, kernel};
 
 /// The initrd creates this file in a starter. It exists until the disk is mounted.
 const NO_DISK: &str = "/dev/.forkypig/no-disk";
 const DISK: &str = "/dev/vda";
+/// With `discard`, the space of deleted files returns to the host. Prefetched bitmaps would be in every snapshot.
+const MOUNT_OPTIONS: &CStr = c"discard,no_prefetch_block_bitmaps";
 /// Where the disk is mounted before it becomes the root.
 const NEW_ROOT: &str = "/disk";
 /// Where the container's `/proc` waits while the one below it moves, relative to the old root.
@@ -64,16 +71,22 @@ impl Starter {
         Ok(starter)
     }
 
-    /// Gives the kernel the VM's own random numbers, and makes the VM's disk the root of all processes.
-    pub fn enter_disk(&self, entropy: &[u8]) -> io::Result<()> {
+    /// Gives the kernel the VM's own random numbers, and makes the VM's disk the root of all processes. Returns the
+    /// failed step if the file system cannot grow to the size of the disk.
+    pub fn enter_disk(&self, entropy: &[u8]) -> io::Result<Option<Failed>> {
         kernel::add_entropy(&self.random, entropy)?;
 
-        // Closing the disk before it is mounted would cost the work of its last user.
-        let _disk = wait_for_disk()?;
-        mount(DISK, NEW_ROOT, "ext4", MountFlags::NOATIME, c"discard")?;
-
+        let disk = File::open(DISK)?;
+        let disk_bytes = wait_for_size(&disk)?;
+        mount(DISK, NEW_ROOT, "ext4", MountFlags::NOATIME, MOUNT_OPTIONS)?;
         self.switch_root()?;
-        fs::remove_file(NO_DISK)
+        fs::remove_file(NO_DISK)?;
+
+        // The general way to find that nothing has to grow takes a tenth of the start.
+        if file_system_bytes(&disk)? == Some(disk_bytes) {
+            return Ok(None);
+        }
+        Ok(grow::at_boot())
     }
 
     fn switch_root(&self) -> io::Result<()> {
@@ -126,15 +139,23 @@ impl Starter {
     }
 }
 
-/// Opens the disk, and waits until the kernel has handled the interrupt that announces its size.
-fn wait_for_disk() -> io::Result<File> {
-    let mut disk = File::open(DISK)?;
+/// Returns the size of the disk, once the kernel has handled the interrupt that announces it.
+fn wait_for_size(mut disk: &File) -> io::Result<u64> {
     let begun = Instant::now();
-    while disk.seek(SeekFrom::End(0))? == EMPTY_DISK_BYTES {
-        if begun.elapsed() > SIZE_TIMEOUT {
-            return Err(io::ErrorKind::TimedOut.into());
+    while begun.elapsed() < SIZE_TIMEOUT {
+        match disk.seek(SeekFrom::End(0))? {
+            EMPTY_DISK_BYTES => sleep(SIZE_PAUSE),
+            bytes => return Ok(bytes),
         }
-        sleep(SIZE_PAUSE);
     }
-    Ok(disk)
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+/// Reads the size of an ext4 file system from `s_blocks_count_lo` and `s_log_block_size` in its superblock.
+fn file_system_bytes(disk: &File) -> io::Result<Option<u64>> {
+    let mut fields = [[0; 4]; 7];
+    disk.read_exact_at(fields.as_flattened_mut(), 1024)?;
+
+    let [_, blocks, .., log_block_kib] = fields.map(u32::from_le_bytes);
+    Ok((u64::from(blocks) << 10).checked_shl(log_block_kib))
 }
