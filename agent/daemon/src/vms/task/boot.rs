@@ -38,7 +38,7 @@ pub(super) enum AgentAnswer {
     Ignored,
     /// The answer ends the boot, even without the ready line.
     Sufficient,
-    /// The agent was just installed. The boot needs both the ready line and the answer.
+    /// The boot needs both the ready line and the answer: the agent was just installed, or prints that line itself.
     Required,
 }
 

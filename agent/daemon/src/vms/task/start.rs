@@ -133,7 +133,7 @@ impl VmTask {
                     failpoint::reached("starter.resumed");
                     return Ok(Booting {
                         machine,
-                        agent: AgentAnswer::Ignored,
+                        agent: AgentAnswer::Required,
                         method: BootMethod::Starter,
                     });
                 }
