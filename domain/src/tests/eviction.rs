@@ -106,6 +106,7 @@ fn requested_copies_and_ready_forks_keep_a_copy() {
         snapshot: "gold".into(),
         vm: None,
         replicas,
+        is_everywhere: false,
         candidates: online([1, 2]),
     };
     let warm = |count| WarmSnapshot {

@@ -1,9 +1,11 @@
 //! The disk space of nodes: `df`, `prune`, eviction above the limit, and a full disk.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, thread};
 
 use harness::{
     cluster::Cluster,
+    containers::{image, save, script},
+    guests::shell,
     small_disk::SmallDisk,
     soundness::continues,
     space::{
@@ -107,7 +109,7 @@ fn above_its_limit_a_node_evicts_the_least_recently_used() -> anyhow::Result<()>
 }
 
 #[test]
-fn an_owner_sees_only_its_own_space() -> anyhow::Result<()> {
+fn an_owner_sees_and_pays_only_its_own_space() -> anyhow::Result<()> {
     let cluster = Cluster::start(1)?;
     let node = cluster.node(1);
     let users = Users::of(&cluster, &[("ann", "operator", "ann")])?;
@@ -135,7 +137,15 @@ fn an_owner_sees_only_its_own_space() -> anyhow::Result<()> {
         sum(&json(&cluster, "df")?["items"], "sharedBytes"),
         sum(&own["items"], "sizeBytes")
     );
-    users.run(node, "ann", &["prune"])?.refused(&["admin"])
+    users.run(node, "ann", &["prune"])?.refused(&["admin"])?;
+
+    cluster.wait_settled()?;
+    let quota = json(
+        &cluster,
+        &format!("quota set {} --image-space 2M", domain::LOCAL_OWNER),
+    )?;
+    assert_eq!(quota["used"]["imageBytes"], MIB);
+    import_filler(&cluster, "more", 2 * MIB)?.refused(&["image space"])
 }
 
 #[test]
@@ -151,4 +161,83 @@ fn an_import_that_fills_the_disk_fails_and_harms_no_other_image() -> anyhow::Res
     import_filler(&cluster, "small", MIB)?.success()?;
     json(&cluster, "vm create web --image minimal --wait")?;
     continues(&cluster, "web")
+}
+
+/// Prunes all nodes again and again while `work` runs. Returns how many objects were evicted.
+fn while_pruning(
+    cluster: &Cluster,
+    work: impl FnOnce() -> anyhow::Result<()> + Send,
+) -> anyhow::Result<usize> {
+    thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        let mut evicted = 0;
+        while !worker.is_finished() {
+            evicted += names(&json(cluster, "prune")?["items"]).len();
+        }
+        worker
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+        Ok(evicted)
+    })
+}
+
+#[test]
+fn forks_and_boots_succeed_while_their_files_are_evicted() -> anyhow::Result<()> {
+    let cluster = with_snapshot()?;
+    let evicted = while_pruning(&cluster, || {
+        for node in ["node2", "node1", "node1", "node2"].repeat(4) {
+            for create in [
+                "fork @gold --name one",
+                "vm create one --image minimal --wait",
+            ] {
+                json(&cluster, &format!("{create} --node {node}"))?;
+                continues(&cluster, "one")?;
+                json(&cluster, "vm rm --force one")?;
+            }
+        }
+        Ok(())
+    })?;
+    assert!(evicted > 0);
+    Ok(())
+}
+
+#[test]
+fn the_cache_of_a_build_goes_after_the_build_and_its_result_stays() -> anyhow::Result<()> {
+    let cluster = Cluster::start(1)?;
+    cluster.wait_settled()?;
+    save(
+        cluster.folder(),
+        "base.tar",
+        "amd64",
+        &serde_json::json!({"Cmd": ["sh"]}),
+    )?;
+    script(
+        cluster.folder(),
+        r"mkdir app; printf 'FROM docker-archive:base.tar\nRUN echo a >/a\nRUN echo b >>/a' >app/Dockerfile",
+    )?;
+    while_pruning(&cluster, || {
+        image(&cluster, "build app --memory 256M")?.success()
+    })?;
+
+    let uploads = cluster.node(1).data.join("builds/archives/ann");
+    fs::create_dir_all(&uploads)?;
+    fs::write(uploads.join("1234"), "files")?;
+    assert!(names(&json(&cluster, "prune")?["items"]).contains(&"upload-1234"));
+    assert!(!uploads.join("1234").exists());
+    json(&cluster, "fork @app --name one")?;
+    assert_eq!(shell(&cluster, 1, "one", "cat /a")?.trim(), "a\nb");
+
+    for words in [
+        "vm rm --force one",
+        "snapshot rm app",
+        "image rm app",
+        "prune",
+    ] {
+        json(&cluster, words)?;
+    }
+    assert_eq!(
+        json(&cluster, "df --verbose")?["objects"],
+        serde_json::json!([])
+    );
+    wait_files(&cluster, 1, &BTreeSet::new())
 }

@@ -92,6 +92,16 @@ impl SpaceService for SpaceApi {
         audit::about(|| subject(&request));
         let state = self.cluster.read(deadline).await?;
 
+        // A node with few images goes first. With the last copy of one of them, it would have to keep the base layers, too.
+        let mut nodes = selected(&state, &request.node)?;
+        nodes.sort_by_cached_key(|node| {
+            state
+                .images
+                .values()
+                .filter(|image| image.nodes.contains(node))
+                .count()
+        });
+
         // One after the other: nodes that chose at the same time would each rely on the other's copy.
         let mut order = PruneNodeRequest {
             unused_for_ms: request.unused_for_ms,
@@ -99,7 +109,7 @@ impl SpaceService for SpaceApi {
             assumed: Vec::new(),
         };
         let mut results = Vec::new();
-        for node in selected(&state, &request.node)? {
+        for node in nodes {
             let pruned = match answer_by(deadline, self.prune_node(node, order.clone())).await {
                 Ok(answer) => {
                     order.assumed.extend(answer.proposal);

@@ -36,10 +36,11 @@ pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -
 
     let mut missing = Vec::new();
     for snapshot in copies.into_iter().rev().take(COPIES_AT_ONCE) {
+        // VMs can use an image that is still arriving, but a copy with it would not survive the loss of its source.
         let image = snapshot
             .spec
             .images()
-            .find(|image| !observed.images.contains(image));
+            .find(|image| !observed.images.contains(image) || observed.fetching.contains(image));
         missing.push(image.map_or(Missing::Snapshot(snapshot.id), Missing::Image));
     }
     missing.extend(

@@ -200,24 +200,21 @@ impl PeerService for Calls {
         without_guests()
     }
 
-    async fn confirm_copies(
-        &self,
-        _: Request<proto::peer::Copies>,
-    ) -> Result<Response<proto::peer::Copies>, Status> {
+    async fn confirm_copies(&self, _: Request<Copies>) -> Result<Response<Copies>, Status> {
         without_guests()
     }
 
     async fn measure_space(
         &self,
-        _: Request<proto::peer::MeasureSpaceRequest>,
+        _: Request<MeasureSpaceRequest>,
     ) -> Result<Response<proto::v1::NodeSpace>, Status> {
         without_guests()
     }
 
     async fn prune_node(
         &self,
-        _: Request<proto::peer::PruneNodeRequest>,
-    ) -> Result<Response<proto::peer::PruneNodeResponse>, Status> {
+        _: Request<PruneNodeRequest>,
+    ) -> Result<Response<PruneNodeResponse>, Status> {
         without_guests()
     }
 
