@@ -91,7 +91,8 @@ def test_simultaneous_builds_download_and_install_once(images, build):
     assert not installed(build(task(4), "task-4", skip_cache=True))
     assert set(images.downloads.values()) == {1}
     for number in 3, 4:
-        assert output(f"task-{number}", "echo $(git) $(</usr/local/env) $(</code/task)") == f"git {number % 2} {number}\n"
+        words = output(f"task-{number}", "echo $(git) $(</usr/local/env) $(</code/task)")
+        assert words == f"git {number % 2} {number}\n"
 
 
 def test_the_result_equals_an_installation_on_the_whole_image(images, build):

@@ -105,7 +105,8 @@ add_user() { # USER[:GROUP]
 # Adds what E2B's clients expect in every template.
 provision() {
     find_missing "$essentials $others"
-    [ -z "$missing" ] || [ "$manager" != none ] || echo "warning: the image has no known package manager, and lacks$missing"
+    [ -z "$missing" ] || [ "$manager" != none ] ||
+        echo "warning: the image has no known package manager, and lacks$missing"
     has bash || { echo "the image needs bash, in which E2B's clients run all commands" >&2 && exit 1; }
     add_user user
     mkdir -p /etc/sudoers.d /etc/profile.d /code
@@ -144,10 +145,26 @@ login_variables() { # NAME...
 
 free_bytes() { echo $(($(stat -f -c '%a * %S' /))); }
 
+# Makes the kernel reuse a few megabytes for the inodes that a command reads. The template stores every touched page.
+with_small_cache() { # COMMAND...
+    local control=/sys/fs/cgroup/cgroup.subtree_control group=/sys/fs/cgroup/forkypig-build before=-
+    ! grep -qs memory $control || before=+
+    # A step may have changed the mounts.
+    if ! { [ -e $control ] && echo +memory >$control && mkdir $group; } 2>/dev/null; then
+        "$@"
+        return
+    fi
+
+    echo 6M >$group/memory.high
+    (echo 0 >$group/cgroup.procs && "$@")
+    rmdir $group
+    echo "${before}memory" >$control
+}
+
 # Lets everybody change all that is in these folders.
 open_folders() { # FOLDER...
     mkdir -p "$@"
-    find -H "$@" -xdev ! -type l ! -perm 777 -exec chmod 777 {} +
+    with_small_cache find -H "$@" -xdev ! -type l ! -perm 777 -exec chmod 777 {} +
 }
 
 # Stores the settings of the template. As at E2B, `user` may then change what root's steps have left in three folders.

@@ -15,7 +15,8 @@ use crate::{
     work::Work,
 };
 
-pub const WARNING: &str = "warning: cannot install all packages of sandboxes, so the template lacks some; the next build tries again";
+pub const WARNING: &str =
+    "warning: the template lacks packages that cannot be installed; the next build tries again";
 
 /// The exit code of an `fpguest` that lacks the command `record`.
 const UNKNOWN_COMMAND: i32 = 2;
