@@ -97,7 +97,10 @@ fn add(
         return Ok(());
     };
     if let Some(hidden) = name.as_bytes().strip_prefix(WHITEOUT) {
-        let folder = tree.folder(parent)?;
+        // When a file replaces a folder, umoci writes whiteouts below the file.
+        let Some(folder) = tree.existing_folder(parent)? else {
+            return Ok(());
+        };
         return tree.hide(
             folder,
             (hidden != OPAQUE).then(|| OsStr::from_bytes(hidden)),

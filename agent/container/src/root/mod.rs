@@ -202,7 +202,7 @@ impl Root {
     /// Adds the files that a container runtime would provide, and `config` for `fpguest`.
     fn make_bootable(&mut self, config: &Config, spool: &mut Spool<'_>) -> io::Result<()> {
         let tree = &mut self.tree;
-        for folder in ["/dev", "/proc", "/sys", "/run", config.folder()] {
+        for folder in ["/dev", "/proc", "/sys", "/run/forkypig", config.folder()] {
             tree.folder(folder.as_ref())
                 .map_err(|error| about(folder.as_ref(), &error))?;
         }

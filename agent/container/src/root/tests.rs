@@ -129,6 +129,8 @@ fn upper_layers_replace_and_delete() {
         "b/c/y=2",
         "b/.wh..wh..opq=",
         "d=2",
+        "d/.wh.x=",
+        "missing/.wh.x=",
         "e=2",
         ".wh.e=",
     ];

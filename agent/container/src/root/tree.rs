@@ -250,6 +250,38 @@ impl Tree {
 
     /// Returns the folder at `path`. Follows links, and creates missing folders.
     pub fn folder(&mut self, path: &Path) -> io::Result<Id> {
+        self.resolve(path, Self::enter)
+    }
+
+    /// Like [`Self::folder`], but creates nothing.
+    pub fn existing_folder(&mut self, path: &Path) -> io::Result<Option<Id>> {
+        match self.resolve(path, Self::child) {
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+                ) =>
+            {
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
+    }
+
+    fn child(&mut self, folder: Id, name: &OsStr) -> io::Result<Id> {
+        Ok(self
+            .children(folder)?
+            .get(name)
+            .ok_or(io::ErrorKind::NotFound)?
+            .id)
+    }
+
+    /// Follows a path to a folder. `step` finds a name in a folder.
+    fn resolve(
+        &mut self,
+        path: &Path,
+        step: fn(&mut Self, Id, &OsStr) -> io::Result<Id>,
+    ) -> io::Result<Id> {
         let mut rest: Vec<_> = path.iter().rev().map(OsStr::to_owned).collect();
         let mut trail = Vec::new();
         let mut links = 0;
@@ -259,7 +291,7 @@ impl Tree {
                 b".." => trail.truncate(trail.len().saturating_sub(1)),
                 b"/" => trail.clear(),
                 _ => {
-                    let id = self.enter(trail.last().copied().unwrap_or(self.root), &name)?;
+                    let id = step(self, trail.last().copied().unwrap_or(self.root), &name)?;
                     if let NodeKind::Link(target) = &self.nodes[id].kind {
                         rest.extend(target.iter().rev().map(OsStr::to_owned));
                         links += 1;
