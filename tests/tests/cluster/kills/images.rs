@@ -4,7 +4,9 @@ use anyhow::Context as _;
 use harness::{
     cluster::{Cluster, TIMEOUT},
     containers::{image, layer, save, save_on_top, script},
-    failpoints, wait_for,
+    failpoints, fpagent,
+    image::Image,
+    wait_for,
 };
 use os::failpoint::KILL;
 use serde_json::json;
@@ -34,12 +36,19 @@ fn a_killed_import_leaves_exactly_the_files_of_other_images() -> anyhow::Result<
         let before = script(&images, "ls -A")?;
 
         cluster.node(1).arm(name, KILL)?;
-        assert_ne!(
-            image(&cluster, &format!("{import} --timeout 10s"))?.code,
-            0,
-            "{name}"
-        );
-        wait_killed(&mut cluster, 1, name)?;
+        let mut client = fpagent::command(None, Some(&cluster.node(1).address()), &["image"])
+            .args(import.split(' '))
+            .current_dir(cluster.folder())
+            .env("FPAGENT_GUEST", Image::Tiny.folder())
+            .env("TMPDIR", cluster.folder())
+            .env("XDG_CACHE_HOME", cluster.folder().join("cache"))
+            .spawn()?;
+        let killed = wait_killed(&mut cluster, 1, name);
+        // The client would complete the import when the agent is back.
+        client.kill()?;
+        client.wait()?;
+        killed?;
+
         cluster.node_mut(1).start()?;
         cluster.node_mut(1).wait_answers()?;
         cluster.wait_online(1)?;
