@@ -41,7 +41,8 @@ fn a_vm_starts_from_a_starter_after_a_kill_at_each_step() -> anyhow::Result<()> 
 
         cluster.node_mut(1).start()?;
         cluster.node_mut(1).wait_answers()?;
-        cluster.wait_vm(1, "v", "running").context(name.clone())?;
+        // An agent reports a VM that it has adopted as running, even before its guest is ready.
+        fp(&cluster, "vm wait v --for ready").context(name.clone())?;
 
         assert!(base_of(&cluster, "v")?.is_some(), "{name}");
         assert_eq!(starters(&cluster)?.len(), 1, "{name}");
