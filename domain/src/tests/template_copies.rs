@@ -5,9 +5,10 @@ use super::*;
 /// Four nodes. Nodes 1 and 3 have the shared layer, and the VM `vm` of the image `task` runs on node 1.
 fn world() -> World {
     let mut world = World::new();
-    world.join("n3");
-    world.join("n4");
     for node in 1..=4 {
+        if node > 2 {
+            world.join(&format!("n{node}"));
+        }
         world.report_capacity(node, large());
     }
     world.state.version = version::THIRD;

@@ -10,7 +10,7 @@ use crate::wait_for;
 
 impl Cluster {
     /// Waits until every agent knows all voters. A node that has joined is online before it votes.
-    pub(super) fn wait_all_voters(&self) -> anyhow::Result<()> {
+    pub fn wait_all_voters(&self) -> anyhow::Result<()> {
         let wanted = match self.agents.len() {
             0..=2 => return Ok(()),
             3 | 4 => 3,

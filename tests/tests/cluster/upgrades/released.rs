@@ -1,5 +1,7 @@
 //! Upgrades a cluster from the program of a released version. `FP_RELEASED` names the directory with these programs.
 
+mod containers;
+
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt as _,
@@ -34,10 +36,10 @@ const REFUSED: [&str; 9] = [
     "refused",
 ];
 
-fn unpack(folder: &Path) -> anyhow::Result<String> {
+fn unpack(release: &str, folder: &Path) -> anyhow::Result<String> {
     let released = env::var("FP_RELEASED").context("set FP_RELEASED, or use deploy/test.sh")?;
     let (packed, program) = (
-        Path::new(&released).join(RELEASE).join("fpagent.zst"),
+        Path::new(&released).join(release).join("fpagent.zst"),
         folder.join("fpagent"),
     );
     let unpacked = Command::new("zstd")
@@ -132,7 +134,7 @@ impl Forker {
 fn a_cluster_is_upgraded_node_by_node_while_it_forks() -> anyhow::Result<()> {
     let (folder, files) = (tempfile::tempdir()?, tempfile::tempdir()?);
     fs::write(files.path().join("file"), "content")?;
-    let mut cluster = Cluster::start_running(3, &unpack(folder.path())?)?;
+    let mut cluster = Cluster::start_running(3, &unpack(RELEASE, folder.path())?)?;
     cluster.import_minimal("fp.pulse")?;
     let create = [
         "vm", "create", "parent", "--image", "minimal", "--node", "node2", "--wait",
