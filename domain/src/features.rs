@@ -36,6 +36,9 @@ pub const SESSIONS: &str = "sessions";
 /// The disk of an image can consist of layers, which images share.
 pub const DISK_LAYERS: &str = "disk-layers";
 
+/// Nodes give up spare copies and the caches of builds. Images have requested copies.
+pub const EVICTION: &str = "eviction";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

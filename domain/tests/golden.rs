@@ -286,6 +286,8 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::gateway::sessions());
     all.extend(samples::gateway::https_ports());
     all.extend(samples::templates::free_disk());
+    all.extend(samples::eviction::proposals());
+    all.extend(samples::templates::everywhere());
     all
 }
 
@@ -294,7 +296,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 5] {
+fn third_states() -> [(String, State); 8] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -307,12 +309,24 @@ fn third_states() -> [(String, State); 5] {
             samples::egress::added_to(full.clone()),
         ),
         (
+            features::DISK_LAYERS.to_owned(),
+            samples::disk_layers::added_to(full.clone()),
+        ),
+        (
+            features::EVICTION.to_owned(),
+            samples::eviction::added_to(full.clone()),
+        ),
+        (
             features::TEMPLATES.to_owned(),
             samples::templates::added_to(full.clone()),
         ),
         (
             features::HISTORY.to_owned(),
             samples::history::added_to(full.clone()),
+        ),
+        (
+            "template-copies".to_owned(),
+            samples::templates::with_two_copies(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

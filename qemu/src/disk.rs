@@ -333,11 +333,11 @@ mod tests {
     #[test]
     fn a_chain_ends_with_the_image() {
         let layers = [LayerName("B".into()), LayerName("A".into())];
-        let nodes: Vec<_> = chain(&layers, Some("abc"))
+        let nodes: Vec<_> = chain(&layers, Some("abc"), &["def".into()])
             .into_iter()
             .map(|node| node.node)
             .collect();
-        assert_eq!(nodes, ["d-B", "d-A", "d-image"]);
-        assert!(chain(&[], Some("abc")).is_empty());
+        assert_eq!(nodes, ["d-B", "d-A", "d-image", "image-0"]);
+        assert!(chain(&[], Some("abc"), &[]).is_empty());
     }
 }

@@ -6,7 +6,7 @@ use super::{life, template};
 use crate::{
     command::{AdvanceBuild, CreateBuild},
     features::DISK_LAYERS,
-    ids::{BuildId, LeaseId, SnapshotId},
+    ids::{BuildId, LeaseId, NodeId, SnapshotId},
     kind::ObjectKind,
     model::{Build, BuildState, Life, Millis, Snapshot, State},
     names,
@@ -23,6 +23,8 @@ pub const BUILD_LEASE: Millis = 30_000;
 const MAX_OPEN: usize = 500;
 /// Number of ended builds that are kept for each owner.
 const KEPT: usize = 500;
+/// Time within which two requests count as simultaneous, milliseconds.
+const SAME_TIME: Millis = 5000;
 /// Default number of nodes that hold a template.
 const COPIES: u32 = 2;
 
@@ -50,14 +52,25 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
     let build = Build {
         id,
         owner: by.owner.clone(),
+        node: node_of_twin(state, by, now, &spec.template).unwrap_or(node),
         spec,
-        node,
         state: BuildState::Waiting,
         created_at: now,
         ended_at: None,
     };
     state.builds.insert(id, Arc::new(build));
     Ok(Response::Build(id))
+}
+
+/// The node of a build of the same template that was requested at the same time, and of which the proposer may not have
+/// known. Both must get the same uploads.
+fn node_of_twin(state: &State, by: &Actor, now: Millis, template: &str) -> Option<NodeId> {
+    if !state.has_feature(DISK_LAYERS) {
+        return None;
+    }
+    let waiting = builds_of(state, by).filter(|build| build.awaits_uploads_for(template));
+    let twin = waiting.max_by_key(|build| build.created_at)?;
+    (now.saturating_sub(twin.created_at) < SAME_TIME).then_some(twin.node)
 }
 
 fn builds_of<'a>(state: &'a State, by: &Actor) -> impl Iterator<Item = &'a Arc<Build>> {

@@ -24,8 +24,8 @@ const MAX_BOOT_TIMEOUT_MS: u64 = 24 * 60 * 60 * 1000;
 impl State {
     /// The nodes that hold some image with this file.
     pub fn holders_of_blob(&self, sha256: &[u8; 32]) -> BTreeSet<NodeId> {
-        let images = self.images.values().filter(|image| image.has_blob(sha256));
-        images.flat_map(|image| &image.nodes).copied().collect()
+        self.images
+            .holders_of(crate::holders::HeldFile::Blob(*sha256))
     }
 }
 
@@ -74,10 +74,12 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         boot_timeout_ms: *boot_timeout_ms,
         guest_agent: *guest_agent,
         nodes: BTreeSet::from([node]),
+        copies: BTreeSet::new(),
         created_at: now,
         firmware: firmware.filter(|_| kernel.is_none()),
         is_layer: *is_layer,
     };
+    state.check_image_space(&image)?;
     state.images.insert(*id, Arc::new(image));
 
     Ok(Response::Image(*id))

@@ -36,6 +36,8 @@ pub struct Image {
     pub guest_agent: GuestAgent,
     /// Nodes that hold the image's files.
     pub nodes: BTreeSet<NodeId>,
+    /// The nodes on which a user has requested a copy. They never evict it.
+    pub copies: BTreeSet<NodeId>,
     /// Import time.
     pub created_at: Millis,
     /// The firmware that starts the disk. Set only for an image without a kernel.
@@ -139,7 +141,7 @@ pub struct LayerOrigin {
 layouts! {
     struct Image {
         id, name, ownership, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, nodes, created_at;
-        1: firmware in base, 2: is_layer in base,
+        1: firmware in base, 2: is_layer in base, 3: copies in "eviction",
     }
     enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
     enum Firmware { 0: Bios, 1: Uefi }

@@ -92,6 +92,10 @@ impl Build {
         LeaseId(self.id.0)
     }
 
+    pub fn awaits_uploads_for(&self, template: &str) -> bool {
+        self.state == BuildState::Waiting && self.spec.template == template
+    }
+
     pub fn has_ended(&self) -> bool {
         self.ended_at.is_some()
     }

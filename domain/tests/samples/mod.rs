@@ -2,7 +2,9 @@
 
 pub mod attachments;
 mod commands;
+pub mod disk_layers;
 pub mod egress;
+pub mod eviction;
 pub mod gateway;
 pub mod history;
 pub mod memory_layers;

@@ -107,6 +107,7 @@ pub fn state() -> State {
     };
     state.replacement = Some(Arc::new(replacement));
     let image = Image {
+        copies: Default::default(),
         id: ImageId(0x31),
         name: "tiny".into(),
         ownership: shared("ann"),
@@ -200,7 +201,14 @@ fn events() -> Events {
         };
         (900 + number as u64, Arc::new(event))
     };
-    EventKind::ALL.iter().enumerate().map(event).collect()
+    // The samples are also written in the first formats, which lack the kinds that need a feature.
+    let later = [EventKind::ImageEvicted, EventKind::SnapshotEvicted];
+    EventKind::ALL
+        .iter()
+        .filter(|kind| !later.contains(kind))
+        .enumerate()
+        .map(event)
+        .collect()
 }
 
 fn shared(owner: &str) -> Ownership {

@@ -10,9 +10,12 @@
 mod authority;
 mod captures;
 mod devices;
+mod evictions;
 mod forks;
+mod images;
 mod imports;
 mod node;
+mod starters;
 mod transfers;
 
 use std::env;
@@ -193,7 +196,10 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
         );
         let is_tested = trigger(&name).is_some()
             || devices::STEPS.contains(&name.as_str())
-            || name.starts_with(imports::PREFIX);
+            || name.starts_with(evictions::PREFIX)
+            || name.starts_with(images::PREFIX)
+            || name.starts_with(imports::PREFIX)
+            || name.starts_with(starters::PREFIX);
         assert!(is_tested, "no test reaches {name}");
     }
     Ok(())

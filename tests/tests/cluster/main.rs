@@ -13,4 +13,5 @@ mod partitions;
 mod placing;
 mod random_kills;
 mod recovery;
+mod space;
 mod upgrades;

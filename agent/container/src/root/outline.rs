@@ -1,6 +1,6 @@
 //! The outline of a disk layer: the nodes that it changed and their places on the disk, without the files' content.
 //!
-//! An outline is one zstd frame of LEB128 numbers and counted byte strings: the format's version, the [`OutlineHeader`],
+//! An outline is one zstd frame of LEB128 numbers and counted byte strings: the version, the [`OutlineHeader`],
 //! and then a record for each node. Nodes are named by their rank. Any client of the owner may have written an outline,
 //! so it is not trusted.
 

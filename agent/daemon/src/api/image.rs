@@ -4,11 +4,11 @@ pub(super) mod commit;
 mod known;
 pub(super) mod upload;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use domain::{
     Actor, DeleteImage, ImageId, ImportImage, ObjectId, RequestKey, Response as Outcome,
-    SetBootTimeout, features::DISK_LAYERS, names, version::SECOND,
+    SetBootTimeout, State, features::DISK_LAYERS, names, version::SECOND,
 };
 use futures::{StreamExt as _, stream::BoxStream};
 use os::failpoint;
@@ -71,7 +71,6 @@ from_node! {
     }
 }
 
-#[tonic::async_trait]
 impl ImageService for ImageApi {
     async fn import_image(
         &self,
@@ -88,7 +87,7 @@ impl ImageService for ImageApi {
         audit::about(|| made(&by, format!("image {}", header.name)));
         names::check_name("name", &header.name).map_err(ApiError::from)?;
 
-        let _files_of_a_failed_import_go = CollectOnDrop(&self.storage);
+        let cleanup = CollectOnDrop(&self.storage);
         let pin = self.storage.pins.pin();
         let state = self.cluster.read(deadline).await?;
         let known = self.known.take(&state, &by.owner, &header, &pin).await?;
@@ -102,6 +101,7 @@ impl ImageService for ImageApi {
         let key = import_key(&header, &files);
         let command = self.import_command(header, files).into();
         let outcome = self.cluster.change(&by, key, command, deadline).await?;
+        std::mem::forget(cleanup);
         Ok(Response::new(self.changed_image(&by, outcome)?))
     }
 
@@ -160,9 +160,13 @@ impl ImageService for ImageApi {
     ) -> Result<Response<ListImagesResponse>, Status> {
         let (by, deadline) = asked(&request)?;
         let state = self.cluster.read(deadline).await?;
-        let mut images: Vec<_> = state
-            .images
-            .values()
+        let listed = if request.get_ref().unused_bases {
+            unused_bases(&state)
+        } else {
+            state.images.values().collect()
+        };
+        let mut images: Vec<_> = listed
+            .into_iter()
             .filter(|image| image.ownership.is_seen_by(&by))
             .filter(|image| image.is_layer == request.get_ref().layers)
             .map(|image| convert::image(&state, &by, image))
@@ -248,7 +252,7 @@ impl ImageService for ImageApi {
     }
 }
 
-/// Asks for a collection of unused files, however a call ends.
+/// Asks for a collection of unused files when an import fails or is abandoned.
 struct CollectOnDrop<'a>(&'a Storage);
 
 impl Drop for CollectOnDrop<'_> {
@@ -339,6 +343,17 @@ impl ImageApi {
         let image = names::image(&state, by, &id.to_string())?;
         Ok(convert::image(&state, by, image))
     }
+}
+
+/// The images that builds have imported for themselves, and on which nothing depends.
+fn unused_bases(state: &State) -> Vec<&Arc<domain::Image>> {
+    let mut used: BTreeSet<_> = state.vms.values().map(|vm| vm.spec.image).collect();
+    used.extend(state.snapshots.values().map(|snapshot| snapshot.spec.image));
+
+    let images = state.images.values();
+    images
+        .filter(|image| image.name.starts_with(proto::BUILD_PREFIX) && !used.contains(&image.id))
+        .collect()
 }
 
 /// Returns the request key of an import: a hash of the header and of all files. A repeated import has the same key.

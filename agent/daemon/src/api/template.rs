@@ -12,7 +12,6 @@ use proto::v1::{
     StartBuildRequest, TagTemplateRequest, UploadArchiveRequest, UploadArchiveResponse,
     template_service_server::TemplateService,
 };
-use sha2::{Digest as _, Sha256};
 use tonic::{Request, Response, Status, Streaming};
 use ulid::Ulid;
 
@@ -23,6 +22,7 @@ use super::{
     snapshot::SnapshotApi,
 };
 use crate::{
+    builds::placement,
     convert,
     errors::{ApiError, invalid},
     host::Host,
@@ -173,16 +173,9 @@ impl TemplateService for TemplateApi {
 }
 
 impl TemplateApi {
-    /// Chooses by rendezvous hashing, so that all builds of a template find its uploads on the same node.
     fn node_for(&self, owner: &str, template: &str) -> NodeId {
-        let state = self.cluster.state();
-        let online = self
-            .cluster
-            .candidates(self.host.room())
-            .into_iter()
-            .map(|candidate| candidate.node);
-        let open = online.filter(|node| state.nodes.get(node).is_some_and(|node| node.schedulable));
-        open.max_by_key(|node| Sha256::digest(format!("{owner}/{template}/{node}")))
+        let online = self.cluster.candidates(self.host.room());
+        placement::choose(&self.cluster.state(), online, owner, template)
             .unwrap_or(self.cluster.here())
     }
 

@@ -2,6 +2,7 @@
 //! file keeps the build's lease, and reports the result.
 
 pub mod log;
+pub mod placement;
 mod slots;
 pub mod store;
 mod worker;

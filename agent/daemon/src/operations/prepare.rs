@@ -235,10 +235,15 @@ impl Prepared {
         reserved
     }
 
-    /// Takes a reserved fork, and gives it the id `child`. `None` if they are used up, or `child` already exists here.
+    /// Takes a reserved fork, and gives it the id `child`. `None` if they are used up, the next one has a damaged disk, or
+    /// `child` already exists here.
     pub fn take_ready(&mut self, services: &Services, child: VmId) -> Option<VmHandle> {
         let (snapshot, ready) = self.ready.as_mut()?;
         let fork = ready.pop()?;
+        if services.storage.damaged.is_open_in(fork.handle.pid()) {
+            services.pool.discard(fork);
+            return None;
+        }
         if services.vms.rename(fork.id, child) {
             failpoint::reached("pool.taken");
             return Some(fork.handle);

@@ -107,9 +107,24 @@ impl Incoming {
         Ok(())
     }
 
-    /// Appends `bytes`.
+    /// Appends `bytes`. Pages of zeros need no space on the disk.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all(bytes)?;
+        let is_zero: Vec<bool> = bytes.chunks(PAGE).map(|page| page == [0; PAGE]).collect();
+        let mut rest = bytes;
+        for run in is_zero.chunk_by(|one, next| one == next) {
+            let (content, later) = rest.split_at(rest.len().min(run.len() * PAGE));
+            if run[0] {
+                self.file.seek_relative(content.len() as i64)?;
+            } else {
+                self.file.write_all(content)?;
+            }
+            rest = later;
+        }
+
+        if is_zero.last() == Some(&true) {
+            let end = self.file.stream_position()?;
+            self.file.set_len(end)?;
+        }
         self.hash.add(bytes);
         Ok(())
     }
@@ -126,23 +141,14 @@ impl Incoming {
         Ok(())
     }
 
-    /// Appends all of another file. Pages of zeros need no space on the disk.
+    /// Appends all of another file.
     pub fn copy_from(&mut self, source: &File) -> io::Result<()> {
         let mut buffer = Vec::new();
         while source.take(1 << 20).read_to_end(&mut buffer)? > 0 {
-            for page in buffer.chunks(PAGE) {
-                if page == [0; PAGE] {
-                    self.file.seek_relative(PAGE as i64)?;
-                } else {
-                    self.file.write_all(page)?;
-                }
-            }
-            self.hash.add(&buffer);
+            self.write(&buffer)?;
             buffer.clear();
         }
-
-        let end = self.file.stream_position()?;
-        self.file.set_len(end)
+        Ok(())
     }
 
     /// States that another program writes the file, too.
@@ -242,10 +248,15 @@ pub fn remove_parts(layout: &Layout) -> io::Result<()> {
     ];
     for folder in folders {
         for entry in fs::read_dir(folder)? {
-            let path = entry?.path();
+            let entry = entry?;
+            let path = entry.path();
             let is_part = path
                 .extension()
                 .is_some_and(|extension| extension == "part");
+            if !is_part && !entry.file_type()?.is_symlink() {
+                continue;
+            }
+
             let whole = if is_part {
                 path.with_extension("")
             } else {

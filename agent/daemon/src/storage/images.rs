@@ -18,7 +18,7 @@ impl Storage {
     }
 
     /// True if a file of an image is complete here, and needs no check.
-    fn is_ready(&self, image: &Image, blob: &Blob) -> bool {
+    pub fn is_ready(&self, image: &Image, blob: &Blob) -> bool {
         let path = self.layout.image(&hex(&blob.sha256));
         if image.is_layered() {
             seal::is_sealed(&path)
@@ -115,11 +115,11 @@ impl Storage {
         let Ok(image) = self.image(id) else {
             return;
         };
+        let pin = self.pin_blobs(image.blobs());
         if !self.fetching.lock().insert(id) {
             return;
         }
 
-        let pin = self.pin_blobs(image.blobs());
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
             let fetched = storage.cancel.run_until_cancelled(storage.fetch_on_demand(&image)).await;
@@ -130,8 +130,8 @@ impl Storage {
 
             drop(pin);
             storage.fetching.lock().remove(&id);
-            storage.left_over.notify_one();
-            storage.wake.notify_one();
+            if storage.image(id).is_err() { storage.left_over.notify_one(); }
+storage.wake.notify_one();
         });
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod archive;
 pub mod blobs;
+mod damaged;
 pub mod errors;
 pub mod files;
 mod hash;
@@ -30,6 +31,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    damaged::DamagedFiles,
     lineages::FileUsers,
     pins::{BlobPin, Pins},
     snapshots::Store,
@@ -57,6 +59,7 @@ pub struct Storage {
     fetching: Mutex<BTreeSet<ImageId>>,
     /// Files of images that imports, exports and downloads need.
     pub pins: Pins,
+    pub damaged: DamagedFiles,
     /// True while unused files are being collected.
     collecting: AtomicBool,
     /// Notified when there may be files that nothing refers to.
@@ -88,6 +91,7 @@ impl Storage {
             saving_base: tokio::sync::Mutex::default(),
             fetching: Mutex::default(),
             pins: Pins::default(),
+            damaged: DamagedFiles::default(),
             collecting: AtomicBool::new(false),
             left_over: Notify::new(),
             wake,

@@ -4,7 +4,7 @@
 //! inode numbers are given out in order, and only once: a changed folder moves to new slots. So a new slot always reads
 //! as zeros, and equal input gives equal bytes on every machine.
 //!
-//! e2fsprogs cannot replace this. Its programs and its library need the lower layers as a disk, do not tell which blocks
+//! e2fsprogs cannot replace this. Its programs and library need the lower layers as a disk, do not tell which blocks
 //! they changed, and write bytes that depend on their version. The tests check all results with its `e2fsck`.
 
 mod attributes;

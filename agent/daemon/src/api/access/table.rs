@@ -198,6 +198,10 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
         ],
     ),
     (
+        "forkypig.v1.SpaceService",
+        &[("GetSpace", VIEWER), ("Prune", ADMIN)],
+    ),
+    (
         "forkypig.v1.HistoryService",
         &[("GetHistory", VIEWER), ("Diff", OPERATOR)],
     ),
@@ -208,6 +212,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("ImportSnapshot", OPERATOR),
             ("PushSnapshot", OPERATOR),
             ("PullSnapshot", OPERATOR),
+            ("PullImage", OPERATOR),
         ],
     ),
     (
@@ -245,6 +250,9 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("ReceiveVm", NODE),
             ("FetchAuthority", NODE),
             ("FetchImage", NODE),
+            ("ConfirmCopies", NODE),
+            ("MeasureSpace", NODE),
+            ("PruneNode", NODE),
             ("DescribeFile", NODE),
             ("ReadFile", NODE),
             ("ReadConsole", NODE),

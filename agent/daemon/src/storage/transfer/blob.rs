@@ -114,6 +114,7 @@ impl Storage {
             problem,
             "a file of an image is damaged"
         );
+        self.damaged.note(&file.path(&self.layout));
         true
     }
 

@@ -74,7 +74,15 @@ impl Storage {
     async fn resume_one(self: &Arc<Self>, name: &str) {
         let state = self.cluster.state();
         let file = FileName::of_shown(name);
-        let snapshot = state.snapshots.values().find(|snapshot| {
+        // The base of a starter is also in snapshots that nobody here needs.
+        let sources = state
+            .vms
+            .of(self.cluster.here())
+            .filter_map(|vm| match vm.source {
+                domain::VmSource::Snapshot(id) => state.snapshots.get(&id),
+                domain::VmSource::Image => None,
+            });
+        let snapshot = sources.chain(state.snapshots.values()).find(|snapshot| {
             let content = snapshot.content.as_ref();
             content.is_some_and(|content| {
                 file::of_snapshot(content)

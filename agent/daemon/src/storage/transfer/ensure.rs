@@ -18,7 +18,9 @@ use super::{
     receive::fetch,
     wanted::{Progress, Readers, Wanted},
 };
-use crate::storage::{Storage, errors::StorageError, names::base_name};
+use crate::storage::{
+    Storage, errors::StorageError, names::base_name, snapshots::work::verify_starter_base,
+};
 
 /// How long to wait for the verification of local files after a reboot of the host.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -42,6 +44,10 @@ impl Storage {
             never = shown_meanwhile(wanted, &path) => match never {},
         };
 
+        self.remove_damaged_starter_base(wanted.file)
+            .await
+            .map_err(file_error("verify the base of a starter"))?;
+
         let relative = wanted.file.relative();
         let deadline = Instant::now() + VERIFY_TIMEOUT;
         while self.is_complete(wanted.file, &path) {
@@ -64,6 +70,25 @@ impl Storage {
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;
         Ok(fetch(self, wanted, progress).await?)
+    }
+
+    /// Verifies the base of a starter if necessary, and removes it if it is damaged. A starter or a stopped VM can keep
+    /// such a file without any snapshot, so nothing else may ever do that.
+    async fn remove_damaged_starter_base(&self, file: FileName) -> io::Result<()> {
+        let path = file.path(&self.layout);
+        let is_usable = || self.store.check_file(&file.relative()).is_ok();
+
+        if let FileName::Base(id) = file
+            && file.is_starter_base()
+            && self.is_complete(file, &path)
+            && !is_usable()
+        {
+            verify_starter_base(self, id).await?;
+            if !is_usable() {
+                std::fs::remove_file(path)?;
+            }
+        }
+        Ok(())
     }
 
     /// True if all of `file` is at `path`. A link means that it is incomplete, unless it leads to shared memory.

@@ -8,6 +8,7 @@ use qemu::{
     bases::Bases,
     checksum::{self, Checksum, PageSums, Sparse},
     layout::{self, Layout},
+    starter_base,
 };
 
 use crate::storage::{
@@ -57,6 +58,11 @@ impl FileName {
             held_file::File::Stream(name) => Self::Stream(parse_id(name)?),
             held_file::File::Image(name) => Self::Image(unhex(name)?),
         })
+    }
+
+    /// True for the [base of a starter](starter_base), which belongs to no lineage.
+    pub fn is_starter_base(self) -> bool {
+        matches!(self, Self::Base(id) if starter_base::checksum(id).is_some())
     }
 
     /// The name in a message to another node.
@@ -165,7 +171,9 @@ pub fn of_snapshot(content: &Content) -> Vec<(FileName, Expected)> {
             },
             None => sums.map_or(Expected::Parts, |sums| Expected::Sparse(sums.base)),
         };
-        (FileName::Base(used.file), expected)
+        // Later snapshots will use other pages of a starter's base.
+        let whole = starter_base::checksum(used.file).map(Expected::Sparse);
+        (FileName::Base(used.file), whole.unwrap_or(expected))
     });
     let stream = (
         FileName::Stream(content.stream),

@@ -182,11 +182,17 @@ impl Storage {
         lineage: VmId,
         content: &Content,
     ) -> Result<(SnapshotPin, Reserved), StorageError> {
+        let pin = self.pin_snapshot(id, content).await;
+        Ok((pin, self.reserve_lineage(&self.cluster.state(), lineage)?))
+    }
+
+    /// Keeps what this node has of a snapshot's files, even if it evicts the snapshot.
+    pub async fn pin_snapshot(self: &Arc<Self>, id: SnapshotId, content: &Content) -> SnapshotPin {
         let mut files = FileSet::default();
         files.add_content(content);
         let pin = SnapshotPin::begin(self, id, &files);
         self.until_collected().await;
-        Ok((pin, self.reserve_lineage(&self.cluster.state(), lineage)?))
+        pin
     }
 
     /// If a snapshot was deleted, waits until no operation holds its files. Held files are not given up, and nobody
@@ -221,7 +227,7 @@ impl Storage {
             let wanted = Wanted {
                 file,
                 expected,
-                readers: Readers::Lineage(reserved.group()),
+                readers: Readers::Lineage(reserved.group().filter(|_| !file.is_starter_base())),
                 sources,
                 // The VM cannot start without the stream.
                 urgent: early.is_some() && matches!(file, FileName::Stream(_)),

@@ -55,7 +55,8 @@ impl Usable {
 /// Who may read a file, in addition to the agent.
 #[derive(Debug, Clone, Copy)]
 pub enum Readers {
-    /// QEMU processes of a lineage, by its group id. `None` if the agent does not change users.
+    /// QEMU processes of a lineage, by its group id. `None` if the agent does not change users, and for the base of a
+    /// starter, which processes get only as a descriptor.
     Lineage(Option<u32>),
     /// All QEMU processes.
     All,
