@@ -75,7 +75,7 @@ Architecture: amd64
 Maintainer: The Forky Pig developers <fpagent@localhost>
 Section: admin
 Priority: optional
-Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, e2fsprogs, init-system-helpers, kmod
+Depends: $libraries, qemu-system-x86 (>= 1:8.2), qemu-utils, init-system-helpers, kmod
 Recommends: ovmf, ca-certificates, erofs-utils, pci.ids
 Installed-Size: $(du -sk "$root" | cut -f 1)
 Description: forks running virtual machines as fork(2) forks processes
