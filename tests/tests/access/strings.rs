@@ -213,7 +213,8 @@ fn files(folder: &Path, found: &mut BTreeSet<String>) -> anyhow::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let path = entry.path();
-        if path.ends_with("raft") {
+        // The agent writes these in its own time.
+        if path.ends_with("raft") || entry.file_name().as_encoded_bytes().starts_with(b"used.") {
             continue;
         }
         found.insert(path.display().to_string());
