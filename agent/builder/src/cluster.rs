@@ -9,10 +9,8 @@ use ulid::Ulid;
 
 use crate::machine::{RunningVm, tool};
 
-pub use proto::BUILD_PREFIX as PREFIX;
+pub use domain::{BUILD_MARK as MARK, BUILD_PREFIX as PREFIX};
 
-/// Marks the images of builds on their kernel's command line.
-pub const MARK: &str = "fp.built";
 /// Time limit for one call, which may convert or transfer a whole disk.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for which a replaced snapshot stays, because another build may be about to fork it.

@@ -352,7 +352,7 @@ fn unused_bases(state: &State) -> Vec<&Arc<domain::Image>> {
 
     let images = state.images.values();
     images
-        .filter(|image| image.name.starts_with(proto::BUILD_PREFIX) && !used.contains(&image.id))
+        .filter(|image| image.is_build_cache() && !used.contains(&image.id))
         .collect()
 }
 
