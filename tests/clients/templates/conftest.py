@@ -1,9 +1,11 @@
 """tests/tests/guests/templates.rs starts the cluster, and the registry at FP_REGISTRY."""
 
 import os
+from threading import Thread
 
 import pytest
 from e2b import Template
+from layered import Images
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -16,6 +18,14 @@ def image(tmp_path):
     def begin(name="small", password="sesame"):
         return Template(file_context_path=tmp_path).from_image(f"{os.environ['FP_REGISTRY']}/{name}", "ann", password)
     return begin
+
+
+@pytest.fixture
+def images(tmp_path):
+    with Images(tmp_path) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
 
 
 @pytest.fixture

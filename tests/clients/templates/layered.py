@@ -21,7 +21,9 @@ class Relay(socketserver.BaseRequestHandler):
                 source = select.select(peers, [], [])[0][0]
                 if not (piece := source.recv(1 << 16)):
                     return
-                self.server.downloads.update(re.findall(rb"^GET /v2/\S+/blobs/(\S+)", piece))
+                for digest in re.findall(rb"^GET /v2/\S+/blobs/(\S+)", piece):
+                    self.server.downloads[digest] += 1
+                    self.server.before_download()
                 peers[source].sendall(piece)
 
 
@@ -34,6 +36,7 @@ class Images(socketserver.ThreadingTCPServer):
         super().__init__(("127.0.0.1", 0), Relay)
         self.folder = folder
         self.downloads = Counter()
+        self.before_download = lambda: None
 
     def layer(self, script):
         """Runs a script in an empty folder, and returns the name of an archive with the result."""

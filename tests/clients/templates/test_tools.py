@@ -1,11 +1,8 @@
 """Templates share the installation of their tools. The images have a small package manager that needs no network."""
 
 from concurrent.futures import ThreadPoolExecutor
-from threading import Thread
 
-import pytest
 from e2b import Sandbox
-from layered import Images
 
 BASE = r"""
 mkdir -p root usr/bin usr/local/lib etc/apt var/lib/dpkg opt/gone/deep opt/moved/deep opt/replaced
@@ -48,14 +45,6 @@ chmod 755 usr/bin/apt-get
 """
 DESCRIBE = """cd /; getcap usr/bin/ping; busybox grep . opt/replaced opt/second var/lib/dpkg/status etc/tools.conf
 busybox find opt usr/bin usr/local code | busybox sort | busybox xargs busybox stat -c '%N %F %a %u:%g %h %t:%T'"""
-
-
-@pytest.fixture
-def images(tmp_path):
-    with Images(tmp_path) as server:
-        Thread(target=server.serve_forever, daemon=True).start()
-        yield server
-        server.shutdown()
 
 
 def file(path, text):
