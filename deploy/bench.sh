@@ -5,7 +5,7 @@
 usage() {
     cat <<'USAGE'
 usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
-       deploy/bench.sh raft|state|store|planner|hosts [--quick] [--out DIR]
+       deploy/bench.sh raft|state|store|planner|hosts|bucket [--quick] [--out DIR]
        deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--out DIR]
        deploy/bench.sh work [--only SCENARIO] [--out DIR]
        deploy/bench.sh archives [--out DIR]
@@ -37,6 +37,9 @@ Commands:
   hosts              measures forks onto other hosts over links of 1 Gbit/s and 100 Mbit/s: onto a host
                      that has no data of the VM yet, and onto one that has its base. Compares them with
                      QEMU's postcopy migration. Uses three agents in network namespaces; about six minutes
+  bucket             resumes a Debian sandbox with 1 GiB in use on an empty node, from SeaweedFS with 30 ms of
+                     delay. Compares that with a local resume, and pauses with and without copies; about five
+                     minutes, and 8 GB of disk
   kvm                compares forks and snapshots of a guest that writes to its memory with those of
                      microsandbox and smolvm, which pip installs in .local/peers. Makes three passes in
                      changing order, or one with --quick. Needs root. On a machine without KVM, all run in an
@@ -98,7 +101,8 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | kvm | work | failover | http | egress | archives | soak | paused) what=$1; shift ;;
+    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | egress | archives | soak | paused)
+        what=$1; shift ;;
 esac
 beside='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
@@ -233,7 +237,7 @@ if [ "$what" != forks ]; then
     deps=()
     case $what in
         raft) deps=(--bench) ;;
-        hosts) deps=(--test) ;;
+        hosts | bucket) deps=(--test) ;;
     esac
     "$repo/deploy/deps.sh" "${deps[@]}"
     hash -r
@@ -241,6 +245,9 @@ if [ "$what" != forks ]; then
     if [ "$what" = hosts ]; then
         export FP_TEST_IMAGE=$repo/.local/image/tiny
         "$repo/deploy/build-image.sh" tiny "$FP_TEST_IMAGE"
+    elif [ "$what" = bucket ]; then
+        export FP_TEST_DEBIAN=$repo/.local/image/debian
+        "$repo/deploy/build-image.sh" debian "$FP_TEST_DEBIAN"
     fi
     build
     FPAGENT=$fpagent "$bench" "$what" "${arguments[@]}" --json "$out/bench.json"

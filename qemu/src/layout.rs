@@ -44,6 +44,7 @@ impl Layout {
         for shared in ["images", "bases", "layers", "streams"] {
             make(&root.join(shared), 0o711)?;
         }
+        make(&layout.working_sets(), 0o700)?;
         for own in ["vms", "run"] {
             make(&root.join(own), 0o711)?;
         }
@@ -83,6 +84,11 @@ impl Layout {
     /// Directory of streams.
     pub fn streams(&self) -> PathBuf {
         self.root.join("streams")
+    }
+
+    /// Directory of working sets.
+    pub fn working_sets(&self) -> PathBuf {
+        self.root.join("working-sets")
     }
 
     /// Path of a base.
@@ -196,6 +202,11 @@ pub fn base(name: &BaseName) -> String {
 /// Path of a stream, relative to the data directory.
 pub fn stream(name: &StreamName) -> String {
     format!("streams/{}", name.0)
+}
+
+/// Path of a stream's working set, relative to the data directory.
+pub fn working_set(name: &StreamName) -> String {
+    format!("working-sets/{}", name.0)
 }
 
 /// Path of a VM's directory, relative to the data directory.

@@ -31,6 +31,8 @@ pub mod spec;
 pub mod starter_base;
 pub mod stream;
 pub mod sys;
+pub mod working_set;
+pub mod working_sets;
 
 /// Shared library that is preloaded into QEMU. It maps the guest's memory, and opens the userfaultfd through which the
 /// agent tracks writes.

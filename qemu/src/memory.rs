@@ -370,6 +370,26 @@ impl MainMemory {
         self.len() == 0
     }
 
+    /// Lists the pages of the ascending `runs` that are in the process's page tables.
+    pub fn touched(&self, runs: &[Range<u32>]) -> io::Result<Vec<Range<u32>>> {
+        let pagemap = File::open(format!("/proc/{}/pagemap", self.pid))?;
+        let address = |page: u32| self.main.address + self.len().min(u64::from(page) * PAGE as u64);
+
+        let mut touched = Vec::new();
+        for run in runs {
+            let range = address(run.start)..address(run.end);
+            let present = or_older(page_scan::present(&pagemap, range.clone()), || {
+                pagemap::present(&pagemap, range)
+            })?;
+            touched.extend(
+                present
+                    .iter()
+                    .map(|found| run.start + found.start..run.start + found.end),
+            );
+        }
+        Ok(touched)
+    }
+
     /// Reads bytes at an offset. Reading a hole of the base adds a page to the page cache, which the kernel can evict.
     pub fn read(&self, offset: u64, bytes: &mut [u8]) -> io::Result<()> {
         if offset + bytes.len() as u64 > self.len() {

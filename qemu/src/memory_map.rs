@@ -145,6 +145,15 @@ impl MemoryMap {
         })
     }
 
+    /// The pages of the guest that are in any file, ascending.
+    pub fn stored_pages(&self) -> Vec<Range<u32>> {
+        let mut stored = Vec::new();
+        for extent in self.extents.iter().filter(|extent| extent.source.is_some()) {
+            push(&mut stored, extent.pages.clone());
+        }
+        stored
+    }
+
     /// For each of [`Self::files`], the pages of the file that the map uses, in the order of the guest's memory.
     pub fn used_pages(&self) -> Vec<Vec<Range<u32>>> {
         let mut used = vec![Vec::new(); self.files.len()];

@@ -8,7 +8,7 @@ use parking_lot::RwLock;
 use super::capture::EarlyBases;
 use crate::{
     bases::Bases, disk::Overlays, layout::Layout, memory::Tracking, program::Qemu,
-    shared_memory::Tmpfs,
+    shared_memory::Tmpfs, working_sets::WorkingSets,
 };
 
 /// State that all machines of a node share.
@@ -18,6 +18,8 @@ pub struct Engine {
     pub layout: Layout,
     /// The files of guests' memory.
     pub bases: Bases,
+    /// What the guests of snapshots touch first.
+    pub working_sets: WorkingSets,
     /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
     pub memory_layers: AtomicBool,
     /// Provides the memory of booted guests. `None` if they get anonymous memory.

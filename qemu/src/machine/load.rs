@@ -13,11 +13,12 @@ use super::{
 use crate::{
     checksum::CheckedStream,
     disk, layout,
+    memory::MainMemory,
     memory_map::MemoryMap,
     names::{LayerName, StreamName},
     qmp::{
         BlockdevAdd, BlockdevSetActive, Capability, Event, ExitPreconfig, MigrateIncoming,
-        MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate,
+        MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate, QueryRamblock,
     },
     spec,
 };
@@ -42,6 +43,8 @@ pub struct Shape {
 pub(super) struct Loader {
     /// The memory that was mapped before the stream is loaded: see [`Shape::stream`].
     mapped_ahead: Option<MemoryMap>,
+    /// The memory into which a stream was loaded.
+    pub memory: Option<MainMemory>,
 }
 
 impl Loader {
@@ -94,7 +97,12 @@ impl Loader {
         self.map_memory(vm, stream).await?;
         tracing::debug!(dir = %vm.dir.path().display(), took = ?begun.elapsed(), "mapped the memory");
 
-        start_migration(vm, file).await?;
+        let (blocks, started) =
+            tokio::join!(biased; vm.qmp.run(QueryRamblock), start_migration(vm, file));
+        started?;
+        let memory = MainMemory::open(&vm.process, &blocks?.human_readable_text);
+        self.memory = Some(memory.map_err(system("cannot open the guest's memory"))?);
+
         // Saved while QEMU loads. Until then, the operation or the snapshot keeps the files of the memory.
         vm.save_record()?;
         failpoint::reached_by("restore.loading", vm.pid());

@@ -21,6 +21,7 @@ mod load;
 pub mod merge;
 mod network;
 mod nodes;
+mod recorder;
 mod rescue;
 mod rest;
 mod seed;
@@ -46,6 +47,7 @@ use self::{
     layer_disk::LayerFiles,
     load::Loader,
     merge::Merger,
+    recorder::Recorder,
 };
 use crate::{
     checksum::CheckedStream,
@@ -79,6 +81,7 @@ pub struct Machine {
     vm: Instance,
     disk: DiskChain,
     loader: Loader,
+    recorder: Recorder,
     capturer: Capturer,
     merger: Merger,
     layer_files: LayerFiles,
@@ -109,6 +112,7 @@ impl Machine {
         Ok(Self {
             disk: DiskChain::new(&launch),
             loader: Loader::default(),
+            recorder: Recorder::default(),
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),
             layer_files: LayerFiles::Known(LayerDisk::default()),
@@ -132,6 +136,7 @@ impl Machine {
         Ok(Some(Self {
             disk: DiskChain::adopt(&mut vm).await?,
             loader: Loader::default(),
+            recorder: Recorder::default(),
             capturer: Capturer::adopt(&vm),
             merger: Merger::adopt(&mut vm).await?,
             layer_files: LayerFiles::Unknown,
@@ -241,7 +246,12 @@ impl Machine {
     /// Loads a stream. The machine must have been started for one.
     pub async fn load(&mut self, stream: &CheckedStream) -> Result<(), MachineError> {
         let file = layout::stream(stream.name());
-        self.loader.load(&mut self.vm, stream, &file).await
+        self.loader.load(&mut self.vm, stream, &file).await?;
+
+        if let Some(memory) = self.loader.memory.take() {
+            self.recorder = Recorder::after_load(&self.vm, stream.name(), memory);
+        }
+        Ok(())
     }
 
     /// Loads the stream of a starter, and tells its guest the size of this machine's disk, at least `disk_bytes`.
@@ -275,6 +285,7 @@ impl Machine {
     pub async fn resume(&mut self) -> Result<Instant, MachineError> {
         self.vm.raised_priority = Some(self.raise_priority());
         let started_at = claim::claim_and_resume(&mut self.vm).await;
+        self.recorder.note_start();
         self.vm.raised_priority = None;
         started_at
     }
@@ -283,6 +294,7 @@ impl Machine {
     /// priority for a moment longer, because clients wait for the guest's first response.
     pub async fn arrive(&mut self) -> Result<Instant, MachineError> {
         let started_at = claim::claim_and_resume(&mut self.vm).await?;
+        self.recorder.note_start();
         if let Some(raised_priority) = self.vm.raised_priority.take() {
             raised_priority.for_longer(claim::ARRIVAL);
         }
@@ -355,6 +367,12 @@ impl Machine {
             .await?;
         self.merger.pin(stream, captured.layer_bytes > 0);
         Ok(captured)
+    }
+
+    /// Stores the [working set](crate::working_set) for `stream`, which is the latest capture. Does nothing for a guest
+    /// that was booted.
+    pub async fn save_working_set(&mut self, stream: StreamName) -> Result<(), MachineError> {
+        self.recorder.save(&self.vm, stream).await
     }
 
     /// Discards the preparation of a capture, and ends the protection of its layers. Call this once the snapshot is in

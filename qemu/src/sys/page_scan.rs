@@ -56,21 +56,31 @@ const IS_SWAPPED: u64 = 1 << 4;
 ///
 /// Fails with `ENOTTY` if the kernel does not have `PAGEMAP_SCAN`.
 pub fn own(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
-    private(pagemap, range, IS_PRESENT | IS_SWAPPED)
+    select(pagemap, range, IS_PRESENT | IS_SWAPPED, IS_FILE)
 }
 
 /// Like [`own`], without pages that are swapped out. All of these are certainly private: a page of the file that was
 /// protected and then evicted counts as swapped out, too.
 pub fn resident(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
-    private(pagemap, range, IS_PRESENT)
+    select(pagemap, range, IS_PRESENT, IS_FILE)
 }
 
-fn private(pagemap: &File, range: Range<u64>, any_of: u64) -> io::Result<Vec<Range<u32>>> {
+/// Like [`resident`], with the pages of files.
+pub fn present(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    select(pagemap, range, IS_PRESENT, 0)
+}
+
+fn select(
+    pagemap: &File,
+    range: Range<u64>,
+    any_of: u64,
+    none_of: u64,
+) -> io::Result<Vec<Range<u32>>> {
     let request = Request {
         flags: 0,
         // Categories in `inverted` must be absent.
-        inverted: IS_FILE,
-        mask: IS_FILE,
+        inverted: none_of,
+        mask: none_of,
         any_of,
         answer: IS_PRESENT,
     };

@@ -37,6 +37,11 @@ pub fn resident(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>
     })
 }
 
+/// Like [`resident`], with the pages of files.
+pub fn present(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    select(pagemap, range, |entry| entry & PRESENT != 0)
+}
+
 /// Lists the private pages that were written since [`remove_marks`] was last called for the process.
 pub fn marked(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     select(pagemap, range, |entry| entry & MARKED != 0 && is_own(entry))

@@ -21,6 +21,7 @@ use qemu::{
     program::Qemu,
     record::host_boot,
     shared_memory::Tmpfs,
+    working_sets::WorkingSets,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -92,6 +93,7 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
 
     let search = HostConfig::parse(&std::fs::read(&options.resolv_conf).unwrap_or_default()).search;
     let engine = Engine {
+        working_sets: WorkingSets::new(layout.clone()),
         bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
         memory_layers: AtomicBool::new(false),
         tmpfs: tmpfs.ok(),

@@ -1,6 +1,8 @@
 //! Captures the VM of an operation, and describes the result for the replicated state.
 
-use domain::{Accelerator, Content, FileId, FileUse, Rejection, Safety, SnapshotFiles, VmId};
+use domain::{
+    Accelerator, Content, FileId, FileUse, OperationKind, Rejection, Safety, SnapshotFiles, VmId,
+};
 use os::failpoint;
 use qemu::{
     machine::capture::{AfterCapture, Captured, Ticket},
@@ -77,6 +79,14 @@ pub(super) async fn capture(
         })
         .await??;
     metrics::capture(&captured.report);
+
+    // The VM's task does this while the operation continues. The snapshots of forks and moves are used at once.
+    if matches!(
+        job.operation.kind,
+        OperationKind::Snapshot | OperationKind::Suspend
+    ) {
+        let _gone = handle.tell(VmCommand::SaveWorkingSet(stream.clone())).await;
+    }
 
     let processor = job.services.host.fitness.now().processor.to_string();
     content_of(&captured, stream, handle.guest().answers(), processor)

@@ -5,11 +5,20 @@ use std::{sync::Arc, time::Duration};
 use client::failure::chain;
 use domain::{Blob, DiskBlob, Image, ImageId, ReportImage};
 use futures::future::try_join_all;
+use tokio::time::Instant;
 
 use super::{Storage, blobs::hex, errors::StorageError, seal, transfer::Usable};
 
 /// Pause before an image that could not be fetched is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// When the download of a whole image starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Start {
+    Now,
+    /// When no guest waits for the bucket. A kernel can be larger than all that a resumed guest needs.
+    AfterGuests,
+}
 
 impl Storage {
     fn image(&self, id: ImageId) -> Result<Arc<Image>, StorageError> {
@@ -57,7 +66,7 @@ impl Storage {
 
         let _until_fetch_has_begun = self.pin_blobs(image.blobs());
         self.open_disk(&image).await?;
-        self.begin_fetch(id);
+        self.spawn_fetch(id, Start::AfterGuests);
         Ok(())
     }
 
@@ -97,7 +106,19 @@ impl Storage {
     }
 
     /// Like [`Self::fetch_image`], but lets VMs of a layered image boot while its disk arrives.
-    async fn fetch_on_demand(self: &Arc<Self>, image: &Arc<Image>) -> Result<(), StorageError> {
+    async fn fetch_on_demand(
+        self: &Arc<Self>,
+        image: &Arc<Image>,
+        start: Start,
+    ) -> Result<(), StorageError> {
+        if start == Start::AfterGuests {
+            self.transfers
+                .bucket_reads
+                .quiet
+                .begun(Instant::now())
+                .await;
+        }
+
         if image.is_layered() {
             self.open_disk(image).await?;
             for blob in image.blobs() {
@@ -112,6 +133,10 @@ impl Storage {
 
     /// Fetches an image in the background, unless a fetch of the image is already running.
     pub fn begin_fetch(self: &Arc<Self>, id: ImageId) {
+        self.spawn_fetch(id, Start::Now);
+    }
+
+    fn spawn_fetch(self: &Arc<Self>, id: ImageId, start: Start) {
         let Ok(image) = self.image(id) else {
             return;
         };
@@ -122,7 +147,7 @@ impl Storage {
 
         let storage = Arc::clone(self);
         self.tasks.spawn(async move {
-            let fetched = storage.cancel.run_until_cancelled(storage.fetch_on_demand(&image)).await;
+            let fetched = storage.cancel.run_until_cancelled(storage.fetch_on_demand(&image, start)).await;
             if let Some(Err(error)) = fetched {
                 tracing::warn!(image = %id, error = %chain(&error), "cannot fetch an image; trying again");
                 tokio::time::sleep(RETRY_PAUSE).await;
@@ -130,8 +155,10 @@ impl Storage {
 
             drop(pin);
             storage.fetching.lock().remove(&id);
-            if storage.image(id).is_err() { storage.left_over.notify_one(); }
-storage.wake.notify_one();
+            if storage.image(id).is_err() {
+                storage.left_over.notify_one();
+            }
+            storage.wake.notify_one();
         });
     }
 }

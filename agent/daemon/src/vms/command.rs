@@ -237,6 +237,8 @@ pub enum VmCommand {
     },
     /// Discard the preparations for this snapshot.
     Unprepare(StreamName),
+    /// Store the working set for the snapshot that was just captured.
+    SaveWorkingSet(StreamName),
     Capture {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.

@@ -37,6 +37,7 @@ use qemu::{
     record::{HOST_BOOT, VmRecord, host_boot},
     shared_memory::Tmpfs,
     spec::{NetworkLine, Start, counter_words},
+    working_sets::WorkingSets,
 };
 use tokio::{
     runtime::Runtime,
@@ -153,6 +154,7 @@ impl Host {
             .context("image.env has no CMDLINE")?
             .to_owned();
         let engine = Engine {
+            working_sets: WorkingSets::new(layout.clone()),
             bases: Bases::open(layout.clone())?,
             memory_layers: true.into(),
             tmpfs: Some(Tmpfs::new()?),

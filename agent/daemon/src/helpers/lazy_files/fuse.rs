@@ -13,8 +13,9 @@ use std::{
 };
 
 use fuser::{
-    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo, LockOwner,
-    OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen, Request,
+    Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
+    KernelConfig, LockOwner, OpenFlags, ReplyAttr, ReplyData, ReplyEmpty, ReplyEntry, ReplyOpen,
+    Request,
 };
 use parking_lot::{Mutex, MutexGuard};
 
@@ -33,6 +34,10 @@ const NAME_TTL: Duration = Duration::ZERO;
 const ATTRIBUTES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 /// How long a finished file stays visible: a process that followed the link here may be about to open the file.
 const LINGERS: Duration = Duration::from_secs(10);
+
+/// Maximum number of reads that the kernel sends at once. With the default of 16, a few guests that wait for a slow
+/// source would block all others, even those whose pages are here.
+const MAX_READS: u16 = 8192;
 
 /// A file in the FUSE folder.
 #[derive(Debug)]
@@ -215,6 +220,13 @@ fn attributes(ino: u64, kind: FileType, size: u64, group: Option<u32>) -> FileAt
 pub struct Folder(pub Shared);
 
 impl Filesystem for Folder {
+    fn init(&mut self, _req: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        config
+            .set_max_background(MAX_READS)
+            .map_err(|_| io::ErrorKind::InvalidInput)?;
+        Ok(())
+    }
+
     fn lookup(&self, _req: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let mut files = self.0.files();
         let named = name.to_str().filter(|_| parent == INodeNo::ROOT);

@@ -68,8 +68,10 @@ struct Link {
 #[derive(Debug)]
 struct File {
     here: Mutex<Here>,
-    wanted: Mutex<VecDeque<Range<u64>>>,
-    new_request: Notify,
+    /// Ranges that processes wait for.
+    wanted: Requests,
+    /// Ranges that processes will probably read.
+    predicted: Requests,
     shown: Mutex<Option<oneshot::Sender<Option<String>>>>,
 }
 
@@ -77,15 +79,36 @@ impl File {
     fn new(size: u64) -> Self {
         Self {
             here: Mutex::new(Here::none(size)),
-            wanted: Mutex::default(),
-            new_request: Notify::new(),
+            wanted: Requests::default(),
+            predicted: Requests::default(),
             shown: Mutex::default(),
         }
     }
 
-    fn want(&self, range: Range<u64>) {
-        self.wanted.lock().push_back(range);
-        self.new_request.notify_one();
+    /// Waits for the next of `requests` that has not arrived. Cancellation safe.
+    async fn next_missing(&self, requests: &Requests) -> Range<u64> {
+        loop {
+            let next = requests.ranges.lock().pop_front();
+            match next {
+                Some(range) if self.here.lock().lacking(range.clone()).is_empty() => {}
+                Some(range) => return range,
+                None => requests.added.notified().await,
+            }
+        }
+    }
+}
+
+/// A queue of byte ranges for the task that downloads a file.
+#[derive(Debug, Default)]
+struct Requests {
+    ranges: Mutex<VecDeque<Range<u64>>>,
+    added: Notify,
+}
+
+impl Requests {
+    fn push(&self, range: Range<u64>) {
+        self.ranges.lock().push_back(range);
+        self.added.notify_one();
     }
 }
 
@@ -107,7 +130,7 @@ impl FilesByName {
             }
             ToAgent::Wanted { file, from, to } => {
                 if let Some(file) = self.get(&file) {
-                    file.want(from..to);
+                    file.wanted.push(from..to);
                 }
             }
         }
@@ -127,7 +150,7 @@ impl FilesByName {
         coming
             .wanted
             .into_iter()
-            .for_each(|(from, to)| file.want(from..to));
+            .for_each(|(from, to)| file.wanted.push(from..to));
         self.0.lock().insert(coming.file, Arc::new(file));
     }
 }
@@ -247,6 +270,13 @@ impl Arriving {
             files: Arc::clone(&self.files),
             link,
         })
+    }
+
+    /// Tells a file's download that a process will probably read `bytes`. Does nothing if the file is not arriving.
+    pub fn predict(&self, name: &str, bytes: Range<u64>) {
+        if let Some(file) = self.files.get(name) {
+            file.predicted.push(bytes);
+        }
     }
 
     /// Gives up the download of a file: reads of missing pages fail. Returns `false` if the file was not being
@@ -390,14 +420,12 @@ impl Served {
 
     /// Waits for the next range that a process is waiting for and that has not arrived.
     pub async fn wanted(&self) -> Range<u64> {
-        loop {
-            let next = self.file.wanted.lock().pop_front();
-            match next {
-                Some(range) if self.lacking_of(range.clone()).is_empty() => {}
-                Some(range) => return range,
-                None => self.file.new_request.notified().await,
-            }
-        }
+        self.file.next_missing(&self.file.wanted).await
+    }
+
+    /// Waits for the next range from [`Arriving::predict`] that has not arrived.
+    pub async fn predicted(&self) -> Range<u64> {
+        self.file.next_missing(&self.file.predicted).await
     }
 
     /// The missing ranges within `bytes`, ascending.

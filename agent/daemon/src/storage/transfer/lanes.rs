@@ -1,54 +1,92 @@
-//! Fetches the parts of a file. Pages for which a guest waits come first, in blocks. All others come in segments, from
-//! all nodes that have the file.
+//! Fetches all parts of a file in segments, from all sources that have the file. [Some parts](super::first) of a file
+//! that is in use come before that.
 
-use std::{
-    collections::BTreeSet,
-    fs::File,
-    ops::Range,
-    sync::{Arc, atomic::Ordering},
-};
+use std::{iter, sync::atomic::Ordering};
 
-use client::failure::chain;
-use domain::NodeId;
-use futures::{StreamExt as _, future::join_all, stream::FuturesUnordered};
-use os::failpoint;
+use futures::future::join_all;
 use parking_lot::Mutex;
-use proto::peer::{ByteRange, ReadFileRequest, ReadFileResponse};
-use tokio::time::{sleep, timeout};
+use tokio::sync::SemaphorePermit;
 
 use super::{
-    errors::{FetchError, FetchFailure, SILENCE},
-    pack,
+    errors::{FetchError, FetchFailure},
+    file::FileName,
     part::Part,
-    queue::{Queue, Segment},
-    receive::{Fetch, PAUSE, next},
+    queue::Queue,
+    quiet::Quiet,
+    receive::Fetch,
+    source::Source,
 };
-use crate::{blocking::blocking, helpers::lazy_files::Served};
 
 /// Number of concurrent requests to one node: the next request starts while the last answer ends.
-const LANES: usize = 2;
-/// Maximum number of concurrent requests for awaited pages.
-const MAX_WANTED: usize = 16;
-/// Size in bytes of the blocks in which awaited pages are fetched, which is the capacity of one message.
-const BLOCK: u64 = pack::PART as u64;
+const NODE_LANES: usize = 2;
+/// Number of concurrent segments from the bucket, whose single connections are slow.
+const BUCKET_LANES: usize = 8;
+/// Bytes at the beginning of a disk's file in which QEMU reads one table after another when it opens the file.
+const DISK_HEADER: u64 = 512 << 10;
 
 impl Fetch<'_> {
-    /// Fetches all missing ranges, from all nodes that provide them.
-    pub(super) async fn all_parts(
-        &self,
-        part: &Part,
-        queue: &Mutex<Queue>,
-    ) -> Result<(), FetchFailure> {
+    /// Fetches all that the partial file lacks.
+    pub(super) async fn fill(&self, part: &Part) -> Result<(), FetchFailure> {
+        let size = part.file.metadata().map_err(self.here())?.len();
+        let Some(served) = &part.served else {
+            let whole = 0..size;
+            return self.all_parts(part, &Mutex::new(Queue::of(&[whole]))).await;
+        };
+
+        if matches!(self.wanted.file, FileName::Image(_) | FileName::Layer(_)) {
+            self.storage
+                .transfers
+                .arriving
+                .predict(&self.wanted.file.shown(), 0..DISK_HEADER);
+        }
+        self.skip_holes(part, size).await;
+
+        let mut missing = served.lacking();
+        let missing_bytes: u64 = missing.iter().map(|range| range.end - range.start).sum();
+        self.progress
+            .done
+            .fetch_add(size - missing_bytes, Ordering::Relaxed);
+
+        // Awaited pages are fetched separately, and may still be missing when all others have arrived.
+        while !missing.is_empty() {
+            let queue = Mutex::new(Queue::of(&missing));
+            tokio::select! {
+                fetched = self.all_parts(part, &queue) => fetched?,
+                () = self.first_parts(part, served, &queue) => {}
+            }
+            missing = served.lacking();
+        }
+        Ok(())
+    }
+
+    /// Reports the holes that the bucket's index shows as arrived, so that no guest waits for zeros.
+    async fn skip_holes(&self, part: &Part, size: u64) {
+        let Some(stored) = self.bucket_parts() else {
+            return;
+        };
+
+        let mut at = 0;
+        for data in stored.into_iter().chain(iter::once(size..size)) {
+            if at < data.start {
+                part.came(at..data.start).await;
+            }
+            at = data.end;
+        }
+    }
+
+    /// Fetches all missing ranges, from all sources that provide them.
+    async fn all_parts(&self, part: &Part, queue: &Mutex<Queue>) -> Result<(), FetchFailure> {
         while !queue.lock().is_empty() {
-            let sources = self.sources();
-            let lanes = sources
-                .iter()
-                .flat_map(|source| std::iter::repeat_n(*source, LANES));
-            let lanes = lanes.map(|source| async move {
-                let ended = self.lane(source, part, queue).await;
-                ended.err().map(|error| (source, error))
-            });
+            let lanes = self
+                .sources()
+                .into_iter()
+                .flat_map(lanes_of)
+                .map(|source| async move {
+                    let ended = self.lane(source, part, queue).await;
+                    ended.err().map(|error| (source, error))
+                });
             let problems: Vec<_> = join_all(lanes).await.into_iter().flatten().collect();
+
             if !queue.lock().is_empty() {
                 self.pause_or_fail(&problems, part.served.as_ref()).await?;
             }
@@ -56,149 +94,70 @@ impl Fetch<'_> {
         Ok(())
     }
 
-    /// Fetches pages that guests wait for, before everything else. Runs until dropped. Fetches whole blocks, because
-    /// neighbouring pages are often needed next.
-    pub(super) async fn wanted_parts(&self, part: &Part, served: &Served, queue: &Mutex<Queue>) {
-        let mut fetching = FuturesUnordered::new();
-        let mut under_way = BTreeSet::new();
-        loop {
-            tokio::select! {
-                range = served.wanted(), if fetching.len() < MAX_WANTED => {
-                    for block in range.start / BLOCK..range.end.div_ceil(BLOCK) {
-                        let lacking = served.lacking_of(block * BLOCK..(block + 1) * BLOCK);
-                        if lacking.is_empty() || !under_way.insert(block) {
-                            continue;
-                        }
-                        self.storage.transfers.quiet.end();
-                        let mut queue = queue.lock();
-                        lacking.iter().for_each(|range| queue.leave_out(range));
-                        fetching.push(async move {
-                            self.wanted_part(part, lacking).await;
-                            block
-                        });
-                    }
-                }
-                Some(block) = fetching.next() => {
-                    under_way.remove(&block);
-                }
-            }
-        }
-    }
-
-    /// Fetches awaited pages from any node that provides them. Retries until it succeeds.
-    async fn wanted_part(&self, part: &Part, segment: Segment) {
-        loop {
-            for source in self.sources() {
-                let mut received_to = 0;
-                match self
-                    .segment(source, part, &segment, true, &mut received_to)
-                    .await
-                {
-                    Ok(()) => return,
-                    Err(error) => tracing::debug!(
-                        file = self.wanted.file.relative(),
-                        error = %chain(&error),
-                        "cannot fetch awaited pages from a node"
-                    ),
-                }
-            }
-            sleep(PAUSE).await;
-        }
-    }
-
-    /// Fetches segments from one node until the queue is empty.
+    /// Fetches segments from one source until the queue is empty.
     async fn lane(
         &self,
-        source: NodeId,
+        source: Source,
         part: &Part,
         queue: &Mutex<Queue>,
     ) -> Result<(), FetchError> {
-        loop {
-            if part.served.is_some() {
-                self.storage.transfers.quiet.begun(self.begun).await;
-            }
+        while !queue.lock().is_empty() {
+            let _turn = self.lane_turn(source, part).await;
             let Some(segment) = queue.lock().take() else {
-                return Ok(());
+                break;
             };
+
             let mut received_to = 0;
-            let urgent = self.wanted.urgent;
             let fetched = self
-                .segment(source, part, &segment, urgent, &mut received_to)
+                .segment(source, part, &segment, self.wanted.urgent, &mut received_to)
                 .await;
             if let Err(error) = fetched {
                 queue.lock().give_back(&segment, received_to);
                 return Err(error);
             }
         }
-    }
-
-    /// Fetches one segment. Sets `received_to` to the offset up to which the segment has arrived, also on failure.
-    async fn segment(
-        &self,
-        source: NodeId,
-        part: &Part,
-        segment: &Segment,
-        urgent: bool,
-        received_to: &mut u64,
-    ) -> Result<(), FetchError> {
-        let request = ReadFileRequest {
-            file: Some(self.wanted.file.message()),
-            ranges: segment
-                .iter()
-                .map(|range| ByteRange {
-                    from: range.start,
-                    to: range.end,
-                })
-                .collect(),
-            urgent,
-        };
-        let mut client = self.storage.cluster.peers.file_client(source)?;
-        let answer = timeout(SILENCE, client.read_file(request)).await;
-        let mut parts = answer.map_err(|_| FetchError::Silent)??.into_inner();
-
-        let ranges: Arc<[Range<u64>]> = segment.as_slice().into();
-        while *received_to != pack::ALL_SENT {
-            let message = next(&mut parts).await?;
-            self.note_heard();
-            self.note_moved(message.packed.len());
-            let told_to = message.told_to;
-            write_part(Arc::clone(&part.file), message, Arc::clone(&ranges)).await?;
-            failpoint::reached("transfer.part-written");
-
-            if told_to <= *received_to {
-                return Err(FetchError::Cut);
-            }
-            let more = bytes_before(segment, told_to) - bytes_before(segment, *received_to);
-            self.progress.done.fetch_add(more, Ordering::Relaxed);
-            for range in segment {
-                let came = range.start.max(*received_to)..range.end.min(told_to);
-                if !came.is_empty() {
-                    part.came(came).await;
-                }
-            }
-            *received_to = told_to;
-        }
         Ok(())
     }
+
+    /// Waits until a lane may fetch its next segment.
+    async fn lane_turn(&self, source: Source, part: &Part) -> Option<SemaphorePermit<'_>> {
+        if part.served.is_some() {
+            self.quiet_of(source).begun(self.begun).await;
+        }
+
+        let is_awaited =
+            self.wanted.urgent || (self.wanted.early.is_some() && part.served.is_none());
+        if is_awaited || matches!(source, Source::Node(_)) {
+            return None;
+        }
+        // The semaphore is never closed.
+        self.storage
+            .transfers
+            .bucket_reads
+            .background
+            .acquire()
+            .await
+            .ok()
+    }
+
+    /// Delays background downloads from this file's sources, because a guest needs the file now.
+    pub(super) fn note_wait(&self) {
+        for source in self.sources() {
+            self.quiet_of(source).end();
+        }
+    }
+
+    fn quiet_of(&self, source: Source) -> &Quiet {
+        match source {
+            Source::Node(_) => &self.storage.transfers.quiet,
+            Source::Bucket(_) => &self.storage.transfers.bucket_reads.quiet,
+        }
+    }
 }
 
-/// Checks a received part against the `requested` ranges, and writes it to `file`.
-async fn write_part(
-    file: Arc<File>,
-    part: ReadFileResponse,
-    requested: Arc<[Range<u64>]>,
-) -> Result<(), FetchError> {
-    blocking(move || match pack::unpack(&part, &requested) {
-        Ok(bytes) => pack::write(&file, &part.ranges, &bytes).map(Ok),
-        Err(bad) => Ok(Err(FetchError::Bad(bad))),
-    })
-    .await?
-}
-
-/// The number of bytes of a segment that lie before `offset`.
-fn bytes_before(segment: &Segment, offset: u64) -> u64 {
-    segment
-        .iter()
-        .map(|range| range.end.min(offset).saturating_sub(range.start))
-        .sum()
+fn lanes_of(source: Source) -> iter::RepeatN<Source> {
+    match source {
+        Source::Node(_) => iter::repeat_n(source, NODE_LANES),
+        Source::Bucket(_) => iter::repeat_n(source, BUCKET_LANES),
+    }
 }

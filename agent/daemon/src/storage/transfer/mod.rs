@@ -6,11 +6,15 @@
 //! the snapshot once all files are synced to disk. Until then, the files are protected for the task that asked for
 //! them.
 
+mod ahead;
 mod blob;
+mod bucket_reads;
 mod early;
 mod ensure;
 mod errors;
+mod failover;
 mod file;
+mod first;
 mod lanes;
 mod moving;
 mod obtain;
@@ -21,7 +25,11 @@ mod queue;
 mod quiet;
 mod receive;
 mod registry;
+mod segment;
 mod send;
+mod source;
+mod stored;
+mod upload;
 mod wanted;
 
 pub use self::{
@@ -30,6 +38,8 @@ pub use self::{
     moving::{MovedFiles, ReceivedFiles},
     obtain::Until,
     send::{Parts, describe, read},
+    stored::{Depth, StoredError, check_upload},
+    upload::{UploadStatus, run_uploads},
     wanted::{Progress, Usable},
 };
 

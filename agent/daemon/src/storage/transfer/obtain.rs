@@ -1,6 +1,7 @@
 //! Brings the files of snapshots to this node, and reports the node as a holder of the snapshots.
 
 use std::{
+    future::pending,
     io,
     path::PathBuf,
     sync::{Arc, atomic::Ordering},
@@ -8,7 +9,7 @@ use std::{
 };
 
 use client::failure::chain;
-use domain::{Content, HoldSnapshot, Snapshot, SnapshotId, State, VmId};
+use domain::{Content, FileId, HoldSnapshot, Snapshot, SnapshotId, State, VmId};
 use futures::future::try_join_all;
 use os::{failpoint, write_back::sync_folder};
 use tokio::{
@@ -45,6 +46,7 @@ pub enum Until {
 struct SnapshotDownload {
     storage: Arc<Storage>,
     pin: SnapshotPin,
+    stream: FileId,
     files: Vec<(FileName, Expected)>,
     reserved: Reserved,
     /// Collects the files that can be used, if they may be used before they are complete.
@@ -54,8 +56,30 @@ struct SnapshotDownload {
 }
 
 impl SnapshotDownload {
-    /// Fetches the files and sends the result to `done`. Then makes this node a holder, or gives the files up.
+    /// Fetches the files, and beside them the working set, for which nobody waits.
     async fn run(self, done: oneshot::Sender<Result<(), StorageError>>) {
+        let storage = Arc::clone(&self.storage);
+        let id = self.pin.id;
+        let stream = self.stream;
+        let early = self.early.clone();
+        let count = self.files.len();
+
+        let ahead = async {
+            storage.fetch_working_set(id, stream).await;
+            if let Some(usable) = early {
+                usable.until(count).await;
+                storage.predict_reads(stream).await;
+            }
+            pending().await
+        };
+        tokio::select! {
+            () = self.fetch_and_hold(done) => {}
+            () = ahead => {}
+        }
+    }
+
+    /// Fetches the files and sends the result to `done`. Then makes this node a holder, or gives the files up.
+    async fn fetch_and_hold(self, done: oneshot::Sender<Result<(), StorageError>>) {
         let storage = self.storage;
         let id = self.pin.id;
         let begun = Instant::now();
@@ -130,6 +154,7 @@ impl Storage {
         let download = SnapshotDownload {
             storage: Arc::clone(self),
             pin: SnapshotPin::begin(self, id, &files),
+            stream: content.stream,
             files: file::of_snapshot(content),
             reserved,
             early: (until == Until::Usable).then(|| Arc::clone(&usable)),

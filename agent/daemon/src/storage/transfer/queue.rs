@@ -63,10 +63,7 @@ impl Queue {
     /// Removes a range that another task fetches.
     pub fn leave_out(&mut self, taken: &Range<u64>) {
         for segment in &mut self.waiting {
-            let overlaps = segment
-                .iter()
-                .any(|range| range.start < taken.end && taken.start < range.end);
-            if overlaps {
+            if overlaps(segment, taken) {
                 let pieces = std::mem::take(segment).into_iter().flat_map(|range| {
                     let before = range.start..range.end.min(taken.start);
                     let after = range.start.max(taken.end)..range.end;
@@ -78,10 +75,23 @@ impl Queue {
         self.waiting.retain(|segment| !segment.is_empty());
     }
 
+    /// Moves the segments that overlap `needed` to the front.
+    pub fn prefer(&mut self, needed: &Range<u64>) {
+        self.waiting
+            .make_contiguous()
+            .sort_by_key(|segment| !overlaps(segment, needed));
+    }
+
     /// True if no segments are left.
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
+}
+
+fn overlaps(segment: &Segment, other: &Range<u64>) -> bool {
+    segment
+        .iter()
+        .any(|range| range.start < other.end && other.start < range.end)
 }
 
 #[cfg(test)]
@@ -139,6 +149,18 @@ mod tests {
             prop_assert_eq!(bytes, 19 * SEGMENT - taken);
             prop_assert!(left.iter().all(|range| is_wanted(range.start) && !out.contains(&range.start)));
         }
+    }
+
+    #[test]
+    fn preferred_segments_come_first() {
+        let mut queue = Queue::of(&[0..2 * SEGMENT, 3 * SEGMENT..5 * SEGMENT]);
+        queue.prefer(&(3 * SEGMENT..3 * SEGMENT + 1));
+        let segments = std::iter::from_fn(|| queue.take());
+        assert!(
+            segments
+                .map(|segment| segment[0].start / SEGMENT)
+                .eq([3, 0, 1, 4])
+        );
     }
 
     #[test]

@@ -12,25 +12,41 @@ const QUIET: Duration = Duration::from_millis(100);
 const AT_LATEST: Duration = Duration::from_millis(1500);
 
 /// The last time at which a guest on this node waited for a page.
-#[derive(Debug, Default)]
-pub struct Quiet(Mutex<Option<Instant>>);
+#[derive(Debug)]
+pub struct Quiet {
+    last: Mutex<Option<Instant>>,
+    after: Duration,
+    at_latest: Duration,
+}
+
+/// For downloads from other nodes.
+impl Default for Quiet {
+    fn default() -> Self {
+        Self::new(QUIET, AT_LATEST)
+    }
+}
 
 impl Quiet {
-    fn last(&self) -> parking_lot::MutexGuard<'_, Option<Instant>> {
-        self.0.lock()
+    /// Downloads start when no guest has waited for the time `after`, and are delayed for `at_latest` at most.
+    pub fn new(after: Duration, at_latest: Duration) -> Self {
+        Self {
+            last: Mutex::default(),
+            after,
+            at_latest,
+        }
     }
 
     /// Records that a guest waits for a page now.
     pub fn end(&self) {
-        *self.last() = Some(Instant::now());
+        *self.last.lock() = Some(Instant::now());
     }
 
     /// Waits until no guest has waited for a while, or until the file whose download began at `file_began` has been
     /// delayed long enough.
     pub async fn begun(&self, file_began: Instant) {
         loop {
-            let last = *self.last();
-            let until = last.map(|last| (last + QUIET).min(file_began + AT_LATEST));
+            let last = *self.last.lock();
+            let until = last.map(|last| (last + self.after).min(file_began + self.at_latest));
             match until.filter(|until| *until > Instant::now()) {
                 Some(until) => sleep_until(until).await,
                 None => return,

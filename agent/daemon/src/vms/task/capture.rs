@@ -74,6 +74,15 @@ impl VmTask {
         result
     }
 
+    pub(super) async fn save_working_set(&mut self, stream: StreamName) {
+        if let Some(machine) = &mut self.machine
+            && let Err(error) = machine.save_working_set(stream).await
+        {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "a snapshot gets no working set");
+            self.disconnect_if_silent(&error);
+        }
+    }
+
     pub(super) fn release_capture(&mut self, stream: &StreamName) {
         if let Some(machine) = &mut self.machine
             && let Err(error) = machine.release(stream)

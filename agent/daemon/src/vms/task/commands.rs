@@ -85,6 +85,7 @@ impl VmTask {
                 };
                 answer(done, self.capture(request).await);
             }
+            VmCommand::SaveWorkingSet(stream) => self.save_working_set(stream).await,
             VmCommand::Unprepare(stream) => self.release_capture(&stream),
 
             // The child's part, in order.

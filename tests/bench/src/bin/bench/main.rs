@@ -6,6 +6,7 @@
 
 mod bare;
 mod beside_etcd;
+mod bucket;
 mod draw;
 mod etcd;
 mod fake_host;
@@ -103,6 +104,15 @@ enum Command {
         #[arg(long)]
         json: PathBuf,
     },
+    /// Measures resumes from an S3 service, and what copies add to a pause.
+    Bucket {
+        /// Measure fewer rounds.
+        #[arg(long)]
+        quick: bool,
+        /// JSON file for the results. Results of other commands in the file are kept.
+        #[arg(long)]
+        json: PathBuf,
+    },
     /// Draws the results of `run` as SVG.
     Draw {
         /// JSON file with the results.
@@ -140,6 +150,7 @@ fn main() -> anyhow::Result<()> {
         Command::Store { quick, json } => beside(&json, |report| store::run(report, quick)),
         Command::Planner { quick, json } => beside(&json, |report| planner::run(report, quick)),
         Command::Hosts { quick, json } => beside(&json, |report| hosts::run(report, quick)),
+        Command::Bucket { quick, json } => beside(&json, |report| bucket::run(report, quick)),
         Command::Draw { from, to } => draw::draw(&load(&from)?, &to),
         Command::Show { from } => {
             print!("{}", load(&from)?.table());

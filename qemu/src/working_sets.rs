@@ -1,0 +1,91 @@
+//! The [working sets](crate::working_set) on a node: an optional small file for each stream. The files are not synced,
+//! because a damaged one only counts as missing.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs, io,
+    path::{Path, PathBuf},
+};
+
+use parking_lot::Mutex;
+use tokio::sync::broadcast;
+
+use crate::{
+    layout::{self, Layout, remove_if_there, write_whole},
+    names::StreamName,
+    working_set::WorkingSet,
+};
+
+/// Number of new sets by which a subscriber may lag.
+const BACKLOG: usize = 1024;
+
+/// The folder of working sets.
+#[derive(Debug)]
+pub struct WorkingSets {
+    layout: Layout,
+    /// Forks of one snapshot offer their sets at the same moment.
+    writing: Mutex<()>,
+    recorded: broadcast::Sender<StreamName>,
+}
+
+impl WorkingSets {
+    /// The working sets in a data directory.
+    pub fn new(layout: Layout) -> Self {
+        Self {
+            layout,
+            writing: Mutex::default(),
+            recorded: broadcast::Sender::new(BACKLOG),
+        }
+    }
+
+    fn path(&self, stream: &StreamName) -> PathBuf {
+        self.layout.root().join(layout::working_set(stream))
+    }
+
+    /// Reads the set of a stream whose guest has `memory_pages`. `None` if it is missing or damaged.
+    pub fn read(&self, stream: &StreamName, memory_pages: u32) -> Option<WorkingSet> {
+        WorkingSet::parse(&fs::read(self.path(stream)).ok()?, memory_pages)
+    }
+
+    /// Stores the set of a stream, unless the stream has one or is gone.
+    pub(crate) fn offer(
+        &self,
+        stream: &StreamName,
+        memory_pages: u32,
+        set: &WorkingSet,
+    ) -> io::Result<()> {
+        let _writing = self.writing.lock();
+        if self.layout.stream(stream).exists() && self.read(stream, memory_pages).is_none() {
+            write_whole(&self.path(stream), &serde_json::to_vec(set)?)?;
+            let _unheard = self.recorded.send(stream.clone());
+        }
+        Ok(())
+    }
+
+    /// Subscribes to the streams for which this node records a set from now on.
+    pub fn recorded(&self) -> broadcast::Receiver<StreamName> {
+        self.recorded.subscribe()
+    }
+
+    /// Removes the sets and partial files of streams that are neither here nor `arriving`.
+    pub fn remove_orphans(&self, arriving: &BTreeSet<String>) -> io::Result<()> {
+        // List the sets first: a new set is recorded after its stream.
+        let sets = names(&self.layout.working_sets())?;
+        let streams = names(&self.layout.streams())?;
+
+        for name in sets {
+            let stream = Path::new(&name).file_stem().unwrap_or_default();
+            if !streams.contains(stream) && !arriving.contains(&*stream.to_string_lossy()) {
+                remove_if_there(&self.layout.working_sets().join(&name))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn names(folder: &Path) -> io::Result<BTreeSet<OsString>> {
+    fs::read_dir(folder)?
+        .map(|entry| Ok(entry?.file_name()))
+        .collect()
+}
