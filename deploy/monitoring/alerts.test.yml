@@ -9,6 +9,12 @@ tests:
         values: 1x20 0x30
       - series: 'fpagent_disk_free_bytes{instance="a"}'
         values: 9000000000x20 1000000000x30
+      - series: 'fpagent_missing_second_copies{instance="a"}'
+        values: 0x20 2x30
+      - series: 'fpagent_store_failing{work="backups",instance="a"}'
+        values: 0x20 1x30
+      - series: 'fpagent_store_waiting_bytes{instance="a"}'
+        values: 1000000x20 20000000000x30
       - series: 'fpagent_held_vms{instance="a"}'
         values: 0x20 3x30
       - series: 'fpagent_paged_out_bytes_total{instance="a"}'
@@ -48,3 +54,6 @@ tests:
           - { labels: '{alertname="FpagentOperationsFail"}', value: 1 }
           - { labels: '{alertname="FpagentOperationsSlow"}', value: 1 }
           - { labels: '{alertname="FpagentLogSlow"}', value: 1 }
+          - { labels: '{alertname="FpagentSecondCopiesMissing"}', value: 1 }
+          - { labels: '{alertname="FpagentStoreFails"}', value: 1 }
+          - { labels: '{alertname="FpagentUploadsBehind"}', value: 1 }

@@ -71,3 +71,24 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: Changes often take more than 1 s to commit. Give the folder raft a disk of its own.
+
+      - alert: FpagentSecondCopiesMissing
+        expr: fpagent_missing_second_copies > 0
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: Saved work keeps waiting for its second copy. Check the other nodes with `fpagent df`.
+
+      - alert: FpagentStoreFails
+        expr: fpagent_store_failing > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: New data or backups do not reach the store. `fpagent store show` has the cause.
+
+      - alert: FpagentUploadsBehind
+        expr: fpagent_store_waiting_bytes > 1e10
+        for: 20m
+        labels: { severity: warning }
+        annotations:
+          summary: More than 10 GB keep waiting for their upload. Check the bandwidth to the store.

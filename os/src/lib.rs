@@ -3,6 +3,7 @@
 
 pub mod cgroups;
 pub mod compression;
+pub mod environment;
 pub mod failpoint;
 pub mod jail;
 pub mod ksm;

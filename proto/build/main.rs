@@ -6,7 +6,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 25] = [
+const FILES: [&str; 27] = [
     "forkypig/v1/archive.proto",
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
@@ -27,15 +27,17 @@ const FILES: [&str; 25] = [
     "forkypig/v1/owner.proto",
     "forkypig/v1/snapshot.proto",
     "forkypig/v1/space.proto",
+    "forkypig/v1/store.proto",
     "forkypig/v1/template.proto",
     "forkypig/v1/vm.proto",
     "forkypig/peer/v1/peer.proto",
     "forkypig/peer/v1/raft.proto",
     "forkypig/peer/v1/space.proto",
+    "forkypig/peer/v1/store.proto",
 ];
 
 /// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
-const PRINTED: [&str; 15] = [
+const PRINTED: [&str; 18] = [
     "DeleteNodeResponse",
     "Difference",
     "EndLeaseResponse",
@@ -49,6 +51,9 @@ const PRINTED: [&str; 15] = [
     "Quota",
     "Sharing",
     "StayingVm",
+    "StoreCheck",
+    "StoreNode",
+    "SuspendedCopies",
     "Transfer",
     "Usage",
 ];
@@ -79,6 +84,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             ".forkypig.v1.ForkRequest",
             ".forkypig.v1.JoinResponse",
             ".forkypig.v1.RegistryLogin",
+            ".forkypig.v1.StoreSecrets",
             ".forkypig.peer.v1.FetchAuthorityResponse",
             ".forkypig.peer.v1.HandSecretsRequest",
         ])

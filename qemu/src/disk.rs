@@ -71,6 +71,7 @@ fn io_error(what: impl Into<String>) -> impl FnOnce(io::Error) -> DiskError {
 
 /// Runs a subcommand of `qemu-img`, and returns its output if that is piped.
 async fn run(mut command: Command, what: &str) -> Result<Vec<u8>, DiskError> {
+    os::environment::hide_credentials(command.as_std_mut());
     let failure = format!("cannot run qemu-img {what}");
     let child = command
         .kill_on_drop(true)

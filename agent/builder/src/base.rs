@@ -85,7 +85,9 @@ pub async fn cached(
     cluster.lock(&name).await?;
     let image = loop {
         match cluster.image(&name).await? {
-            Some(image) if cluster.is_reachable(&image.nodes).await? => break image,
+            Some(image) if image.in_store || cluster.is_reachable(&image.nodes).await? => {
+                break image;
+            }
             // An image on a lost node keeps its name as long as snapshots need it.
             Some(_) => name = cache_name(&json!(name)),
             None => match create(&name).await {

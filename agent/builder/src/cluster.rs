@@ -170,8 +170,12 @@ impl<'a> Cluster<'a> {
             .any(|node| holders.contains(&node.name) && node.state() != v1::NodeState::Offline))
     }
 
-    /// Returns whether a node that is online has the snapshot, and runs it as it would run a new VM.
+    /// Returns whether the snapshot is in reach of a node that runs it as it would run a new VM.
     pub async fn suits(self, snapshot: &Snapshot) -> Result<bool, Failure> {
+        if snapshot.loadable_from_store {
+            return Ok(true);
+        }
+
         let mut holders = snapshot.nodes.clone();
         holders.retain(|node| !snapshot.unsuitable_nodes.contains(node));
         self.is_reachable(&holders).await

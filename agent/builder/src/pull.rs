@@ -124,9 +124,9 @@ impl Versions {
 
         Ok(Self {
             names: images.iter().map(|image| image.name.clone()).collect(),
-            current: images
-                .pop()
-                .filter(|image| online.iter().any(|node| image.nodes.contains(&node.name))),
+            current: images.pop().filter(|image| {
+                image.in_store || online.iter().any(|node| image.nodes.contains(&node.name))
+            }),
         })
     }
 

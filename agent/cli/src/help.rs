@@ -47,7 +47,10 @@ const GROUPS: [(&str, &[&str]); 9] = [
             "authority",
         ],
     ),
-    ("backup and recovery", &["backup", "restore", "recover"]),
+    (
+        "backup and recovery",
+        &["store", "backup", "restore", "recover"],
+    ),
     ("tools", &["mcp", "completion", "help"]),
 ];
 

@@ -2,6 +2,7 @@
 //! build it with failpoints.
 
 pub mod args;
+mod bucket_access;
 mod commands;
 pub mod config;
 mod context;
@@ -19,7 +20,7 @@ mod text;
 pub mod tree;
 pub mod views;
 
-use std::{io, process::ExitCode};
+use std::{io, process::ExitCode, time::Duration};
 
 use agent::{
     daemon::{self, options::RunOptions},
@@ -32,6 +33,8 @@ use self::args::{Cli, CliCommand, Global};
 
 /// Exit code for an invalid command line or configuration.
 const WRONG_USAGE: u8 = 2;
+/// How long the agent's end waits for blocked threads. A call to a store's folder never returns while its server hangs.
+const THREADS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the command given on the command line.
 pub fn main() -> ExitCode {
@@ -83,7 +86,10 @@ fn serve(options: RunOptions) -> ExitCode {
         .and_then(|machines| Ok((machines, threads("calls", Some(1))?)))
         .map_err(anyhow::Error::from)
         .and_then(|(machines, calls)| {
-            machines.block_on(daemon::run(options, calls.handle().clone()))
+            let served = machines.block_on(daemon::run(options, calls.handle().clone()));
+            calls.shutdown_timeout(THREADS_TIMEOUT);
+            machines.shutdown_timeout(THREADS_TIMEOUT);
+            served
         });
     match served {
         Ok(()) => ExitCode::SUCCESS,

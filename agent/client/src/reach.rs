@@ -23,7 +23,8 @@ use proto::v1::{
     node_service_client::NodeServiceClient, operation_service_client::OperationServiceClient,
     owner_service_client::OwnerServiceClient, session_service_client::SessionServiceClient,
     snapshot_service_client::SnapshotServiceClient, space_service_client::SpaceServiceClient,
-    template_service_client::TemplateServiceClient, vm_service_client::VmServiceClient,
+    store_service_client::StoreServiceClient, template_service_client::TemplateServiceClient,
+    vm_service_client::VmServiceClient,
 };
 use rustls::ClientConfig;
 use tokio::time::{self, Instant};
@@ -161,6 +162,7 @@ impl Attempt {
         archives: ArchiveServiceClient,
         history: HistoryServiceClient,
         space: SpaceServiceClient,
+        store: StoreServiceClient,
         sessions: SessionServiceClient,
         templates: TemplateServiceClient,
     }

@@ -17,6 +17,13 @@ export const word = (value = ""): string => value.slice(value.lastIndexOf("_") +
 
 export const count = (number: number, noun: string): string => `${number} ${noun}${number === 1 ? "" : "s"}`;
 
+/** The places that have a copy of an image, a snapshot or a suspended VM. */
+export function copies(of: { nodes?: string[]; inStore?: boolean; singleCopy?: boolean }): string {
+  const places = [...(of.nodes ?? []), ...(of.inStore ? ["the store"] : [])];
+  const warning = places.length === 1 ? " (the only copy)" : " (its image has only one copy)";
+  return places.length ? places.join(", ") + (of.singleCopy ? warning : "") : "none";
+}
+
 export const pairs = (labels: Record<string, string> = {}): string[] =>
   Object.entries(labels).map((pair) => pair.join("="));
 

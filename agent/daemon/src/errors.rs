@@ -3,6 +3,9 @@
 
 mod answer;
 mod status;
+mod store;
+
+pub use self::store::StoreError;
 
 use std::time::Duration;
 
@@ -117,6 +120,8 @@ pub enum ApiError {
     /// An event position is valid, but the next event was already deleted, or has not happened yet.
     #[error("{0}")]
     PositionOutOfRange(BadPosition),
+    #[error(transparent)]
+    Store(#[from] StoreError),
     /// An internal error, which should not happen.
     #[error("{0}")]
     Internal(String),
@@ -127,6 +132,12 @@ pub(crate) fn invalid(field: &'static str, problem: &str) -> ApiError {
     ApiError::InvalidField {
         field,
         problem: problem.to_owned(),
+    }
+}
+
+impl From<bucket::BucketError> for ApiError {
+    fn from(error: bucket::BucketError) -> Self {
+        Self::Store(error.into())
     }
 }
 

@@ -103,7 +103,7 @@ fn lacking(path: &Path, version: String, lacks: &'static str) -> QemuProblem {
 /// Runs the binary with `input` on its standard input. Returns up to `lines` lines of its output, then kills the
 /// process. Fails after [`TIMEOUT`].
 fn run(path: &Path, options: &[&str], input: &str, lines: usize) -> io::Result<String> {
-    let mut child = Command::new(path)
+    let mut child = os::environment::hide_credentials(&mut Command::new(path))
         .args(options)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -119,6 +119,7 @@ const NAMELESS: &[&str] = &[
     "NodeService/",
     "DeviceService/",
     "SpaceService/",
+    "StoreService/",
     "JoinService/",
     "SessionService/",
     "ImageService/ImportImage",

@@ -37,6 +37,8 @@ mod secret;
 pub mod snapshot;
 mod space;
 pub mod status;
+mod store;
+mod store_restore;
 mod template;
 pub mod token;
 mod top;
@@ -74,6 +76,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Recover(args) => recover::run(&context, args),
         CliCommand::Backup(args) => backup::run(&context, args).await,
         CliCommand::Restore(args) => restore::run(&context, args),
+        CliCommand::Store(command) => store::run(&context, command).await,
         CliCommand::Authority(command) => authority::run(&context, command).await,
         CliCommand::Cert(command) => cert::run(&context, command).await,
         CliCommand::Key(command) => gateway::key(&context, command).await,

@@ -4,7 +4,7 @@ use builder::upload::file_kind_word;
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, time};
+use super::{TimeView, age, holders, time};
 use crate::output::Row;
 
 /// An image, as it is printed.
@@ -26,6 +26,8 @@ pub struct ImageView {
     pub ready_line: String,
     pub boot_timeout_ms: u64,
     pub nodes: Vec<String>,
+    pub in_store: bool,
+    pub single_copy: bool,
     pub created_at: Option<TimeView>,
     pub guest_agent: &'static str,
     /// Present only if the image boots from its disk.
@@ -80,6 +82,8 @@ impl From<v1::Image> for ImageView {
             ready_line: image.ready_line,
             boot_timeout_ms: image.boot_timeout_ms,
             nodes: image.nodes,
+            in_store: image.in_store,
+            single_copy: image.single_copy,
             created_at: time(image.created_at),
         }
     }
@@ -135,7 +139,7 @@ impl Row for ImageView {
             } else {
                 units::show_size(disk)
             },
-            self.nodes.join(","),
+            holders(&self.nodes, self.in_store).join(","),
             age(self.created_at),
         ];
         if wide {

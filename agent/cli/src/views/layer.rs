@@ -4,7 +4,7 @@ use container::application::Difference;
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, image::ImageView};
+use super::{TimeView, age, holders, image::ImageView};
 use crate::output::Row;
 
 /// A layer.
@@ -19,6 +19,8 @@ pub struct LayerView {
     pub sha256: String,
     pub size_bytes: u64,
     pub nodes: Vec<String>,
+    pub in_store: bool,
+    pub single_copy: bool,
     pub created_at: Option<TimeView>,
 }
 
@@ -34,6 +36,8 @@ impl From<ImageView> for LayerView {
             sha256,
             size_bytes,
             nodes: image.nodes,
+            in_store: image.in_store,
+            single_copy: image.single_copy,
             created_at: image.created_at,
         }
     }
@@ -55,7 +59,7 @@ impl Row for LayerView {
         let cells = [
             self.name.clone(),
             units::show_size(self.size_bytes),
-            self.nodes.join(","),
+            holders(&self.nodes, self.in_store).join(","),
             age(self.created_at),
         ];
         cells

@@ -25,6 +25,8 @@ pub mod owner;
 pub mod recovery;
 pub mod snapshot;
 pub mod space;
+pub mod store;
+pub mod store_restore;
 mod summary;
 pub mod template;
 pub mod vm;
@@ -120,6 +122,15 @@ impl From<SetKeepResponse> for KeptView {
 /// Rounds milliseconds to three decimals. More would be noise.
 fn milliseconds(value: f64) -> f64 {
     (value * 1_000.0).round() / 1_000.0
+}
+
+/// Lists the places that have a copy. No node can have the name that stands for the store.
+pub(crate) fn holders(nodes: &[String], in_store: bool) -> Vec<&str> {
+    nodes
+        .iter()
+        .map(String::as_str)
+        .chain(in_store.then_some("(store)"))
+        .collect()
 }
 
 fn labels_text(labels: &std::collections::BTreeMap<String, String>) -> String {

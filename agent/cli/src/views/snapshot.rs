@@ -3,7 +3,7 @@
 use proto::v1;
 use serde::Serialize;
 
-use super::{TimeView, age, kept, milliseconds, time};
+use super::{TimeView, age, holders, kept, milliseconds, time};
 use crate::output::Row;
 
 /// A snapshot, as it is printed.
@@ -23,6 +23,8 @@ pub struct SnapshotView {
     pub vm_name: String,
     pub parent: String,
     pub nodes: Vec<String>,
+    pub in_store: bool,
+    pub single_copy: bool,
     pub state: &'static str,
     pub reason: String,
     pub safety: &'static str,
@@ -89,6 +91,8 @@ impl From<v1::Snapshot> for SnapshotView {
             vm_name: snapshot.vm_name,
             parent: snapshot.parent,
             nodes: snapshot.nodes,
+            in_store: snapshot.in_store,
+            single_copy: snapshot.single_copy,
             state,
             reason: snapshot.reason,
             safety,
@@ -142,9 +146,10 @@ impl From<v1::CaptureReport> for CaptureView {
 impl SnapshotView {
     /// Returns the number of copies on disks, with the requested number if there is one.
     fn copies(&self) -> String {
+        let store = if self.in_store { "+store" } else { "" };
         match self.replicas {
-            0 => self.copies_on_disk.to_string(),
-            replicas => format!("{}/{replicas}", self.copies_on_disk),
+            0 => format!("{}{store}", self.copies_on_disk),
+            replicas => format!("{}/{replicas}{store}", self.copies_on_disk),
         }
     }
 }
@@ -197,7 +202,7 @@ impl Row for SnapshotView {
             self.state.to_owned(),
             self.safety.to_owned(),
             self.copies(),
-            self.nodes.join(","),
+            holders(&self.nodes, self.in_store).join(","),
             self.dependents.len().to_string(),
             age(self.created_at),
         ];

@@ -3,8 +3,8 @@
 use units::show_size as size;
 
 use super::{
-    TimeView, age, guest::network_text, kept, labels_text, node::NodeView, snapshot::SnapshotView,
-    time_text, vm::VmView,
+    TimeView, age, guest::network_text, holders, kept, labels_text, node::NodeView,
+    snapshot::SnapshotView, time_text, vm::VmView,
 };
 use crate::output::{Group, Summary};
 
@@ -18,6 +18,17 @@ fn joined<T>(items: impl IntoIterator<Item = T>, text: impl Fn(T) -> String) -> 
 
 fn only_if(is_shown: bool, text: String) -> String {
     if is_shown { text } else { String::new() }
+}
+
+fn copies_text(nodes: &[String], in_store: bool, is_single: bool) -> String {
+    let places = holders(nodes, in_store);
+    let warning = match places.len() {
+        0 => "none",
+        1 if is_single => " (the only copy)",
+        _ if is_single => " (its image has only one copy)",
+        _ => "",
+    };
+    places.join(", ") + warning
 }
 
 impl Summary for VmView {
@@ -42,6 +53,12 @@ impl Summary for VmView {
                 ("created", when(self.created_at)),
                 ("kept", kept(self.expires_at, &self.lease)),
                 ("labels", labels_text(&self.labels)),
+                (
+                    "copies",
+                    joined(&self.copies, |copies| {
+                        copies_text(&copies.nodes, copies.in_store, copies.single_copy)
+                    }),
+                ),
                 (
                     "last end",
                     joined(&self.ending, |end| format!("{} {}", end.cause, end.detail)),
@@ -145,7 +162,10 @@ impl Summary for SnapshotView {
         let storage = Group::new(
             "Storage",
             [
-                ("nodes", self.nodes.join(", ")),
+                (
+                    "nodes",
+                    copies_text(&self.nodes, self.in_store, self.single_copy),
+                ),
                 ("safety", self.safety.to_owned()),
                 ("added", size(self.added_bytes)),
                 ("frees", size(self.freed_bytes)),
@@ -238,6 +258,11 @@ impl Summary for NodeView {
                         "staying",
                         joined(&drain.stays, |one| format!("{} ({})", one.vm, one.reason)),
                     ),
+                    (
+                        "only here",
+                        [&drain.images[..], &drain.snapshots].concat().join(", "),
+                    ),
+                    ("cannot copy", drain.copy_problem.clone()),
                 ]
             }),
         );

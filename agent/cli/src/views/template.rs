@@ -3,7 +3,7 @@
 use proto::v1::{self, BuildState};
 use serde::Serialize;
 
-use super::{TimeView, age, time};
+use super::{TimeView, age, holders, time};
 use crate::output::Row;
 
 /// One tag of a template.
@@ -16,6 +16,8 @@ pub struct TagView {
     pub snapshot: String,
     pub build: String,
     pub nodes: Vec<String>,
+    pub in_store: bool,
+    pub single_copy: bool,
     pub created_at: Option<TimeView>,
 }
 
@@ -34,6 +36,8 @@ impl TagView {
                 snapshot: snapshot.id.clone(),
                 build: snapshot.build.clone(),
                 nodes: snapshot.nodes.clone(),
+                in_store: snapshot.in_store,
+                single_copy: snapshot.single_copy,
                 created_at: time(snapshot.created_at),
             })
     }
@@ -51,7 +55,7 @@ impl Row for TagView {
             self.name.clone(),
             self.tag.clone(),
             self.snapshot.clone(),
-            self.nodes.join(","),
+            holders(&self.nodes, self.in_store).join(","),
             age(self.created_at),
         ]
     }

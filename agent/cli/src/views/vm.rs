@@ -80,6 +80,9 @@ pub struct VmView {
     pub restore_point: String,
     pub restore_point_at: Option<TimeView>,
     pub restored: Option<RestoredView>,
+    /// Present only for a suspended VM.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub copies: Option<v1::SuspendedCopies>,
 }
 
 /// How a VM was restored after the loss of its node.
@@ -224,6 +227,7 @@ impl From<v1::Vm> for VmView {
             devices: vm.devices,
             sleep_after_ms: Some(vm.sleep_after_ms).filter(|time| *time != 0),
             exposed: vm.exposed,
+            copies: vm.copies,
         }
     }
 }

@@ -4,7 +4,7 @@ import type { VNode } from "preact";
 import { type Api, call } from "../api/client";
 import { snapshots, vms } from "../api/cluster";
 import { nameOf } from "../api/session";
-import { count, duration, pairs, size, time, word } from "../format";
+import { copies, count, duration, pairs, size, time, word } from "../format";
 import { href } from "../route";
 import { snapshotName } from "../tree/forest";
 import { Chart } from "../ui/chart";
@@ -52,7 +52,7 @@ function origin(vm: Api["Vm"]): VNode | string | undefined {
 
 export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
   const { value: samples = [], error } = useLoad<Sample[]>((signal, earlier) => sample(vm.id, signal, earlier), 1000);
-  const { guest, memoryUse, warnings = [] } = samples.at(-1)?.vm ?? vm;
+  const { copies: copied, guest, memoryUse, warnings = [] } = samples.at(-1)?.vm ?? vm;
   return (
     <>
       <Problem error={error} />
@@ -76,6 +76,7 @@ export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
       <Facts
         of={{
           Host: vm.node,
+          Copies: copied && copies(copied),
           "Forked from": origin(vm),
           Template: vm.sandbox?.template,
           Metadata: tags(vm.sandbox?.metadata),
@@ -99,6 +100,8 @@ export function VmOverview({ vm }: { vm: Api["Vm"] }): VNode {
 }
 
 export function SnapshotOverview({ snapshot }: { snapshot: Api["Snapshot"] }): VNode {
+  // No event announces a new copy.
+  const latest = useLoad((signal) => call("SnapshotService/GetSnapshot", { snapshot: snapshot.id }, { signal }), 2000);
   return (
     <>
       {snapshot.reason && <p class="problem">{snapshot.reason}</p>}
@@ -108,7 +111,7 @@ export function SnapshotOverview({ snapshot }: { snapshot: Api["Snapshot"] }): V
           "VM was paused": snapshot.capture?.pauseMs && duration(snapshot.capture.pauseMs),
           Image: snapshot.image,
           Tags: snapshot.tags?.join(", "),
-          Hosts: snapshot.nodes?.join(", "),
+          Copies: copies(latest.value ?? snapshot),
           Safety: word(snapshot.safety),
           Added: size(snapshot.addedBytes),
           "Deleting frees": size(snapshot.freedBytes),

@@ -5,7 +5,7 @@ import type { VNode } from "preact";
 import { type Api, call } from "../api/client";
 import { snapshots } from "../api/cluster";
 import { isOperator, mayChange, nameOf } from "../api/session";
-import { size, time } from "../format";
+import { copies, size, time } from "../format";
 import { route } from "../route";
 import { type Action, Actions, action } from "../ui/action";
 import { Loaded, useLoad } from "../ui/load";
@@ -42,7 +42,7 @@ function ImageList(): VNode {
               Name: (image) => <strong>{nameOf(image)}</strong>,
               Size: ({ files = [], diskLayers = [] }) =>
                 size([...files, ...diskLayers].reduce((sum, file) => sum + Number(file.sizeBytes ?? 0), 0)),
-              Hosts: ({ nodes }) => nodes?.join(", "),
+              Copies: copies,
               Imported: ({ createdAt }) => time(createdAt),
               Actions: (image) => <Actions of={[isOperator() && boot(image), mayChange(image) && remove(image)]} />,
             }}
@@ -67,7 +67,7 @@ function Templates(): VNode {
         columns={{
           Tags: ({ id, tags }) => <a href={`#/snapshot/${id}`}>{tags?.join(", ")}</a>,
           Owner: ({ owner }) => owner,
-          Hosts: ({ nodes }) => nodes?.join(", "),
+          Copies: copies,
           Created: ({ createdAt }) => time(createdAt),
         }}
       />

@@ -1,9 +1,14 @@
 //! The agent's metrics in Prometheus's text format ("exposition formats", version 0.0.4), at `/metrics` on the API's
 //! port.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use client::failure::chain;
+use domain::{Bucket, Holding, NodeId, State};
+use tokio::task::spawn_blocking;
 
 use crate::{
     metrics::{
@@ -20,10 +25,21 @@ pub const PATH: &str = "metrics";
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 /// Returns all metrics with current values.
-pub async fn text(node: &Node) -> String {
+pub async fn text(node: &Arc<Node>) -> String {
     update_raft(node);
     update_work(node);
     update_host(node).await;
+
+    // These visit all snapshots and files, which must not block other calls.
+    let node = Arc::clone(node);
+    let updated = spawn_blocking(move || {
+        update_copies(&node);
+        update_store(&node);
+    });
+    if let Err(error) = updated.await {
+        tracing::warn!(%error, "the metrics lack the copies and the store");
+    }
+
     metrics::render()
 }
 
@@ -72,6 +88,105 @@ async fn update_host(node: &Node) {
         Ok(counts) => metrics::egress(&counts),
         Err(error) => tracing::warn!(%error, "the metrics lack the guests' connections"),
     }
+}
+
+/// Each object counts on one node, so that the sums are those of the cluster.
+fn update_copies(node: &Node) {
+    let state = node.cluster.state();
+    let here = node.cluster.here();
+    let online = node.cluster.heartbeats.online();
+    let is_online = |node| online.as_ref().is_none_or(|online| online.contains(&node));
+    let counts_here =
+        |nodes: &BTreeSet<NodeId>| nodes.iter().find(|node| is_online(**node)) == Some(&here);
+
+    let snapshots: Vec<_> = state
+        .snapshots
+        .values()
+        .filter(|snapshot| counts_here(&snapshot.nodes))
+        .collect();
+    let missing = snapshots
+        .iter()
+        .filter(|snapshot| state.nodes.len() > 1 && state.lacks_second_copy(snapshot, is_online));
+    set(&metrics::MISSING_COPIES, missing.count() as u64);
+
+    let suspensions = state.vms.of(here).filter_map(|vm| state.suspension_of(vm));
+    set_single_copies(
+        &state,
+        "vm",
+        suspensions.map(|snapshot| Holding::Snapshot(snapshot.id)),
+    );
+
+    let named = snapshots
+        .iter()
+        .filter(|snapshot| snapshot.is_named() && !snapshot.is_build_cache());
+    set_single_copies(
+        &state,
+        "snapshot",
+        named.map(|snapshot| Holding::Snapshot(snapshot.id)),
+    );
+
+    let images = state
+        .images
+        .values()
+        .filter(|image| counts_here(&image.nodes));
+    set_single_copies(
+        &state,
+        "image",
+        images.map(|image| Holding::Image(image.id)),
+    );
+}
+
+fn set_single_copies(state: &State, kind: &str, objects: impl Iterator<Item = Holding>) {
+    let count = objects
+        .filter(|object| state.has_single_copy(*object))
+        .count();
+    metrics::SINGLE_COPIES
+        .with_label_values(&[kind])
+        .set(count as f64);
+}
+
+fn update_store(node: &Node) {
+    let state = node.cluster.state();
+    let bucket = state.bucket.as_ref();
+    let uploads = node.storage.transfers.uploads.status();
+    set(
+        &metrics::STORE_WAITING,
+        bucket.map_or(0, |_| uploads.pending_bytes),
+    );
+    set(&metrics::STORE_BYTES, bucket.map_or(0, stored_bytes));
+
+    for (work, is_failing) in [
+        ("uploads", bucket.is_some() && uploads.last_error.is_some()),
+        (
+            "backups",
+            bucket.is_some_and(|bucket| !bucket.backups.problem.is_empty()),
+        ),
+    ] {
+        metrics::STORE_FAILING
+            .with_label_values(&[work])
+            .set(is_failing.into());
+    }
+
+    match bucket.and_then(|bucket| bucket.backups.newest()) {
+        Some((_, backup)) => set(
+            &metrics::BACKUP_AGE,
+            node.cluster.now().saturating_sub(backup.taken_at) / 1000,
+        ),
+        None => metrics::BACKUP_AGE.reset(),
+    }
+}
+
+fn stored_bytes(bucket: &Bucket) -> u64 {
+    let files = bucket.files.values().map(|file| file.stored_bytes);
+    files
+        .chain(
+            bucket
+                .backups
+                .kept
+                .values()
+                .map(|backup| backup.stored_bytes),
+        )
+        .sum()
 }
 
 /// Counts the VMs in each state. States without a VM are included, so that their gauges return to zero.

@@ -275,7 +275,7 @@ fn selected(state: &State, name: &str) -> Result<Vec<NodeId>, ApiError> {
 }
 
 /// Returns a node's answer, or the text for the field `problem`.
-async fn answer_by<T>(
+pub(super) async fn answer_by<T>(
     deadline: Instant,
     call: impl Future<Output = Result<T, Status>>,
 ) -> Result<T, String> {

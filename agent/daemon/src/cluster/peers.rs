@@ -11,7 +11,12 @@ use async_trait::async_trait;
 use client::failure::{Failure, reason_of};
 use domain::{NodeId, Published};
 use parking_lot::Mutex;
-use proto::{peer::peer_service_client::PeerServiceClient, v1::Reason};
+use proto::{
+    peer::{
+        peer_service_client::PeerServiceClient, store_node_service_client::StoreNodeServiceClient,
+    },
+    v1::Reason,
+};
 use raft::node::{DialError, Dialer};
 use rustls::ClientConfig;
 use tokio::{
@@ -317,6 +322,14 @@ impl Peers {
     /// Returns a client for file transfers.
     pub fn file_client(&self, node: NodeId) -> Result<PeerClient, PeerError> {
         Ok(self.client_over(self.channel_for(node, Purpose::Files)?))
+    }
+
+    /// Returns a client for questions about the node's access to the bucket.
+    pub fn store_client(&self, node: NodeId) -> Result<StoreNodeServiceClient, PeerError> {
+        Ok(StoreNodeServiceClient::with_interceptor(
+            self.channel(node)?,
+            self.incarnation.clone(),
+        ))
     }
 
     fn client_over(&self, channel: Channel) -> PeerClient {

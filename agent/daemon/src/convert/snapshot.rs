@@ -1,8 +1,8 @@
 //! Converts snapshots and operations.
 
 use domain::{
-    self, Actor, CaptureMode, CaptureReport, Operation, OperationKind, OperationState, Safety,
-    Snapshot, SnapshotId, SnapshotSpace, State, VmId,
+    self, Actor, CaptureMode, CaptureReport, Holding, Node, Operation, OperationKind,
+    OperationState, Safety, Snapshot, SnapshotId, SnapshotSpace, State, VmId,
 };
 use proto::v1;
 
@@ -76,12 +76,13 @@ pub fn snapshot(
     let content = snapshot.content.as_ref();
     let snapshot_state = match content {
         None => v1::SnapshotState::Capturing,
-        Some(_) if snapshot.nodes.is_empty() => v1::SnapshotState::Failed,
+        Some(_) if snapshot.is_lost() => v1::SnapshotState::Failed,
         Some(_) => v1::SnapshotState::Ready,
     };
     let vm_hidden = !snapshot.vm.is_seen_by(state, by);
     // An imported snapshot has no VM in this cluster.
     let visible_vm = Some(&snapshot.vm).filter(|_| !vm_hidden && snapshot.imported.is_empty());
+    let in_store = state.is_whole_in_bucket(snapshot);
 
     v1::Snapshot {
         id: snapshot.id.to_string(),
@@ -136,6 +137,9 @@ pub fn snapshot(
             .unwrap_or_default(),
         copies_on_disk: snapshot.copies_on_disk(),
         unsuitable_nodes: unsuitable_nodes(state, snapshot),
+        in_store,
+        single_copy: state.has_single_copy(Holding::Snapshot(snapshot.id)),
+        loadable_from_store: in_store && state.nodes.values().any(|node| suits(node, snapshot)),
         copies: snapshot
             .copies
             .iter()
@@ -214,19 +218,19 @@ pub fn pause_ms(operation: &Operation) -> f64 {
 }
 
 fn unsuitable_nodes(state: &State, snapshot: &Snapshot) -> Vec<String> {
-    let Some(content) = &snapshot.content else {
-        return Vec::new();
-    };
-
     snapshot
         .nodes
         .iter()
         .filter_map(|id| state.nodes.get(id))
-        .filter(|node| {
-            !node.capacity.as_ref().is_none_or(|host| {
-                domain::compatible::suits(host, content, snapshot.spec.accelerator)
-            })
-        })
+        .filter(|node| !suits(node, snapshot))
         .map(|node| node.name.clone())
         .collect()
+}
+
+/// Also true while the node's capacity or the snapshot's content is unknown.
+fn suits(node: &Node, snapshot: &Snapshot) -> bool {
+    let known = node.capacity.as_ref().zip(snapshot.content.as_ref());
+    known.is_none_or(|(host, content)| {
+        domain::compatible::suits(host, content, snapshot.spec.accelerator)
+    })
 }

@@ -1,6 +1,6 @@
 //! Converts VMs.
 
-use domain::{Actor, Ha, OperationId, Phase, Power, State, Vm, VmSource};
+use domain::{Actor, Ha, Holding, OperationId, Phase, Power, State, Vm, VmSource};
 use proto::{peer::ObservedVm, v1};
 
 use super::{
@@ -66,6 +66,7 @@ pub fn vm(
         restore_point: point.map_or_else(String::new, |point| point.id.to_string()),
         restore_point_at: point.map(|point| timestamp(point.created_at)),
         restored: restored(state, by, vm),
+        copies: copies(state, vm),
         group: vm
             .group
             .as_ref()
@@ -140,6 +141,19 @@ fn reason(state: &State, vm: &Vm, online: bool) -> String {
     } else {
         vm.reason.clone()
     }
+}
+
+fn copies(state: &State, vm: &Vm) -> Option<v1::SuspendedCopies> {
+    let snapshot = state.suspension_of(vm)?;
+    Some(v1::SuspendedCopies {
+        nodes: snapshot
+            .nodes
+            .iter()
+            .map(|node| state.node_name(*node))
+            .collect(),
+        in_store: state.is_whole_in_bucket(snapshot),
+        single_copy: state.has_single_copy(Holding::Snapshot(snapshot.id)),
+    })
 }
 
 fn restored(state: &State, by: &Actor, vm: &Vm) -> Option<v1::Restored> {

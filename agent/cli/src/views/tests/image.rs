@@ -27,6 +27,8 @@ fn an_image_is_printed() {
         ready_line: "ready".into(),
         boot_timeout_ms: 60_000,
         nodes: vec!["host-a".into()],
+        in_store: true,
+        single_copy: false,
         created_at: Some(TIME),
         guest_agent: v1::GuestAgent::Qemu.into(),
         firmware: v1::Firmware::Unspecified.into(),
@@ -43,7 +45,7 @@ fn an_image_is_printed() {
             "files": [{"kind": "disk", "sha256": "ab", "sizeBytes": 5, "virtualBytes": 1_073_741_824}],
             "diskLayers": [{"sha256": "cd", "sizeBytes": 70}], "sizeBytes": 75,
             "cmdline": "quiet", "readyLine": "ready", "bootTimeoutMs": 60_000, "nodes": ["host-a"],
-            "createdAt": "2023-11-14T22:13:20.250Z", "guestAgent": "qemu",
+            "createdAt": "2023-11-14T22:13:20.250Z", "guestAgent": "qemu", "inStore": true, "singleCopy": false,
         }),
     );
     check_columns(&image);

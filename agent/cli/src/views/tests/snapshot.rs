@@ -42,6 +42,9 @@ fn a_snapshot_is_printed() {
         ready: 1,
         replicas: 2,
         all_nodes: false,
+        in_store: false,
+        single_copy: true,
+        loadable_from_store: false,
         scheduled: true,
         copies_on_disk: 1,
         copies: vec!["host-b".into(), "host-c".into()],
@@ -60,7 +63,7 @@ fn a_snapshot_is_printed() {
                         "scanMs": 0.0, "copyMs": 0.0, "contMs": 0.0, "writeMs": 0.0, "rounds": 2, "aheadBytes": 0,
                         "pausedBytes": 0, "newBase": false, "mode": "live", "note": ""},
             "warm": 2, "ready": 1, "replicas": 2, "copiesOnDisk": 1, "scheduled": true, "copies": ["host-b", "host-c"],
-            "allNodes": false,
+            "allNodes": false, "inStore": false, "singleCopy": true,
         }),
     );
     check_columns(&snapshot);

@@ -10,11 +10,8 @@ use trust::{
     tls::{accept::Peer, server::PeerRole},
 };
 
-use super::table::Permission;
+use super::table::{Permission, permission_for};
 use crate::{api::authority, errors::ApiError, node::Node};
-
-/// The path prefix of the calls between nodes, except those of Raft.
-pub(super) const PEER_CALLS: &str = "forkypig.peer.v1.PeerService/";
 
 /// Returns an error if `peer` may not make this call. `permission` is what the call needs, or `None` if the call is
 /// unknown. `incarnation` is the incarnation of the cluster that a calling node names.
@@ -144,7 +141,7 @@ pub(super) fn check_incarnation(
 ) -> Result<(), ApiError> {
     let own = identity.incarnation.to_string();
     let is_same = incarnation.is_some_and(|named| named.as_bytes() == own.as_bytes());
-    if call.starts_with(PEER_CALLS) && !is_same {
+    if !is_same && permission_for(call) == Some(Permission::Node) {
         return Err(ApiError::NotAllowed(
             "the cluster was recovered or restored without this node".to_owned(),
         ));

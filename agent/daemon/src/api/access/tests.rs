@@ -8,7 +8,7 @@ use prost_types::FileDescriptorSet;
 use trust::identity::Identity;
 
 use super::{
-    check::{PEER_CALLS, check_authority, check_incarnation, check_permission},
+    check::{check_authority, check_incarnation, check_permission},
     table::{ADMIN, OPERATOR, TABLE},
     *,
 };
@@ -203,11 +203,8 @@ fn calls_from_another_incarnation_are_refused() {
         named(identity.cluster.to_string()),
     );
     let lease = "forkypig.peer.v1.PeerService/RenewLease";
-    assert!(
-        TABLE
-            .iter()
-            .any(|(service, _)| PEER_CALLS == format!("{service}/"))
-    );
+    let probe = "forkypig.peer.v1.StoreNodeService/ProbeStore";
+    assert!(check_incarnation(probe, Some(&other), &identity).is_err());
     assert!(check_incarnation(lease, Some(&own), &identity).is_ok());
     assert!(check_incarnation(lease, Some(&other), &identity).is_err());
     assert!(check_incarnation(lease, None, &identity).is_err());

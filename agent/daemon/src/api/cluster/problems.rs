@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{Actor, NodeId, Owned as _, Phase};
+use domain::{Actor, NodeId, Owned as _, Phase, State};
 use raft::node::Status;
 
 use crate::{
@@ -11,12 +11,14 @@ use crate::{
     errors::ApiError,
     host::Host,
     leader::upgrade,
+    storage::Storage,
 };
 
 /// Lists the cluster's problems as this node sees them.
 pub(super) fn problems(
     cluster: &ClusterAccess,
     host: &Host,
+    storage: &Storage,
     by: &Actor,
     status: &Status,
     online: Option<&BTreeSet<NodeId>>,
@@ -61,10 +63,33 @@ pub(super) fn problems(
     problems.extend(doctor::authority::problems(cluster, &state));
     problems.extend(upgrade::held_back_by(&state));
     problems.extend(host.density.problems());
+    if by.is_admin {
+        problems.extend(store_problems(&state, host, storage));
+    }
     if let Err(ApiError::DiskFull(problem)) = has_room(host) {
         problems.push(format!(
             "{problem}: new work is refused; free room on the disk"
         ));
+    }
+    problems
+}
+
+/// Contacts neither the store nor other nodes, so that their failure cannot delay the status.
+fn store_problems(state: &State, host: &Host, storage: &Storage) -> Vec<String> {
+    let Some(bucket) = &state.bucket else {
+        return Vec::new();
+    };
+
+    let hint = "see `fpagent store show`";
+    let mut problems = Vec::new();
+    if !bucket.backups.problem.is_empty() {
+        problems.push(format!(
+            "backups or deletions in the store fail: {}; {hint}",
+            bucket.backups.problem
+        ));
+    }
+    if let Some(error) = storage.transfers.uploads.status().last_error {
+        problems.push(format!("node {} cannot upload: {error}; {hint}", host.name));
     }
     problems
 }

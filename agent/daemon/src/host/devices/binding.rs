@@ -197,7 +197,10 @@ fn load_driver() -> Result<(), BindError> {
     if Path::new(BUSES).join("pci/drivers").join(DRIVER).exists() {
         return Ok(());
     }
-    match Command::new("modprobe").arg(DRIVER).output() {
+    match os::environment::hide_credentials(&mut Command::new("modprobe"))
+        .arg(DRIVER)
+        .output()
+    {
         Ok(output) if output.status.success() => Ok(()),
         Ok(output) => Err(BindError::NoDriver(
             String::from_utf8_lossy(&output.stderr).trim().to_owned(),

@@ -1,0 +1,261 @@
+//! `fpagent store`, apart from `restore`.
+
+use std::{collections::BTreeSet, path::Path, time::Duration};
+
+use bucket::{Credentials, Key};
+use client::{
+    ask, change,
+    failure::{Failure, FailureKind},
+    progress::Progress,
+    reach::{Reach, broken},
+    retry::{CallFailure, classify},
+};
+use proto::v1::{
+    CheckStoreRequest, GetStoreRequest, SecondCopies, SetSecondCopiesRequest, SetStoreRequest,
+    Store, StoreCheck, StoreLocation, StoreSecrets, SyncStoreRequest, UnsetStoreRequest,
+};
+use tokio::time::timeout;
+use tonic::Streaming;
+
+use crate::{
+    args::{
+        Change,
+        store::{CopyScope, SetStoreArgs, StoreCommand},
+    },
+    bucket_access,
+    context::Context,
+    output::printable,
+    views::store::{StoreView, check_lines},
+};
+
+/// Default time limit of `store sync`.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(3600);
+
+pub(crate) async fn run(context: &Context, command: StoreCommand) -> Result<(), Failure> {
+    match command {
+        StoreCommand::Set(args) => set(context, args).await,
+        StoreCommand::Show => print(context, get(&context.reach()?).await?),
+        StoreCommand::Sync => sync(context).await,
+        StoreCommand::Check { read_data, repair } => {
+            check(context, CheckStoreRequest { read_data, repair }).await
+        }
+        StoreCommand::Restore(args) => super::store_restore::run(context, *args).await,
+        StoreCommand::Unset { force, change } => unset(context, force, change).await,
+        StoreCommand::Copies { scope, change } => copies(context, scope, change).await,
+    }
+}
+
+async fn get(reach: &Reach) -> Result<Store, Failure> {
+    ask!(reach, store.get_store, GetStoreRequest {})
+}
+
+fn print(context: &Context, store: Store) -> Result<(), Failure> {
+    let view = StoreView::from(store);
+    if context.for_people() {
+        context.lines(&view.lines())
+    } else {
+        context.data(&view)
+    }
+}
+
+async fn set(context: &Context, args: SetStoreArgs) -> Result<(), Failure> {
+    let location = bucket_access::location(&args.bucket)?;
+    let credentials = bucket_access::credentials(&args.bucket)?;
+    let reach = context.reach()?;
+    let key = read_or_create_key(&reach, &args.bucket.key_file).await?;
+
+    let secrets = secrets(&key, credentials);
+    if !secrets.session_token.is_empty() {
+        eprintln!(
+            "these credentials expire: repeat the command in time, or use --host-credentials"
+        );
+    }
+    let request = SetStoreRequest {
+        location: Some(StoreLocation {
+            url: location.url,
+            endpoint: location.endpoint.unwrap_or_default(),
+            region: location.region.unwrap_or_default(),
+        }),
+        secrets: Some(secrets),
+        host_credentials: args.bucket.host_credentials,
+        backup_every_ms: args.backup_every.map_or(0, units::millis),
+        keep_backups_ms: args.keep_backups.map_or(0, units::millis),
+        request_id: args.change.id(),
+    };
+
+    let progress = Progress::spinner("trying the store on each node");
+    let store = change!(reach, store.set_store, request)?;
+    drop(progress);
+    print(context, store)
+}
+
+/// A new key is on disk before the cluster gets it, so nothing is ever encrypted with a key that nobody has.
+async fn read_or_create_key(reach: &Reach, file: &Path) -> Result<Key, Failure> {
+    if file.exists() {
+        return bucket_access::read_key(file);
+    }
+
+    let store = get(reach).await?;
+    if store.location.is_some() {
+        return Err(Failure::refused(
+            format!(
+                "{} does not exist, and the cluster's store has a key already",
+                file.display()
+            ),
+            &format!("name the file of the key with the id {}", store.key_id),
+        ));
+    }
+
+    let key = bucket_access::create_key(file)?;
+    eprintln!(
+        "created the key {}: keep a copy outside the cluster, because nothing can be restored without it",
+        file.display()
+    );
+    Ok(key)
+}
+
+fn secrets(key: &Key, credentials: Credentials) -> StoreSecrets {
+    let key = key.to_text().to_string();
+    match credentials {
+        Credentials::None | Credentials::OfHost => StoreSecrets {
+            key,
+            ..StoreSecrets::default()
+        },
+        Credentials::Static {
+            access_key_id,
+            secret_access_key,
+            session_token,
+        } => StoreSecrets {
+            key,
+            access_key_id,
+            secret_access_key,
+            session_token: session_token.unwrap_or_default(),
+        },
+    }
+}
+
+async fn sync(context: &Context) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let limit = context.global.timeout.unwrap_or(SYNC_TIMEOUT);
+    timeout(limit, follow_sync(&reach))
+        .await
+        .map_err(|_| unfinished(limit, "the uploads continue: see `fpagent store show`"))??;
+
+    print(context, get(&reach).await?)
+}
+
+async fn follow_sync(reach: &Reach) -> Result<(), Failure> {
+    let progress = Progress::flow("uploading");
+    let mut answers = ask!(reach, store.sync_store, SyncStoreRequest {})?;
+    let mut total_bytes = 0;
+    let mut printed = BTreeSet::new();
+
+    loop {
+        let sync = next(&mut answers).await?;
+        if sync.done {
+            return Ok(());
+        }
+
+        total_bytes = sync.waiting_bytes.max(total_bytes);
+        let step = match sync.waiting_objects {
+            0 => "the backup,".to_owned(),
+            count => format!("images and snapshots, {count} left,"),
+        };
+        progress.at_of(total_bytes - sync.waiting_bytes, total_bytes, step);
+
+        for problem in sync.problems {
+            if printed.insert(problem.clone()) {
+                progress.aside(|| eprintln!("{}; it keeps trying", printable(&problem)));
+            }
+        }
+    }
+}
+
+async fn check(context: &Context, request: CheckStoreRequest) -> Result<(), Failure> {
+    let reach = context.reach()?;
+    let limit = context.global.timeout.unwrap_or(Duration::MAX);
+    let check = timeout(limit, follow_check(&reach, request))
+        .await
+        .map_err(|_| unfinished(limit, "use a longer --timeout"))??;
+
+    if context.for_people() {
+        context.lines(&check_lines(&check))?;
+    } else {
+        context.data(&check)?;
+    }
+
+    if check.problem_count <= check.repaired {
+        return Ok(());
+    }
+    let hint = "put the objects back, or use --repair to upload again what nodes still have";
+    Err(Failure::refused(
+        "data is missing or damaged in the store",
+        hint,
+    ))
+}
+
+async fn follow_check(reach: &Reach, request: CheckStoreRequest) -> Result<StoreCheck, Failure> {
+    let progress = Progress::spinner("listing the store");
+    let mut answers = ask!(reach, store.check_store, request)?;
+
+    loop {
+        let check = next(&mut answers).await?;
+        if check.done {
+            return Ok(check);
+        }
+        progress.say(format!(
+            "checked {} of {} files",
+            check.files, check.total_files
+        ));
+    }
+}
+
+/// The next message of a stream that is not done yet.
+async fn next<T>(answers: &mut Streaming<T>) -> Result<T, Failure> {
+    let hint = "repeat the command";
+    match answers.message().await {
+        Ok(Some(answer)) => Ok(answer),
+        Ok(None) => Err(Failure::new(
+            FailureKind::Unreachable,
+            "the agent has stopped",
+            hint,
+        )),
+        Err(status) if classify(&status) == CallFailure::Broken => Err(broken(&status, hint)),
+        Err(status) => Err(status.into()),
+    }
+}
+
+fn unfinished(limit: Duration, hint: &str) -> Failure {
+    Failure::new(
+        FailureKind::TimedOut,
+        format!("not finished within {limit:?}"),
+        hint,
+    )
+}
+
+async fn unset(context: &Context, force: bool, change: Change) -> Result<(), Failure> {
+    let request = UnsetStoreRequest {
+        force,
+        request_id: change.id(),
+    };
+    print(
+        context,
+        change!(context.reach()?, store.unset_store, request)?,
+    )
+}
+
+async fn copies(context: &Context, scope: CopyScope, change: Change) -> Result<(), Failure> {
+    let second_copies = match scope {
+        CopyScope::Off => SecondCopies::Off,
+        CopyScope::Sandboxes => SecondCopies::Sandboxes,
+        CopyScope::All => SecondCopies::All,
+    };
+    let request = SetSecondCopiesRequest {
+        second_copies: second_copies.into(),
+        request_id: change.id(),
+    };
+    print(
+        context,
+        change!(context.reach()?, store.set_second_copies, request)?,
+    )
+}
