@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use crate::{
-    apply::{add_node, revoke},
+    Actor, Command, DeleteNode, LoseUploads, Proposal,
+    apply::{add_node, apply, revoke},
     authority::Replacement,
     ids::{NodeId, OperationId},
     kind::ObjectKind,
-    model::{Forgotten, Millis, OperationKind, OperationState, State},
+    model::{BucketSettings, Forgotten, Millis, OperationKind, OperationState, State, UploadIds},
     names,
     response::Rejection,
 };
@@ -22,6 +23,9 @@ const FORKS_WAIT: Millis = 24 * 3_600_000;
 
 /// Allowance for clock differences between hosts, in milliseconds.
 const SKEW: Millis = 5_000;
+
+/// The bits of a bucket's owner that differ between the incarnations of a cluster on the same hosts.
+const INCARNATION_BITS: u128 = u64::MAX as u128;
 
 /// What happens to users' certificates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +46,13 @@ impl Forgotten {
     /// True if the ULID was created before the state was restored.
     pub fn is_older(&self, id: u128) -> bool {
         made_at(id) <= self.to
+    }
+}
+
+impl BucketSettings {
+    /// True if `owner` is another incarnation on this cluster's hosts, and no cluster that was rebuilt from the bucket.
+    pub fn succeeds(&self, owner: u128) -> bool {
+        (1..=INCARNATION_BITS).contains(&(self.owner ^ owner))
     }
 }
 
@@ -90,6 +101,12 @@ impl State {
             }
         }
 
+        if let Some(bucket) = &mut self.bucket {
+            // These uploads may have been abandoned and deleted since, so they must never be finished.
+            bucket.uploads = Default::default();
+            bucket.backups = Default::default();
+        }
+
         let forks: Vec<OperationId> = self
             .operations
             .values()
@@ -102,6 +119,59 @@ impl State {
                 operation.expires_at = operation.expires_at.max(now + FORKS_WAIT);
             }
         }
+    }
+
+    /// Gives the bucket a new owner. Once the leader has claimed it, a surviving majority of the old incarnation stops
+    /// deleting what it does not know.
+    pub fn inherit_bucket(&mut self, random: u128) {
+        if let Some(bucket) = &mut self.bucket {
+            Arc::make_mut(&mut bucket.settings).owner ^= (random & INCARNATION_BITS).max(1);
+        }
+    }
+
+    /// Forgets the uploads that are `missing` in the bucket.
+    pub fn lose_uploads(&mut self, now: Millis, missing: UploadIds) -> Result<(), Rejection> {
+        self.apply_offline(now, LoseUploads { uploads: missing }.into())
+    }
+
+    /// Adds a node, and removes all others with what only they had. The node may have the name of one of them.
+    pub fn replace_nodes(
+        &mut self,
+        now: Millis,
+        name: &str,
+        address: &str,
+    ) -> Result<NodeId, Rejection> {
+        names::check_name("name", name)?;
+        let old: Vec<String> = self.nodes.values().map(|node| node.name.clone()).collect();
+
+        // Suspended VMs then go to the new node directly.
+        for node in self.nodes.values_mut() {
+            Arc::make_mut(node).schedulable = false;
+        }
+
+        // No node can have a name with a space.
+        let number = add_node(self, now, &format!("new {name}"), address, None);
+        for node in old {
+            self.apply_offline(now, DeleteNode { node, force: true }.into())?;
+        }
+
+        if let Some(node) = self.nodes.get_mut(&number) {
+            name.clone_into(&mut Arc::make_mut(node).name);
+        }
+        Ok(number)
+    }
+
+    fn apply_offline(&mut self, now: Millis, command: Command) -> Result<(), Rejection> {
+        apply(
+            self,
+            &Proposal {
+                request: None,
+                by: Actor::cluster(),
+                now,
+                command,
+            },
+        )
+        .map(drop)
     }
 
     /// Records the replacement of the certificate authority as found on the nodes' disks. Nodes act on their disks,

@@ -2,6 +2,7 @@
 
 mod agent;
 mod members;
+mod rebuild;
 mod settling;
 mod vms;
 

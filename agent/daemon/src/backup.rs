@@ -6,12 +6,15 @@
 //! private key, which may be empty), and a SHA-256 of everything before.
 
 use domain::{
-    self, ClusterId, Millis, State, Violation,
+    self, ClusterId, Millis, Published, State, Violation,
     codec::{self, CodecError},
 };
 use raft::node::Position;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
+use trust::authority::Authority;
+
+use crate::cluster::Cluster;
 
 /// The first bytes of a backup.
 const MAGIC: &[u8; 8] = b"fpbackup";
@@ -102,6 +105,25 @@ pub enum BackupError {
 }
 
 impl Backup {
+    /// Makes a backup of a state of this node, without the authority's key.
+    pub(crate) fn of(cluster: &Cluster, published: &Published, authority: &Authority) -> Self {
+        let identity = &cluster.identity;
+        Self {
+            about: About {
+                cluster: identity.cluster.0,
+                incarnation: identity.incarnation.0,
+                node: identity.name.clone(),
+                taken_at: cluster.now(),
+                term: cluster.raft.status().term,
+                index: published.index,
+                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
+                authority: authority.certificate().to_vec(),
+            },
+            state: State::clone(&published.view),
+            authority_key: None,
+        }
+    }
+
     /// Returns the content of the backup file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let about = codec::encode(&self.about);

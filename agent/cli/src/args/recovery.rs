@@ -1,4 +1,4 @@
-//! Arguments of `recover`, `backup` and `restore`.
+//! Arguments of `recover`, `backup` and `restore`, and the help of `store restore`.
 
 use std::path::PathBuf;
 
@@ -38,6 +38,16 @@ Examples:
 
 Stop all agents first. Other remaining nodes then run `fpagent recover --follow`. VMs that
 are newer than the backup keep running. For details, see docs/recovery.md.";
+
+/// Help of `store restore`.
+pub const STORE_RESTORE_EXAMPLES: &str = "\
+Examples:
+  fpagent store restore s3://acme/forkypig --key-file store.key --list
+  fpagent store restore s3://acme/forkypig --key-file store.key \\
+      --data-dir /var/lib/fpagent --name host-a --listen 10.0.0.1:7400 --yes
+
+Run it on one new host, start its agent, and let the other hosts join. Without --yes or
+--trial, it only says what it would restore. For details, see docs/recovery.md.";
 
 /// Arguments of `recover`.
 #[derive(Debug, Args)]

@@ -1,6 +1,8 @@
 //! `fpagent restore`: restores the cluster's state from a backup, on an existing or a new node.
 //! Works on the disk only.
 
+use std::sync::Arc;
+
 use agent::backup::Backup;
 use client::failure::Failure;
 use domain::Users;
@@ -51,7 +53,14 @@ pub(crate) fn run(context: &Context, args: RestoreArgs) -> Result<(), Failure> {
             ),
             "leave out --name and --listen to restore the state there, or choose another --data-dir",
         )),
-        (None, Some(_)) => on_new_node(context, &args, data, &backup, &view, users),
+        (None, Some(_)) => on_new_node(
+            context,
+            &args,
+            data,
+            &with_read_only_bucket(backup),
+            &view,
+            users,
+        ),
         (None, None) => Err(Failure::usage(
             format!("{} holds no node", args.data_dir.display()),
             "give --name and --listen for a new node, or the --data-dir of an existing one",
@@ -101,6 +110,14 @@ With --yes, NODE continues from this backup as the only voter of the cluster. It
   nodes. Such VMs keep running, unknown to the cluster (`fpagent doctor` lists them). VMs that were deleted after the
   backup are shown as failed. The current log stays in the data directory, unused.";
 
+/// The old cluster may still run, and two clusters would delete each other's objects.
+fn with_read_only_bucket(mut backup: Backup) -> Backup {
+    if let Some(bucket) = &mut backup.state.bucket {
+        Arc::make_mut(&mut bucket.settings).is_read_only = true;
+    }
+    backup
+}
+
 /// Restores the state on a new node, in an empty directory.
 fn on_new_node(
     context: &Context,
@@ -120,6 +137,7 @@ fn on_new_node(
         advertise: check_args(&node)?,
         name: node.name,
         listen: node.listen,
+        replaces_others: false,
     };
 
     let authority = authority(args, backup)?;
@@ -131,6 +149,11 @@ fn on_new_node(
     data.check(None, &new.name)?;
     let identity = offline::restore_new(&data, new, backup, authority, known, users)?;
 
+    if backup.state.bucket.is_some() {
+        eprintln!(
+            "This cluster only reads its store. To take the store over, use `fpagent store restore` instead."
+        );
+    }
     if !context.for_people() {
         let id = identity.node;
         let name = &identity.name;

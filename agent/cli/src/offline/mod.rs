@@ -148,6 +148,7 @@ impl StoppedNode {
         self.may_continue_alone(stored)?;
         let mut state = State::clone(&stored.app);
         state.restore_backup(clock::of_host(), Users::Keep);
+        state.inherit_bucket(Ulid::new().random());
         let after = Position {
             term: stored.term.max(stored.last.term),
             index: stored.last.index,
@@ -187,6 +188,7 @@ impl StoppedNode {
         let mut state = backup.state.clone();
         let now = clock::of_host();
         state.restore_backup(now, users);
+        state.inherit_bucket(Ulid::new().random());
         state.put_replacement(now, known.map(|known| known.replacement));
         let me = self.identity.node;
         let name = &self.identity.name;
@@ -288,6 +290,20 @@ pub struct NewNode {
     pub listen: String,
     /// HOST:PORT at which other nodes reach the node.
     pub advertise: String,
+    /// True if the backup's nodes are removed.
+    pub replaces_others: bool,
+}
+
+impl NewNode {
+    /// Adds the node to a restored state, and returns its number.
+    pub fn add_to(&self, state: &mut State, now: Millis) -> Result<NodeId, RecoveryError> {
+        let number = if self.replaces_others {
+            state.replace_nodes(now, &self.name, &self.advertise)
+        } else {
+            state.admit(now, None, &self.name, &self.advertise)
+        };
+        number.map_err(RecoveryError::Refused)
+    }
 }
 
 /// Creates a new node in an empty data directory. The node is the only voter of a new incarnation that starts with the
@@ -313,9 +329,7 @@ pub fn restore_new(
     state.restore_backup(now, users);
     let replacement = known.as_ref().map(|known| Arc::clone(&known.replacement));
     state.put_replacement(now, replacement);
-    let node = state
-        .admit(now, None, &new.name, &new.advertise)
-        .map_err(RecoveryError::Refused)?;
+    let node = new.add_to(&mut state, now)?;
     let admin = admit_admin(&mut state, now, node, &authority)?;
 
     let member = Member {

@@ -69,6 +69,7 @@ fn new_node(name: &str) -> NewNode {
         name: name.to_owned(),
         listen: "10.0.0.9:7400".to_owned(),
         advertise: "10.0.0.9:7400".to_owned(),
+        replaces_others: false,
     }
 }
 

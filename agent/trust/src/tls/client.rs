@@ -59,6 +59,11 @@ pub fn for_joiner(token: &JoinToken) -> Result<Arc<ClientConfig>, TrustError> {
     Ok(finish(config))
 }
 
+/// Configures TLS for a handshake that only finds out whether a server belongs to the cluster of `authority`.
+pub fn for_probe(authority: CertificateDer<'static>) -> Result<Arc<ClientConfig>, TrustError> {
+    Ok(finish(trusting(vec![authority])?.with_no_client_auth()))
+}
+
 fn trusting(
     authorities: Vec<CertificateDer<'static>>,
 ) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, TrustError> {
