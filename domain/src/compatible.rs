@@ -33,23 +33,26 @@ fn is_same_vendor(one: &str, other: &str) -> bool {
     })
 }
 
-/// True if a node can load a snapshot, and would choose the snapshot's accelerator for a new VM that asks for
-/// `requested`.
-pub fn suits(node: &Capacity, content: &Content, requested: Accelerator) -> bool {
-    let has_accelerator = match requested {
-        Accelerator::Auto => node.accelerators.first() == Some(&content.accelerator),
-        _ => node.accelerators.contains(&content.accelerator),
-    };
+/// True if a node has the accelerator, the processor and the QEMU that a snapshot's memory needs.
+pub fn can_load(node: &Capacity, content: &Content) -> bool {
     let has_processor = content.accelerator != Accelerator::Kvm
         || runs_on(&content.cpu_model, &content.processor, &node.processor);
 
-    has_accelerator
+    node.accelerators.contains(&content.accelerator)
         && has_processor
         && loads(&node.qemu_version, &content.qemu_version, &content.machine)
 }
 
+/// True if a node can load a snapshot, and would choose the snapshot's accelerator for a new VM that asks for
+/// `requested`.
+pub fn suits(node: &Capacity, content: &Content, requested: Accelerator) -> bool {
+    can_load(node, content)
+        && (requested != Accelerator::Auto
+            || node.accelerators.first() == Some(&content.accelerator))
+}
+
 /// Major and minor version number.
-fn series(version: &str) -> Option<(u32, u32)> {
+pub fn series(version: &str) -> Option<(u32, u32)> {
     let mut numbers = version.split('.').map(str::parse);
     Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
 }

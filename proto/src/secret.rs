@@ -6,7 +6,7 @@ use prost::bytes::Bytes;
 
 use crate::{
     peer::{FetchAuthorityResponse, HandSecretsRequest},
-    v1::{CreateSecretRequest, ForkRequest, JoinResponse, RegistryLogin},
+    v1::{CreateSecretRequest, ForkRequest, JoinResponse, RegistryLogin, StoreSecrets},
 };
 
 /// Prints only the names of secrets.
@@ -42,9 +42,11 @@ impl fmt::Debug for ForkRequest {
             queue_ms,
             sandbox,
             egress,
+            boot_disk,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
+            .field("boot_disk", boot_disk)
             .field("count", count)
             .field("name", name)
             .field("mode", mode)
@@ -73,6 +75,12 @@ impl fmt::Debug for RegistryLogin {
         f.debug_struct("RegistryLogin")
             .field("user", &self.user)
             .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for StoreSecrets {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoreSecrets").finish_non_exhaustive()
     }
 }
 

@@ -168,13 +168,16 @@ class Source(Object):
     async def fork(
         self, count: int = 1, *, name: str = "", node: str = "", spread: bool = False, ttl: float | None = None,
         sleep_after: float | None = None, settings: Mapping[str, str] | None = None,
-        secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None,
+        secrets: Mapping[str, str | bytes] | None = None, egress: Egress | None = None, boot_disk: bool = False,
     ) -> list[Vm]:
-        """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret."""
+        """Makes running copies: all or none. `fpguest get KEY` in a copy prints a setting or a secret.
+
+        With `boot_disk`, copies of a snapshot boot its disk, without its processes and unwritten data.
+        """
         request = vm_pb2.ForkRequest(
             source=self._PREFIX + self.id, count=count, name=name, node=node, spread=spread, keep=_keep(ttl),
             sleep_after_ms=_ms(sleep_after), settings=settings, egress=_egress.message(egress),
-            secrets={key: _bytes(value) for key, value in (secrets or {}).items()},
+            secrets={key: _bytes(value) for key, value in (secrets or {}).items()}, boot_disk=boot_disk,
         )
         children = (await call(self._api.vms.Fork, request)).children
         vms = [Vm(self._api, child.id, child.name) for child in children]
@@ -330,18 +333,19 @@ class Vm(Source):
         request = snapshot_pb2.CreateSnapshotRequest(vm=self.id, name=name, keep=_keep(ttl), message=message)
         return Snapshot(self._api, (await call(self._api.snapshots.CreateSnapshot, request)).id, name)
 
-    async def reset(self, snapshot: Snapshot | str) -> None:
-        """Puts memory, processes and disk back to a snapshot."""
+    async def reset(self, snapshot: Snapshot | str, *, boot_disk: bool = False) -> None:
+        """Puts memory, processes and disk back to a snapshot. `boot_disk` takes only the disk, and boots it."""
         to = snapshot if isinstance(snapshot, str) else snapshot.id
-        await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to))
+        await call(self._api.vms.ResetVm, vm_pb2.ResetVmRequest(vm=self.id, snapshot=to, boot_disk=boot_disk))
 
     async def suspend(self) -> None:
         """Saves the VM to disk, and frees its memory."""
         await call(self._api.vms.SuspendVm, vm_pb2.SuspendVmRequest(vm=self.id))
 
-    async def resume(self) -> None:
-        """Continues a suspended VM."""
-        await call(self._api.vms.SetVmPower, vm_pb2.SetVmPowerRequest(vm=self.id, action=vm_pb2.POWER_ACTION_RESUME))
+    async def resume(self, *, boot_disk: bool = False) -> None:
+        """Continues a suspended VM. `boot_disk` boots its disk instead: processes and unwritten data are lost."""
+        request = vm_pb2.SetVmPowerRequest(vm=self.id, action=vm_pb2.POWER_ACTION_RESUME, boot_disk=boot_disk)
+        await call(self._api.vms.SetVmPower, request)
 
     async def delete(self) -> None:
         """Deletes the VM with its disk. Its forks continue to run."""

@@ -79,7 +79,9 @@ pub(super) fn begin(
         to: new.to,
         expires_at: new.expires_at,
         ended_at: None,
+        boots_disk: false,
         cancel_requested: false,
+        tentative: None,
         group: new.group,
     };
     state.operations.insert(id, Arc::new(operation));

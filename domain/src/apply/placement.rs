@@ -17,7 +17,7 @@ use crate::{
     footprint::Footprint,
     ids::{NodeId, VmId},
     kind::ObjectKind,
-    model::{Accelerator, Capacity, Content, Image, Labels, Node, State, VmSpec},
+    model::{Accelerator, Capacity, Content, Image, Labels, Node, Snapshot, State, VmSpec},
     names,
     owners::Actor,
     placement::{Host, Ineligible, Order, Refusal, Request, places},
@@ -65,6 +65,15 @@ impl State {
             room: None,
         });
         (empty, all_nodes.collect())
+    }
+}
+
+/// The value of [`crate::Vm::node_labels`] for a new VM.
+pub(super) fn lasting_labels(state: &State, constraints: &Constraints) -> Labels {
+    if state.has_feature(crate::features::RESUME_ANYWHERE) {
+        constraints.node_labels.clone()
+    } else {
+        Labels::new()
     }
 }
 
@@ -353,6 +362,39 @@ pub(super) fn of_forks(
         }
     });
     with_devices(state, moment.spec, &request, hosts).map_err(|refusal| refused(demand, refusal))
+}
+
+/// Chooses the nodes for VMs that boot a snapshot's disk. Any QEMU and any processor can do that.
+pub(super) fn of_boots(
+    state: &State,
+    snapshot: &Snapshot,
+    spec: &VmSpec,
+    placing: &Placing,
+    demand: &PlacementRequest<'_>,
+) -> Result<Vec<NodeId>, Rejection> {
+    let requested_node = match placing {
+        Placing::On(node) => Some(node.as_str()),
+        Placing::WithSource | Placing::Near | Placing::Spread => None,
+    };
+    let nodes = Nodes::of(state, demand, requested_node)?;
+    let spreads = *placing == Placing::Spread;
+    let request = Request {
+        count: demand.count,
+        order: if spreads { Order::Spread } else { Order::Near },
+        memory_bytes: memory_of_boot(spec.memory_bytes),
+        cpus: spec.cpus,
+        disk_bytes: EACH_DISK,
+        one_each: nodes.one_each,
+        weighs_transfer: spreads,
+    };
+
+    let footprint = Footprint::of_disk(state, spec, snapshot.content.as_ref());
+    let hosts = nodes.hosts(|node, host| {
+        host.ineligible = host.ineligible.or_else(|| unable(node, spec.accelerator));
+        host.moves_bytes = footprint.missing_on(node.id);
+        host.disk_bytes = host.moves_bytes;
+    });
+    with_devices(state, spec, &request, hosts).map_err(|refusal| refused(demand, refusal))
 }
 
 /// The nodes considered for a request, and its constraints.

@@ -57,6 +57,10 @@ pub struct ResetVm {
     pub to: Option<(String, Option<String>)>,
     pub paused: bool,
     pub expires_at: Millis,
+    /// The online nodes. A suspended VM may continue on any of them. With none, it continues on its own node.
+    pub candidates: Vec<Candidate>,
+    /// Whether the VM boots the snapshot's disk in place of loading its memory.
+    pub boots_disk: bool,
 }
 
 /// Starts to capture a VM to disk and to end its process.
@@ -109,6 +113,8 @@ pub struct Fork {
     pub serving: Arc<Serving>,
     /// Changes the egress policy that the children inherit.
     pub egress: Option<PolicyChange>,
+    /// Whether the children boot the snapshot's disk in place of loading its memory.
+    pub boots_disk: bool,
     pub placing: Placing,
     /// How long the children are kept.
     pub life: Life,
@@ -299,7 +305,11 @@ pub struct SecureSnapshot {
 layouts! {
     struct CreateSnapshot { operation, vm, name, mode, life, replicas, candidates, expires_at; 1: note in "history" }
     struct ImportSnapshot { operation, name, spec, member, content, images, note, history, node }
-    struct ResetVm { operation, vm, to, paused, expires_at }
+    struct ResetVm {
+        operation, vm, to, paused, expires_at;
+        1: candidates in "resume-anywhere",
+        2: boots_disk in "boot-disk",
+    }
     struct SuspendVm { operation, vm, mode, expires_at }
     struct MoveVm { operation, vm, node, candidates, expires_at }
     struct Arrive { operation, node, content, disk }
@@ -307,6 +317,7 @@ layouts! {
         operation, source, count, name, mode, paused, labels, settings, by_guest, has_secrets, placing, life,
         constraints, candidates, expires_at;
         1: attach in base, 2: serving in base, 3: egress in "egress",
+        4: boots_disk in "boot-disk",
     }
     struct ForkGroup { operation, group, count, name, mode, life, candidates, expires_at }
     struct GroupCaptured { captured }

@@ -1,6 +1,6 @@
 //! Operations: long-running work on VMs and snapshots.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{CaptureMode, Millis};
 use crate::{
@@ -77,9 +77,19 @@ pub struct Operation {
     /// Id of the first operation of a group fork, which has one operation for each member. These operations start,
     /// capture and end together. `None` for other operations.
     pub group: Option<OperationId>,
+    /// Set while the node of a resume must not start the guest, because another node can still take over. Contains the
+    /// nodes that have failed at it.
+    pub tentative: Option<BTreeSet<NodeId>>,
+    /// Whether a fork or a reset boots the snapshot's disk in place of loading its memory.
+    pub boots_disk: bool,
 }
 
 impl Operation {
+    /// True for an open resume that its node has not [claimed](crate::ClaimResume) yet.
+    pub fn is_tentative(&self) -> bool {
+        self.state == OperationState::Open && self.tentative.is_some()
+    }
+
     /// True once a moved VM lives on the destination. The move can no longer be cancelled then.
     pub fn has_arrived(&self) -> bool {
         self.kind == OperationKind::Move && self.to == Some(self.node)
@@ -107,7 +117,9 @@ layouts! {
     enum OperationState { 0: Open, 1: Complete, 2: Failed { reason, cancelled } }
     struct Operation {
         id, owner, kind, state, vm, snapshot, mode, count, paused, results, node, to, created_at, expires_at, ended_at,
-        cancel_requested, group,
+        cancel_requested, group;
+        1: tentative in "resume-anywhere",
+        2: boots_disk in "boot-disk",
     }
     struct ChildResult { running_us, ready_us, error, lost_process, failed_steps }
 }

@@ -168,6 +168,7 @@ impl World {
             labels: Labels::new(),
             settings: Labels::new(),
             by_guest: false,
+            boots_disk: false,
             has_secrets: false,
             placing: Placing::WithSource,
             life: Life::Unbounded,

@@ -38,7 +38,7 @@ pub struct Program {
     /// Version, such as "10.0.2".
     pub version: String,
     /// QEMU's names of all supported machine types.
-    pub(super) machines: BTreeSet<String>,
+    pub machines: BTreeSet<String>,
     /// The newest versioned `q35` type.
     pub(super) q35: MachineType,
     /// Optional QMP features.

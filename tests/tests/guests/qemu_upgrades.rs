@@ -3,44 +3,16 @@
 use std::{
     fs,
     os::unix::fs::{PermissionsExt as _, symlink},
-    path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::ensure;
 use harness::{
     cluster::Cluster,
     guests::{boot, shell},
+    other_qemu::{install_newer, installed, replace},
     wait_for,
 };
-
-/// Returns the path of the host's QEMU.
-fn installed() -> anyhow::Result<PathBuf> {
-    let path = std::env::var_os("PATH").context("no PATH")?;
-    let all = std::env::split_paths(&path).map(|folder| folder.join("qemu-system-x86_64"));
-    all.into_iter()
-        .find(|file| file.exists())
-        .context("QEMU is not installed")
-}
-
-/// Replaces a file by renaming a new one over it, as package managers do.
-fn replace(file: &Path, make: impl FnOnce(&Path) -> std::io::Result<()>) -> anyhow::Result<()> {
-    let new = file.with_extension("new");
-    make(&new)?;
-    Ok(fs::rename(new, file)?)
-}
-
-/// Installs the real QEMU at `qemu`, except for the version that it reports.
-pub fn install_newer(qemu: &Path) -> anyhow::Result<()> {
-    let newer = format!(
-        "#!/bin/sh\n[ \"$1\" != --version ] || exec echo 'QEMU emulator version 99.1.0'\nexec '{}' \"$@\"\n",
-        installed()?.display()
-    );
-    replace(qemu, |new| {
-        fs::write(new, newer)?;
-        fs::set_permissions(new, fs::Permissions::from_mode(0o755))
-    })
-}
 
 #[test]
 fn a_vm_is_not_suspended_after_qemu_was_replaced() -> anyhow::Result<()> {

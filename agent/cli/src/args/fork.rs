@@ -26,6 +26,7 @@ Examples:
   fpagent fork web -n 3 --label app=web --apart-from app=web     # each on another node
   fpagent fork web@warm --layer /srv/app=v2
   fpagent fork demo@before-test --paused
+  fpagent fork @golden --boot-disk
   fpagent fork demo -n 3 --set role=worker --secret token=@token.txt
   fpagent fork @golden -n 3 -o json
 
@@ -101,6 +102,11 @@ pub struct ForkArgs {
     /// Leave the forks paused.
     #[arg(long)]
     pub paused: bool,
+    /// Boot the snapshot's disk in place of loading its memory, such as after an upgrade of QEMU.
+    ///
+    /// Processes, and data that the guest had not written to its disk, are missing in the forks.
+    #[arg(long, conflicts_with = "paused")]
+    pub boot_disk: bool,
     /// Label of each fork; repeatable.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     pub labels: Vec<(String, String)>,

@@ -23,6 +23,7 @@ pub mod owner;
 pub mod recovery;
 pub mod snapshot;
 pub mod space;
+pub mod store;
 pub mod template;
 pub mod vm;
 pub mod watch;
@@ -140,6 +141,10 @@ pub enum Format {
 /// Arguments of `doctor`.
 #[derive(Debug, Args)]
 pub struct DoctorArgs {
+    /// List what another QEMU could not load, in place of checking the host. A version such as
+    /// 11.0, or a program on this computer, which also tells its machine types.
+    #[arg(long, value_name = "PROGRAM|VERSION", conflicts_with = "boot")]
+    pub qemu: Option<String>,
     /// Also boot, fork and delete a small guest, and print how long each step took.
     #[arg(long)]
     pub boot: bool,
@@ -252,6 +257,9 @@ Expects a socket with its job as file descriptor 3."
     /// Restore the cluster's state from a backup, on an existing or a new node.
     #[command(after_help = recovery::RESTORE_EXAMPLES)]
     Restore(RestoreArgs),
+    /// Keep snapshots, suspended VMs and backups in a bucket, so that they outlive their hosts.
+    #[command(subcommand, after_help = store::STORE_EXAMPLES)]
+    Store(store::StoreCommand),
     /// Manage the tokens with which hosts join.
     #[command(subcommand, after_help = cluster::TOKEN_EXAMPLES)]
     Token(TokenCommand),
@@ -275,6 +283,8 @@ Examples:
 Examples:
   fpagent doctor
   fpagent doctor --boot        # recommended on every new host
+  fpagent doctor --qemu 11.0   # before an upgrade of QEMU
+  fpagent doctor --qemu /opt/qemu/bin/qemu-system-x86_64
   fpagent doctor -o json
 
 If no agent is running, --boot starts one for the test, which needs root. Exit code 1

@@ -78,14 +78,22 @@ Examples:
     #[command(after_help = "Examples:\n  fpagent vm pause demo")]
     Pause(PowerArgs),
     /// Resume a paused or suspended VM.
-    #[command(
-        after_help = "Examples:\n  fpagent vm resume demo\n  fpagent vm resume demo --queue 5m"
-    )]
+    #[command(after_help = "\
+Examples:
+  fpagent vm resume demo
+  fpagent vm resume demo --queue 5m
+  fpagent vm resume demo --boot-disk")]
     Resume {
         #[command(flatten)]
         power: PowerArgs,
         #[command(flatten)]
         queue: Queue,
+        /// Boot a suspended VM's disk in place of loading its memory, such as after an upgrade of QEMU.
+        ///
+        /// Processes, and data that the guest had not written to its disk, are lost. If the boot
+        /// fails, the VM stays suspended.
+        #[arg(long)]
+        boot_disk: bool,
     },
     /// End a VM and start it from its disk.
     #[command(after_help = "Examples:\n  fpagent vm restart demo")]
@@ -132,6 +140,7 @@ Examples:
   fpagent snapshot create demo before-test
   fpagent vm reset demo --to before-test
   fpagent vm reset demo --to @golden --paused
+  fpagent vm reset demo --to @golden --boot-disk
 
 The snapshot must be of a VM with the same image, size and machine type, and be on the
 VM's node. Its disk may be smaller. If the reset fails, the VM continues unchanged.")]
@@ -144,6 +153,11 @@ VM's node. Its disk may be smaller. If the reset fails, the VM continues unchang
         /// Leave the VM paused.
         #[arg(long)]
         paused: bool,
+        /// Boot the snapshot's disk in place of loading its memory, such as after an upgrade of QEMU.
+        ///
+        /// A running VM ends before the boot, so it does not continue if the boot fails.
+        #[arg(long, conflicts_with = "paused")]
+        boot_disk: bool,
         #[command(flatten)]
         change: Change,
     },

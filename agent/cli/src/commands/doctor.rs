@@ -1,4 +1,5 @@
 //! `fpagent doctor`: checks the host. With `--boot`, also boots, forks and deletes a small guest.
+//! With `--qemu`, asks what another QEMU could not load.
 //!
 //! Each step of `--boot` runs a command of this program, as a user would. If no agent answers, the
 //! test starts one with a data directory of its own.
@@ -19,6 +20,7 @@ use client::{
     reach::{Address, Reach},
 };
 use proto::v1::CheckHostRequest;
+use qemu::program::Qemu;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
     process::{Child, Command},
@@ -35,7 +37,9 @@ const SOCKET: &str = "agent.sock";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failure> {
-    let checks = if args.boot {
+    let checks = if let Some(qemu) = &args.qemu {
+        other_qemu(&context.reach()?, qemu).await?
+    } else if args.boot {
         with_boot(context, &args.guest).await?
     } else {
         host(&context.reach()?).await?
@@ -60,8 +64,46 @@ pub(crate) async fn run(context: &Context, args: DoctorArgs) -> Result<(), Failu
 
 /// Returns the agent's own checks of its host.
 async fn host(reach: &Reach) -> Result<Vec<CheckView>, Failure> {
-    let answer = ask!(reach, cluster.check_host, CheckHostRequest {})?;
+    let answer = ask!(reach, cluster.check_host, CheckHostRequest::default())?;
     Ok(answer.checks.into_iter().map(CheckView::from).collect())
+}
+
+/// Asks what another QEMU could not load.
+async fn other_qemu(reach: &Reach, qemu: &str) -> Result<Vec<CheckView>, Failure> {
+    let request = describe_qemu(qemu)?;
+    let answer = ask!(reach, cluster.check_host, request.clone())?;
+
+    // An older agent ignores the question, and checks its host.
+    if answer.checks.iter().any(|check| check.name == "kvm") {
+        return Err(Failure::refused(
+            "this agent cannot check another QEMU",
+            "upgrade the agent",
+        ));
+    }
+    Ok(answer.checks.into_iter().map(CheckView::from).collect())
+}
+
+/// Examines a program here, as the caller: an agent must not run what a client names.
+fn describe_qemu(qemu: &str) -> Result<CheckHostRequest, Failure> {
+    if !qemu.is_empty()
+        && qemu
+            .chars()
+            .all(|letter| letter.is_ascii_digit() || letter == '.')
+    {
+        return Ok(CheckHostRequest {
+            qemu_version: qemu.to_owned(),
+            qemu_machines: Vec::new(),
+        });
+    }
+
+    let hint = "give the path of a qemu-system-x86_64, or a version such as 11.0";
+    let program = Qemu::new(qemu)
+        .program()
+        .map_err(|problem| Failure::refused(problem.to_string(), hint))?;
+    Ok(CheckHostRequest {
+        qemu_version: program.version.clone(),
+        qemu_machines: program.machines.iter().cloned().collect(),
+    })
 }
 
 async fn with_boot(context: &Context, guest: &Path) -> Result<Vec<CheckView>, Failure> {
@@ -221,6 +263,7 @@ impl Fpagent {
             result,
             found,
             hint: hint.to_owned(),
+            objects: Vec::new(),
         }
     }
 }

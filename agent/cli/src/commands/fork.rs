@@ -43,6 +43,7 @@ fn read_request(args: ForkArgs) -> Result<ForkRequest, Failure> {
         name: args.name,
         mode: CaptureMode::from(args.mode).into(),
         paused: args.paused,
+        boot_disk: args.boot_disk,
         labels: args.labels.into_iter().collect(),
         settings: args.settings.into_iter().collect(),
         secrets: secrets::read(&args.secrets)?,

@@ -58,15 +58,17 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             power(context, args, action, "stopping").await
         }
         VmCommand::Pause(args) => power(context, args, PowerAction::Pause, "pausing").await,
-        VmCommand::Resume { power: args, queue } => {
-            power_queued(
-                context,
-                args,
-                PowerAction::Resume,
-                "resuming",
-                queue.millis(),
-            )
-            .await
+        VmCommand::Resume {
+            power: args,
+            queue,
+            boot_disk,
+        } => {
+            let request = SetVmPowerRequest {
+                queue_ms: queue.millis(),
+                boot_disk,
+                ..power_request(args, PowerAction::Resume)
+            };
+            set_power(context, request, "resuming").await
         }
         VmCommand::Restart(args) => power(context, args, PowerAction::Restart, "restarting").await,
 
@@ -74,12 +76,14 @@ pub(crate) async fn run(context: &Context, command: VmCommand) -> Result<(), Fai
             vm,
             to,
             paused,
+            boot_disk,
             change,
         } => {
             let request = ResetVmRequest {
                 vm,
                 snapshot: to,
                 paused,
+                boot_disk,
                 request_id: change.id(),
             };
             reset(context, request).await
@@ -290,25 +294,26 @@ async fn power(
     action: PowerAction,
     doing: &str,
 ) -> Result<(), Failure> {
-    power_queued(context, args, action, doing, 0).await
+    set_power(context, power_request(args, action), doing).await
 }
 
-async fn power_queued(
-    context: &Context,
-    args: PowerArgs,
-    action: PowerAction,
-    doing: &str,
-    queue_ms: u64,
-) -> Result<(), Failure> {
-    let _progress = Progress::spinner(format!("{doing} {}", args.vm));
-    let request = SetVmPowerRequest {
+fn power_request(args: PowerArgs, action: PowerAction) -> SetVmPowerRequest {
+    SetVmPowerRequest {
         vm: args.vm,
         action: action.into(),
         no_wait: args.no_wait,
         request_id: args.change.id(),
-        queue_ms,
-    };
-    let reach = context.reach_queued(queue_ms)?;
+        ..Default::default()
+    }
+}
+
+async fn set_power(
+    context: &Context,
+    request: SetVmPowerRequest,
+    doing: &str,
+) -> Result<(), Failure> {
+    let _progress = Progress::spinner(format!("{doing} {}", request.vm));
+    let reach = context.reach_queued(request.queue_ms)?;
     let changed = change!(reach, vms.set_vm_power, request)?;
     context.one(VmView::from(changed))
 }

@@ -146,6 +146,9 @@ pub struct CheckView {
     pub result: &'static str,
     pub found: String,
     pub hint: String,
+    /// The snapshots or VMs that the check is about.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub objects: Vec<String>,
 }
 
 impl From<v1::HostCheck> for CheckView {
@@ -161,6 +164,7 @@ impl From<v1::HostCheck> for CheckView {
             result,
             found: check.found,
             hint: check.hint,
+            objects: check.objects,
         }
     }
 }

@@ -30,7 +30,7 @@ use super::{
     cluster_access::ClusterAccess,
 };
 use crate::{
-    backup::{About, Backup},
+    backup::Backup,
     cluster::queue,
     convert, doctor,
     errors::{ApiError, invalid},
@@ -104,7 +104,14 @@ impl ClusterService for ClusterApi {
             vms: count_visible(state.vms.len(), state.vms.values(), &by),
             snapshots: count_visible(state.snapshots.len(), state.snapshots.values(), &by),
             images: count_visible(state.images.len(), state.images.values(), &by),
-            problems: problems(&self.cluster, &self.host, &by, &status, online.as_ref()),
+            problems: problems(
+                &self.cluster,
+                &self.host,
+                &node.storage,
+                &by,
+                &status,
+                online.as_ref(),
+            ),
             warnings: if by.is_admin {
                 doctor::egress::warnings(&self.cluster, &state)
             } else {
@@ -125,10 +132,18 @@ impl ClusterService for ClusterApi {
 
     async fn check_host(
         &self,
-        _: Request<CheckHostRequest>,
+        request: Request<CheckHostRequest>,
     ) -> Result<Response<CheckHostResponse>, Status> {
+        let (by, deadline) = asked(&request)?;
+        if !request.get_ref().qemu_version.is_empty() {
+            let state = self.cluster.read(deadline).await?;
+            let checks = doctor::snapshots::check_upgrade(&state, &by, request.get_ref())?;
+            return Ok(Response::new(CheckHostResponse { checks }));
+        }
+
         self.host.fitness.test_kvm().await;
         let mut checks = doctor::check(&self.node);
+        checks.extend(doctor::snapshots::check(&self.cluster.state(), &by));
         let node = Arc::clone(&self.node);
         let devices = spawn_blocking(move || doctor::devices::check(&node)).await;
         checks.push(devices.map_err(|panic| ApiError::Internal(panic.to_string()))?);
@@ -311,7 +326,6 @@ impl ClusterApi {
     /// Makes a backup of this node's copy of the state.
     fn backup(&self, with_authority: bool) -> Result<Backup, ApiError> {
         let published = self.cluster.raft.published().borrow().clone();
-        let identity = &self.cluster.identity;
         let authority = self.cluster.authority();
         if with_authority {
             // A backup with another authority's key could not be restored.
@@ -319,18 +333,8 @@ impl ClusterApi {
         }
 
         Ok(Backup {
-            about: About {
-                cluster: identity.cluster.0,
-                incarnation: identity.incarnation.0,
-                node: identity.name.clone(),
-                taken_at: self.cluster.now(),
-                term: self.cluster.raft.status().term,
-                index: published.index,
-                agent_version: env!("CARGO_PKG_VERSION").to_owned(),
-                authority: authority.certificate().to_vec(),
-            },
-            state: State::clone(&published.view),
             authority_key: with_authority.then(|| authority.key_der()),
+            ..Backup::of(&self.cluster, &published, &authority)
         })
     }
 }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use domain::{
     Actor, Candidate, Constraints, DeleteVm, Fork, ForkSource, MAX_CHILDREN, NodeId, ObjectKind,
     Operation, OperationId, PlacementRequest, Placing, Problem, Rejection, Response, State, names,
-    places_of_fork,
+    places_of_boots, places_of_fork,
 };
 use proto::v1::{ForkRequest, ForkResponse, ForkedVm};
 use tokio::{sync::oneshot, time::Instant};
@@ -22,6 +22,7 @@ use super::{
     layer::attach,
     lease::lifetime,
     queue::{RoomRequest, is_shortage},
+    reachable,
     secrets::{send_ahead, send_to_remaining_nodes},
     subjects::forked,
     vault::policy_change,
@@ -126,6 +127,9 @@ fn places(
         candidates,
         count: command.count,
     };
+    if command.boots_disk {
+        return places_of_boots(state, &command.source, placing, &demand);
+    }
     places_of_fork(state, &command.source, placing, &demand)
 }
 
@@ -189,6 +193,10 @@ impl Forker {
         let secrets = secrets::take(std::mem::take(&mut request.secrets))?;
         command.has_secrets = secrets.is_some();
         let key = request_key(&request, |request| &mut request.request_id);
+
+        if !self.cluster.is_repeated(by, &key) {
+            reachable::check_fork(&self.cluster, by, &command).await?;
+        }
 
         let mut room = RoomRequest::new(
             &self.cluster,
@@ -258,6 +266,7 @@ impl Forker {
             settings: request.settings.clone(),
             by_guest,
             has_secrets: false,
+            boots_disk: request.boot_disk,
             attach,
             placing,
             constraints,
@@ -363,11 +372,11 @@ impl Forker {
     }
 
     /// Notifies the source's node and the children's nodes early, so that they can start preparations before the fork
-    /// is committed. This only saves time, so it is left out for a repeated request, and if this node cannot
-    /// predict the places.
+    /// is committed. This only saves time, so it is left out for a repeated request, for a boot, and if this node
+    /// cannot predict the places.
     fn announce(&self, room: &RoomRequest<'_>, command: &Fork) -> Option<Announcements> {
         let by = room.by;
-        if self.cluster.is_repeated(by, &room.key) {
+        if command.boots_disk || self.cluster.is_repeated(by, &room.key) {
             return None;
         }
 

@@ -13,5 +13,6 @@ pub(super) fn result(
         result: result.into(),
         found: found.into(),
         hint: hint.to_owned(),
+        objects: Vec::new(),
     }
 }

@@ -44,6 +44,7 @@ fn ok(name: &str, found: String) -> HostCheck {
         result: HostCheckResult::Ok.into(),
         found,
         hint: String::new(),
+        objects: Vec::new(),
     }
 }
 

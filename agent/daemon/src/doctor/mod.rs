@@ -5,6 +5,7 @@ pub mod devices;
 pub mod egress;
 mod finding;
 mod memory;
+pub mod snapshots;
 
 use client::failure::chain;
 use domain::ObjectId;

@@ -149,6 +149,7 @@ impl ApiError {
                 field: Some("since".to_owned()),
                 ..Answer::new(OutOfRange, Reason::BadPosition, FROM_THE_OLDEST)
             },
+            Self::Store(error) => Answer::new(FailedPrecondition, Reason::WrongState, error.hint()),
             Self::Internal(_) => Answer::new(Internal, Reason::WorkFailed, "see the agent's log"),
         }
     }
@@ -281,9 +282,27 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             Reason::InUse,
             "start their agents, remove them with `fpagent node rm`, or continue without them with --force",
         ),
+        Rejection::InUse {
+            kind: ObjectKind::Bucket,
+            ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::InUse,
+            "only the store has these: copy them to nodes with `fpagent snapshot replicate` and `fpagent image \
+             replicate`, or give them up with --force",
+        ),
         Rejection::InUse { .. } => {
             Answer::new(FailedPrecondition, Reason::InUse, "delete these first")
         }
+        Rejection::WrongState {
+            problem: domain::Problem::Unloadable { .. },
+            ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::HostUnfit,
+            "only such a node keeps the guest's processes, and data that it had not written to a disk; see `fpagent \
+             doctor` and docs/hosts.md",
+        ),
         Rejection::WrongState { kind, .. } => Answer::new(
             FailedPrecondition,
             Reason::WrongState,
@@ -339,6 +358,7 @@ fn list_command(kind: ObjectKind) -> &'static str {
         ObjectKind::Build => "template builds",
         ObjectKind::Lock => "lease ls",
         ObjectKind::EgressLimit => "limit ls",
+        ObjectKind::Bucket => "store show",
     }
 }
 

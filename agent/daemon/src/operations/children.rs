@@ -18,7 +18,7 @@ use crate::vms::{
     command::AfterLoad,
     errors::OperationError,
     guest::{identity, pending_identities},
-    launch::{self, Child},
+    launch::Child,
     launcher::STALL,
 };
 
@@ -82,8 +82,7 @@ impl Loading {
     /// Takes ready forks for the children, and starts new processes for the rest.
     pub async fn begin(job: &Job<'_>, prepared: &mut Prepared, content: &Content) -> Self {
         let services = job.services;
-        let hardware =
-            launch::snapshot_hardware(&job.snapshot.spec, content, &services.host.fitness.now());
+        let hardware = job.hardware(content);
         if let Some((waiting, _lineage)) = prepared.waiting_process.take() {
             // If this failed, the children's processes are started anew.
             drop(waiting.await);

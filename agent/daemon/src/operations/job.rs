@@ -7,6 +7,7 @@ use domain::{
     OperationState, ReportChildren, Snapshot, State, Vm,
 };
 use os::failpoint;
+use qemu::hardware::Hardware;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -28,6 +29,7 @@ use crate::{
         Vms,
         attach::{devices, layers},
         errors::OperationError,
+        launch,
         launcher::Launcher,
         network::Networks,
         pool::Pool,
@@ -178,6 +180,23 @@ impl<'a> Job<'a> {
             storage.fetch_image_disk(self.snapshot.spec.image),
         );
         Ok(self.unless_cancelled(both).await??.0)
+    }
+
+    /// The machine that loads the snapshot on this host. The error offers to boot the disk where that would work.
+    pub fn hardware(&self, content: &Content) -> Result<Hardware, OperationError> {
+        let fitness = self.services.host.fitness.now();
+        let spec = &self.snapshot.spec;
+        let problem = match launch::snapshot_hardware(spec, content, &fitness) {
+            Ok(hardware) => return Ok(hardware),
+            Err(problem) => problem,
+        };
+
+        let forks_vm = self.snapshot.operation == self.operation.id;
+        if !forks_vm && spec.disk_bytes > 0 && launch::hardware(self.state, spec, &fitness).is_ok()
+        {
+            return Err(OperationError::OnlyDiskUsable(problem));
+        }
+        Err(problem.into())
     }
 
     /// Fetches the files of application layers.

@@ -34,6 +34,8 @@ pub enum OperationError {
     AgentEnds,
     #[error("it ended without this node")]
     EndedElsewhere,
+    #[error("its node was away until the operation had expired")]
+    Expired,
     #[error("the operation was ended")]
     Ended,
     #[error("its snapshot is not known")]
@@ -87,6 +89,16 @@ pub enum OperationError {
     /// The host cannot run the VM.
     #[error(transparent)]
     Incompatible(#[from] Incompatible),
+    /// The host cannot load the memory of a snapshot that has a disk.
+    #[error("{0}; {offer}", offer = domain::BOOT_DISK_OFFER)]
+    OnlyDiskUsable(Incompatible),
+    /// The guest did not come up from a snapshot's disk, with the detail of its end.
+    #[error("its disk did not boot: {0}")]
+    NotBooted(String),
+    #[error("its node's agent was restarted during the boot, and the guest does not answer")]
+    BootUnconfirmed,
+    #[error("the VM stays suspended")]
+    StaysSuspended(#[source] Box<Self>),
     /// The VM cannot be captured with its devices.
     #[error("the guest does not release its devices")]
     Devices(#[from] DeviceError),

@@ -6,6 +6,7 @@ use domain::VmId;
 use os::process::ProcessId;
 use qemu::{
     console::{ConsoleWriter, Wire},
+    exits::End,
     names::VmName,
     port::Line,
 };
@@ -158,6 +159,23 @@ impl VmHandle {
             self.seen().phase,
             VmPhase::Running { .. } | VmPhase::Paused { .. }
         )
+    }
+
+    /// Waits until a boot is over. Returns how the process ended, or `None` if the guest is up.
+    pub async fn wait_for_boot(&self) -> Result<Option<End>, Gone> {
+        let mut seen = self.seen.subscribe();
+        let over = seen.wait_for(|seen| {
+            !seen.busy && matches!(seen.phase, VmPhase::Running { .. } | VmPhase::Ended { .. })
+        });
+        let status = tokio::select! {
+            status = over => status.map_err(|_| Gone)?,
+            () = self.gone() => return Err(Gone),
+        };
+
+        match &status.phase {
+            VmPhase::Ended { end, .. } => Ok(Some(end.clone())),
+            _ => Ok(None),
+        }
     }
 
     /// Waits until the VM's task has ended.

@@ -12,6 +12,7 @@ use serde_json::Value;
 use tonic::Status;
 
 use super::{
+    boot_disk,
     fields::NoOthers,
     guest::{Call, GUEST_PORT},
     life,
@@ -132,9 +133,9 @@ pub async fn create(team: &Team, request: Request) -> Result<Answer, Status> {
         unclaimed.claim();
     }
     let sandbox = match template {
-        Template::Snapshot(snapshot) => {
-            restore(team, &snapshot, &new, settings, request_id).await?
-        }
+        Template::Snapshot(snapshot) => restore(team, &snapshot, &new, settings, request_id)
+            .await
+            .map_err(boot_disk::offer_for_create)?,
         Template::Image(image) => boot(team, image, &new, settings, request_id).await?,
     };
 
@@ -162,19 +163,32 @@ async fn restore(
     request_id: String,
 ) -> Result<Sandbox, Status> {
     life::check_size(&snapshot.spec, new.cpu_count, new.memory)?;
+    let boot_disk = boot_disk::is_requested(&new.metadata)?;
+    let timeout = settings.timeout_ms;
+    let timeout_ms = if boot_disk { timeout + BOOT } else { timeout };
+
     let request = ForkRequest {
         source: format!("@{}", snapshot.id),
         count: 1,
         name: name(&request_id),
-        spread: snapshot.replicas > 1,
+        spread: snapshot.replicas > 1 || snapshot.is_in_bucket && snapshot.template.follows_nodes(),
         egress: Some(new.egress.clone()),
-        sandbox: Some(settings),
+        sandbox: Some(v1::Sandbox {
+            timeout_ms,
+            ..settings
+        }),
+        boot_disk,
         request_id,
         queue_ms: QUEUE_MS,
         ..ForkRequest::default()
     };
     let mut forked = change!(team.caller, VmServiceClient::fork, request).await?;
-    child(team, forked.children.pop().unwrap_or_default()).await
+    let sandbox = child(team, forked.children.pop().unwrap_or_default()).await?;
+
+    if boot_disk {
+        life::set(team, &sandbox, Change::TimeoutMs(timeout)).await?;
+    }
+    Ok(sandbox)
 }
 
 async fn boot(

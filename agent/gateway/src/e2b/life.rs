@@ -1,6 +1,6 @@
 //! Changes, pauses, resumes and ends sandboxes.
 
-use domain::{Power, VmId, VmSpec};
+use domain::{Power, State, Vm, VmId, VmSource, VmSpec, features::BOOT_DISK};
 use guest::sandbox::What;
 use hyper::StatusCode;
 use proto::v1::{
@@ -13,6 +13,7 @@ use serde::Deserialize;
 use tonic::Status;
 
 use super::{
+    boot_disk,
     fields::NoOthers,
     guest::Call,
     outgoing::Outgoing,
@@ -100,12 +101,18 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
     }
 
     let has_memory = matches!(sandbox.vm.power, Power::Suspended | Power::Paused);
-    if has_memory && options.memory != Some(false) {
+    let reboots = options.memory == Some(false);
+    if has_memory && (!reboots || has_saved_disk(&team.caller.agent.state(), &sandbox.vm)) {
+        let request = SetVmPowerRequest {
+            boot_disk: reboots,
+            ..power_request(&sandbox, PowerAction::Resume)
+        };
+
         // Another client may have been first.
-        if let Err(status) = power(team, &sandbox, PowerAction::Resume).await
+        if let Err(status) = change!(team.caller, VmServiceClient::set_vm_power, request).await
             && team.find_settled(id).await?.is_paused()
         {
-            return Err(status);
+            return Err(boot_disk::offer_for_connect(status));
         }
     } else {
         if has_memory {
@@ -117,6 +124,19 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
         StatusCode::CREATED,
         &team.hand_over(&team.find(id).await?),
     ))
+}
+
+/// True if a VM is suspended, and any node can boot the disk in its snapshot. Other VMs reboot on their own node.
+fn has_saved_disk(state: &State, vm: &Vm) -> bool {
+    let (Power::Suspended, VmSource::Snapshot(id)) = (vm.power, vm.source) else {
+        return false;
+    };
+    state.has_feature(BOOT_DISK)
+        && vm.spec.disk_bytes > 0
+        && state
+            .snapshots
+            .get(&id)
+            .is_some_and(|snapshot| !snapshot.is_lost())
 }
 
 pub async fn set_timeout(team: &Team, id: &str, options: LifeOptions) -> Result<Answer, Status> {
@@ -171,13 +191,17 @@ async fn suspend(team: &Team, sandbox: &Sandbox) -> Result<(), Status> {
         .map(drop)
 }
 
-async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<(), Status> {
-    let request = SetVmPowerRequest {
+fn power_request(sandbox: &Sandbox, action: PowerAction) -> SetVmPowerRequest {
+    SetVmPowerRequest {
         vm: sandbox.vm.id.to_string(),
         action: action.into(),
         queue_ms: QUEUE_MS,
         ..Default::default()
-    };
+    }
+}
+
+async fn power(team: &Team, sandbox: &Sandbox, action: PowerAction) -> Result<(), Status> {
+    let request = power_request(sandbox, action);
     change!(team.caller, VmServiceClient::set_vm_power, request)
         .await
         .map(drop)

@@ -1,6 +1,7 @@
 //! The two APIs that E2B's clients call: one manages sandboxes, the other works inside a sandbox.
 
 pub mod binary;
+mod boot_disk;
 mod capacity;
 pub mod create;
 mod fields;

@@ -35,6 +35,7 @@ pub(super) fn fork() -> impl Strategy<Value = Command> {
                     labels,
                     settings: Labels::from([("k".into(), String::new())]),
                     by_guest,
+                    boots_disk: false,
                     has_secrets: paused,
                     placing,
                     constraints,
@@ -114,6 +115,8 @@ pub(super) fn reset_vm() -> impl Strategy<Value = Command> {
             to,
             paused,
             expires_at: 9,
+            boots_disk: false,
+            candidates: Vec::new(),
         }
         .into()
     })

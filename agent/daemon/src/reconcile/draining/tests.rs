@@ -12,6 +12,7 @@ fn state(vms: u128) -> State {
     let own = Member {
         schedulable: false,
         drain: Some(Drain {
+            copies: Default::default(),
             how: DrainHow::Move,
             since: 10,
             stays: BTreeMap::new(),
@@ -57,7 +58,9 @@ fn add_move(state: &mut State, number: u128, vm: u128, created_at: Millis, faile
         created_at,
         expires_at: 99,
         ended_at: failed.then_some(created_at),
+        boots_disk: false,
         cancel_requested: false,
+        tentative: None,
         group: None,
     };
     state.operations.insert(id, Arc::new(operation));
@@ -133,6 +136,7 @@ fn a_few_are_suspended_at_once_and_resumed_when_that_is_over() {
     let own = |state: &mut State, how: Option<DrainHow>| {
         let node = Arc::make_mut(state.nodes.get_mut(&NODE).unwrap());
         node.drain = how.map(|how| Drain {
+            copies: Default::default(),
             how,
             since: 10,
             stays: BTreeMap::new(),

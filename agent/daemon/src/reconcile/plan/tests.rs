@@ -215,7 +215,9 @@ fn operation(id: OperationId, expires_at: Millis) -> Operation {
         created_at: 0,
         expires_at,
         ended_at: None,
+        boots_disk: false,
         cancel_requested: false,
+        tentative: None,
         group: None,
     }
 }

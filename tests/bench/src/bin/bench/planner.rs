@@ -276,6 +276,7 @@ impl World {
             labels: Labels::new(),
             settings: Labels::new(),
             by_guest: false,
+            boots_disk: false,
             has_secrets: false,
             placing: placing.clone(),
             constraints: constraints.clone(),

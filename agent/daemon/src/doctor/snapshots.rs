@@ -1,0 +1,245 @@
+//! Finds the snapshots, templates and VMs whose memory cannot be loaded: by any node now, or by another QEMU.
+//!
+//! These checks read all snapshots, so they run only when a user asks.
+
+use std::collections::BTreeMap;
+
+use domain::{
+    Actor, Content, MachineModel, Owned as _, Power, Snapshot, State, Vm, VmSource, compatible,
+};
+use proto::v1::{CheckHostRequest, HostCheck, HostCheckResult};
+use qemu::program::{OLDEST_QEMU, QemuProblem};
+
+use super::finding::result;
+use crate::errors::{ApiError, invalid};
+
+/// Maximum number of names in a check's text.
+const SHOWN: usize = 5;
+/// Maximum number of names in a check's list.
+const LISTED: usize = 20_000;
+
+/// Objects that need the same remedy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Category {
+    Templates,
+    Snapshots,
+    SuspendedVms,
+    WithoutDisk,
+    RunningVms,
+}
+
+impl Category {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Templates => "templates",
+            Self::Snapshots => "snapshots",
+            Self::SuspendedVms => "suspended-vms",
+            Self::WithoutDisk => "without-disk",
+            Self::RunningVms => "running-vms",
+        }
+    }
+
+    /// What to do once no node can load the memory.
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::Templates => "build them again, or use `fpagent fork @NAME --boot-disk`",
+            Self::Snapshots => "use `fpagent fork @NAME --boot-disk`, and take a new snapshot",
+            Self::SuspendedVms => {
+                "use `fpagent vm resume NAME --boot-disk`, which loses processes and unwritten data"
+            }
+            Self::WithoutDisk => "only a node like the one that captured them can run them",
+            Self::RunningVms => {
+                "they keep running; restart them before you fork, suspend or move them"
+            }
+        }
+    }
+
+    /// What to do before and after an upgrade.
+    fn upgrade_advice(self) -> String {
+        let before = match self {
+            Self::SuspendedVms => "to keep all files, resume and stop them first; otherwise, ",
+            Self::WithoutDisk => "copy their data out first; ",
+            Self::Templates | Self::Snapshots | Self::RunningVms => "",
+        };
+        format!("{before}after the upgrade, {}", self.remedy())
+    }
+}
+
+/// The names of affected objects.
+#[derive(Default)]
+struct Affected(BTreeMap<Category, Vec<String>>);
+
+impl Affected {
+    /// Finds the saved states that `by` may see and that fail `can_load`. Builds renew their caches by themselves.
+    fn find(state: &State, by: &Actor, can_load: impl Fn(&Content) -> bool) -> Self {
+        let is_affected = |snapshot: &Snapshot| {
+            snapshot
+                .content
+                .as_ref()
+                .is_some_and(|content| !can_load(content))
+        };
+        let mut affected = Self::default();
+
+        for snapshot in state.snapshots.managed() {
+            let is_kept =
+                (snapshot.is_named() || snapshot.is_scheduled) && !snapshot.is_build_cache();
+            if is_kept && snapshot.ownership.is_seen_by(by) && is_affected(snapshot) {
+                affected.add_snapshot(snapshot, by);
+            }
+        }
+
+        for vm in state
+            .vms
+            .values()
+            .filter(|vm| vm.power == Power::Suspended && vm.ownership.is_seen_by(by))
+        {
+            if let VmSource::Snapshot(id) = vm.source
+                && state
+                    .snapshots
+                    .get(&id)
+                    .is_some_and(|snapshot| is_affected(snapshot))
+            {
+                let category = if vm.spec.disk_bytes == 0 {
+                    Category::WithoutDisk
+                } else {
+                    Category::SuspendedVms
+                };
+                affected.add(category, vm.name_for(by));
+            }
+        }
+        affected
+    }
+
+    fn add_snapshot(&mut self, snapshot: &Snapshot, by: &Actor) {
+        let owner = &snapshot.ownership.owner;
+        let tag = snapshot.template.tags.first();
+        let name = match tag {
+            Some(tag) if *owner == by.owner => tag.clone(),
+            Some(tag) => format!("{owner}/{tag}"),
+            None if snapshot.name.is_some() => snapshot.name_for(by),
+            None => snapshot.id.to_string(),
+        };
+
+        if snapshot.spec.disk_bytes == 0 {
+            self.add(Category::WithoutDisk, format!("@{name}"));
+        } else if tag.is_some() || snapshot.template.build.is_some() {
+            self.add(Category::Templates, name);
+        } else {
+            self.add(Category::Snapshots, name);
+        }
+    }
+
+    fn add(&mut self, category: Category, name: String) {
+        self.0.entry(category).or_default().push(name);
+    }
+}
+
+/// Lists what no node can load now. Empty if there is nothing.
+pub fn check(state: &State, by: &Actor) -> Vec<HostCheck> {
+    let affected = Affected::find(state, by, |content| {
+        state.nodes.values().any(|node| node.can_load(content))
+    });
+
+    let mut checks = Vec::new();
+    for (category, names) in affected.0 {
+        let found = format!("no node can load the memory of {}", summary(&names));
+        let check = result(
+            category.name(),
+            HostCheckResult::Warning,
+            found,
+            category.remedy(),
+        );
+        checks.push(with_objects(check, names));
+    }
+    checks
+}
+
+/// Lists what the QEMU in `request` could not load.
+pub fn check_upgrade(
+    state: &State,
+    by: &Actor,
+    request: &CheckHostRequest,
+) -> Result<Vec<HostCheck>, ApiError> {
+    let version = &request.qemu_version;
+    check_version(version)?;
+
+    let machines = &request.qemu_machines;
+    let mut affected = Affected::find(state, by, |content| {
+        (machines.is_empty() || machines.contains(&content.machine))
+            && compatible::loads(version, &content.qemu_version, &content.machine)
+    });
+    for vm in state
+        .vms
+        .values()
+        .filter(|vm| vm.may_run() && vm.ownership.is_seen_by(by))
+    {
+        if needs_restart(state, vm, version) {
+            affected.add(Category::RunningVms, vm.name_for(by));
+        }
+    }
+
+    let mut checks = Vec::new();
+    for (category, names) in affected.0 {
+        let severity = match category {
+            Category::RunningVms => HostCheckResult::Warning,
+            _ => HostCheckResult::Failed,
+        };
+        let found = format!(
+            "QEMU {version} cannot load the memory of {}",
+            summary(&names)
+        );
+        let check = result(category.name(), severity, found, &category.upgrade_advice());
+        checks.push(with_objects(check, names));
+    }
+    if checks.is_empty() {
+        let found = format!("QEMU {version} can load all snapshots, templates and suspended VMs");
+        checks.push(result(
+            Category::Snapshots.name(),
+            HostCheckResult::Ok,
+            found,
+            "",
+        ));
+    }
+    Ok(checks)
+}
+
+fn check_version(version: &str) -> Result<(), ApiError> {
+    match compatible::series(version) {
+        None => Err(invalid(
+            "qemuVersion",
+            "must have two or three numbers, such as 11.0",
+        )),
+        Some(series) if series < OLDEST_QEMU => Err(invalid(
+            "qemuVersion",
+            &QemuProblem::TooOld(version.to_owned()).to_string(),
+        )),
+        Some(_) => Ok(()),
+    }
+}
+
+/// True if QEMU `version` could not load a capture of a VM that runs on its node's present QEMU.
+fn needs_restart(state: &State, vm: &Vm, version: &str) -> bool {
+    let machine = match vm.spec.machine {
+        MachineModel::Microvm => "microvm",
+        MachineModel::Q35 => "pc-q35-",
+    };
+    let capacity = state
+        .nodes
+        .get(&vm.node)
+        .and_then(|node| node.capacity.as_ref());
+    capacity.is_some_and(|capacity| !compatible::loads(version, &capacity.qemu_version, machine))
+}
+
+fn summary(names: &[String]) -> String {
+    match names.split_at_checked(SHOWN) {
+        Some((shown, rest)) if !rest.is_empty() => {
+            format!("{} and {} more (see -o json)", shown.join(", "), rest.len())
+        }
+        _ => names.join(", "),
+    }
+}
+
+fn with_objects(check: HostCheck, mut objects: Vec<String>) -> HostCheck {
+    objects.truncate(LISTED);
+    HostCheck { objects, ..check }
+}
