@@ -179,7 +179,7 @@ fn file_entry(
             entry.size -= map.map_or(0, |map| map_trailer(map).len() as u64);
         }
         FileName::Image(hash) => entry.sha256 = Some(hex(&hash)),
-        FileName::Base(_) | FileName::Layer(_) => {}
+        FileName::Base(_) | FileName::Layer(_) | FileName::WorkingSet(_) => {}
     }
     Ok(entry)
 }

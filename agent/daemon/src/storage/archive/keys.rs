@@ -11,7 +11,10 @@ const MASK: u128 = (1 << KEY_BITS) - 1;
 
 pub fn key_of(file: FileName) -> Key {
     let number = match file {
-        FileName::Base(id) | FileName::Layer(id) | FileName::Stream(id) => id,
+        FileName::Base(id)
+        | FileName::Layer(id)
+        | FileName::Stream(id)
+        | FileName::WorkingSet(id) => id,
         FileName::Image(hash) => hash
             .iter()
             .fold(0, |number, byte| number << 8 | u128::from(*byte)),
@@ -30,7 +33,8 @@ fn offset(file: FileName) -> u128 {
         FileName::Image(_) => 0,
         FileName::Base(_) => 1,
         FileName::Layer(_) => 2,
-        FileName::Stream(_) => 3,
+        // Archives have no working sets.
+        FileName::Stream(_) | FileName::WorkingSet(_) => 3,
     };
     kind << (KEY_BITS - 2)
 }

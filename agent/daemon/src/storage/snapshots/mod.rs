@@ -186,7 +186,7 @@ impl Store {
     }
 
     /// Records that a file is damaged. Snapshots with this file are no longer used.
-    fn note_damaged(&self, file: String, reason: String) {
+    pub(super) fn note_damaged(&self, file: String, reason: String) {
         tracing::error!(file, reason, "a snapshot's file is damaged");
         self.damaged.lock().insert(file, reason);
     }
@@ -224,6 +224,15 @@ impl Store {
     pub fn yields_to_forks(&self) -> bool {
         let forked_at = *self.forked_at.lock();
         *self.waiters.borrow() == 0 && forked_at.is_some_and(|at| at.elapsed() < NEW_FORKS)
+    }
+
+    /// Waits until no operation is running, and no caller waits for work on files.
+    pub async fn until_idle(&self) {
+        let counts = [&self.operations, &self.waiters];
+        while let Some(busy) = counts.into_iter().find(|count| *count.borrow() > 0) {
+            // The channel cannot close: `self` owns the sender.
+            drop(busy.subscribe().wait_for(|count| *count == 0).await);
+        }
     }
 
     /// Waits until no operation is running, a caller waits for work on files, or [`MAX_PAUSE`] is over.

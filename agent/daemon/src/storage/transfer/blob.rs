@@ -6,9 +6,9 @@ use domain::{Blob, Image, ImageId, State};
 use os::write_back::sync_folder;
 
 use super::{
-    errors::FetchFailure,
     file::{Expected, FileName},
     file_error,
+    source::Candidates,
     wanted::{Progress, Readers, Sources, Usable, Wanted},
 };
 use crate::{
@@ -33,9 +33,7 @@ impl Storage {
             return Ok(());
         };
 
-        if let StorageError::ImageGone(_)
-        | StorageError::FetchFailure(FetchFailure::Damaged { .. }) = error
-        {
+        if let StorageError::ImageGone(_) = error {
             let file = (FileName::Image(blob.sha256), Expected::Name);
             self.give_up(&[file], &error.to_string()).await;
         }
@@ -58,8 +56,10 @@ impl Storage {
 
         if self.is_damaged(sha256).await {
             // The only copy stays, so that each start of a VM fails with the cause.
-            let holders = self.cluster.state().holders_of_blob(&sha256);
-            if holders.iter().all(|node| *node == self.cluster.here()) {
+            if Candidates::of(&self.cluster, Sources::HoldersOfBlob(sha256), file)
+                .all()
+                .is_empty()
+            {
                 return Err(StorageError::BlobLost(file.relative()));
             }
             if let Err(error) = fs::remove_file(&path)

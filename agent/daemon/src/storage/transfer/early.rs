@@ -21,11 +21,18 @@ impl Storage {
     /// that need these files: they would wait forever, or read wrong data.
     pub(super) async fn give_up(self: &Arc<Self>, files: &[(FileName, Expected)], problem: &str) {
         let wanted = self.transfers.wanted();
+        let unwanted = files
+            .iter()
+            .map(|(file, _)| *file)
+            .filter(|file| !wanted.holds(&file.relative()));
+        self.discard(&Vec::from_iter(unwanted), problem).await;
+    }
+
+    /// Like [`Self::give_up`], even if tasks still want the files.
+    pub(super) async fn discard(&self, files: &[FileName], problem: &str) {
         let mut given_up = FileSet::default();
-        for (file, _) in files {
-            if wanted.holds(&file.relative())
-                || !self.transfers.arriving.give_up(&file.shown()).await
-            {
+        for file in files {
+            if !self.transfers.arriving.give_up(&file.shown()).await {
                 continue;
             }
 

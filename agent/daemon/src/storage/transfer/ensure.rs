@@ -13,6 +13,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 use super::{
+    errors::FetchFailure,
     file::FileName,
     file_error,
     receive::fetch,
@@ -69,7 +70,16 @@ impl Storage {
         self.store
             .forget(&relative)
             .map_err(file_error("save the list of unverified files"))?;
-        Ok(fetch(self, wanted, progress).await?)
+
+        // The future is large, and unoptimized callers would copy it on their stacks.
+        let fetched = Box::pin(fetch(self, wanted, progress)).await;
+        // An operation that pins the file may itself wait for a guest that waits for the damaged part.
+        if let Err(damage @ (FetchFailure::Damaged { .. } | FetchFailure::DamagedInBucket { .. })) =
+            &fetched
+        {
+            self.discard(&[wanted.file], &damage.to_string()).await;
+        }
+        Ok(fetched?)
     }
 
     /// Verifies the base of a starter if necessary, and removes it if it is damaged. A starter or a stopped VM can keep

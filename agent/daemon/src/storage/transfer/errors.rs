@@ -1,16 +1,17 @@
-//! Reasons why files cannot be fetched from other nodes.
+//! Reasons why files cannot be fetched from other nodes or the bucket.
 
 use std::{io, time::Duration};
 
+use bucket::BucketError;
 use tonic::Status;
 
-use super::pack::BadPart;
+use super::{pack::BadPart, stored::StoredError};
 use crate::cluster::peers::PeerError;
 
 /// How long a node may be silent in the middle of a file. A dead connection is found sooner, by HTTP/2 pings.
 pub(super) const SILENCE: Duration = Duration::from_secs(30);
 
-/// Reasons why a node cannot provide a file.
+/// Reasons why a source cannot provide a file.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     /// The node cannot be called.
@@ -25,12 +26,39 @@ pub enum FetchError {
     /// The node has stopped sending.
     #[error("it sent nothing for {} s", SILENCE.as_secs())]
     Silent,
+    /// The request was dropped in favour of another source.
+    #[error("it is offline")]
+    Offline,
+    #[error(transparent)]
+    Bucket(StoredError),
     /// A received part is invalid.
     #[error(transparent)]
     Bad(#[from] BadPart),
     /// A local file cannot be read or written.
     #[error("the file cannot be written here")]
     Here(#[from] io::Error),
+}
+
+impl FetchError {
+    /// True if an object is missing or damaged in the bucket.
+    pub(super) fn is_damage(&self) -> bool {
+        matches!(self, Self::Bucket(error) if error.is_damage())
+    }
+}
+
+impl From<StoredError> for FetchError {
+    fn from(error: StoredError) -> Self {
+        match error {
+            StoredError::Local(error) => Self::Here(error),
+            error => Self::Bucket(error),
+        }
+    }
+}
+
+impl From<BucketError> for FetchError {
+    fn from(error: BucketError) -> Self {
+        Self::Bucket(error.into())
+    }
 }
 
 impl From<Status> for FetchError {
@@ -42,21 +70,26 @@ impl From<Status> for FetchError {
 /// Reasons why a file could not be fetched.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchFailure {
-    /// No node could provide the file.
+    /// No source could provide the file.
     #[error("{file} cannot be had: {problem}")]
     NoSource {
         /// Path relative to the data directory.
         file: String,
-        /// The problem with each node.
+        /// The problem with each source.
         problem: String,
     },
     /// The received file does not match its checksum.
-    #[error(
-        "{file} has a wrong checksum after it was fetched: it is damaged on the nodes that have it"
-    )]
+    #[error("{file} has a wrong checksum after it was fetched: it is damaged where it came from")]
     Damaged {
         /// Path relative to the data directory.
         file: String,
+    },
+    /// The file's only copy is in the bucket, and cannot be read.
+    #[error("no node has {file}, and {problem}; `fpagent store check` lists what is affected")]
+    DamagedInBucket {
+        /// Path relative to the data directory.
+        file: String,
+        problem: String,
     },
     #[error("{file} cannot be written")]
     Here {

@@ -2,7 +2,7 @@
 
 use std::{fs::File, io, path::PathBuf};
 
-use domain::{Content, FileId, Safety, VmId};
+use domain::{BucketFile, Content, FileId, Safety, VmId};
 use proto::peer::{HeldFile, held_file};
 use qemu::{
     bases::Bases,
@@ -28,6 +28,8 @@ pub enum FileName {
     Stream(FileId),
     /// A file of an image, by the SHA-256 of its content.
     Image([u8; 32]),
+    /// What the guest of the snapshot with this stream reads first. The snapshot is complete without it.
+    WorkingSet(FileId),
 }
 
 /// How a received file is verified.
@@ -57,6 +59,7 @@ impl FileName {
             held_file::File::Layer(name) => Self::Layer(parse_id(name)?),
             held_file::File::Stream(name) => Self::Stream(parse_id(name)?),
             held_file::File::Image(name) => Self::Image(unhex(name)?),
+            held_file::File::WorkingSet(name) => Self::WorkingSet(parse_id(name)?),
         })
     }
 
@@ -72,8 +75,20 @@ impl FileName {
             Self::Layer(id) => held_file::File::Layer(VmId(id).to_string()),
             Self::Stream(id) => held_file::File::Stream(VmId(id).to_string()),
             Self::Image(sha256) => held_file::File::Image(hex(&sha256)),
+            Self::WorkingSet(id) => held_file::File::WorkingSet(VmId(id).to_string()),
         };
         HeldFile { file: Some(file) }
+    }
+
+    /// The name under which the state lists the file's upload.
+    pub fn in_bucket(self) -> BucketFile {
+        match self {
+            Self::Base(id) => BucketFile::Base(id),
+            Self::Layer(id) => BucketFile::Layer(id),
+            Self::Stream(id) => BucketFile::Stream(id),
+            Self::Image(sha256) => BucketFile::Image(sha256),
+            Self::WorkingSet(id) => BucketFile::WorkingSet(id),
+        }
     }
 
     /// The file's name in the page server's file system.
@@ -83,6 +98,7 @@ impl FileName {
             Self::Layer(id) => format!("layer-{}", VmId(id)),
             Self::Stream(id) => format!("stream-{}", VmId(id)),
             Self::Image(sha256) => format!("image-{}", hex(&sha256)),
+            Self::WorkingSet(id) => format!("hot-{}", VmId(id)),
         }
     }
 
@@ -94,6 +110,7 @@ impl FileName {
             "layer" => parse_id(name).map(Self::Layer),
             "stream" => parse_id(name).map(Self::Stream),
             "image" => unhex(name).map(Self::Image),
+            "hot" => parse_id(name).map(Self::WorkingSet),
             _ => None,
         }
     }
@@ -105,6 +122,7 @@ impl FileName {
             Self::Layer(id) => layout::layer(&layer_name(id)),
             Self::Stream(id) => layout::stream(&stream_name(id)),
             Self::Image(sha256) => layout::image(&hex(&sha256)),
+            Self::WorkingSet(id) => layout::working_set(&stream_name(id)),
         }
     }
 
@@ -196,6 +214,7 @@ mod tests {
             FileName::Base(7),
             FileName::Layer(u128::MAX >> 3),
             FileName::Stream(0),
+            FileName::WorkingSet(3),
             FileName::Image([0xa5; 32]),
         ] {
             assert_eq!(FileName::of(&name.message()), Some(name));

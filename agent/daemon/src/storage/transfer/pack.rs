@@ -44,22 +44,26 @@ fn is_empty(page: &[u8]) -> bool {
 /// Reads the next data of a sparse file between `at` and `end`, at most `PART` bytes. Returns its offset, which is the
 /// start of a page or `at`, and the bytes. `None` if only a hole follows.
 pub fn next_data(file: &File, at: u64, end: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
-    if at >= end {
+    let Some(from) = find_data(file, at..end, PAGE_BYTES)? else {
         return Ok(None);
-    }
-    let data = match seek(file, SeekFrom::Data(at)) {
-        Ok(data) => data.max(at),
-        Err(Errno::NXIO) => return Ok(None),
-        Err(error) => return Err(error.into()),
     };
-    // Start at a page boundary, wherever the file system's data begins.
-    let from = (data - data % PAGE_BYTES).max(at);
-    if from >= end {
-        return Ok(None);
-    }
     let mut bytes = vec![0; (end - from).min(PART as u64) as usize];
     file.read_exact_at(&mut bytes, from)?;
     Ok(Some((from, bytes)))
+}
+
+/// Returns where the first data in `range` begins: at a multiple of `alignment`, or at the range's start.
+pub fn find_data(file: &File, range: Range<u64>, alignment: u64) -> io::Result<Option<u64>> {
+    if range.is_empty() {
+        return Ok(None);
+    }
+    let data = match seek(file, SeekFrom::Data(range.start)) {
+        Ok(data) => data,
+        Err(Errno::NXIO) => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    let from = (data - data % alignment).max(range.start);
+    Ok((from < range.end).then_some(from))
 }
 
 /// Value of `told_to` in the last part of an answer.
@@ -99,6 +103,18 @@ impl Reader {
         })
     }
 
+    /// Returns the data in `range` as one part, independently of the reader's ranges. `range` must lie within the file,
+    /// and have at most [`PART`] bytes.
+    pub fn part_at(&mut self, range: Range<u64>) -> io::Result<ReadFileResponse> {
+        let mut data = vec![0; (range.end - range.start) as usize];
+        self.file.read_exact_at(&mut data, range.start)?;
+
+        let mut ranges = Vec::new();
+        let mut bytes = Vec::with_capacity(data.len());
+        append_pages(range.start, &data, &mut ranges, &mut bytes);
+        self.pack(ranges, &bytes, range.end)
+    }
+
     /// Returns the next part; `None` after the last.
     pub fn part(&mut self) -> io::Result<Option<ReadFileResponse>> {
         if self.ended {
@@ -129,16 +145,26 @@ impl Reader {
             append_pages(from, &data, &mut ranges, &mut bytes);
         }
 
-        Ok(Some(ReadFileResponse {
+        let told_to = if self.ended {
+            ALL_SENT
+        } else {
+            self.current.start
+        };
+        self.pack(ranges, &bytes, told_to).map(Some)
+    }
+
+    fn pack(
+        &mut self,
+        ranges: Vec<ByteRange>,
+        bytes: &[u8],
+        told_to: u64,
+    ) -> io::Result<ReadFileResponse> {
+        Ok(ReadFileResponse {
             ranges,
-            told_to: if self.ended {
-                ALL_SENT
-            } else {
-                self.current.start
-            },
-            checksum: crc32fast::hash(&bytes),
-            packed: self.packer.compress(&bytes)?.into(),
-        }))
+            told_to,
+            checksum: crc32fast::hash(bytes),
+            packed: self.packer.compress(bytes)?.into(),
+        })
     }
 }
 
@@ -217,11 +243,27 @@ pub fn unpack(part: &ReadFileResponse, requested: &[Range<u64>]) -> Result<Vec<u
     Ok(bytes)
 }
 
-/// Writes a part's data to its ranges of the file.
-pub fn write(file: &File, ranges: &[ByteRange], mut bytes: &[u8]) -> io::Result<()> {
+/// Writes a part's data to its ranges of the file, as far as they lie within `requested`, which must be ascending.
+pub fn write(
+    file: &File,
+    ranges: &[ByteRange],
+    mut bytes: &[u8],
+    requested: &[Range<u64>],
+) -> io::Result<()> {
     for range in ranges {
         let (current, rest) = bytes.split_at((range.to - range.from) as usize);
-        file.write_all_at(current, range.from)?;
+        let first = requested.partition_point(|outer| outer.end <= range.from);
+        for outer in requested[first..]
+            .iter()
+            .take_while(|outer| outer.start < range.to)
+        {
+            let from = outer.start.max(range.from);
+            let to = outer.end.min(range.to);
+            file.write_all_at(
+                &current[(from - range.from) as usize..(to - range.from) as usize],
+                from,
+            )?;
+        }
         bytes = rest;
     }
     Ok(())
@@ -266,7 +308,7 @@ mod tests {
             while let Some(part) = reader.part().unwrap() {
                 let bytes = unpack(&part, &ranges).unwrap();
                 prop_assert!(bytes.len() <= PART);
-                write(&to, &part.ranges, &bytes).unwrap();
+                write(&to, &part.ranges, &bytes, &ranges).unwrap();
             }
             let (from, to) = (content(&from), content(&to));
             let mut expected = vec![0; from.len()];

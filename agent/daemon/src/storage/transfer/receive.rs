@@ -1,42 +1,36 @@
-//! Fetches the missing pages of a file from other nodes into a partial file, which gets its final name when it is
-//! complete.
+//! Fetches the missing pages of a file from other nodes or the bucket into a partial file, which gets its final name
+//! when it is complete.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
-use client::failure::chain;
-use domain::NodeId;
 use os::failpoint;
 use parking_lot::Mutex;
-use proto::peer::DescribeFileRequest;
 use qemu::layout;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::Streaming;
+use tokio::time::Instant;
 
 use super::{
-    errors::{FetchError, FetchFailure, SILENCE},
+    errors::FetchFailure,
     file::{Expected, FileName},
     part::Part,
-    queue::Queue,
-    wanted::{Progress, Readers, Sources, Wanted},
+    source::Source,
+    stored::StoredFile,
+    wanted::{Progress, Readers, Wanted},
 };
 use crate::{
     blocking::blocking,
-    helpers::lazy_files::Served,
-    metrics,
     storage::{Storage, seal},
 };
 
-/// How long to retry a file while no data arrives.
-const TIMEOUT: Duration = Duration::from_secs(30);
 /// Minimum size in bytes of a file that is used before it is complete. Smaller files arrive sooner than they could be
 /// shown.
-const EARLY: u64 = 1 << 20;
-/// Pause after all nodes that have the file have failed.
+pub(super) const EARLY: u64 = 1 << 20;
+/// Pause after all sources have failed.
 pub(super) const PAUSE: Duration = Duration::from_millis(250);
 
 /// The download of one file.
@@ -47,7 +41,12 @@ pub(super) struct Fetch<'a> {
     /// Start of the download.
     pub(super) begun: Instant,
     /// Time at which data last arrived.
-    heard: Mutex<Instant>,
+    pub(super) heard: Mutex<Option<Instant>>,
+    /// The sources whose last request has failed.
+    pub(super) failed: Mutex<BTreeSet<Source>>,
+    /// The file's index in the bucket, once it was read.
+    pub(super) stored: Mutex<Option<Arc<StoredFile>>>,
+    pub(super) reading_index: tokio::sync::Mutex<()>,
 }
 
 /// Fetches a file. When this returns, the file is complete but not necessarily synced to disk.
@@ -61,33 +60,15 @@ pub async fn fetch(
         wanted,
         progress,
         begun: Instant::now(),
-        heard: Mutex::new(Instant::now()),
+        heard: Mutex::default(),
+        failed: Mutex::default(),
+        stored: Mutex::default(),
+        reading_index: tokio::sync::Mutex::default(),
     };
     fetch.run().await
 }
 
 impl Fetch<'_> {
-    /// The other nodes that have the file now, online nodes first.
-    pub(super) fn sources(&self) -> Vec<NodeId> {
-        let cluster = &self.storage.cluster;
-        let state = cluster.state();
-        let holders = match self.wanted.sources {
-            Sources::Node(node) => return vec![node],
-            Sources::HoldersOfSnapshot(id) => state
-                .snapshots
-                .get(&id)
-                .map(|found| found.nodes.clone())
-                .unwrap_or_default(),
-            Sources::HoldersOfBlob(sha256) => state.holders_of_blob(&sha256),
-        };
-
-        let online = cluster.heartbeats.online().unwrap_or_default();
-        let mut nodes: Vec<NodeId> = holders.into_iter().collect();
-        nodes.retain(|node| *node != cluster.here());
-        nodes.sort_by_key(|node| !online.contains(node));
-        nodes
-    }
-
     /// Describes an error of the local file.
     pub(super) fn here(&self) -> impl Fn(io::Error) -> FetchFailure {
         let file = self.wanted.file.relative();
@@ -165,17 +146,6 @@ impl Fetch<'_> {
         }
     }
 
-    async fn size_at(&self, source: NodeId) -> Result<u64, FetchError> {
-        let request = DescribeFileRequest {
-            file: Some(self.wanted.file.message()),
-            digests: false,
-        };
-        let mut client = self.storage.cluster.peers.file_client(source)?;
-        let answer = timeout(SILENCE, client.describe_file(request)).await;
-        let mut messages = answer.map_err(|_| FetchError::Silent)??.into_inner();
-        Ok(next(&mut messages).await?.size)
-    }
-
     /// Makes the partial file usable through the page server.
     async fn show(&self, part: &mut Part, size: u64) {
         let transfers = &self.storage.transfers;
@@ -194,7 +164,7 @@ impl Fetch<'_> {
             Ok(served) => {
                 part.serve(served);
                 // The process that gets access will read the file soon.
-                transfers.quiet.end();
+                self.note_wait();
                 failpoint::reached("transfer.shown");
                 self.mark_usable();
             }
@@ -203,32 +173,6 @@ impl Fetch<'_> {
                 tracing::warn!(file = path, %problem, "a file cannot be used before it is complete");
             }
         }
-    }
-
-    /// Fetches all that the partial file lacks.
-    async fn fill(&self, part: &Part) -> Result<(), FetchFailure> {
-        let size = part.file.metadata().map_err(self.here())?.len();
-        let Some(served) = &part.served else {
-            let whole = 0..size;
-            return self.all_parts(part, &Mutex::new(Queue::of(&[whole]))).await;
-        };
-
-        let mut missing = served.lacking();
-        let missing_bytes: u64 = missing.iter().map(|range| range.end - range.start).sum();
-        self.progress
-            .done
-            .fetch_add(size - missing_bytes, Ordering::Relaxed);
-
-        // Awaited pages are fetched separately, and may still be missing when all others have arrived.
-        while !missing.is_empty() {
-            let queue = Mutex::new(Queue::of(&missing));
-            tokio::select! {
-                fetched = self.all_parts(part, &queue) => fetched?,
-                () = self.wanted_parts(part, served, &queue) => {}
-            }
-            missing = served.lacking();
-        }
-        Ok(())
     }
 
     /// Compares the complete file with its checksum.
@@ -283,61 +227,6 @@ impl Fetch<'_> {
 
     /// Records that data has arrived now.
     pub(super) fn note_heard(&self) {
-        *self.heard.lock() = Instant::now();
+        *self.heard.lock() = Some(Instant::now());
     }
-
-    /// Waits before all nodes are asked again. Returns an error if no data has arrived for too long. A file that is
-    /// already in use is retried forever, because guests wait for its pages.
-    pub(super) async fn pause_or_fail(
-        &self,
-        problems: &[(NodeId, FetchError)],
-        served: Option<&Served>,
-    ) -> Result<(), FetchFailure> {
-        let file = self.wanted.file.relative();
-        let mut answers = Vec::new();
-        for (source, error) in problems {
-            let name = self.storage.cluster.state().node_name(*source);
-            answers.push(format!("node {name}: {}", chain(error)));
-        }
-        let has_timed_out = self.heard.lock().elapsed() > TIMEOUT;
-        let has_failed_here = problems
-            .iter()
-            .any(|(_, error)| matches!(error, FetchError::Here(_)));
-
-        if !has_timed_out && !has_failed_here {
-            tracing::debug!(file, said = ?answers, "trying again to fetch a file");
-        } else if served.is_some() {
-            tracing::warn!(
-                file,
-                said = ?answers,
-                "no node provides the rest of a file that is already in use; VMs that read missing pages wait"
-            );
-            self.note_heard();
-        } else {
-            let problem = if answers.is_empty() {
-                "no reachable node has it".to_owned()
-            } else {
-                answers.join("; ")
-            };
-            return Err(FetchFailure::NoSource { file, problem });
-        }
-
-        sleep(PAUSE).await;
-        Ok(())
-    }
-
-    /// Counts received bytes.
-    pub(super) fn note_moved(&self, bytes: usize) {
-        metrics::fetched(bytes);
-        self.progress
-            .moved
-            .fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-}
-
-/// Returns the next message of an answer. The end of the answer is an error.
-pub(super) async fn next<T>(stream: &mut Streaming<T>) -> Result<T, FetchError> {
-    let message = timeout(SILENCE, stream.message()).await;
-    let message = message.map_err(|_| FetchError::Silent)??;
-    message.ok_or(FetchError::Cut)
 }

@@ -9,7 +9,10 @@ use domain::SnapshotId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
-use super::{file::FileName, pace::Pace, quiet::Quiet, wanted::Progress};
+use super::{
+    bucket_reads::BucketReads, file::FileName, pace::Pace, quiet::Quiet, upload::Uploads,
+    wanted::Progress,
+};
 use crate::{helpers::lazy_files::Arriving, storage::files::FileSet};
 
 /// Maximum number of parts that are read for other nodes at once.
@@ -24,10 +27,13 @@ pub struct Transfers {
     pub(super) pace: Pace,
     /// Tracks whether guests on this node wait for pages.
     pub(super) quiet: Quiet,
+    pub(in crate::storage) bucket_reads: BucketReads,
     /// One lock for each file that is being fetched, so that only one task fetches it.
     files: Mutex<BTreeMap<FileName, Arc<tokio::sync::Mutex<()>>>>,
     /// Files that are in use while they are being downloaded.
     pub arriving: Arriving,
+    /// Uploads to the bucket.
+    pub uploads: Uploads,
     /// Snapshots whose files are being fetched, or have arrived but were not reported yet.
     snapshots: Mutex<BTreeMap<SnapshotId, Download>>,
 }
@@ -48,8 +54,10 @@ impl Transfers {
             sending: Arc::new(Semaphore::new(SENDING)),
             pace: Pace::new(rate),
             quiet: Quiet::default(),
+            bucket_reads: BucketReads::default(),
             files: Mutex::default(),
             arriving,
+            uploads: Uploads::default(),
             snapshots: Mutex::default(),
         }
     }

@@ -1,0 +1,156 @@
+//! Changes the sources of a download when they fail, and decides when the download fails.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use client::failure::chain;
+use tokio::time::sleep;
+
+use super::{
+    errors::{FetchError, FetchFailure},
+    file::FileName,
+    receive::{Fetch, PAUSE},
+    source::{Candidates, Source},
+    wanted::Sources,
+};
+use crate::helpers::lazy_files::Served;
+
+/// How long to retry a file while no data arrives.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// Replaces [`TIMEOUT`] while no source is expected to work soon.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl Fetch<'_> {
+    /// The sources to use now: the best kind that works, or else all.
+    pub(super) fn sources(&self) -> Vec<Source> {
+        let candidates = self.candidates();
+        let working = candidates.working(&self.failed.lock());
+        working.unwrap_or_else(|| candidates.all())
+    }
+
+    fn candidates(&self) -> Candidates {
+        Candidates::of(&self.storage.cluster, self.wanted.sources, self.wanted.file)
+    }
+
+    /// Waits for a request to `source`, and notes whether the source works.
+    pub(super) async fn ask<T>(
+        &self,
+        source: Source,
+        request: impl Future<Output = Result<T, FetchError>>,
+    ) -> Result<T, FetchError> {
+        let answer = tokio::select! {
+            answer = request => answer,
+            () = self.until_replaced(source) => Err(FetchError::Offline),
+        };
+
+        match &answer {
+            Ok(_) | Err(FetchError::Here(_)) => self.failed.lock().remove(&source),
+            Err(_) => self.failed.lock().insert(source),
+        };
+        if let Source::Bucket(upload) = source
+            && answer.as_ref().is_err_and(FetchError::is_damage)
+        {
+            self.storage
+                .transfers
+                .uploads
+                .note_damaged(self.wanted, upload);
+        }
+        answer
+    }
+
+    /// Waits until `source` is an offline node, and another source works.
+    async fn until_replaced(&self, source: Source) {
+        loop {
+            sleep(PAUSE).await;
+            if let Source::Node(node) = source
+                && self.storage.cluster.heartbeats.is_offline(node)
+                && !self.sources().contains(&source)
+            {
+                return;
+            }
+        }
+    }
+
+    /// Waits before the sources are asked again. Returns an error if no data has arrived for too long. A file that is
+    /// already in use is retried until its only copy turns out to be damaged, because guests wait for its pages.
+    pub(super) async fn pause_or_fail(
+        &self,
+        problems: &[(Source, FetchError)],
+        served: Option<&Served>,
+    ) -> Result<(), FetchFailure> {
+        if self.has_alternative(problems) {
+            return Ok(());
+        }
+
+        let file = self.wanted.file.relative();
+        let problem = self.describe(problems);
+        let has_failed_here = problems
+            .iter()
+            .any(|(_, error)| matches!(error, FetchError::Here(_)));
+        let is_damaged = problems.iter().any(|(_, error)| error.is_damage());
+        let silence = self.heard.lock().unwrap_or(self.begun).elapsed();
+
+        if is_damaged
+            && silence > SHORT_TIMEOUT
+            && matches!(self.candidates().all()[..], [Source::Bucket(_)])
+        {
+            return Err(FetchFailure::DamagedInBucket { file, problem });
+        }
+        if silence < self.timeout(is_damaged, served) && !has_failed_here {
+            tracing::debug!(file, problem, "trying again to fetch a file");
+        } else if served.is_some() {
+            tracing::warn!(
+                file,
+                problem,
+                "no source provides the rest of a file that is already in use; VMs that read missing pages wait"
+            );
+            self.note_heard();
+        } else {
+            return Err(FetchFailure::NoSource { file, problem });
+        }
+
+        // Each attempt at a damaged object downloads it again.
+        sleep(if is_damaged { SHORT_TIMEOUT } else { PAUSE }).await;
+        Ok(())
+    }
+
+    /// True if there are sources to try in place of those with `problems`.
+    fn has_alternative(&self, problems: &[(Source, FetchError)]) -> bool {
+        let working = self.candidates().working(&self.failed.lock());
+        !problems.is_empty()
+            && working
+                .is_some_and(|working| problems.iter().all(|(source, _)| !working.contains(source)))
+    }
+
+    fn timeout(&self, is_damaged: bool, served: Option<&Served>) -> Duration {
+        if matches!(self.wanted.file, FileName::WorkingSet(_)) {
+            return Duration::ZERO;
+        }
+
+        let is_move = matches!(self.wanted.sources, Sources::Node(_));
+        let is_under_way = served.is_some() || self.heard.lock().is_some() && !is_damaged;
+        let heartbeats = &self.storage.cluster.heartbeats;
+        let may_return = self
+            .candidates()
+            .all()
+            .iter()
+            .any(|source| matches!(source, Source::Node(node) if !heartbeats.is_away(*node)));
+        if is_move || is_under_way || may_return {
+            TIMEOUT
+        } else {
+            SHORT_TIMEOUT
+        }
+    }
+
+    fn describe(&self, problems: &[(Source, FetchError)]) -> String {
+        if problems.is_empty() {
+            return "no reachable node has it".to_owned();
+        }
+
+        let state = self.storage.cluster.state();
+        let answers = problems.iter().map(|(source, error)| match source {
+            Source::Node(node) => format!("node {}: {}", state.node_name(*node), chain(error)),
+            Source::Bucket(_) => chain(error),
+        });
+        Vec::from_iter(BTreeSet::from_iter(answers)).join("; ")
+    }
+}

@@ -1,0 +1,16 @@
+//! The format of a file in the bucket: a sealed [part](super::pack) for each block with data, in chunks of a few MiB,
+//! and an index. `docs/internals/bucket.md` describes it.
+
+mod check;
+mod index;
+mod read;
+#[cfg(test)]
+mod tests;
+mod write;
+
+pub use self::{
+    check::{Depth, check_upload},
+    index::{BLOCK, StoredError},
+    read::{Run, StoredFile},
+    write::{Limits, Object, Writer},
+};

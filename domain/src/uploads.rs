@@ -1,0 +1,77 @@
+//! Says which images and snapshots belong in the bucket, and which nodes have their files.
+
+use std::collections::BTreeSet;
+
+use crate::{BucketFile, Holding, NodeId, Power, Snapshot, State, VmSource, holders::HeldFile};
+
+impl State {
+    /// True for named and scheduled snapshots, and for those of suspended VMs.
+    pub fn belongs_in_bucket(&self, snapshot: &Snapshot) -> bool {
+        let is_suspension = self.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
+            vm.power == Power::Suspended && vm.source == VmSource::Snapshot(snapshot.id)
+        });
+        is_suspension || snapshot.is_scheduled || snapshot.is_named() && !snapshot.is_build_cache()
+    }
+
+    /// What the bucket still lacks for the sake of `object`: the object itself, and the images of a snapshot. The image
+    /// of a build is uploaded only for a snapshot.
+    pub fn lacking_in_bucket(&self, object: Holding) -> Vec<Holding> {
+        match object {
+            Holding::Image(id) => {
+                let image = self
+                    .images
+                    .get(&id)
+                    .filter(|image| !image.is_in_bucket && !image.is_build_cache());
+                image.map(|_| object).into_iter().collect()
+            }
+            Holding::Snapshot(id) => {
+                let Some(snapshot) = self
+                    .snapshots
+                    .get(&id)
+                    .filter(|one| self.belongs_in_bucket(one))
+                else {
+                    return Vec::new();
+                };
+                snapshot
+                    .spec
+                    .images()
+                    .filter(|id| self.images.get(id).is_some_and(|image| !image.is_in_bucket))
+                    .map(Holding::Image)
+                    .chain((!snapshot.is_in_bucket).then_some(object))
+                    .collect()
+            }
+        }
+    }
+
+    /// The objects that nodes hold and have yet to upload. Visits all images and snapshots.
+    pub fn awaiting_upload(&self) -> impl Iterator<Item = Holding> {
+        let mut lacking = BTreeSet::new();
+        if self
+            .bucket
+            .as_ref()
+            .is_some_and(|bucket| !bucket.settings.is_read_only)
+        {
+            let images = self.images.keys().copied().map(Holding::Image);
+            let snapshots = self.snapshots.keys().copied().map(Holding::Snapshot);
+            lacking.extend(
+                images
+                    .chain(snapshots)
+                    .flat_map(|object| self.lacking_in_bucket(object)),
+            );
+        }
+        lacking.into_iter().filter(|object| {
+            self.holders_of(*object)
+                .is_some_and(|nodes| !nodes.is_empty())
+        })
+    }
+
+    /// The nodes that hold any object with this file. Empty for the files that belong to only one snapshot.
+    pub fn holders_of_shared_file(&self, file: BucketFile) -> BTreeSet<NodeId> {
+        match file {
+            BucketFile::Base(id) => self.snapshots.holders_of(HeldFile::Memory(id)),
+            BucketFile::Layer(id) => self.snapshots.holders_of(HeldFile::Disk(id)),
+            BucketFile::Image(sha256) => self.holders_of_blob(&sha256),
+            BucketFile::Stream(_) | BucketFile::WorkingSet(_) => BTreeSet::new(),
+        }
+    }
+}
