@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use domain::{Millis, Published, State, VmId};
+use domain::{Millis, NodeId, Published, State, VmId};
 use hyper::{Request, Response};
 use tokio::{
     sync::watch,
@@ -25,6 +25,9 @@ pub trait Agent: Send + Sync + 'static {
     fn published(&self) -> watch::Receiver<Published>;
     /// The cluster's time.
     fn now(&self) -> Millis;
+    /// True if the leader has missed the heartbeats of a node.
+    fn is_offline(&self, node: NodeId) -> bool;
+
     /// False while the copy of the state may be as old as the agent's last run.
     fn has_caught_up(&self) -> bool;
     /// Waits until the copy of the state has all committed changes.
@@ -72,14 +75,21 @@ impl dyn Agent {
     pub(crate) async fn settled(&self, vm: VmId) -> Result<Arc<State>, Status> {
         self.latest().await?;
         let mut published = self.published();
-        drop(
-            timeout(
-                RETRY_TIMEOUT,
-                published.wait_for(|now| !now.view.has_operation(vm)),
-            )
-            .await,
-        );
+        let begun = Instant::now();
+        while begun.elapsed() < RETRY_TIMEOUT && !self.is_stranded(vm) {
+            let ended = published.wait_for(|now| !now.view.has_operation(vm));
+            if timeout(RETRY_PAUSE, ended).await.is_ok() {
+                break;
+            }
+        }
         Ok(self.state())
+    }
+
+    /// True if a VM's resume cannot end before its node returns.
+    fn is_stranded(&self, id: VmId) -> bool {
+        let state = self.state();
+        let resuming = state.vms.get(&id).filter(|vm| vm.is_going_back);
+        resuming.is_some_and(|vm| self.is_offline(vm.node) && state.awaits_own_node(id))
     }
 }
 

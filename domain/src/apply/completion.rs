@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{removal, serving};
 use crate::{
-    features::EGRESS,
+    features::{EGRESS, RESUME_ANYWHERE},
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{ChildResult, Millis, Operation, Phase, Power, Snapshot, State, Vm, VmSource, VmSpec},
     version::SECOND,
@@ -48,6 +48,9 @@ pub(super) fn was_reset(state: &mut State, now: Millis, id: OperationId) {
         };
         vm.continues_from(stream_bytes);
 
+        if operation.boots_disk {
+            vm.boots();
+        }
         vm.boot += 1;
         vm.reported_boot = vm.boot;
         vm.generation += 1;
@@ -120,6 +123,20 @@ fn replace_earlier_suspension(state: &mut State, now: Millis, id: SnapshotId) {
         Arc::make_mut(moment).parent = earlier.parent;
         removal::collect(state, now, Some(earlier.id));
     }
+}
+
+/// Keeps the disk of a suspended VM that is stopped. Its node may lack the layers, so the snapshot stays until the node
+/// reports the VM as stopped.
+pub(super) fn stop_suspended(state: &mut State, now: Millis, vm: &Vm) {
+    if !state.has_feature(RESUME_ANYWHERE) {
+        return forget_suspension(state, now, vm.id);
+    }
+
+    let content = state
+        .own_source(vm)
+        .and_then(|source| source.content.as_ref());
+    let disk = content.map(|content| content.layers.clone());
+    state.vms.change(&vm.id, |vm| vm.disk = disk);
 }
 
 /// Discards the saved state of a suspended VM that is stopped. Its next start boots from its disk.

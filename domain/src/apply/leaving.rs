@@ -5,12 +5,19 @@ use std::{
     sync::Arc,
 };
 
-use super::{eviction, map, operation, removal, replicas, vm};
+use super::{
+    bucket, eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas,
+    serving, vm,
+};
 use crate::{
     KEPT_REMOVED,
+    features::RESUME_ANYWHERE,
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
-    model::{Image, LostVm, Millis, Node, ObjectId, OperationState, RemovedNode, Snapshot, State},
+    model::{
+        Image, LostVm, Millis, Node, ObjectId, OperationState, Phase, Power, RemovedNode, Restored,
+        Snapshot, State, Vm,
+    },
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -39,28 +46,53 @@ pub(super) fn delete_node(
     if !force {
         removal::refuse_dependents(ObjectKind::Node, &node.name, only_there(state, by, node.id))?;
     }
+    if let Some(vm) = state
+        .vms
+        .of(node.id)
+        .find(|vm| survives(state, vm) && relocation::successor(state, vm).is_none())
+    {
+        return Err(wrong_state(vm, Problem::RemainsEverywhere));
+    }
+
     remove(state, now, &node);
     Ok(Response::DeletedNode(node.id))
 }
 
-/// Objects that would be lost with a node, each with its kind: its VMs, and the snapshots and images that only this
-/// node holds.
+/// Objects that would be lost with a node, each with its kind: its VMs, unless they are suspended and have a copy, and
+/// the snapshots and images that only this node holds.
 fn only_there(state: &State, by: &Actor, node: NodeId) -> Vec<Problem> {
     let vms = state.vms.of(node);
-    let snapshots = snapshots_of(state, node);
-    let images = images_of(state, node);
+    let vms =
+        vms.filter(|vm| vm.power != Power::Suspended || vm.is_going_back || !survives(state, vm));
+    let snapshots = snapshots_of(state, node).filter(|snapshot| !snapshot_survives(snapshot, node));
+    let images = images_of(state, node).filter(|image| !image_survives(image, node));
+
     vms.map(|vm| removal::dependent(vm, by))
-        .chain(
-            snapshots
-                .filter(|found| found.nodes.len() == 1)
-                .map(|found| removal::dependent(found, by)),
-        )
-        .chain(
-            images
-                .filter(|found| found.nodes.len() == 1)
-                .map(|found| removal::dependent(found, by)),
-        )
+        .chain(snapshots.map(|snapshot| removal::dependent(snapshot, by)))
+        .chain(images.map(|image| removal::dependent(image, by)))
         .collect()
+}
+
+/// True if a VM has a saved state from which it can resume without its node.
+fn survives(state: &State, vm: &Vm) -> bool {
+    let Some(source) = state
+        .own_source(vm)
+        .filter(|_| state.has_feature(RESUME_ANYWHERE))
+    else {
+        return false;
+    };
+    let mut images = source.spec.images().filter_map(|id| state.images.get(&id));
+    source.content.is_some()
+        && snapshot_survives(source, vm.node)
+        && images.all(|image| image_survives(image, vm.node))
+}
+
+fn snapshot_survives(snapshot: &Snapshot, removed: NodeId) -> bool {
+    snapshot.is_in_bucket || snapshot.nodes.iter().any(|node| *node != removed)
+}
+
+fn image_survives(image: &Image, removed: NodeId) -> bool {
+    image.is_in_bucket || image.nodes.iter().any(|node| *node != removed)
 }
 
 fn snapshots_of(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Snapshot>> {
@@ -81,6 +113,7 @@ fn remove(state: &mut State, now: Millis, node: &Node) {
     let lost = format!("node {} was removed from the cluster", node.name);
     fail_operations(state, now, node.id, &lost);
     let vms = give_up_vms(state, now, node.id);
+    hand_over_vms(state, now, node.id, &lost);
     let snapshots = give_up_snapshots(state, now, node.id, &lost);
     let images = give_up_images(state, node.id);
     forget(state, node.id);
@@ -113,7 +146,11 @@ fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
 
 fn give_up_vms(state: &mut State, now: Millis, node: NodeId) -> BTreeMap<VmId, LostVm> {
     let mut given_up = BTreeMap::new();
-    for vm in state.vms.of(node) {
+    for vm in state
+        .vms
+        .of(node)
+        .filter(|vm| !survives(state, vm) || relocation::successor(state, vm).is_none())
+    {
         let lost = LostVm {
             name: vm.name.clone(),
             owner: vm.ownership.owner.clone(),
@@ -125,6 +162,46 @@ fn give_up_vms(state: &mut State, now: Millis, node: NodeId) -> BTreeMap<VmId, L
         vm::remove(state, now, *id);
     }
     given_up
+}
+
+/// Gives the remaining VMs of a node to other nodes, as suspended VMs.
+fn hand_over_vms(state: &mut State, now: Millis, node: NodeId, lost: &str) {
+    let vms: Vec<Arc<Vm>> = state.vms.of(node).cloned().collect();
+    for vm in vms.iter().filter(|vm| vm.power != Power::Suspended) {
+        roll_back(state, now, vm, lost);
+    }
+
+    for id in vms.iter().map(|vm| vm.id) {
+        // The VM may have left with its group.
+        if let Some(vm) = state.vms.get(&id).filter(|vm| vm.node == node).cloned()
+            && let Some(successor) = relocation::successor(state, &vm)
+        {
+            relocation::relocate(state, now, &vm, successor);
+        }
+    }
+}
+
+/// Leaves a VM suspended in the saved state from which it last continued.
+fn roll_back(state: &mut State, now: Millis, vm: &Vm, lost: &str) {
+    let restored = state.own_source(vm).map(|source| Restored {
+        from: vm.node,
+        snapshot: source.id,
+        captured_at: source.created_at,
+        heard_at: now,
+        at: now,
+    });
+
+    state.vms.change(&vm.id, |vm| {
+        vm.power = Power::Suspended;
+        vm.phase = Phase::Suspended;
+        vm.reported_boot = vm.boot;
+        vm.reason = format!("{lost}: what the VM did since its last resume or reset is lost");
+        vm.restored = restored;
+        vm.last_capture = None;
+        vm.next_start = None;
+        vm.rests_from = None;
+    });
+    serving::follow_power(state, now, vm.id);
 }
 
 /// Removes the node from all snapshots. A snapshot without any node stays listed as lost if it has a name or
@@ -139,7 +216,7 @@ fn give_up_snapshots(
     let mut given_up = BTreeMap::new();
     for id in held {
         if let Some(found) = state.snapshots.get(&id)
-            && found.nodes.len() == 1
+            && !snapshot_survives(found, node)
         {
             given_up.insert(id, found.shown_name());
         }
@@ -158,7 +235,7 @@ fn give_up_images(state: &mut State, node: NodeId) -> BTreeMap<ImageId, String> 
             continue;
         };
         image.nodes.remove(&node);
-        if image.nodes.is_empty() {
+        if image.is_lost() {
             given_up.insert(id, image.name.clone());
             if removal::dependents_of_image(state, &Actor::cluster(), id).is_empty() {
                 state.images.remove(&id);
@@ -175,6 +252,7 @@ fn forget(state: &mut State, node: NodeId) {
     replicas::forget_node(state, node);
     eviction::forget_node(state, node);
     map::forget_node(state, node);
+    bucket::forget_node(state, node);
     state.tokens.retain(|_, token| token.node != Some(node));
     let waiting = state.tombstones.iter();
     let waiting: Vec<ObjectId> = waiting

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     command::{Arrive, Candidate, Constraints, MoveVm, Placing},
+    features::RESUME_ANYWHERE,
     ids::{NodeId, VmId},
     kind::ObjectKind,
     model::{
@@ -135,7 +136,7 @@ fn place(
     chosen.map_err(|refused| say_where_it_is(state, vm, refused))
 }
 
-fn nowhere() -> Rejection {
+pub(super) fn nowhere() -> Rejection {
     Rejection::NoCapacity {
         short: 1,
         wanted: 1,
@@ -200,10 +201,13 @@ pub(super) fn arrive(state: &mut State, now: Millis, command: &Arrive) -> Outcom
     }
 
     leave(state, now, &vm, from);
+    // A node keeps the layers in `disk`, but may evict the snapshot of a suspended VM.
+    let is_in_snapshot =
+        content.is_some() || (vm.power == Power::Suspended && state.has_feature(RESUME_ANYWHERE));
     let mut moved = Vm {
         node: *node,
         generation: vm.generation + 1,
-        disk: disk.clone().filter(|_| content.is_none()),
+        disk: disk.clone().filter(|_| !is_in_snapshot),
         ..(*vm).clone()
     };
     if let Some(content) = content {
@@ -243,16 +247,14 @@ fn checked(
         return Err(refused(operation, Problem::OtherKindOfMove));
     }
 
-    let left = state.tombstones.get(&ObjectId::Left(vm.id));
-    if left.is_some_and(|left| left.nodes.contains(&node)) {
+    if state.has_remains(node, vm.id) {
         let problem = Problem::FilesLeftAtDestination;
         return Err(refused(operation, problem));
     }
     if let (Power::Suspended, VmSource::Snapshot(id)) = (vm.power, vm.source)
-        && !state
-            .snapshots
-            .get(&id)
-            .is_some_and(|snapshot| snapshot.nodes.contains(&node))
+        && !state.snapshots.get(&id).is_some_and(|snapshot| {
+            snapshot.nodes.contains(&node) || state.is_whole_in_bucket(snapshot)
+        })
     {
         return Err(refused(operation, Problem::SnapshotNotArrived));
     }

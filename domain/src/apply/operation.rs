@@ -118,9 +118,9 @@ pub(super) fn report_children(
     let Some(operation) = state.operations.get_mut(&id) else {
         return Ok(Response::Done);
     };
-    // A move has no result before the VM has arrived.
+    // A move has no result before the VM has arrived, and a resume has none before its claim.
     let is_early = operation.kind == OperationKind::Move && !operation.has_arrived();
-    if operation.state != OperationState::Open || is_early {
+    if operation.state != OperationState::Open || is_early || operation.is_tentative() {
         return Ok(Response::Done);
     }
     let operation = Arc::make_mut(operation);

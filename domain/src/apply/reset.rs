@@ -2,19 +2,21 @@
 //!
 //! The source of a suspended VM is the snapshot of its last state. Resuming is a reset to that snapshot.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use super::{
-    capture,
+    boot_disk, capture,
     completion::spec_after,
     devices,
     fields::invalid,
     layers,
     new_operation::{self, NewOperation, Target},
     preconditions::{self, check_free, check_not_captured, open_of, wrong_state},
+    relocation,
 };
 use crate::{
-    command::{ResetVm, SuspendVm},
+    command::{Candidate, ResetVm, SuspendVm},
+    features::RESUME_ANYWHERE,
     ids::VmId,
     kind::ObjectKind,
     model::{
@@ -35,6 +37,7 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         vm,
         paused,
         expires_at,
+        candidates,
         ..
     } = command;
 
@@ -50,7 +53,21 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
         return Err(wrong_state(&vm, Problem::Pending));
     }
     check_not_captured(state, &vm, by)?;
-    devices::check_free(state, &vm)?;
+    if !candidates.is_empty() {
+        check_reachable(state, &vm, &snapshot, candidates)?;
+    }
+    let boots_disk = command.boots_disk || (command.to.is_none() && vm.serving.boots_on_resume());
+    boot_disk::check(state, &snapshot, boots_disk, *paused, candidates)?;
+
+    let is_tentative = vm.power == Power::Suspended && !candidates.is_empty();
+    let node = if is_tentative {
+        relocation::choose_node(state, &vm, &snapshot, boots_disk, candidates)?
+    } else {
+        vm.node
+    };
+    if node == vm.node {
+        devices::check_free(state, &vm)?;
+    }
     spec_after(&vm, &snapshot).ok_or_else(layers::too_many)?;
     if !vm.counts_as_running() {
         state.check_quota(&vm.ownership.owner, Usage::of_running(&vm))?;
@@ -69,10 +86,17 @@ pub(super) fn reset(state: &mut State, by: &Actor, now: Millis, command: &ResetV
     let target = Target {
         vm: Some(vm.id),
         snapshot: snapshot.id,
-        node: vm.node,
+        node,
     };
+    relocation::relocate(state, now, &vm, node);
     let outcome = new_operation::begin(state, now, *operation, target, new);
     state.vms.change(&vm.id, |vm| vm.is_going_back = true);
+    if boots_disk {
+        boot_disk::mark(state, *operation);
+    }
+    if is_tentative && let Some(operation) = state.operations.get_mut(operation) {
+        Arc::make_mut(operation).tentative = Some(BTreeSet::new());
+    }
     outcome
 }
 
@@ -111,6 +135,14 @@ impl State {
         .is_some()
     }
 
+    /// Like [`Self::is_switching`], but false for a resume that another node can still take over.
+    pub fn awaits_own_node(&self, vm: VmId) -> bool {
+        let open = open_of(self, vm, |kind| {
+            matches!(kind, OperationKind::Reset | OperationKind::Suspend)
+        });
+        open.is_some_and(|operation| !operation.is_tentative())
+    }
+
     /// The layers of a VM in a boot. During a reset, the guest of the next boot runs before the VM has its new layers.
     pub fn layers_in(&self, vm: &Vm, boot: u64) -> Layers {
         let next = (boot > vm.boot)
@@ -132,12 +164,14 @@ pub(super) fn suspend(state: &mut State, by: &Actor, now: Millis, command: &Susp
         vm,
         mode,
         expires_at,
+        boots_on_resume,
     } = command;
     new_operation::check_id(state, *operation, 1)?;
     let vm = Arc::clone(names::vm(state, by, vm)?);
     vm.check_ruled_by(by)?;
     preconditions::check_capturable(state, &vm)?;
     state.check_quota(&vm.ownership.owner, Usage::of_snapshot())?;
+    boot_disk::set_for_resume(state, &vm, *boots_on_resume)?;
     let new = NewOperation {
         kind: OperationKind::Suspend,
         mode: *mode,
@@ -206,16 +240,41 @@ fn is_same_machine(version: u32, one: &VmSpec, other: &VmSpec) -> bool {
         && one.machine == other.machine
 }
 
-/// Refuses a snapshot that the VM's node does not hold.
+/// Refuses a snapshot that neither the bucket nor an online node has. A VM that cannot leave its node may wait for it.
+pub(super) fn check_reachable(
+    state: &State,
+    vm: &Vm,
+    snapshot: &Snapshot,
+    online: &[Candidate],
+) -> Result<(), Rejection> {
+    let is_local = vm.power != Power::Suspended && snapshot.nodes.contains(&vm.node);
+    if is_local
+        || snapshot.is_in_bucket
+        || online.iter().any(|one| snapshot.nodes.contains(&one.node))
+    {
+        return Ok(());
+    }
+
+    let nodes = snapshot
+        .nodes
+        .iter()
+        .map(|node| state.node_name(*node))
+        .collect();
+    Err(wrong_state(vm, Problem::CopiesOffline { nodes }))
+}
+
+/// Refuses a snapshot that is incomplete or lost. Older agents also need it on the VM's node.
 fn check_held(state: &State, vm: &Vm, snapshot: &Snapshot) -> Result<(), Rejection> {
     let problem = if snapshot.content.is_none() {
         Problem::CaptureIncomplete
     } else if snapshot.nodes.contains(&vm.node) {
         return Ok(());
-    } else if snapshot.nodes.is_empty() {
+    } else if snapshot.is_lost() {
         Problem::SnapshotLost {
             reason: snapshot.lost.clone(),
         }
+    } else if state.has_feature(RESUME_ANYWHERE) {
+        return Ok(());
     } else {
         let node = state.nodes.get(&vm.node).map(|node| node.name.as_str());
         Problem::SnapshotElsewhere {

@@ -8,6 +8,7 @@ use super::{
 };
 use crate::{
     command::{PowerAction, VmReport},
+    features::RESUME_ANYWHERE,
     ids::{NodeId, VmId},
     kind::ObjectKind,
     model::{Millis, ObjectId, Phase, Power, State, Unready, Vm, VmSource},
@@ -59,7 +60,7 @@ pub(super) fn set_power(
     }
 
     if vm.power == Power::Suspended {
-        completion::forget_suspension(state, now, id);
+        completion::stop_suspended(state, now, &vm);
     }
     serving::follow_power(state, now, id);
     Ok(Response::Vm(id))
@@ -161,7 +162,12 @@ pub(super) fn remove(state: &mut State, now: Millis, id: VmId) {
 }
 
 /// Never refused: VMs may be gone, moved or restarted since the report.
-pub(super) fn report(state: &mut State, node: NodeId, reports: &[VmReport]) -> Outcome {
+pub(super) fn report(
+    state: &mut State,
+    now: Millis,
+    node: NodeId,
+    reports: &[VmReport],
+) -> Outcome {
     for report in reports {
         let Some(vm) = state.vms.get(&report.vm) else {
             continue;
@@ -173,7 +179,15 @@ pub(super) fn report(state: &mut State, node: NodeId, reports: &[VmReport]) -> O
         if (vm.power == Power::Suspended) != (report.phase == Phase::Suspended) {
             continue;
         }
+
+        let has_taken_disk = vm.phase == Phase::Suspended
+            && report.phase == Phase::Stopped
+            && state.has_feature(RESUME_ANYWHERE)
+            && state.suspension_with_disk(vm).is_some();
         state.vms.change(&report.vm, |vm| note(vm, report));
+        if has_taken_disk {
+            completion::forget_suspension(state, now, report.vm);
+        }
     }
     Ok(Response::Done)
 }

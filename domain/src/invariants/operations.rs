@@ -28,6 +28,7 @@ pub(super) fn operations(state: &State) -> Result<(), Violation> {
         )?;
         check_children(operation)?;
         check_move(state, operation)?;
+        check_resume(state, operation)?;
 
         require(
             open == operation.ended_at.is_none(),
@@ -106,6 +107,16 @@ fn check_move(state: &State, operation: &Operation) -> Result<(), Violation> {
         "a VM that is being moved lives on the operation's node",
     )?;
     Ok(())
+}
+
+fn check_resume(state: &State, operation: &Operation) -> Result<(), Violation> {
+    let vm = operation.vm.filter(|_| operation.is_tentative());
+    let vm = vm.and_then(|vm| state.vms.get(&vm));
+    require(
+        vm.is_none_or(|vm| vm.node == operation.node && vm.power == crate::Power::Suspended),
+        operation.id,
+        "the VM of a tentative resume is suspended on the operation's node",
+    )
 }
 
 pub(super) fn group_forks(state: &State) -> Result<(), Violation> {

@@ -156,8 +156,8 @@ pub struct Vm {
     /// Estimated private memory in bytes, set when the VM was started: see [`crate::memory_of_boot`] and
     /// [`crate::memory_of_fork`].
     pub own_bytes: u64,
-    /// Disk layers, newest first, of a VM that was moved without a process. Its new node has no record of these layers
-    /// until the VM is started there. New writes go to a layer on top of them.
+    /// Disk layers, newest first, of a VM that was moved without a process, or stopped while it was suspended. Its node
+    /// may have no record of these layers until the VM is started there. New writes go to a layer on top of them.
     pub disk: Option<Vec<FileId>>,
     /// Snapshots that the node takes automatically. Forks do not inherit the schedule.
     pub schedule: Option<Schedule>,
@@ -180,6 +180,8 @@ pub struct Vm {
     pub serving: Arc<Serving>,
     /// The latest capture of the VM. Read it with [`Vm::builds_on`].
     pub last_capture: Option<Arc<LastCapture>>,
+    /// The labels that were required of the VM's first node. It resumes only on nodes that have them, or on its own.
+    pub node_labels: Labels,
 }
 
 /// A VM's latest capture. The next capture builds on it, so the VM keeps its files even if the snapshot is deleted.
@@ -334,6 +336,7 @@ impl Vm {
             ports: BTreeMap::new(),
             first_boot: None,
             last_capture: None,
+            node_labels: Labels::new(),
             serving: Arc::default(),
         }
     }
@@ -414,6 +417,7 @@ layouts! {
         has_secrets, failed_steps, lineage, life, own_bytes, disk, schedule, next_snapshot, rests_from, ha, restored,
         group;
         1: ports in base, 2: first_boot in base, 3: serving in base, 4: last_capture in "memory-layers",
+        5: node_labels in "resume-anywhere",
     }
     struct LastCapture { boot, snapshot, files }
     struct NodePort { port, chosen }

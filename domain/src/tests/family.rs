@@ -165,6 +165,8 @@ fn a_reset_vm_has_its_new_specs_family() {
         to: Some(("gold".into(), None)),
         paused: false,
         expires_at: world.now + 60_000,
+        boots_disk: false,
+        candidates: Vec::new(),
     };
     let operation = world.begun(reset);
     world.children(operation, &[(0, "")]);

@@ -297,6 +297,8 @@ fn what_parts_a_member_from_the_others_is_refused() {
         to: Some(("then".into(), None)),
         paused: false,
         expires_at: 99,
+        boots_disk: false,
+        candidates: Vec::new(),
     };
     let id = OperationId(world.id());
     let other = world.refused(reset("db", id));

@@ -77,6 +77,8 @@ fn naming(
         to,
         paused: false,
         expires_at: 90_000,
+        boots_disk: false,
+        candidates: Vec::new(),
     };
     let share = |object| Share {
         object,
@@ -99,6 +101,7 @@ fn naming(
             vm: named(vm),
             mode: CaptureMode::Auto,
             expires_at: 90_000,
+            boots_on_resume: false,
         }
         .into(),
         reset(world, vm, None).into(),

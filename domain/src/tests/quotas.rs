@@ -118,6 +118,7 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
             vm: name.into(),
             mode: CaptureMode::Auto,
             expires_at: world.now + 60_000,
+            boots_on_resume: false,
         };
         let operation = world.begun(suspend);
         world.ready(operation);
@@ -140,6 +141,8 @@ fn suspended_vms_cannot_all_be_resumed_at_once() {
         to: None,
         paused: false,
         expires_at: world.now + 60_000,
+        boots_disk: false,
+        candidates: Vec::new(),
     };
     let (first, second) = (resume(&mut world, "a"), resume(&mut world, "b"));
     let operation = world.begun(first);
@@ -178,6 +181,7 @@ fn snapshots_and_images_count() {
             vm: "a".into(),
             mode: CaptureMode::Auto,
             expires_at: 90_000,
+            boots_on_resume: false,
         }
         .into(),
     ];

@@ -10,6 +10,8 @@ impl World {
             to: to.map(|name| (name.into(), None)),
             paused: false,
             expires_at: self.now + 60_000,
+            boots_disk: false,
+            candidates: Vec::new(),
         }
     }
 
@@ -19,6 +21,7 @@ impl World {
             vm: vm.into(),
             mode: CaptureMode::Auto,
             expires_at: self.now + 60_000,
+            boots_on_resume: false,
         }
     }
 

@@ -20,6 +20,7 @@ impl World {
             vm: vm.into(),
             mode: CaptureMode::Auto,
             expires_at: self.now + 60_000,
+            boots_on_resume: false,
         });
         self.ready(operation);
         self.children(operation, &[(0, "")]);
@@ -71,6 +72,8 @@ fn what_is_suspended_for_that_is_known_until_it_goes_on() {
         to: None,
         paused: false,
         expires_at: world.now + 60_000,
+        boots_disk: false,
+        candidates: Vec::new(),
     });
     world.children(operation, &[(0, "")]);
     assert_eq!(from(&world), [None, None, None]);

@@ -331,7 +331,10 @@ Examples:
 Refused if VMs, snapshots or images exist only on this node. --force removes these, too.
 The node's agent and these VMs then end, and their files stay on the host. The data
 directory cannot be used again. To bring back a host that lost its disk, remove it with
---force, and let it join with a new token.")]
+--force, and let it join with a new token.
+
+Suspended VMs with a copy on another node or in the store are kept. Other VMs go back to
+their last suspension, if that has such a copy. Switch an unreachable host off first.")]
     Rm {
         /// Name or id of the node.
         node: String,

@@ -7,7 +7,7 @@ use proto::Cause;
 use tokio::time::Instant;
 
 use super::cluster_access::ClusterAccess;
-use crate::errors::ApiError;
+use crate::{cluster::heartbeats::HEARTBEAT_INTERVAL, errors::ApiError};
 
 /// Longest time to wait until nodes have deleted an object's files.
 const MAX_DELETION: Duration = Duration::from_secs(30);
@@ -66,16 +66,21 @@ pub(super) async fn wait_until_purged(
     deadline: Instant,
 ) -> bool {
     let deadline = deadline.min(Instant::now() + MAX_DELETION);
-    let mut offline = false;
-    let ended = cluster.wait_for(deadline, |state| match state.tombstones.get(&object) {
-        None => Some(()),
-        Some(tombstone) => {
-            let online = cluster.heartbeats.online().unwrap_or_default();
-            offline = tombstone.nodes.iter().all(|node| !online.contains(node));
-            offline.then_some(())
+    // A node that goes offline changes nothing in the state, so the heartbeats need their own look.
+    while let Some(tombstone) = cluster.state().tombstones.get(&object) {
+        let online = cluster.heartbeats.online().unwrap_or_default();
+        if tombstone.nodes.is_disjoint(&online) || Instant::now() >= deadline {
+            return false;
         }
-    });
-    ended.await.is_some() && !offline
+
+        let next_look = deadline.min(Instant::now() + HEARTBEAT_INTERVAL);
+        cluster
+            .wait_for(next_look, |state| {
+                (state.tombstones.get(&object) != Some(tombstone)).then_some(())
+            })
+            .await;
+    }
+    true
 }
 
 /// Returns the error for a VM that has failed, by its reason.

@@ -10,11 +10,13 @@ mod exec_qemu;
 mod forward;
 pub(super) mod resize;
 
+use domain::Actor;
 use proto::v1::{
     CopyInRequest, CopyInResponse, CopyOutRequest, CopyOutResponse, ExecRequest, ExecResponse,
     ForwardRequest, ForwardResponse, copy_in_request, copy_out_request, forward_request,
     guest_service_server::GuestService,
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming};
 
 use self::{access::Guests, barred::unless_barred};
@@ -22,9 +24,9 @@ use super::{
     access::peer_user,
     call::{asked, deadline},
     carry::{Answers, carry, find_vm, first, while_seen},
-    cluster_access::ClusterAccess,
+    cluster_access::{ClusterAccess, Found},
 };
-use crate::node::from_node;
+use crate::{errors::ApiError, node::from_node};
 
 from_node! {
     /// Implements `GuestService`.
@@ -46,7 +48,7 @@ impl GuestService for GuestApi {
         let mut inputs = request.into_inner();
         let start = exec::First::new(first(&mut inputs).await?)?;
         let key = start.key();
-        let found = find_vm(&self.cluster, &by, start.vm(), deadline).await?;
+        let found = self.find_awake(&by, start.vm(), deadline).await?;
 
         let answers = if found.node == self.cluster.here() {
             exec::open(&self.guests, &found, start, inputs, deadline).await?
@@ -77,8 +79,7 @@ impl GuestService for GuestApi {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = forward::start(first(&mut inputs).await?)?;
-        let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
-
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
         if found.node == self.cluster.here() {
             let answers = forward::open(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(Response::new(while_seen(
@@ -115,8 +116,7 @@ impl GuestService for GuestApi {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = copy::start_in(first(&mut inputs).await?)?;
-        let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
-
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
         if found.node == self.cluster.here() {
             let answers = copy::open_in(&self.guests, &found, start, inputs, deadline).await?;
             return Ok(Response::new(while_seen(
@@ -153,7 +153,7 @@ impl GuestService for GuestApi {
         let (by, deadline) = asked(&request)?;
         let mut inputs = request.into_inner();
         let mut start = copy::start_out(first(&mut inputs).await?)?;
-        let found = find_vm(&self.cluster, &by, &start.vm, deadline).await?;
+        let found = self.find_awake(&by, &start.vm, deadline).await?;
 
         if found.node == self.cluster.here() {
             let answers = copy::open_out(&self.guests, &found, start, inputs, deadline).await?;
@@ -184,6 +184,15 @@ impl GuestService for GuestApi {
 }
 
 impl GuestApi {
+    /// Finds the VM of a call. Wakes it first if it sleeps, because that decides on its node.
+    async fn find_awake(&self, by: &Actor, vm: &str, deadline: Instant) -> Result<Found, ApiError> {
+        let found = find_vm(&self.cluster, by, vm, deadline).await?;
+        Box::pin(self.guests.waker.wake(found.vm, deadline)).await?;
+
+        let state = self.cluster.state();
+        Ok(state.vms.get(&found.vm).map_or(found, |vm| Found::of(vm)))
+    }
+
     /// Handles `PeerService.Exec`.
     pub(super) async fn exec_here(
         &self,

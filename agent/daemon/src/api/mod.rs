@@ -42,12 +42,15 @@ mod operation;
 mod owner;
 mod peer;
 mod queue;
+mod reachable;
 mod replicate;
 mod secrets;
 mod session;
 mod snapshot;
 mod space;
+mod store;
 mod subjects;
+mod suspended;
 mod template;
 mod transitions;
 mod vault;
@@ -60,7 +63,9 @@ pub(crate) use self::{guest::asked::GuestRequests, heartbeat::Heartbeats};
 use std::sync::Arc;
 
 use proto::{
-    peer::peer_service_server::PeerServiceServer,
+    peer::{
+        peer_service_server::PeerServiceServer, store_node_service_server::StoreNodeServiceServer,
+    },
     v1::{
         archive_service_server::ArchiveServiceServer, cluster_service_server::ClusterServiceServer,
         device_service_server::DeviceServiceServer, egress_service_server::EgressServiceServer,
@@ -72,17 +77,36 @@ use proto::{
         operation_service_server::OperationServiceServer, owner_service_server::OwnerServiceServer,
         session_service_server::SessionServiceServer,
         snapshot_service_server::SnapshotServiceServer, space_service_server::SpaceServiceServer,
-        template_service_server::TemplateServiceServer, vm_service_server::VmServiceServer,
+        store_service_server::StoreServiceServer, template_service_server::TemplateServiceServer,
+        vm_service_server::VmServiceServer,
     },
 };
 use tonic::service::Routes;
 
 use self::{
-    archive::ArchiveApi, cluster::ClusterApi, device::DeviceApi, egress::EgressApi,
-    event::EventApi, gateway::GatewayApi, guest::GuestApi, history::HistoryApi, image::ImageApi,
-    join::JoinApi, layer::LayerApi, lease::LeaseApi, map::MapApi, node::NodeApi,
-    operation::OperationApi, owner::OwnerApi, peer::PeerApi, session::SessionApi,
-    snapshot::SnapshotApi, space::SpaceApi, template::TemplateApi, vm::VmApi,
+    archive::ArchiveApi,
+    cluster::ClusterApi,
+    device::DeviceApi,
+    egress::EgressApi,
+    event::EventApi,
+    gateway::GatewayApi,
+    guest::GuestApi,
+    history::HistoryApi,
+    image::ImageApi,
+    join::JoinApi,
+    layer::LayerApi,
+    lease::LeaseApi,
+    map::MapApi,
+    node::NodeApi,
+    operation::OperationApi,
+    owner::OwnerApi,
+    peer::PeerApi,
+    session::SessionApi,
+    snapshot::SnapshotApi,
+    space::SpaceApi,
+    store::{StoreApi, StoreNodes},
+    template::TemplateApi,
+    vm::VmApi,
 };
 use crate::node::{FromNode as _, Node};
 
@@ -125,6 +149,8 @@ pub fn routes(
         .add_service(SessionServiceServer::new(SessionApi::from_node(node)))
         .add_service(SnapshotServiceServer::new(SnapshotApi::from_node(node)))
         .add_service(SpaceServiceServer::new(SpaceApi::from_node(node)))
+        .add_service(StoreNodeServiceServer::new(StoreNodes::from_node(node)))
+        .add_service(StoreServiceServer::new(StoreApi::from_node(node)))
         .add_service(TemplateServiceServer::new(TemplateApi::from_node(node)))
         .add_service(VmServiceServer::new(VmApi::from_node(node)))
         .add_service(raft)

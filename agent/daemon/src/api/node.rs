@@ -146,6 +146,7 @@ impl NodeService for NodeApi {
 
         self.until_let_go(id, &removed.name, deadline).await?;
         Ok(Response::new(DeleteNodeResponse {
+            rolled_back_vms: rolled_back_vms(&self.cluster.state(), id, removed.removed_at),
             id,
             name: removed.name.clone(),
             vms: removed.vms.values().map(|vm| vm.name.clone()).collect(),
@@ -153,6 +154,18 @@ impl NodeService for NodeApi {
             images: removed.images.values().cloned().collect(),
         }))
     }
+}
+
+/// Names of the VMs that the removal of `node` has set back to a saved state.
+fn rolled_back_vms(state: &State, node: NodeId, removed_at: domain::Millis) -> Vec<String> {
+    let vms = state.vms.by_name();
+    vms.filter(|vm| {
+        vm.restored
+            .as_ref()
+            .is_some_and(|last| last.from == node && last.at == removed_at)
+    })
+    .map(|vm| vm.name.clone())
+    .collect()
 }
 
 impl NodeApi {

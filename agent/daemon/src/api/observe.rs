@@ -84,6 +84,10 @@ impl Observer {
         only: Option<&model::Vm>,
     ) -> BTreeMap<VmId, ObservedVm> {
         let nodes: BTreeSet<NodeId> = match only {
+            // The node knows no more of a suspended VM than the state does, unless it holds ports for it.
+            Some(vm) if vm.power == model::Power::Suspended && vm.spec.publish.is_empty() => {
+                BTreeSet::new()
+            }
             Some(vm) => [vm.node].into(),
             None => state.vms.nodes().collect(),
         };
@@ -138,7 +142,9 @@ pub(super) fn message(
     online: Option<&BTreeSet<NodeId>>,
 ) -> Vm {
     let is_online = online.is_none_or(|online| online.contains(&vm.node));
-    convert::vm(state, by, vm, observed.get(&vm.id), is_online)
+    // A suspended VM cannot change unnoticed.
+    let is_known = is_online || (vm.power == model::Power::Suspended && !vm.is_going_back);
+    convert::vm(state, by, vm, observed.get(&vm.id), is_known)
 }
 
 /// Returns this node's observations of the requested VMs, with the reports of their guests. If none is named,

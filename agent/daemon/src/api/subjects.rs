@@ -157,6 +157,8 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::ReportChildren(_)
         | Command::FailOperation(_)
         | Command::CloseParts(_)
+        | Command::ClaimResume(_)
+        | Command::ReassignResume(_)
         | Command::PlaceMap(_)
         | Command::TakeMap(_)
         | Command::ReportMap(_)
@@ -172,7 +174,22 @@ pub(super) fn subject(by: &Actor, command: &Command) -> String {
         | Command::SecureSnapshot(_)
         | Command::CreateVault(_)
         | Command::Evict(_)
+        | Command::BeginUploads(_)
+        | Command::FinishUploads(_)
+        | Command::AbandonUploads(_)
+        | Command::LoseUploads(_)
+        | Command::ReleaseFiles(_)
+        | Command::ReportDrainCopies(_)
+        | Command::AdoptBackups(_)
+        | Command::BeginBackup(_)
+        | Command::FinishBackup(_)
+        | Command::ExpireBackups(_)
+        | Command::ReportBackups(_)
         | Command::Purged(_) => String::new(),
+        Command::SetBucket(command) => format!("store {}", command.settings.location.url),
+        Command::UnsetBucket(command) if command.force => "store, forced".to_owned(),
+        Command::UnsetBucket(_) => "store".to_owned(),
+        Command::SetSecondCopies(command) => format!("second copies, {:?}", command.scope),
     }
 }
 

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use domain::{
-    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, ResetVm, State,
-    SuspendVm, names,
+    Actor, CHILD_BYTES, Candidate, CaptureMode, MoveVm, NodeId, OperationId, Power, Proposal,
+    ResetVm, State, SuspendVm, names,
 };
 use proto::v1::{
     MoveVmRequest, MoveVmResponse, ResetVmRequest, ResetVmResponse, SuspendVmRequest, Vm,
@@ -20,6 +20,7 @@ use super::{
     disk_space::has_room,
     observe::Observer,
     queue::RoomRequest,
+    suspended::{check_not_stranded, has_choice, until_stranded, wait_for_nodes},
 };
 use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
 
@@ -53,7 +54,7 @@ impl Transitions {
         let command = ResetVm {
             to,
             paused: request.paused,
-            ..self.resume_command(&request.vm)
+            ..self.resume_command(&request.vm, request.boot_disk, &self.candidates())
         };
         let source = names::snapshot_of(&self.cluster.state(), by, name, of)
             .ok()
@@ -62,46 +63,91 @@ impl Transitions {
         self.reset_to(&mut room, source, command).await
     }
 
-    /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended.
+    /// Resumes a suspended VM, after at most `queue_ms` of waiting for room. Returns `None` if the VM is not suspended,
+    /// unless it is to boot its saved disk: that is refused.
     pub(super) async fn resume_suspended(
         &self,
         by: &Actor,
         key: domain::RequestKey,
         vm: &str,
+        boots_disk: bool,
         queue_ms: u64,
         deadline: Instant,
     ) -> Result<Option<ResetVmResponse>, ApiError> {
         audit::about(|| format!("VM {vm}, Resume"));
         let state = self.cluster.read(deadline).await?;
         let found = names::vm(&state, by, vm)?;
-        let domain::VmSource::Snapshot(snapshot) = found.source else {
-            return Ok(None);
-        };
-        if found.power != Power::Suspended {
+        if found.power != Power::Suspended && !boots_disk {
             return Ok(None);
         }
-        let source = Some(Parent::Snapshot(snapshot));
+        if !self.cluster.is_repeated(by, &key) {
+            check_not_stranded(&self.cluster, &state, found)?;
+        }
+        wait_for_nodes(&self.cluster, found, deadline).await;
+
+        let source = state
+            .own_source(found)
+            .filter(|_| !found.serving.boots_on_resume())
+            .map(|snapshot| Parent::Snapshot(snapshot.id));
 
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
         loop {
-            room.wait_for_room(&|state, candidates| check_room(state, candidates, found.node))
-                .await?;
-            let command = self.resume_command(vm);
-            match self.reset_to(&mut room, source, command).await {
+            room.wait_for_room(&|state, candidates| {
+                let node =
+                    self.predict_node(state, by, &self.resume_command(vm, boots_disk, candidates))?;
+                check_room(state, candidates, node)
+            })
+            .await?;
+
+            let command = self.resume_command(vm, boots_disk, &self.candidates());
+            let resumed = tokio::select! {
+                resumed = self.reset_to(&mut room, source, command) => resumed,
+                stranded = until_stranded(&self.cluster, found.id) => Err(stranded),
+            };
+            match resumed {
                 Ok(resumed) => return Ok(Some(resumed)),
                 Err(error) => room.retry_after(error).await?,
             }
         }
     }
 
+    fn candidates(&self) -> Vec<Candidate> {
+        self.cluster.candidates(self.host.room())
+    }
+
+    /// The node that would carry out a reset in `state`.
+    fn predict_node(
+        &self,
+        state: &State,
+        by: &Actor,
+        command: &ResetVm,
+    ) -> Result<NodeId, ApiError> {
+        let trial = Proposal {
+            request: None,
+            by: by.clone(),
+            now: self.cluster.now(),
+            command: command.clone().into(),
+        };
+        let mut state = state.clone();
+        domain::apply(&mut state, &trial)?;
+        Ok(names::vm(&state, by, &command.vm)?.node)
+    }
+
     /// A reset that names no snapshot, which resumes a suspended VM. Each call gives a new operation.
-    fn resume_command(&self, vm: &str) -> ResetVm {
+    fn resume_command(&self, vm: &str, boots_disk: bool, candidates: &[Candidate]) -> ResetVm {
+        let candidates = if has_choice(&self.cluster.state()) {
+            candidates.to_vec()
+        } else {
+            Vec::new()
+        };
         ResetVm {
             operation: OperationId::from_ulid(Ulid::new().0),
             vm: vm.to_owned(),
             to: None,
             paused: false,
+            boots_disk,
             expires_at: self.coordinator.expiry(),
+            candidates,
         }
     }
 
@@ -114,19 +160,16 @@ impl Transitions {
         let RoomRequest { by, deadline, .. } = *room;
         let arrived = Instant::now();
         let operation = command.operation;
-        let notified = match (names::vm(&self.cluster.state(), by, &command.vm), source) {
-            // Only the owner can reset a VM: prepare nothing for other callers.
-            (Ok(vm), Some(source))
-                if vm.ownership.is_ruled_by(by) && !self.cluster.is_repeated(by, &room.key) =>
-            {
-                Some(self.coordinator.prepare(
-                    vm.node,
-                    operation,
-                    source,
-                    vec![0],
-                    CaptureMode::Auto,
-                ))
-            }
+        // A boot has no use for a process that waits for memory.
+        let source = source.filter(|_| !command.boots_disk);
+        let notified = match (
+            self.predict_node(&self.cluster.state(), by, &command),
+            source,
+        ) {
+            (Ok(node), Some(source)) if !self.cluster.is_repeated(by, &room.key) => Some(
+                self.coordinator
+                    .prepare(node, operation, source, vec![0], CaptureMode::Auto),
+            ),
             _ => None,
         };
 
@@ -173,6 +216,7 @@ impl Transitions {
 
         let command = SuspendVm {
             operation,
+            boots_on_resume: request.boots_on_resume,
             vm: request.vm,
             mode: CaptureMode::Auto,
             expires_at: self.coordinator.expiry(),

@@ -44,6 +44,8 @@ use super::{
     lists::in_parts,
     observe::{Observer, message},
     queue::RoomRequest,
+    reachable,
+    suspended::check_stoppable,
     transitions::Transitions,
     vault::policy_change,
     wait::{self, Waiter},
@@ -83,6 +85,9 @@ impl VmService for VmApi {
         let key = request_key(&request, |request| &mut request.request_id);
 
         let new = self.validate(&by, &request, deadline).await?;
+        if !self.cluster.is_repeated(&by, &key) {
+            reachable::check_create(&self.cluster, &by, &new.command).await?;
+        }
 
         let room = RoomRequest::new(
             &self.cluster,
@@ -174,16 +179,30 @@ impl VmService for VmApi {
         let (by, deadline) = asked(&request)?;
         let request = request.into_inner();
         let action = power_action(request.action())?;
+        if request.boot_disk && action != PowerAction::Resume {
+            return Err(invalid("bootDisk", "applies only to the action resume").into());
+        }
         let no_wait = request.no_wait;
         let key = request_key(&request, |request| &mut request.request_id);
 
         if action == PowerAction::Resume
             && let Some(resumed) = self
                 .transitions
-                .resume_suspended(&by, key.clone(), &request.vm, request.queue_ms, deadline)
+                .resume_suspended(
+                    &by,
+                    key.clone(),
+                    &request.vm,
+                    request.boot_disk,
+                    request.queue_ms,
+                    deadline,
+                )
                 .await?
         {
             return Ok(Response::new(resumed.vm.unwrap_or_default()));
+        }
+
+        if matches!(action, PowerAction::Stop | PowerAction::ForceStop) {
+            check_stoppable(&self.cluster, &by, &request.vm).await?;
         }
 
         let command = SetPower {

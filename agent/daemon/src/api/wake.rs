@@ -5,7 +5,10 @@ use std::sync::Arc;
 use domain::{Actor, Millis, Power, ServingChange, SetServing, State, VmId, names};
 use tokio::time::Instant;
 
-use super::{call::new_request_key, cluster_access::ClusterAccess, transitions::Transitions};
+use super::{
+    call::new_request_key, cluster_access::ClusterAccess, suspended::until_stranded,
+    transitions::Transitions,
+};
 use crate::{errors::ApiError, node::from_node, vms::activity::Activity};
 
 /// Shortest time-out of a sandbox that a request has resumed, as with E2B. A shorter one could pass during the request.
@@ -35,6 +38,14 @@ impl Waker {
             return Ok(());
         }
 
+        tokio::select! {
+            woken = self.resume_if_asleep(id, deadline) => woken,
+            stranded = until_stranded(cluster, id) => Err(stranded),
+        }
+    }
+
+    async fn resume_if_asleep(&self, id: VmId, deadline: Instant) -> Result<(), ApiError> {
+        let cluster = &self.cluster;
         let usage = self.activity.of(id);
         let _only_caller = usage.turn().await;
         let settled = cluster.wait_for(deadline, |state| {
@@ -54,6 +65,7 @@ impl Waker {
                 &owner,
                 new_request_key(),
                 &id.to_string(),
+                false,
                 queue_ms,
                 deadline,
             )
@@ -110,9 +122,9 @@ impl Waker {
     }
 }
 
-/// Returns the owner of a suspended VM, unless the VM rests because its node is drained.
+/// Returns the owner of a suspended VM, unless the VM rests because its node is drained, or was paused without memory.
 fn owner_of_sleeper(state: &State, id: VmId) -> Option<Actor> {
     let vm = state.vms.get(&id)?;
-    (vm.power == Power::Suspended && vm.rests_from.is_none())
+    (vm.power == Power::Suspended && vm.rests_from.is_none() && !vm.serving.boots_on_resume())
         .then(|| Actor::user(&vm.ownership.owner))
 }

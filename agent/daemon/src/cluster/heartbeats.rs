@@ -16,6 +16,8 @@ pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// A node without a renewal for this long counts as offline.
 pub const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 
+/// An agent that only restarts is silent for less than this.
+const AWAY_AFTER: Duration = Duration::from_secs(10);
 /// Entries of nodes that have been silent for this long are deleted: such a node has been removed, or is away for long.
 const FORGOTTEN: Duration = Duration::from_secs(10 * 60);
 
@@ -68,6 +70,14 @@ impl HeartbeatLog {
         renewed.max(heard).map(|at| at.elapsed())
     }
 
+    /// True if `node` is known to be offline, and for longer than a restart of its agent takes.
+    pub fn is_away(&self, node: NodeId) -> bool {
+        self.is_offline(node)
+            && self
+                .unheard_for(node)
+                .is_none_or(|silence| silence > AWAY_AFTER)
+    }
+
     /// Applies the leader's answer. Keeps newer entries: a leader that was just elected may know less than the leader
     /// before it.
     pub fn learn(&self, reported: BTreeMap<NodeId, HeartbeatReport>) {
@@ -87,6 +97,11 @@ impl HeartbeatLog {
     pub fn online(&self) -> Option<BTreeSet<NodeId>> {
         let candidates = self.candidates()?.into_iter();
         Some(candidates.map(|candidate| candidate.node).collect())
+    }
+
+    /// True if a leader answers, and does not count `node` as online.
+    pub fn is_offline(&self, node: NodeId) -> bool {
+        self.online().is_some_and(|online| !online.contains(&node))
     }
 
     /// The nodes that are online, with their free resources at the last renewal. `None` as for

@@ -38,6 +38,10 @@ impl gateway::Agent for Backend {
         self.node.cluster.now()
     }
 
+    fn is_offline(&self, node: domain::NodeId) -> bool {
+        self.node.cluster.heartbeats.is_offline(node)
+    }
+
     fn has_caught_up(&self) -> bool {
         self.node.cluster.has_caught_up()
     }

@@ -3,7 +3,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use domain::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, State};
+use domain::{CloseParts, Command, Expire, NodeId, PlaceCopies, PlaceMap, ReassignResume, State};
+use futures::future::join_all;
 use os::ticks::next_tick;
 use tokio::time::Instant;
 
@@ -30,6 +31,10 @@ pub async fn run(node: Arc<Node>) {
             continue;
         }
         let since = *leads_since.get_or_insert_with(Instant::now);
+        // Callers wait for these, and a wrong guess about a node does no harm.
+        let resumes = resumed_elsewhere(&node, since).into_iter();
+        join_all(resumes.map(|command| propose(&node, command))).await;
+
         if since.elapsed() < GRACE {
             continue;
         }
@@ -63,6 +68,32 @@ fn copies_elsewhere(
     let candidates = node.candidates();
     let replaced = state.copies_to_replace(&candidates, &lost);
     (!replaced.is_empty()).then_some(PlaceCopies { candidates, lost }.into())
+}
+
+/// Reassigns the tentative resumes of offline nodes. This node has been the leader since `since`.
+fn resumed_elsewhere(node: &Node, since: Instant) -> Vec<Command> {
+    let state = node.cluster.state();
+    let heartbeats = &node.cluster.heartbeats;
+    let tentative = state
+        .operations
+        .values()
+        .filter(|operation| operation.is_tentative());
+
+    tentative
+        .filter(|operation| heartbeats.is_offline(operation.node))
+        .filter(|operation| {
+            heartbeats.silent_for(operation.node, since)
+                >= crate::cluster::heartbeats::OFFLINE_AFTER
+        })
+        .map(|operation| ReassignResume {
+            operation: operation.id,
+            from: operation.node,
+            reason: format!("node {} is offline", state.node_name(operation.node)),
+            is_offline: true,
+            candidates: node.candidates(),
+        })
+        .map(Command::from)
+        .collect()
 }
 
 /// Assigns maps that the cluster places to new nodes, if their current node is lost, is being drained, or has released

@@ -7,6 +7,7 @@
 //! received the request announces the operation for this purpose ([`Operations::prepare`]). The guest is stopped only
 //! after the commit.
 
+mod boot_disk;
 mod capture;
 mod children;
 mod fork;
@@ -18,6 +19,7 @@ mod move_target;
 mod phases;
 mod prepare;
 mod reset;
+mod resume;
 mod runner;
 mod snapshot;
 mod suspend;

@@ -6,8 +6,7 @@
 use std::{io, sync::Arc, time::Duration};
 
 use domain::{
-    Arrive, CHILD_BYTES, ChildResult, Content, FileId, ObjectId, Power, SnapshotId, Vm, VmId,
-    VmSource,
+    Arrive, CHILD_BYTES, ChildResult, Content, FileId, Power, SnapshotId, Vm, VmId, VmSource,
 };
 use os::failpoint;
 use qemu::{console::keep_before, hardware::Hardware};
@@ -66,6 +65,13 @@ impl<'a> MoveTarget<'a> {
         }
 
         let mut target = Self::new(job)?;
+        let suspension = job.state.suspension_of(target.vm);
+        if suspension.is_some_and(|snapshot| job.state.is_whole_in_bucket(snapshot)) {
+            // The VM's next resume fetches what it needs.
+            target.wait_for_cleanup().await?;
+            return target.report_arrival(None, None).await;
+        }
+
         target.transfer_image().await?;
         if let (Power::Suspended, VmSource::Snapshot(snapshot)) =
             (target.vm.power, target.vm.source)
@@ -107,8 +113,7 @@ impl<'a> MoveTarget<'a> {
     async fn wait_for_cleanup(&self) -> Result<(), OperationError> {
         let Services { cluster, vms, .. } = self.job.services;
         let clean = self.job.wait_for(CLEANUP_TIMEOUT, |state| {
-            let left = state.tombstones.get(&ObjectId::Left(self.vm.id));
-            let is_left = left.is_some_and(|left| left.nodes.contains(&cluster.here()));
+            let is_left = state.has_remains(cluster.here(), self.vm.id);
             (!is_left && vms.get(self.vm.id).is_none()).then_some(())
         });
         clean.await?.ok_or(OperationError::TargetNotClean)

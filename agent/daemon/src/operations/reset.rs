@@ -3,25 +3,29 @@
 //!
 //! Until the old process is killed, a failure leaves the VM unchanged. From then on, the operation is always completed,
 //! if necessary by a later agent. That agent finds either no files of the VM here, or the VM's next boot.
+//!
+//! A suspended VM has no old process, and may never have been on this node. Its turning point is [`resume::claim`].
 
 use std::time::Duration;
 
-use domain::{CHILD_BYTES, ChildResult, Vm, VmId};
+use domain::{CHILD_BYTES, ChildResult, Power, Vm, VmId};
 use os::failpoint;
 
 use super::{
     children,
-    job::{Job, Services, failed, running},
+    job::{Job, Precedence, Services, failed, running},
     phases::Phase,
     prepare::Prepared,
+    resume,
 };
 use crate::{
     host::admission::Need,
+    storage::transfer::SnapshotPin,
     vms::{
         VmHandle,
         command::{AfterLoad, VmCommand},
         errors::OperationError,
-        launch::{self, Child},
+        launch::Child,
         status::VmPhase,
     },
 };
@@ -34,6 +38,8 @@ pub(super) struct Reset<'a> {
     boot: u64,
     /// The id of the new process until it replaces the old one.
     temporary: VmId,
+    /// Keeps the files of a snapshot that this node does not hold yet.
+    fetched: Option<SnapshotPin>,
 }
 
 impl<'a> Reset<'a> {
@@ -45,21 +51,20 @@ impl<'a> Reset<'a> {
             vm,
             boot: vm.boot + 1,
             temporary: job.operation.id.child(0),
+            fetched: None,
         })
     }
 
     /// Each step is named after its [`Phase`].
-    pub async fn run(mut self) -> Result<(), OperationError> {
+    pub async fn run(mut self, mut precedence: Precedence<'_>) -> Result<(), OperationError> {
         let job = self.job;
+        resume::check_due(job)?;
         if self.was_done_by_earlier_agent() {
             job.report_vm(running(Duration::ZERO)).await;
             return Ok(());
         }
 
-        job.enter(Phase::Load);
-        let app_layers = job.state.layers_in(self.vm, self.boot);
-        job.fetch_layers(&app_layers).await?;
-        let handle = match self.load().await {
+        let handle = match self.get_ready(&mut precedence).await {
             Ok(handle) => handle,
             Err(problem) => return self.abandon(problem).await,
         };
@@ -72,6 +77,9 @@ impl<'a> Reset<'a> {
             Err(problem) => failed(problem.reason()),
         };
 
+        if let Some(pin) = self.fetched.take().filter(|_| result.error.is_empty()) {
+            pin.keep_downloading();
+        }
         self.report(&handle, result).await;
         Ok(())
     }
@@ -81,6 +89,46 @@ impl<'a> Reset<'a> {
             Some(VmPhase::Running { boot } | VmPhase::Paused { boot }) => boot >= self.boot,
             _ => false,
         }
+    }
+
+    /// Does all that can fail without harm to the VM. Returns the process that is to become the VM.
+    async fn get_ready(
+        &mut self,
+        precedence: &mut Precedence<'_>,
+    ) -> Result<VmHandle, OperationError> {
+        let job = self.job;
+        if !job.snapshot.nodes.contains(&job.services.cluster.here()) {
+            // A slow source must not hold up the operations that have their files.
+            precedence.release();
+            self.transfer().await?;
+        }
+
+        job.enter(Phase::Load);
+        job.fetch_layers(&job.state.layers_in(self.vm, self.boot))
+            .await?;
+        let handle = self.load().await?;
+
+        resume::claim(job).await?;
+        Ok(handle)
+    }
+
+    /// Fetches as much of the snapshot as the guest needs to start. The rest follows while it runs.
+    async fn transfer(&mut self) -> Result<(), OperationError> {
+        let job = self.job;
+        job.enter(Phase::Transfer);
+
+        let content = job
+            .snapshot
+            .content
+            .as_ref()
+            .ok_or(OperationError::SnapshotNotReady)?;
+        job.hardware(content)?;
+        self.fetched = job.fetch_snapshot(content).await?;
+
+        if let Some((starting, _lineage)) = self.prepared.waiting_process.take() {
+            starting.await?;
+        }
+        Ok(())
     }
 
     /// Loads a process with the snapshot.
@@ -106,8 +154,7 @@ impl<'a> Reset<'a> {
             memory: CHILD_BYTES,
             disk: 0,
         })?;
-        let hardware =
-            launch::snapshot_hardware(&snapshot.spec, content, &services.host.fitness.now())?;
+        let hardware = self.job.hardware(content)?;
         let child = Child {
             id: self.temporary,
             boot: self.boot,
@@ -127,7 +174,8 @@ impl<'a> Reset<'a> {
     async fn abandon(&self, problem: OperationError) -> Result<(), OperationError> {
         let vms = &self.job.services.vms;
         vms.destroy(self.temporary).await;
-        if vms.get(self.vm.id).is_some() {
+        let needs_no_record = self.vm.power == Power::Suspended || self.vm.disk.is_some();
+        if needs_no_record || vms.get(self.vm.id).is_some() {
             return Err(problem);
         }
 
@@ -144,7 +192,11 @@ impl<'a> Reset<'a> {
         // Without the old process, the reset can no longer be cancelled.
         if let Some(old) = self.job.services.vms.get(self.vm.id) {
             self.job.check_cancelled()?;
-            old.ask(|done| VmCommand::Replace { done }).await??;
+            match old.ask(|done| VmCommand::Replace { done }).await {
+                // A sweep has just removed the record, because the snapshot was evicted.
+                Err(_) if self.vm.power == Power::Suspended => {}
+                replaced => replaced??,
+            }
         }
         failpoint::reached("reset.old-killed");
         Ok(())

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use super::{
+    boot_disk::DiskBoot,
     fork::Fork,
     group_fork::GroupFork,
     inbox::{Delivery, Inboxes},
@@ -30,10 +31,13 @@ use super::{
     phases::{PhaseTime, Timeline, Timelines},
     prepare::{Parent, Prepared},
     reset::Reset,
-    snapshot,
+    resume, snapshot,
     suspend::Suspend,
 };
-use crate::{storage::snapshots::Integrity, vms::errors::OperationError};
+use crate::{
+    storage::snapshots::Integrity,
+    vms::{errors::OperationError, starters::Starters},
+};
 
 /// How long preparations are kept for an operation that is not committed.
 const PREPARATION_TTL: Duration = Duration::from_secs(10);
@@ -44,6 +48,7 @@ const COMMIT_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Operations {
     services: Services,
+    starters: Arc<Starters>,
     running: Mutex<BTreeMap<OperationId, CancellationToken>>,
     preparing: Mutex<BTreeMap<OperationId, Preparation>>,
     inboxes: Inboxes,
@@ -62,9 +67,15 @@ struct Preparation {
 
 impl Operations {
     /// Creates an empty collection. `wake` is notified when an operation has ended.
-    pub fn new(services: Services, wake: Arc<Notify>, cancel: CancellationToken) -> Self {
+    pub fn new(
+        services: Services,
+        starters: Arc<Starters>,
+        wake: Arc<Notify>,
+        cancel: CancellationToken,
+    ) -> Self {
         Self {
             services,
+            starters,
             running: Mutex::default(),
             preparing: Mutex::default(),
             inboxes: Inboxes::default(),
@@ -316,13 +327,17 @@ impl Operations {
         if let Err(problem) = &outcome
             && !self.cancel.is_cancelled()
         {
-            // The failure of a group's first operation fails all of its operations.
-            self.report_failure(
-                operation.group.unwrap_or(operation.id),
-                problem,
-                cancel.is_cancelled(),
-            )
-            .await;
+            if operation.is_tentative() && !resume::is_claimed(services, operation.id) {
+                resume::pass_on(services, operation.id, problem).await;
+            } else {
+                // The failure of a group's first operation fails all of its operations.
+                self.report_failure(
+                    operation.group.unwrap_or(operation.id),
+                    problem,
+                    cancel.is_cancelled(),
+                )
+                .await;
+            }
         }
         for prepared in &mut prepared {
             prepared.release_capture(services).await;
@@ -366,6 +381,12 @@ impl Operations {
         }
 
         failpoint::reached("operation.begun");
+        if job.operation.boots_disk {
+            // Boots take seconds, and must not hold up forks.
+            drop(precedence);
+            return DiskBoot::run(job, &self.starters, &self.cancel).await;
+        }
+
         let prepared = &mut prepared[0];
         match job.operation.kind {
             OperationKind::Snapshot => snapshot::run(job, prepared).await,
@@ -377,7 +398,7 @@ impl Operations {
                 };
                 fork.run().await
             }
-            OperationKind::Reset => Reset::new(job, prepared)?.run().await,
+            OperationKind::Reset => Reset::new(job, prepared)?.run(precedence).await,
             OperationKind::Suspend => Suspend { job, prepared }.run(precedence).await,
             OperationKind::Move if job.operation.to == Some(self.services.cluster.here()) => {
                 // The source works first.

@@ -3,9 +3,10 @@
 
 use std::{pin::pin, time::Duration};
 
-use domain::{Safety, SnapshotReady, VmId};
+use domain::{Safety, SnapshotReady, VmId, VmSource};
 use os::failpoint;
 use qemu::machine::capture::AfterCapture;
+use tokio::time::{sleep, timeout};
 
 use super::{
     capture::capture,
@@ -20,6 +21,9 @@ use crate::{
 
 /// How long the sync to disk may take: a base may have several GiB, and the disk may be busy.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Interval between two checks whether the files of the VM's source have arrived.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 pub(super) struct Suspend<'a> {
     pub job: &'a Job<'a>,
@@ -82,11 +86,39 @@ impl Suspend<'_> {
         let storage = &self.job.services.storage;
         let _hurry = storage.store.hurry();
 
+        self.wait_for_source().await?;
+
         let mut synced = pin!(self.wait_until_synced());
         tokio::select! {
             synced = &mut synced => synced,
             () = work::secure_now(storage, self.job.snapshot.id) => synced.await,
         }
+    }
+
+    /// Waits for the files from which the VM was started on demand. The new snapshot builds on them, and their download
+    /// ends when it replaces an earlier suspension.
+    async fn wait_for_source(&self) -> Result<(), OperationError> {
+        let VmSource::Snapshot(source) = self.job.vm()?.source else {
+            return Ok(());
+        };
+
+        let arrival = async {
+            while self
+                .job
+                .services
+                .storage
+                .transfers
+                .coming()
+                .contains(&source)
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let arrived = self
+            .job
+            .unless_cancelled(timeout(SYNC_TIMEOUT, arrival))
+            .await?;
+        arrived.map_err(|_| OperationError::NotOnDisk(SYNC_TIMEOUT))
     }
 
     /// Waits until the state says that the snapshot is on disk, or lost.

@@ -116,6 +116,9 @@ impl Planner<'_> {
             Action::Restore { snapshot, .. } if !self.observed.is_usable(snapshot) => {
                 self.awaited_snapshots.insert(snapshot);
             }
+            Action::FetchSnapshot(snapshot) => {
+                self.missing_snapshots.insert(snapshot);
+            }
             action => self.actions.push(action),
         }
     }

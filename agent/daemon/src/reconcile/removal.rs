@@ -83,15 +83,14 @@ pub async fn remove_cgroup(node: &Node) {
 }
 
 async fn end_abandoned(node: &Node) {
-    let Some(abandoned) = node
-        .cluster
-        .state()
-        .removed
-        .get(&node.cluster.here())
-        .map(|removed| Vec::from_iter(removed.vms.keys().copied()))
-    else {
+    let state = node.cluster.state();
+    let Some(removed) = state.removed.get(&node.cluster.here()) else {
         return;
     };
+    // A VM that is still in the state belongs to another node now.
+    let mut abandoned: Vec<VmId> = node.vms.active().into_iter().map(|(vm, _)| vm).collect();
+    abandoned.retain(|vm| state.vms.contains_key(vm));
+    abandoned.extend(removed.vms.keys());
 
     for (vm, handle) in with_process(node, &abandoned) {
         tracing::warn!(%vm, "ending a VM that was abandoned with this node; its files stay");

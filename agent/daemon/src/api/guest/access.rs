@@ -43,6 +43,13 @@ pub(super) async fn guest(
 ) -> Result<Guest, ApiError> {
     let _awake = guests.activity.of(found.vm);
     Box::pin(guests.waker.wake(found.vm, deadline)).await?;
+    let state = guests.cluster.state();
+    let sleeper = state.vms.get(&found.vm).filter(|vm| vm.serving.wakes());
+    if sleeper.is_some_and(|vm| vm.node != guests.cluster.here()) {
+        // The VM fell asleep while the call was on its way, and woke on another node. The caller's retry goes there.
+        return Err(found.unheard(GuestUnreachable::NotYet));
+    }
+
     let handle = guests.vms.get(found.vm);
     if let Some(rest) = at_rest(guests, found.vm, handle.as_ref()) {
         return Err(found.unheard(rest.into()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{Millis, NodeId, Operation, OperationKind, OperationState, State, VmId};
+use domain::{Millis, NodeId, Operation, OperationKind, OperationState, Power, State, VmId};
 
 use super::{Action, Observed};
 use crate::vms::status::VmPhase;
@@ -44,6 +44,17 @@ fn must_be_completed(state: &State, operation: &Operation, observed: &Observed) 
     }
 }
 
+/// True if a VM that is being resumed has a process that does not answer. A failure would let it resume a second time.
+fn may_have_resumed(state: &State, operation: &Operation, observed: &Observed) -> bool {
+    let Some(vm) = operation.vm.and_then(|vm| state.vms.get(&vm)) else {
+        return false;
+    };
+    let status = observed.vms.get(&vm.id);
+    vm.power == Power::Suspended
+        && vm.is_going_back
+        && status.is_some_and(|status| status.has_run && status.phase == VmPhase::Unknown)
+}
+
 /// Returns the actions for operations, with the cluster time `now`.
 pub(super) fn plan_operations(
     state: &State,
@@ -60,7 +71,11 @@ pub(super) fn plan_operations(
 
     for id in &observed.operations {
         let operation = state.operations.get(id);
-        if operation.is_none_or(|operation| operation.state != OperationState::Open) {
+        let is_reassigned =
+            operation.is_some_and(|one| one.kind == OperationKind::Reset && one.node != node);
+        if is_reassigned
+            || operation.is_none_or(|operation| operation.state != OperationState::Open)
+        {
             actions.push(Action::GiveUp {
                 operation: *id,
                 reason: "it ended without this node".to_owned(),
@@ -90,7 +105,14 @@ fn plan_open(
         // and reports on them.
         return start.filter(|_| has_part);
     }
-    if must_be_completed(state, operation, observed) {
+    if operation.is_tentative() {
+        // This state may be outdated, and the resume another node's. The operation itself gives up in a safe way.
+        if !(running && operation.cancel_requested) {
+            return start.filter(|_| observed.caught_up);
+        }
+    } else if may_have_resumed(state, operation, observed) {
+        return None;
+    } else if must_be_completed(state, operation, observed) {
         return start;
     }
 

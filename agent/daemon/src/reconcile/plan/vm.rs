@@ -1,6 +1,6 @@
 //! Plans the next step of one VM: compares its desired state with the observed one.
 
-use domain::{Millis, OperationState, Phase, Power, State, Vm, VmReport, VmSource};
+use domain::{Millis, OperationState, Phase, Power, SnapshotId, State, Vm, VmReport, VmSource};
 use qemu::exits::{End, ExitHistory};
 
 use super::Action;
@@ -126,6 +126,9 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
     if nothing_is_left {
         return Step::report(vm, status, Phase::Failed, NOTHING_LEFT);
     }
+    if let Some(snapshot) = missing_disk(state, vm, status) {
+        return Step::act(Action::FetchSnapshot(snapshot));
+    }
     match (&status.phase, vm.power) {
         (VmPhase::Unknown, _) => Step::default(),
         (VmPhase::Absent | VmPhase::Ended { .. }, Power::Suspended) => {
@@ -143,6 +146,14 @@ pub(super) fn plan_vm(state: &State, vm: &Vm, status: Option<&VmStatus>, now: Mi
             power,
         ) => plan_process(vm, status, *boot, power),
     }
+}
+
+/// The snapshot to fetch for the disk of a VM that was stopped while only other nodes or the bucket had its suspension.
+fn missing_disk(state: &State, vm: &Vm, status: &VmStatus) -> Option<SnapshotId> {
+    let suspension = state.suspension_with_disk(vm)?;
+    let is_needed = vm.phase == Phase::Suspended || !status.has_run;
+    (is_needed && !suspension.is_lost() && !suspension.nodes.contains(&vm.node))
+        .then_some(suspension.id)
 }
 
 /// Plans for a VM whose process ended without a request. Restarts it according to its restart policy, or reports the
