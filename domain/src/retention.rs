@@ -42,6 +42,10 @@ pub enum Retained {
     LastCopy,
     #[error("other holders are offline or cordoned")]
     NoOtherHolder,
+    #[error("one of two copies")]
+    SecondCopy,
+    #[error("the store has not confirmed its copy")]
+    BucketUnconfirmed,
 }
 
 impl Image {
@@ -107,12 +111,15 @@ impl<'a> Retention<'a> {
         let snapshots = &self.state.snapshots;
         self.referenced
             .extend(used_by(vm).map(|object| (object, Retained::Vm)));
+        if self.state.rests_in_bucket(vm) {
+            return;
+        }
         // Other nodes restore a VM with high availability from their own copies.
         if vm.node != self.node && vm.ha == Ha::Off {
             return;
         }
 
-        // A VM can be reset only to snapshots that its node holds.
+        // A reset should not have to wait for files.
         let source = source_of(vm).and_then(|id| snapshots.get(&id));
         let ancestors = iter::successors(source, |child| snapshots.get(&child.parent?));
         let history = ancestors.chain(snapshots.captured_from(vm.id));
@@ -154,7 +161,8 @@ impl<'a> Retention<'a> {
         for object in images_of(&snapshot.spec).chain(snapshot.parent.map(Holding::Snapshot)) {
             self.dependents.entry(object).or_default().push(snapshot);
         }
-        if snapshot.copies.contains(&self.node) {
+        let may_go = snapshot.has_optional_copies() && snapshot.nodes.contains(&self.node);
+        if snapshot.copies.contains(&self.node) && !may_go {
             self.need(images_of(&snapshot.spec), Retained::Snapshot);
         }
     }
@@ -179,7 +187,7 @@ impl<'a> Retention<'a> {
     /// True if the node must keep what it has of an image's files, even if it is not listed as a holder.
     pub fn keeps_files_of(&self, image: &Image) -> bool {
         image.nodes.contains(&self.node)
-            || image.nodes.is_empty()
+            || image.is_lost()
             || image.copies.contains(&self.node)
             || self.needed.contains_key(&Holding::Image(image.id))
             || self.held_with(image.id).next().is_some()
@@ -192,14 +200,20 @@ impl<'a> Retention<'a> {
         has_files: impl Fn(NodeId) -> bool,
     ) -> Result<Evictable, Retained> {
         let object = Holding::Image(image.id);
-        self.check_unneeded(object, &image.copies)?;
+        self.check_unneeded(object, image.copies.contains(&self.node))?;
 
         if image.is_build_cache() && image.nodes.len() == 1 {
             self.check_unlocked(&image.ownership.owner, Some(&image.name))?;
-            return self.deletion(object, Life::Unbounded);
+            let deletion = self.deletion(object, Life::Unbounded);
+            if deletion.is_ok() || !image.is_in_bucket {
+                return deletion;
+            }
         }
         Ok(Evictable {
-            ground: self.other_holder(&image.nodes, has_files)?,
+            ground: self.or_bucket(
+                self.other_holder(&image.nodes, has_files),
+                image.is_in_bucket,
+            )?,
             after: self.held_with(image.id).collect(),
         })
     }
@@ -211,31 +225,73 @@ impl<'a> Retention<'a> {
         has_files: impl Fn(NodeId) -> bool,
     ) -> Result<Evictable, Retained> {
         let object = Holding::Snapshot(snapshot.id);
-        self.check_unneeded(object, &snapshot.copies)?;
+        let is_requested = snapshot.copies.contains(&self.node) && !snapshot.has_optional_copies();
+        self.check_unneeded(object, is_requested)?;
         if snapshot.warm > 0 {
             return Err(Retained::ReadyForks);
         }
 
         if snapshot.is_build_cache() && snapshot.nodes.len() == 1 {
             self.check_unlocked(&snapshot.ownership.owner, snapshot.name.as_deref())?;
-            return self.deletion(object, snapshot.life);
-        }
-        let ground = self.other_holder(&snapshot.nodes, has_files)?;
-        if !snapshot.is_held_as_asked() {
-            return Err(Retained::CopiesPending);
+            let deletion = self.deletion(object, snapshot.life);
+            if deletion.is_ok() || !snapshot.is_in_bucket {
+                return deletion;
+            }
         }
         Ok(Evictable {
-            ground,
+            ground: self.or_bucket(
+                self.spare_copy(snapshot, has_files),
+                self.state.is_whole_in_bucket(snapshot),
+            )?,
             after: Vec::new(),
         })
     }
 
-    fn check_unneeded(
+    /// Allows the eviction of a snapshot of which other nodes have enough copies.
+    fn spare_copy(
         &self,
-        object: Holding,
-        requested: &BTreeSet<NodeId>,
-    ) -> Result<(), Retained> {
-        if requested.contains(&self.node) {
+        snapshot: &Snapshot,
+        has_files: impl Fn(NodeId) -> bool,
+    ) -> Result<EvictionGround, Retained> {
+        if snapshot.copies.contains(&self.node) {
+            return Err(Retained::Requested);
+        }
+        let ground = self.other_holder(&snapshot.nodes, &has_files)?;
+        if !snapshot.is_held_as_asked() {
+            return Err(Retained::CopiesPending);
+        }
+
+        let others = snapshot
+            .nodes
+            .iter()
+            .filter(|node| self.relies_on(**node) && has_files(**node));
+        if self.state.wants_second_copy(snapshot) && others.count() < 2 {
+            return Err(Retained::SecondCopy);
+        }
+        Ok(ground)
+    }
+
+    /// A bucket that this cluster may only read is another cluster's, which can delete its files. A restored state may name
+    /// files that are gone, until the leader has compared it with the bucket.
+    fn or_bucket(
+        &self,
+        by_nodes: Result<EvictionGround, Retained>,
+        is_in_bucket: bool,
+    ) -> Result<EvictionGround, Retained> {
+        let is_own = self
+            .state
+            .bucket
+            .as_ref()
+            .is_some_and(|bucket| !bucket.settings.is_read_only && bucket.backups.is_adopted);
+        if is_in_bucket && is_own {
+            by_nodes.or(Ok(EvictionGround::InBucket))
+        } else {
+            by_nodes
+        }
+    }
+
+    fn check_unneeded(&self, object: Holding, is_requested: bool) -> Result<(), Retained> {
+        if is_requested {
             return Err(Retained::Requested);
         }
         self.needed.get(&object).copied().map_or(Ok(()), Err)
@@ -250,6 +306,15 @@ impl<'a> Retention<'a> {
     }
 
     /// Copies on cordoned or draining nodes do not count: these nodes may leave.
+    fn relies_on(&self, holder: NodeId) -> bool {
+        holder != self.node
+            && self
+                .state
+                .nodes
+                .get(&holder)
+                .is_some_and(|node| node.schedulable)
+    }
+
     fn other_holder(
         &self,
         holders: &BTreeSet<NodeId>,
@@ -260,9 +325,9 @@ impl<'a> Retention<'a> {
         }
         holders
             .iter()
-            .filter_map(|holder| self.state.nodes.get(holder))
-            .find(|node| node.id != self.node && node.schedulable && has_files(node.id))
-            .map(|node| EvictionGround::HeldBy(node.id))
+            .copied()
+            .find(|holder| self.relies_on(*holder) && has_files(*holder))
+            .map(EvictionGround::HeldBy)
             .ok_or(Retained::NoOtherHolder)
     }
 
@@ -302,19 +367,6 @@ fn used_by(vm: &Vm) -> impl Iterator<Item = Holding> {
 }
 
 impl State {
-    /// The nodes that hold an object. `None` if it does not exist.
-    pub fn holders_of(&self, object: Holding) -> Option<&BTreeSet<NodeId>> {
-        match object {
-            Holding::Image(id) => self.images.get(&id).map(|image| &image.nodes),
-            Holding::Snapshot(id) => self.snapshots.get(&id).map(|snapshot| &snapshot.nodes),
-        }
-    }
-
-    pub fn is_held_by(&self, object: Holding, node: NodeId) -> bool {
-        self.holders_of(object)
-            .is_some_and(|holders| holders.contains(&node))
-    }
-
     /// What was used on `node` since the state `before`: by a VM, by a build, or by arriving there.
     pub fn used_since(&self, before: &Self, node: NodeId) -> BTreeSet<Holding> {
         let mut used = BTreeSet::new();

@@ -71,7 +71,7 @@ impl Content {
 impl Snapshot {
     /// The content, if any node holds its files.
     fn stored(&self) -> Option<&Content> {
-        self.content.as_ref().filter(|_| !self.nodes.is_empty())
+        self.content.as_ref().filter(|_| !self.is_lost())
     }
 }
 

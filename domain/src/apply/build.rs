@@ -12,6 +12,7 @@ use crate::{
     names,
     owners::Actor,
     problem::Problem,
+    redundancy::TEMPLATE_COPIES,
     response::{Outcome, Rejection, Response},
 };
 
@@ -25,8 +26,6 @@ const MAX_OPEN: usize = 500;
 const KEPT: usize = 500;
 /// Time within which two requests count as simultaneous, milliseconds.
 const SAME_TIME: Millis = 5000;
-/// Default number of nodes that hold a template.
-const COPIES: u32 = 2;
 
 pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &CreateBuild) -> Outcome {
     let CreateBuild { id, spec, node } = command.clone();
@@ -143,7 +142,9 @@ fn request_copies(state: &State, build: &Build, snapshot: &mut Snapshot) {
     }
 
     let inherited = previous.map(|previous| previous.replicas.max(previous.template.max_copies));
-    snapshot.template.max_copies = inherited.filter(|count| *count > 0).unwrap_or(COPIES);
+    snapshot.template.max_copies = inherited
+        .filter(|count| *count > 0)
+        .unwrap_or(TEMPLATE_COPIES);
     snapshot.replicas = state.wanted_copies(snapshot);
     snapshot.copies = snapshot.nodes.first().copied().into_iter().collect();
 }

@@ -3,10 +3,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use crate::{
-    command::DrainNode,
+    command::{DrainNode, ReportDrainCopies},
+    features::SECOND_COPIES,
     ids::NodeId,
     kind::ObjectKind,
-    model::{Drain, DrainHow, Millis, Node, State},
+    model::{Drain, DrainCopies, DrainHow, Millis, Node, State},
     names,
     problem::Problem,
     response::{Outcome, Rejection, Response},
@@ -25,6 +26,12 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
     if !force {
         state.check_drain(node, voters, silent)?;
     }
+    let has_files = state.vms.count_of(id) > 0 || state.holdings_of(id).next().is_some();
+    let copies = if has_files && !rest && state.has_feature(SECOND_COPIES) {
+        DrainCopies::Pending
+    } else {
+        DrainCopies::Complete
+    };
     if let Some(node) = state.nodes.get_mut(&id) {
         let node = Arc::make_mut(node);
         let how = match (rest, node.drain.as_ref().map(|before| before.how)) {
@@ -39,9 +46,24 @@ pub(super) fn drain_node(state: &mut State, now: Millis, command: &DrainNode) ->
             how,
             since: now,
             stays: Default::default(),
+            copies,
         });
     }
     Ok(Response::Node(id))
+}
+
+/// Never refused: the drain may have ended, or may have been requested again.
+pub(super) fn report_copies(state: &mut State, report: &ReportDrainCopies) -> Outcome {
+    if let Some(node) = state
+        .nodes
+        .get_mut(&report.node)
+        .filter(|node| node.is_leaving())
+        && let Some(drain) = &mut Arc::make_mut(node).drain
+        && drain.since == report.since
+    {
+        drain.copies.clone_from(&report.copies);
+    }
+    Ok(Response::Done)
 }
 
 /// Ends the rest of a node. Never refused: it may have ended already.
@@ -64,7 +86,9 @@ impl State {
             return false;
         };
         match drain.how {
-            DrainHow::Move => self.vms.count_of(node.id) == 0,
+            DrainHow::Move => {
+                self.vms.count_of(node.id) == 0 && drain.copies == DrainCopies::Complete
+            }
             DrainHow::Rest { .. } => !self.vms.of(node.id).any(|vm| vm.may_run()),
         }
     }

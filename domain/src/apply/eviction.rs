@@ -16,7 +16,9 @@ use crate::{
 pub(super) fn evict(state: &mut State, now: Millis, command: &Evict) -> Outcome {
     for Eviction { object, ground } in allowed(state, command) {
         match (ground, object) {
-            (EvictionGround::HeldBy(_), _) => remove_holder(state, object, command.node),
+            (EvictionGround::HeldBy(_) | EvictionGround::InBucket, _) => {
+                remove_holder(state, object, command.node)
+            }
             (EvictionGround::BuildCache(_), Holding::Snapshot(id)) => life::let_go(state, now, id),
             (EvictionGround::BuildCache(_), Holding::Image(id)) => delete_image(state, now, id),
         }
@@ -34,7 +36,9 @@ fn allowed(state: &State, command: &Evict) -> Vec<Eviction> {
         if !state.is_held_by(eviction.object, command.node) {
             continue;
         }
-        let has_files = |node| eviction.ground == EvictionGround::HeldBy(node);
+        // The proposer names only the first of the holders that it found online.
+        let has_files =
+            |node| matches!(eviction.ground, EvictionGround::HeldBy(first) if node >= first);
         let evictable = match eviction.object {
             Holding::Image(id) => retention.of_image(&state.images[&id], has_files),
             Holding::Snapshot(id) => retention.of_snapshot(&state.snapshots[&id], has_files),
@@ -64,6 +68,9 @@ fn remove_holder(state: &mut State, object: Holding, node: NodeId) {
         Holding::Snapshot(id) => {
             if let Some(snapshot) = state.snapshots.get_mut(&id).map(Arc::make_mut) {
                 snapshot.nodes.remove(&node);
+                if snapshot.copies.remove(&node) {
+                    snapshot.replicas = snapshot.copies.len() as u32;
+                }
                 // Events tell an eviction from a loss by the missing reason.
                 snapshot.lost.clear();
             }

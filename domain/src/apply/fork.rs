@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    capture, devices, egress, expiry,
+    boot_disk, capture, devices, egress, expiry,
     fields::{check_labels, invalid},
     layers,
     new_operation::{self, NewOperation, Target},
@@ -39,7 +39,12 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         candidates: &command.candidates,
         count,
     };
-    let places = placement::of_forks(state, &source, &command.placing, &demand)?;
+    let placing = origin.placing(&command.placing);
+    let places = if command.boots_disk {
+        boot_disk::place_booting(state, &origin, command.paused, placing, &demand)?
+    } else {
+        boot_disk::place_loading(state, &origin, placing, &demand)?
+    };
     let names = child_names(
         state,
         &owner,
@@ -50,6 +55,7 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
 
     let template = Vm {
         own_bytes: source.own_bytes(),
+        node_labels: placement::lasting_labels(state, &command.constraints),
         ..origin.first_child(operation, &owner, now)
     };
     let template = with_options(template, now, command)?;
@@ -71,7 +77,11 @@ pub(super) fn fork(state: &mut State, by: &Actor, now: Millis, command: &Fork) -
         expires_at: command.expires_at,
         group: None,
     };
-    create_children(state, now, operation, &origin, children.collect(), new)
+    let response = create_children(state, now, operation, &origin, children.collect(), new)?;
+    if command.boots_disk {
+        boot_disk::mark(state, operation);
+    }
+    Ok(response)
 }
 
 /// Validates the fields of a fork that do not depend on its source.
@@ -206,6 +216,10 @@ pub(super) fn create_children(
     if let Some(vm) = &origin.captured {
         capture::add_snapshot(state, now, operation, vm, &new.owner, None);
     }
+    let node = match children.first() {
+        Some(child) if origin.is_from_bucket => child.node,
+        _ => origin.node,
+    };
     let count = children.len() as u32;
     for (index, child) in (0..count).zip(children) {
         let id = operation.child(index);
@@ -215,7 +229,7 @@ pub(super) fn create_children(
     let target = Target {
         vm: origin.captured.as_ref().map(|vm| vm.id),
         snapshot: origin.snapshot,
-        node: origin.node,
+        node,
     };
     new_operation::begin(state, now, operation, target, new)
 }
@@ -304,7 +318,7 @@ pub fn places_of_fork(
     demand: &PlacementRequest<'_>,
 ) -> Result<Vec<NodeId>, Rejection> {
     let origin = origin::find(state, demand.by, OperationId(0), source, demand.candidates)?;
-    placement::of_forks(state, &origin.moment(state), placing, demand)
+    boot_disk::place_loading(state, &origin, origin.placing(placing), demand)
 }
 
 /// Nodes among the candidates where a VM can continue, best first. `content` is the snapshot that it continues from, or

@@ -145,8 +145,8 @@ fn moments_of<'a>(state: &'a State, vm: &Vm) -> Vec<(&'a Arc<Snapshot>, &'a Cont
     moments
 }
 
-/// Chooses a node that holds the snapshot and may run the VM. Nodes that still have files of the VM from before are
-/// excluded.
+/// Chooses a node that may run the VM, and holds the snapshot or gets it from the bucket. Nodes that still have files
+/// of the VM from before are excluded.
 fn place(
     state: &State,
     vm: &Arc<Vm>,
@@ -160,7 +160,7 @@ fn place(
         .filter(|candidate| {
             let node = candidate.node;
             node != vm.node
-                && snapshot.nodes.contains(&node)
+                && (snapshot.nodes.contains(&node) || state.is_whole_in_bucket(snapshot))
                 && left.is_none_or(|left| !left.nodes.contains(&node))
         })
         .copied()
@@ -255,11 +255,12 @@ impl State {
         all.map(|vm| vm.node).collect()
     }
 
-    /// The newest snapshot that the VM could be restored from if its node were lost now. Another node must hold it.
+    /// The newest snapshot that the VM could be restored from if its node were lost now. Another node or the bucket
+    /// must hold it.
     pub fn restore_point(&self, vm: &Vm) -> Option<&Arc<Snapshot>> {
         let moments = moments_of(self, vm).into_iter();
-        moments
-            .map(|(snapshot, _)| snapshot)
-            .find(|snapshot| snapshot.nodes.iter().any(|node| *node != vm.node))
+        moments.map(|(snapshot, _)| snapshot).find(|snapshot| {
+            snapshot.nodes.iter().any(|node| *node != vm.node) || self.is_whole_in_bucket(snapshot)
+        })
     }
 }

@@ -133,7 +133,7 @@ fn find(state: &State, by: &Actor, named: &[String]) -> Result<Vec<ImageId>, Rej
         if found.contains(&layer.id) {
             return Err(invalid("layer", Problem::LayerTwice { name: name.clone() }));
         }
-        if layer.nodes.is_empty() {
+        if layer.is_lost() {
             return Err(Rejection::WrongState {
                 kind: ObjectKind::Layer,
                 name: name.clone(),

@@ -91,7 +91,7 @@ fn moment(state: &State, by: &Actor, source: &ForkSource) -> Result<Option<Snaps
         ForkSource::Vm(vm) => names::vm(state, by, vm).map(|_| None),
         ForkSource::Snapshot { snapshot, vm } => {
             let found = names::snapshot_of(state, by, snapshot, vm.as_deref())?;
-            if found.content.is_none() || found.nodes.is_empty() {
+            if found.content.is_none() || found.is_lost() {
                 return Err(Rejection::WrongState {
                     kind: ObjectKind::Snapshot,
                     name: found.name_for(by),
@@ -470,9 +470,7 @@ impl State {
         match self.snapshots.get(&map.snapshot) {
             None => Err(TimeError::Gone),
             Some(snapshot) if snapshot.content.is_none() => Ok(false),
-            Some(snapshot) if snapshot.nodes.is_empty() => {
-                Err(TimeError::Lost(snapshot.lost.clone()))
-            }
+            Some(snapshot) if snapshot.is_lost() => Err(TimeError::Lost(snapshot.lost.clone())),
             Some(_) => Ok(true),
         }
     }

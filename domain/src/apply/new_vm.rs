@@ -55,6 +55,7 @@ pub(super) fn create(state: &mut State, by: &Actor, now: Millis, command: &Creat
 
     let mut vm = Vm {
         labels: command.labels.clone(),
+        node_labels: placement::lasting_labels(state, &command.constraints),
         family: (spec.self_fork > 0).then_some(*id),
         life: command.life,
         schedule: command.schedule,
@@ -141,7 +142,7 @@ fn check_image(image: &Image, command: &CreateVm) -> Result<(), Rejection> {
         ));
     }
     check_start(image, command.spec.machine, command.first_boot.as_ref())?;
-    if image.nodes.is_empty() {
+    if image.is_lost() {
         return Err(Rejection::WrongState {
             kind: ObjectKind::Image,
             name: image.name.clone(),

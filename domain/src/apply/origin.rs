@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{placement, preconditions};
+use super::{placement, preconditions, replicas};
 use crate::{
-    command::{Candidate, ForkSource},
+    command::{Candidate, ForkSource, Placing},
+    features::SECOND_COPIES,
     ids::{NodeId, OperationId, SnapshotId, VmId},
     model::{Accelerator, Content, MachineModel, Millis, Snapshot, State, Vm, VmSource, VmSpec},
     names,
@@ -36,6 +37,8 @@ pub(super) struct Origin {
     holders: BTreeSet<NodeId>,
     /// The snapshot's content. `None` if the source is a VM.
     content: Option<Content>,
+    /// True if the bucket has the snapshot, and no holder takes forks. `node` then means nothing.
+    pub(super) is_from_bucket: bool,
 }
 
 impl Origin {
@@ -52,6 +55,7 @@ impl Origin {
             holders: BTreeSet::from([vm.node]),
             content: None,
             captured: Some(vm),
+            is_from_bucket: false,
         }
     }
 
@@ -60,6 +64,14 @@ impl Origin {
         Self {
             content: content.cloned(),
             ..Self::of_vm(vm, OperationId(0))
+        }
+    }
+
+    /// Forks cannot stay with a source that is only in the bucket.
+    pub(super) fn placing<'a>(&self, requested: &'a Placing) -> &'a Placing {
+        match requested {
+            Placing::WithSource if self.is_from_bucket => &Placing::Near,
+            other => other,
         }
     }
 
@@ -188,20 +200,25 @@ fn of_snapshot(
         ));
     };
 
-    // Prefer a node that is online.
-    let mut holders = snapshot.nodes.iter();
-    let holder = holders.find(|node| {
-        let mut online = candidates.iter();
-        online.any(|candidate| candidate.node == **node)
-    });
-    let node = holder.or(snapshot.nodes.first()).ok_or_else(|| {
-        preconditions::wrong_snapshot_state(
+    if snapshot.is_lost() {
+        let reason = snapshot.lost.clone();
+        return Err(preconditions::wrong_snapshot_state(
             snapshot,
-            Problem::SnapshotLost {
-                reason: snapshot.lost.clone(),
-            },
-        )
-    })?;
+            Problem::SnapshotLost { reason },
+        ));
+    }
+
+    let mut online = snapshot
+        .nodes
+        .iter()
+        .filter(|node| candidates.iter().any(|one| one.node == **node));
+    let suitable = online
+        .clone()
+        .find(|node| takes_forks(state, **node, content));
+    let node = suitable
+        .filter(|_| state.has_feature(SECOND_COPIES))
+        .or(online.next())
+        .or(snapshot.nodes.first());
 
     // Use the VM's name only if the user may see the VM.
     let prefix = match (snapshot.vm.is_seen_by(state, by), &snapshot.name) {
@@ -217,8 +234,15 @@ fn of_snapshot(
         spec: snapshot.spec.clone(),
         family: snapshot.family,
         lineage: snapshot.lineage,
-        node: *node,
+        node: node.copied().unwrap_or_default(),
+        is_from_bucket: snapshot.is_in_bucket && suitable.is_none(),
         holders: snapshot.nodes.clone(),
         content: Some(content.clone()),
+    })
+}
+
+fn takes_forks(state: &State, node: NodeId, content: &Content) -> bool {
+    state.nodes.get(&node).is_some_and(|node| {
+        node.schedulable && replicas::could_run(state.version, node, Some(content))
     })
 }

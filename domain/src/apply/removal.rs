@@ -255,7 +255,7 @@ pub(super) fn lost_snapshot(
         let snapshot = Arc::make_mut(snapshot);
         snapshot.nodes.remove(&node);
         reason.clone_into(&mut snapshot.lost);
-        if snapshot.nodes.is_empty() {
+        if snapshot.is_lost() {
             collect(state, now, Some(id));
         }
     }

@@ -1,5 +1,7 @@
 //! Chooses the nodes that must hold copies of snapshots: when copies are requested, and when the leader finds that a
 //! node is lost. The chosen nodes fetch the files. Copies on other nodes are kept.
+//!
+//! Also chooses the node for a copy that nobody has requested: see [`crate::redundancy`].
 
 use std::{
     cmp::Reverse,
@@ -9,11 +11,11 @@ use std::{
 
 use super::{fields::invalid, preconditions::wrong_snapshot_state};
 use crate::{
-    command::{Candidate, ReplicateSnapshot, Room},
+    command::{Candidate, Holding, ReplicateSnapshot, Room},
     compatible,
     footprint::Footprint,
     ids::{NodeId, SnapshotId},
-    model::{Content, Node, Snapshot, State},
+    model::{Content, Node, SecondCopies, Snapshot, State},
     names,
     owners::{Actor, Owned as _},
     problem::Problem,
@@ -112,7 +114,7 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
         .filter(|node| rooms.contains_key(node))
         .copied()
         .collect();
-    if online.is_empty() {
+    if online.is_empty() && !found.is_in_bucket {
         let problem = if found.nodes.is_empty() {
             let reason = found.lost.clone();
             Problem::SnapshotLost { reason }
@@ -144,6 +146,11 @@ pub(super) fn replicate(state: &mut State, by: &Actor, command: &ReplicateSnapsh
         snapshot.template.max_copies = 0;
     }
     Ok(Response::Snapshot(found.id))
+}
+
+pub(super) fn set_second_copies(state: &mut State, scope: SecondCopies) -> Outcome {
+    state.second_copies = scope;
+    Ok(Response::Done)
 }
 
 /// Chooses the nodes for copies of a snapshot that `node` will capture.
@@ -223,7 +230,7 @@ pub(super) fn forget_node(state: &mut State, node: NodeId) {
 impl State {
     /// Snapshots that need other nodes for their copies, each with the new selection. Copies are replaced if their node
     /// is in `lost` or has left the cluster. A lost node stays selected if no other node can replace it. Nothing
-    /// changes for a snapshot that no online node holds.
+    /// changes for a snapshot that neither an online node nor the bucket holds.
     pub fn copies_to_replace(
         &self,
         candidates: &[Candidate],
@@ -246,7 +253,11 @@ impl State {
                 .filter(|node| rooms.contains_key(node) && !is_lost(node))
                 .copied()
                 .collect();
-            if holders.is_empty() || snapshot.content.is_none() {
+            let has_source = !holders.is_empty() || snapshot.is_in_bucket;
+            // Copies that were evicted, or never fetched from the bucket, would only displace others.
+            let is_left_to_bucket =
+                snapshot.has_optional_copies() && (snapshot.replicas < count || holders.is_empty());
+            if !has_source || is_left_to_bucket || snapshot.content.is_none() {
                 continue;
             }
 
@@ -316,6 +327,112 @@ impl State {
         copies.extend(given_up.take(missing));
         copies
     }
+}
+
+/// What the holder of an object knows about the nodes for its next copy.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CopyHints {
+    /// Nodes that probably have files of the object which the state does not list.
+    pub preferred: BTreeSet<NodeId>,
+    /// How often each node has failed to take the copy.
+    pub failures: BTreeMap<NodeId, u32>,
+}
+
+impl State {
+    /// True if `node` was chosen for a copy. Ready forks need a holder, so one node also fetches a snapshot that should
+    /// have some and is only in the bucket.
+    pub fn must_hold(&self, snapshot: &Snapshot, node: NodeId) -> bool {
+        if snapshot.warm == 0 || !snapshot.nodes.is_empty() || !snapshot.copies.is_empty() {
+            return snapshot.copies.contains(&node);
+        }
+        self.nodes
+            .values()
+            .filter(|other| {
+                other.schedulable && could_run(self.version, other, snapshot.content.as_ref())
+            })
+            .min_by_key(|other| scatter(snapshot.id.0, other.id))
+            .is_some_and(|chosen| chosen.id == node)
+    }
+
+    /// Chooses the node for one more copy of an object with its images. It must have `spare_bytes` free afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Why each node cannot take the copy.
+    pub fn node_for_copy(
+        &self,
+        object: Holding,
+        candidates: &[Candidate],
+        hints: &CopyHints,
+        spare_bytes: u64,
+    ) -> Result<NodeId, Vec<Problem>> {
+        let rooms = rooms(candidates);
+        let holders = self.complete_holders(object).unwrap_or_default();
+        let (footprint, content, id) = match object {
+            Holding::Image(id) => (Footprint::of_images(self, [id]), None, id.0),
+            Holding::Snapshot(id) => {
+                let snapshot = self.snapshots.get(&id).ok_or_else(Vec::new)?;
+                let content = snapshot.content.as_ref();
+                (
+                    Footprint::of(self, &snapshot.spec, content),
+                    content,
+                    snapshot.vm.vm.0,
+                )
+            }
+        };
+
+        let mut eligible = Vec::new();
+        let mut incompatible = Vec::new();
+        for node in self
+            .nodes
+            .values()
+            .filter(|node| !holders.contains(&node.id))
+        {
+            match incompatible_with(
+                node,
+                footprint.missing_on(node.id).saturating_add(spare_bytes),
+                &rooms,
+            ) {
+                Some(reason) => incompatible.push(reason),
+                None => eligible.push(node),
+            }
+        }
+
+        let most_free = eligible
+            .iter()
+            .map(|node| free_mib(&rooms, node.id))
+            .max()
+            .unwrap_or_default();
+        let best = eligible.into_iter().min_by_key(|node| {
+            (
+                hints.failures.get(&node.id),
+                !self.is_held_by(object, node.id),
+                count_in_zone(self, &holders, node.zone()),
+                !could_run(self.version, node, content),
+                !hints.preferred.contains(&node.id),
+                // Otherwise the nodes with a popular template would get all copies of its sandboxes.
+                free_mib(&rooms, node.id) < most_free / 2,
+                footprint.missing_on(node.id),
+                scatter(id, node.id),
+            )
+        });
+        best.map(|node| node.id).ok_or(incompatible)
+    }
+}
+
+fn free_mib(rooms: &BTreeMap<NodeId, Option<Room>>, node: NodeId) -> u32 {
+    rooms
+        .get(&node)
+        .copied()
+        .flatten()
+        .map_or(0, |room| room.disk_mib)
+}
+
+/// Orders the nodes differently for each id, so that holders that choose at the same time choose different ones.
+fn scatter(id: u128, node: NodeId) -> u128 {
+    const GOLDEN_RATIO: u128 = 0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835;
+    let mixed = (id.wrapping_mul(GOLDEN_RATIO) ^ u128::from(node)).wrapping_mul(GOLDEN_RATIO);
+    (mixed ^ (mixed >> 64)).wrapping_mul(GOLDEN_RATIO)
 }
 
 fn rooms(candidates: &[Candidate]) -> BTreeMap<NodeId, Option<Room>> {
@@ -440,7 +557,7 @@ fn incompatible_with(
 }
 
 /// True if the node could run the snapshot. Other nodes may still hold copies.
-fn could_run(version: u32, node: &Node, content: Option<&Content>) -> bool {
+pub(super) fn could_run(version: u32, node: &Node, content: Option<&Content>) -> bool {
     node.capacity.as_ref().is_some_and(|capacity| {
         content.is_none_or(|content| {
             let here = &capacity.qemu_version;

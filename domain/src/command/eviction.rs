@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fmt};
 use crate::{
     ids::{ImageId, NodeId, SnapshotId},
     layout::layouts,
-    model::Life,
+    model::{DrainCopies, Life, Millis},
 };
 
 /// An object of which nodes hold copies.
@@ -57,6 +57,16 @@ pub enum EvictionGround {
     /// A build can make the object again, so it is deleted with its last copy. A build that reuses a step changes this
     /// lifetime, which voids the eviction.
     BuildCache(Life),
+    /// The bucket has the files, and belongs to this cluster.
+    InBucket,
+}
+
+/// Reports on the last copies on `node`, for the drain that was requested at `since`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReportDrainCopies {
+    pub node: NodeId,
+    pub since: Millis,
+    pub copies: DrainCopies,
 }
 
 /// Sets the nodes that never evict an image.
@@ -70,6 +80,7 @@ layouts! {
     enum Holding { 0: Image(id), 1: Snapshot(id) }
     struct Evict { node, evictions }
     struct Eviction { object, ground }
-    enum EvictionGround { 0: HeldBy(node), 1: BuildCache(life) }
+    enum EvictionGround { 0: HeldBy(node), 1: BuildCache(life), 2: InBucket in "bucket" }
+    struct ReportDrainCopies { node, since, copies }
     struct SetImageCopies { image, nodes }
 }

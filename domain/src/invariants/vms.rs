@@ -33,9 +33,11 @@ pub(super) fn images(state: &State) -> Result<(), Violation> {
             "an image's nodes exist",
         )?;
         require(
-            !image.nodes.is_empty() || !state.removed.is_empty(),
+            !image.nodes.is_empty()
+                || !state.removed.is_empty()
+                || state.has_feature(crate::features::BUCKET),
             id,
-            "an image is on a node unless nodes were removed",
+            "an image is on a node unless nodes were removed or a bucket can have held it",
         )?;
     }
     Ok(())

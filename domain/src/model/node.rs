@@ -63,6 +63,17 @@ pub struct Drain {
     /// VMs that could not be moved or suspended, with the reasons. They are retried only when the drain is requested
     /// again.
     pub stays: BTreeMap<VmId, String>,
+    pub copies: DrainCopies,
+}
+
+/// How far a drain has copied the images and snapshots that only its node has.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum DrainCopies {
+    #[default]
+    Complete,
+    Pending,
+    /// Some cannot be copied, for this reason. The node keeps trying.
+    Failing(String),
 }
 
 impl Node {
@@ -87,6 +98,13 @@ impl Node {
     /// True once the node's agent has started. Until then the node has only been admitted.
     pub fn has_started(&self) -> bool {
         self.start_by.is_none()
+    }
+
+    /// True if the node is being drained, and may not return.
+    pub fn is_leaving(&self) -> bool {
+        self.drain
+            .as_ref()
+            .is_some_and(|drain| drain.how == DrainHow::Move)
     }
 
     /// The node's zone from its label; empty without one.
@@ -217,7 +235,8 @@ layouts! {
         1: devices in base, 2: released in base,
     }
     enum DrainHow { 0: Move, 1: Rest { schedulable } }
-    struct Drain { how, since, stays }
+    struct Drain { how, since, stays; 1: copies in "second-copies" }
+    enum DrainCopies { 0: Complete, 1: Pending, 2: Failing(reason) }
     struct RemovedNode { name, removed_at, vms, snapshots, images }
     struct LostVm { name, owner }
     struct Capacity {

@@ -129,8 +129,8 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
         .global
         .timeout
         .map(|timeout| Instant::now() + timeout);
-    let progress = Progress::things(format!("draining {}", node.name), u64::from(node.vms));
-    let before = node.vms;
+    let before = left_to_drain(&node);
+    let progress = Progress::things(format!("draining {}", node.name), before);
     while node.drain.as_ref().is_some_and(|drain| !drain.done) {
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             return Err(Failure::new(
@@ -144,20 +144,32 @@ async fn drain(context: &Context, request: DrainNodeRequest, no_wait: bool) -> R
             node: node.id.to_string(),
         };
         node = ask!(reach, nodes.get_node, request.clone())?;
-        progress.at(u64::from(before.saturating_sub(node.vms)));
+        progress.at(before.saturating_sub(left_to_drain(&node)));
     }
     drop(progress);
 
-    copy_images(context, &node).await?;
+    copy_images(context, &mut node).await?;
     drained_as(context, NodeView::from(node))
 }
 
-/// Copies images that only the drained node holds to another node. Otherwise the node could not be
-/// removed without losing them.
-async fn copy_images(context: &Context, node: &Node) -> Result<(), Failure> {
-    let reach = context.reach_for(context.global.timeout.unwrap_or(COPIED_WITHIN))?;
+/// The number of VMs and last copies on a node.
+fn left_to_drain(node: &Node) -> u64 {
     let drain = node.drain.as_ref().filter(|drain| !drain.suspends);
-    for image in drain.iter().flat_map(|drain| &drain.images) {
+    let copies = drain.map_or(0, |drain| drain.images.len() + drain.snapshots.len());
+    u64::from(node.vms) + copies as u64
+}
+
+/// Copies the images that only the drained node holds to another node. A cluster with older agents leaves this to
+/// the client.
+async fn copy_images(context: &Context, node: &mut Node) -> Result<(), Failure> {
+    let reach = context.reach_for(context.global.timeout.unwrap_or(COPIED_WITHIN))?;
+    let drain = node
+        .drain
+        .as_mut()
+        .filter(|drain| !drain.suspends && drain.copy_problem.is_empty());
+    let Some(drain) = drain else { return Ok(()) };
+
+    for image in std::mem::take(&mut drain.images) {
         let _progress = Progress::spinner(format!("copying image {image}"));
         // A failure is only a warning: no VM depends on the copy, and another node may hold the
         // image later.
@@ -167,12 +179,13 @@ async fn copy_images(context: &Context, node: &Node) -> Result<(), Failure> {
                 failure.line(),
                 node.name
             );
+            drain.images.push(image);
         }
     }
     Ok(())
 }
 
-/// Prints the result of draining, and returns a failure if VMs could not be moved.
+/// Prints the result of draining, and returns a failure if VMs or last copies are left.
 fn drained_as(context: &Context, node: NodeView) -> Result<(), Failure> {
     if context.for_people() {
         let lines = node.drain.iter().flat_map(|drain| drain.lines(&node.name));
@@ -197,6 +210,13 @@ fn drained_as(context: &Context, node: NodeView) -> Result<(), Failure> {
                 "make room for them, or move or delete them, and drain it again",
             ))
         }
+        Some(drain) if !drain.copy_problem.is_empty() => Err(Failure::refused(
+            format!(
+                "{} still has the only copy of images or snapshots: {}",
+                node.name, drain.copy_problem
+            ),
+            "start, uncordon or add a node with free disk space, or delete them, and drain it again",
+        )),
         Some(_) => Ok(()),
     }
 }

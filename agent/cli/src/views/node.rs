@@ -36,6 +36,8 @@ pub struct DrainView {
     pub moving: Vec<String>,
     pub stays: Vec<v1::StayingVm>,
     pub snapshots: Vec<String>,
+    pub images: Vec<String>,
+    pub copy_problem: String,
     pub done: bool,
     pub suspends: bool,
 }
@@ -47,6 +49,8 @@ impl From<v1::NodeDrain> for DrainView {
             moving: drain.moving,
             stays: drain.stays,
             snapshots: drain.snapshots,
+            images: drain.images,
+            copy_problem: drain.copy_problem,
             done: drain.done,
             suspends: drain.suspends,
         }
@@ -61,15 +65,16 @@ impl DrainView {
             lines.push(format!(
                 "{node} is ready to be restarted: no VM runs there. They resume when its agent is back."
             ));
-        } else if self.done && self.stays.is_empty() {
+        } else if self.done && self.stays.is_empty() && self.copy_problem.is_empty() {
             lines.push(format!("{node} is drained: no VM is left there."));
         }
         for v1::StayingVm { vm, reason } in &self.stays {
             lines.push(format!("  stays: VM {vm}: {reason}"));
         }
-        if !self.snapshots.is_empty() && !self.suspends {
-            let all = self.snapshots.join(", ");
-            lines.push(format!("  only there: snapshots {all}"));
+        for (kind, names) in [("snapshots", &self.snapshots), ("images", &self.images)] {
+            if !names.is_empty() && !self.suspends {
+                lines.push(format!("  only there: {kind} {}", names.join(", ")));
+            }
         }
         lines
     }
@@ -138,6 +143,12 @@ pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
         if !names.is_empty() {
             lines.push(format!("  given up: {kind} {}", names.join(", ")));
         }
+    }
+    if !removed.rolled_back_vms.is_empty() {
+        let names = removed.rolled_back_vms.join(", ");
+        lines.push(format!(
+            "  suspended as before their last resume or reset: VMs {names}"
+        ));
     }
     lines
 }

@@ -266,6 +266,14 @@ impl PeerService for PeerApi {
         Ok(Response::new(FetchAuthorityResponse { key: key.into() }))
     }
 
+    async fn fetch_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
+        Ok(Response::new(
+            self.replicator
+                .fetch_copies_here(request.into_inner())
+                .await?,
+        ))
+    }
+
     async fn confirm_copies(&self, request: Request<Copies>) -> Result<Response<Copies>, Status> {
         Ok(Response::new(
             self.space.confirm_here(request.into_inner()).await?,

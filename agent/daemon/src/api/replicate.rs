@@ -1,17 +1,18 @@
-//! Copies images to more nodes.
+//! Copies images to more nodes, and fetches the copies that other nodes ask for.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use client::failure::chain;
 use domain::{
-    Actor, ImageId, NodeId, Owned as _, SetImageCopies, State, features::EVICTION, names,
+    Actor, Holding, ImageId, NodeId, Owned as _, SetImageCopies, SnapshotId, State,
+    features::EVICTION, names,
 };
 use futures::future::join_all;
 use proto::{
-    peer::{FetchImageRequest, FetchImageResponse},
+    peer::{Copies, FetchImageRequest, FetchImageResponse},
     v1::{Image, ReplicateImageRequest},
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 use trust::audit;
@@ -19,12 +20,17 @@ use trust::audit;
 use super::cluster_access::ClusterAccess;
 use crate::{
     convert,
-    errors::ApiError,
+    errors::{ApiError, invalid},
     host::Host,
     node::from_node,
-    storage::{Storage, errors::StorageError},
+    storage::{Storage, errors::StorageError, transfer::Until},
     tasks::TaskTracker,
 };
+
+/// Time limit for reading the latest state.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between two checks whether a fetched snapshot is on disk.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 from_node! {
     /// Copies images.
@@ -151,6 +157,65 @@ impl Replicator {
             Ok(Err(status)) => Err(not_copied(&name, status.message())),
             Err(_) => Err(pending(&name)),
         }
+    }
+
+    /// Handles `PeerService.FetchCopies`.
+    pub(super) async fn fetch_copies_here(&self, copies: Copies) -> Result<Copies, ApiError> {
+        let objects: Option<Vec<_>> = copies
+            .objects
+            .iter()
+            .map(|object| Holding::parse(object))
+            .collect();
+        let objects = objects.ok_or_else(|| invalid("objects", "must be images or snapshots"))?;
+        self.cluster.read(Instant::now() + READ_TIMEOUT).await?;
+
+        // A task of its own: the download continues if the caller disconnects.
+        let node = self.clone();
+        let fetching = self.tasks.spawn(async move {
+            let fetched = node
+                .cancel
+                .run_until_cancelled(node.fetch_all(&objects))
+                .await;
+            fetched.unwrap_or(Err(StorageError::AgentEnds))
+        });
+        let fetched = fetching
+            .await
+            .map_err(|panic| ApiError::Internal(panic.to_string()))?;
+        fetched.map_err(|error| ApiError::WorkFailed(chain(&error)))?;
+        Ok(copies)
+    }
+
+    async fn fetch_all(&self, objects: &[Holding]) -> Result<(), StorageError> {
+        self.storage.store.wait_for_io_turn().await;
+        for object in objects {
+            match *object {
+                Holding::Image(id) => self.storage.fetch_image(id).await?,
+                Holding::Snapshot(id) => self.fetch_snapshot(id).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns when this node holds the snapshot, or has given up syncing it.
+    async fn fetch_snapshot(&self, id: SnapshotId) -> Result<(), StorageError> {
+        let content = self
+            .cluster
+            .state()
+            .snapshots
+            .get(&id)
+            .and_then(|found| found.content.clone());
+        let content = content.ok_or(StorageError::SnapshotGone)?;
+        self.storage.obtain(id, &content, Until::Whole).await?;
+
+        while self.storage.transfers.coming().contains(&id)
+            && !self
+                .cluster
+                .state()
+                .is_held_by(Holding::Snapshot(id), self.cluster.here())
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Handles `PeerService.FetchImage`.

@@ -269,7 +269,7 @@ impl SnapshotApi {
             let Some(found) = found.filter(|snapshot| snapshot.ownership.is_seen_by(by)) else {
                 return Some(Err(not_found(id)));
             };
-            if found.content.is_some() && found.nodes.is_empty() {
+            if found.content.is_some() && found.is_lost() {
                 let lost = &found.lost;
                 let problem = format!("snapshot {id} was lost before it was copied: {lost}");
                 return Some(Err(ApiError::WorkFailed(problem)));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use domain::{self, Actor, CertificateId, Node, NodeId, Owned as _, State, Vm};
+use domain::{self, Actor, CertificateId, DrainCopies, Holding, Node, NodeId, Owned, State, Vm};
 use proto::v1;
 use raft::node::Status;
 
@@ -102,7 +102,10 @@ pub fn node(
         },
         room: None,
         queued_requests: 0,
-        drain: node.drain.as_ref().map(|of| drain(state, by, node, of)),
+        drain: node
+            .drain
+            .as_ref()
+            .map(|of| drain(state, by, node, of, online)),
     }
 }
 
@@ -111,9 +114,7 @@ fn node_state(state: &State, node: &Node, online: Option<&BTreeSet<NodeId>>) -> 
         (None, _) => v1::NodeState::Unspecified,
         (Some(online), _) if !online.contains(&node.id) => v1::NodeState::Offline,
         (_, None) => v1::NodeState::Online,
-        (_, Some(drain)) if state.vms.of(node.id).any(|vm| is_affected(drain, vm)) => {
-            v1::NodeState::Draining
-        }
+        (_, Some(_)) if !state.is_drained(node) => v1::NodeState::Draining,
         (_, Some(_)) => v1::NodeState::Drained,
     }
 }
@@ -134,6 +135,7 @@ pub(super) fn drain(
     by: &Actor,
     node: &Node,
     drain: &domain::Drain,
+    online: Option<&BTreeSet<NodeId>>,
 ) -> v1::NodeDrain {
     let visible: Vec<_> = state
         .vms
@@ -148,22 +150,47 @@ pub(super) fn drain(
         })
     });
 
-    let only_here = state.snapshots.values().filter(|snapshot| {
-        snapshot.nodes.len() == 1
-            && snapshot.nodes.contains(&node.id)
-            && snapshot.ownership.is_seen_by(by)
+    let is_online = |id| online.is_none_or(|online| online.contains(&id));
+    let mut stranded = Vec::from_iter(state.holdings_of(node.id));
+    stranded.retain(|object| {
+        state.is_stranded(*object, |other| {
+            other != node.id && is_online(other) && !state.nodes[&other].is_leaving()
+        })
     });
-    let images = state.images.values().filter(|image| {
-        image.nodes.len() == 1 && image.nodes.contains(&node.id) && image.ownership.is_seen_by(by)
-    });
+    let copy_problem = match &drain.copies {
+        DrainCopies::Failing(reason) if by.is_admin => reason,
+        // The reason may name objects of other owners.
+        DrainCopies::Failing(_) => "an administrator can see the reason",
+        DrainCopies::Pending if !is_online(node.id) && !stranded.is_empty() => {
+            "the node is offline"
+        }
+        DrainCopies::Pending | DrainCopies::Complete => "",
+    };
+    let is_copying = drain.copies == DrainCopies::Pending && is_online(node.id);
 
-    v1::NodeDrain {
-        images: images.map(|image| image.name_for(by)).collect(),
+    let mut message = v1::NodeDrain {
         since: Some(timestamp(drain.since)),
         moving: moving.map(|vm| vm.name_for(by)).collect(),
         stays: stays.collect(),
-        snapshots: only_here.map(|snapshot| snapshot.name_for(by)).collect(),
-        done: !state.vms.of(node.id).any(|vm| is_pending(drain, vm)),
+        done: !is_copying && !state.vms.of(node.id).any(|vm| is_pending(drain, vm)),
         suspends: drain.how != domain::DrainHow::Move,
+        copy_problem: copy_problem.to_owned(),
+        ..Default::default()
+    };
+    for object in stranded {
+        match object {
+            Holding::Image(id) => message.images.extend(visible_name(&*state.images[&id], by)),
+            Holding::Snapshot(id) => message
+                .snapshots
+                .extend(visible_name(&*state.snapshots[&id], by)),
+        }
     }
+    message
+}
+
+fn visible_name(object: &impl Owned, by: &Actor) -> Option<String> {
+    object
+        .ownership()
+        .is_seen_by(by)
+        .then(|| object.name_for(by))
 }

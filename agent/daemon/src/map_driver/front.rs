@@ -60,7 +60,7 @@ impl<'a> Driver<'a> {
             .nodes
             .iter()
             .any(|node| online.as_ref().is_none_or(|online| online.contains(node)));
-        if is_reachable {
+        if is_reachable || snapshot.is_in_bucket {
             return Ok(None);
         }
         let names = snapshot.nodes.iter().map(|node| state.node_name(*node));

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use domain::{DERIVED_IDS, Forgotten, NodeId, OperationId, Retention, State, VmId};
+use domain::{Content, DERIVED_IDS, Forgotten, NodeId, OperationId, Retention, State, VmId};
 use qemu::record::VmRecord;
 
 use crate::storage::files::FileSet;
@@ -25,7 +25,7 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
     for vm in state.vms.of(node) {
         let id = vm.id.to_string();
         // Without a record on this node, only the first overlay and the disk in the state are known.
-        if !records.contains_key(&id) {
+        if !records.contains_key(&id) && !state.rests_in_bucket(vm) {
             files.layers.insert(id);
             files.add_layers(vm.disk.as_deref().unwrap_or_default());
         }
@@ -33,8 +33,19 @@ pub fn referenced(state: &State, node: NodeId, records: &BTreeMap<String, VmReco
     for record in records.values() {
         files.add_record(record);
     }
-
     files
+}
+
+/// The snapshots whose second copy may come to `node`. It keeps what it has of their files, so that a VM's next
+/// suspension costs only its new layers, although it replaces the previous one.
+pub fn expected_copies(state: &State, node: NodeId) -> impl Iterator<Item = &Content> {
+    let takes_copies = state.nodes.get(&node).is_some_and(|own| own.schedulable);
+    state
+        .snapshots
+        .values()
+        .filter(move |snapshot| takes_copies && !snapshot.nodes.contains(&node))
+        .filter(|snapshot| state.lacks_second_copy(snapshot, |_| true))
+        .filter_map(|snapshot| snapshot.content.as_ref())
 }
 
 /// The hashes of the files of those images that `node` holds or needs.

@@ -3,6 +3,8 @@
 //! The node chooses, lets other holders confirm their copies, proposes [`Evict`], and then sweeps. It stores nothing
 //! about an eviction: after a crash, the next sweep removes what the state no longer lists here.
 
+mod bucket;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
@@ -19,6 +21,7 @@ use raft::node::{ProposeError, ReadError};
 use tokio::time::{Instant, sleep, timeout};
 use ulid::Ulid;
 
+use self::bucket::CheckedUploads;
 use super::{
     survey::{OtherCopies, data_bytes, survey},
     sweep::{SweepError, sweep_in_turn},
@@ -71,10 +74,15 @@ impl EvictionPlan {
     /// were damaged, or evicted after its backup was made.
     pub async fn make(node: &Arc<Node>, state: &Arc<State>, goal: Goal) -> io::Result<Self> {
         let mut others = OtherCopies::by_heartbeats(node);
+        let mut uploads = CheckedUploads::default();
         loop {
             let plan =
                 Self::assuming(Arc::clone(node), Arc::clone(state), others.clone(), goal).await?;
-            if plan.confirm(node, &mut others).await {
+            if plan
+                .confirm_bucket(node, state, &mut others, &mut uploads)
+                .await
+                && plan.confirm(node, &mut others).await
+            {
                 return Ok(plan);
             }
         }
@@ -120,6 +128,34 @@ impl EvictionPlan {
             }
         }
         is_confirmed
+    }
+
+    /// Like [`Self::confirm`], for the copies in the bucket.
+    async fn confirm_bucket(
+        &self,
+        node: &Node,
+        state: &State,
+        others: &mut OtherCopies,
+        uploads: &mut CheckedUploads,
+    ) -> bool {
+        let relied_on: BTreeSet<_> = self
+            .evictions()
+            .filter(|eviction| eviction.ground == EvictionGround::InBucket)
+            .map(|eviction| eviction.object)
+            .collect();
+        if relied_on.is_empty() {
+            return true;
+        }
+
+        match uploads.find_missing(&node.cluster, state, relied_on).await {
+            Ok(missing) if missing.is_empty() => return true,
+            Ok(missing) => others.missing_in_bucket.extend(missing),
+            Err(error) => {
+                tracing::warn!(error = %chain(&error), "the store does not confirm its copies; this node keeps its own");
+                others.is_bucket_failing = true;
+            }
+        }
+        false
     }
 
     fn evictions(&self) -> impl Iterator<Item = Eviction> {

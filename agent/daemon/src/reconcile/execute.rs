@@ -268,7 +268,7 @@ fn restore_command(
     let (record, content) = record
         .and_then(|record| Some((record, record.content.as_ref()?)))
         .ok_or(launch::Incompatible::NoSnapshot(snapshot))?;
-    if record.nodes.is_empty() {
+    if record.is_lost() {
         return Err(OperationError::Lost {
             snapshot,
             reason: record.lost.clone(),

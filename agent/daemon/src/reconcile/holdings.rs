@@ -30,7 +30,7 @@ fn complete_images(node: &Node) {
     for image in state.images.values() {
         if !image.nodes.contains(&here)
             && retention.keeps_files_of(image)
-            && (!image.nodes.is_empty() || has_whole_copy(node, &state, Holding::Image(image.id)))
+            && (!image.is_lost() || has_whole_copy(node, &state, Holding::Image(image.id)))
         {
             node.storage.begin_fetch(image.id);
         }

@@ -140,7 +140,7 @@ fn images(node: &Node, state: &State, scope: &Scope) -> BTreeSet<ImageId> {
     let copies = state
         .snapshots
         .managed()
-        .filter(|snapshot| snapshot.copies.contains(&here) && !snapshot.nodes.contains(&here));
+        .filter(|snapshot| state.must_hold(snapshot, here) && !snapshot.nodes.contains(&here));
 
     let mut images: BTreeSet<_> = copies.flat_map(|snapshot| snapshot.spec.images()).collect();
     for vm in scope.vms_of(state, here) {

@@ -40,13 +40,17 @@ pub struct OtherCopies {
     pub online: BTreeSet<NodeId>,
     /// Copies that the state lists, but whose nodes have not confirmed them.
     pub missing: BTreeSet<(NodeId, Holding)>,
+    /// The same for the bucket.
+    pub missing_in_bucket: BTreeSet<Holding>,
+    /// True if the bucket does not answer, or has another owner.
+    pub is_bucket_failing: bool,
 }
 
 impl OtherCopies {
     pub fn by_heartbeats(node: &Node) -> Self {
         Self {
             online: node.cluster.heartbeats.online().unwrap_or_default(),
-            missing: BTreeSet::new(),
+            ..Self::default()
         }
     }
 
@@ -177,6 +181,8 @@ impl Survey<'_> {
         for vm in state.vms.of(self.node.cluster.here()) {
             let mut set = FileSet::default();
             match records.get(&vm.id.to_string()) {
+                // The record and its files go with the VM's snapshot.
+                _ if state.rests_in_bucket(vm) => {}
                 Some(record) => set.add_record(record),
                 None => set.add_layers(vm.disk.as_deref().unwrap_or_default()),
             }
@@ -243,6 +249,11 @@ impl Survey<'_> {
         }
         if matches!(evictable.ground, EvictionGround::BuildCache(_)) {
             self.check_no_build(owner, used_at)?;
+        }
+        if evictable.ground == EvictionGround::InBucket
+            && (self.others.is_bucket_failing || self.others.missing_in_bucket.contains(&object))
+        {
+            return Err(Retained::BucketUnconfirmed);
         }
         Ok(Removal::Replicated(object, evictable))
     }

@@ -20,12 +20,13 @@ use qemu::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    collect::{kept_blobs, referenced, unreferenced},
+    collect::{expected_copies, kept_blobs, referenced, unreferenced},
+    suspended::remove_evicted_records,
     trim::{known_files, trim},
 };
 use crate::{
     node::Node,
-    storage::{blobs::unhex, files::FileSet, pins::PinWatch},
+    storage::{blobs::unhex, files::FileSet, pins::PinWatch, snapshots::Integrity},
 };
 
 /// Pause between two attempts to start a search while another one runs.
@@ -70,6 +71,8 @@ pub(super) async fn sweep_in_turn(node: &Arc<Node>) -> Result<(), SweepError> {
 /// in the state. The records of VMs are read both before and after the state, because a capture passes files from a VM
 /// to a snapshot, and a fork passes files from a snapshot to a VM.
 pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
+    remove_evicted_records(node).await;
+
     let engine = Arc::clone(node.vms.engine());
     let (present, earlier_records) =
         blocking(move || Ok((list_files(&engine.layout)?, records(&engine)?))).await?;
@@ -103,12 +106,21 @@ pub async fn sweep(node: &Arc<Node>) -> Result<(), SweepError> {
 
     let engine = Arc::clone(node.vms.engine());
     let here = node.cluster.here();
+    let storage = Arc::clone(&node.storage);
     blocking(move || {
+        // Nothing would verify these files after a restart of the host.
+        for content in expected_copies(&state, here)
+            .filter(|content| storage.store.inspect(content) == Integrity::Good)
+        {
+            busy.add_content(content);
+        }
+
         let candidates = present.without(&busy);
         let records = [earlier_records, records(&engine)?];
         free_unused(
             &engine, &state, here, candidates, &in_flight, &records, &pins,
-        )
+        )?;
+        Ok(engine.working_sets.remove_orphans(&busy.streams)?)
     })
     .await
 }

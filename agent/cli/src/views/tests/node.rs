@@ -14,6 +14,7 @@ fn a_removed_node_is_printed() {
         vms: vec!["web".into(), "db".into()],
         snapshots: vec![],
         images: vec!["tiny".into()],
+        rolled_back_vms: vec!["app".into()],
     };
     assert_eq!(
         removal_lines(&removed),
@@ -21,11 +22,15 @@ fn a_removed_node_is_printed() {
             "host-c was removed from the cluster.",
             "  given up: VMs web, db",
             "  given up: images tiny",
+            "  suspended as before their last resume or reset: VMs app",
         ]
     );
     check_json(
         &removed,
-        &json!({"id": 3, "name": "host-c", "vms": ["web", "db"], "snapshots": [], "images": ["tiny"]}),
+        &json!({
+            "id": 3, "name": "host-c", "vms": ["web", "db"], "snapshots": [], "images": ["tiny"],
+            "rolledBackVms": ["app"],
+        }),
     );
 }
 
@@ -70,6 +75,7 @@ fn a_node_is_printed() {
             snapshots: vec!["gold".into()],
             images: vec!["tiny".into()],
             suspends: false,
+            copy_problem: String::new(),
             done: false,
         }),
     });
@@ -82,7 +88,7 @@ fn a_node_is_printed() {
                          "agentVersion": "0.1.0", "newestVersion": 1, "processor": "a processor", "problems": []},
             "queuedRequests": 0, "room": {"freeMemoryBytes": 8_589_934_592_u64, "freeDiskBytes": 34_359_738_368_u64, "promisedMemoryBytes": 4_294_967_296_u64},
             "drain": {"since": "2023-11-14T22:13:20.250Z", "moving": ["a"], "stays": [{"vm": "b", "reason": "no room"}],
-                      "snapshots": ["gold"], "done": false, "suspends": false},
+                      "snapshots": ["gold"], "images": ["tiny"], "copyProblem": "", "done": false, "suspends": false},
         }),
     );
     check_columns(&node);

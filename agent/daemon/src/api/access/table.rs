@@ -202,6 +202,17 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
         &[("GetSpace", VIEWER), ("Prune", ADMIN)],
     ),
     (
+        "forkypig.v1.StoreService",
+        &[
+            ("SetStore", ADMIN),
+            ("GetStore", ADMIN),
+            ("SyncStore", ADMIN),
+            ("CheckStore", ADMIN),
+            ("UnsetStore", ADMIN),
+            ("SetSecondCopies", ADMIN),
+        ],
+    ),
+    (
         "forkypig.v1.HistoryService",
         &[("GetHistory", VIEWER), ("Diff", OPERATOR)],
     ),
@@ -251,6 +262,7 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("FetchAuthority", NODE),
             ("FetchImage", NODE),
             ("ConfirmCopies", NODE),
+            ("FetchCopies", NODE),
             ("MeasureSpace", NODE),
             ("PruneNode", NODE),
             ("DescribeFile", NODE),
@@ -269,6 +281,10 @@ pub(super) const TABLE: &[(&str, &[(&str, Permission)])] = &[
             ("StartBuild", NODE),
             ("ReadBuild", NODE),
         ],
+    ),
+    (
+        "forkypig.peer.v1.StoreNodeService",
+        &[("ProbeStore", NODE), ("ObserveStore", NODE)],
     ),
     (
         "grpc.health.v1.Health",

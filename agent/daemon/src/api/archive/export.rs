@@ -120,10 +120,7 @@ impl Exporter {
         &self,
         snapshot: &Arc<Snapshot>,
     ) -> Result<(Arc<Export>, Vec<(Key, u32)>), ApiError> {
-        let content = snapshot
-            .content
-            .clone()
-            .filter(|_| !snapshot.nodes.is_empty());
+        let content = snapshot.content.clone().filter(|_| !snapshot.is_lost());
         let content = content
             .ok_or_else(|| failed(io::Error::other("it is lost, or still being captured")))?;
 

@@ -73,7 +73,7 @@ impl ImageFiles {
         let (image, file) = state
             .images
             .values()
-            .filter(|image| image.ownership.is_seen_by(by) && !image.nodes.is_empty())
+            .filter(|image| image.ownership.is_seen_by(by) && !image.is_lost())
             .find_map(|image| Some((image, find_file(image, purpose, sha256)?)))?;
 
         // If all copies are lost or damaged, the archive must deliver the file.

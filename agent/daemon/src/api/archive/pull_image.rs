@@ -70,7 +70,7 @@ impl ImagePuller {
         Ok(ReceiverStream::new(progress).chain(result).boxed())
     }
 
-    /// The owner's newest image of a reference, unless all of its nodes are offline.
+    /// The owner's newest image of a reference, unless only offline nodes have it.
     fn known(&self, state: &State, by: &Actor, reference: &str) -> Option<v1::Image> {
         let prefix = NamePrefix::of_reference(reference);
         let newest = state
@@ -80,7 +80,8 @@ impl ImagePuller {
             .max_by_key(|image| image.created_at)?;
 
         let online = self.cluster.heartbeats.online();
-        let is_reachable = online.is_none_or(|online| !online.is_disjoint(&newest.nodes));
+        let is_reachable =
+            newest.is_in_bucket || online.is_none_or(|online| !online.is_disjoint(&newest.nodes));
         is_reachable.then(|| convert::image(state, by, newest))
     }
 

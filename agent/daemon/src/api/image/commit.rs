@@ -243,7 +243,7 @@ pub fn content_of(snapshot: &Snapshot) -> Result<&Content, Rejection> {
             "has no disk: use a snapshot of a VM that was created with --disk"
         }
         None => "is not ready: wait for the end of its capture",
-        Some(_) if snapshot.nodes.is_empty() => "is lost: create a new snapshot",
+        Some(_) if snapshot.is_lost() => "is lost: create a new snapshot",
         Some(content) => return Ok(content),
     };
     Err(Rejection::WrongState {

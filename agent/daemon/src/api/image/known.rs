@@ -46,10 +46,11 @@ impl KnownFiles {
         let mut images = images_of(state, owner);
         if let Some(online) = self.cluster.heartbeats.online() {
             images.retain(|image| {
-                image
-                    .nodes
-                    .iter()
-                    .any(|node| online.contains(node) || *node == self.cluster.here())
+                image.is_in_bucket
+                    || image
+                        .nodes
+                        .iter()
+                        .any(|node| online.contains(node) || *node == self.cluster.here())
             });
         }
 

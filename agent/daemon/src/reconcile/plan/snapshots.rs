@@ -10,10 +10,10 @@ use super::{Action, FilesStatus, Observed};
 /// addition.
 const COPIES_AT_ONCE: usize = 4;
 
-/// True if a snapshot exists only on other nodes.
+/// True if a snapshot exists only on other nodes, or in the bucket.
 pub(super) fn is_elsewhere(state: &State, node: NodeId, snapshot: SnapshotId) -> bool {
     let found = state.snapshots.get(&snapshot);
-    found.is_some_and(|found| !found.nodes.is_empty() && !found.nodes.contains(&node))
+    found.is_some_and(|found| !found.is_lost() && !found.nodes.contains(&node))
 }
 
 /// What to fetch for a snapshot copy that this node must hold.
@@ -28,7 +28,7 @@ pub(super) enum Missing {
 pub(super) fn missing_copies(state: &State, node: NodeId, observed: &Observed) -> Vec<Missing> {
     let copies = state.snapshots.managed().filter(|snapshot| {
         let content = snapshot.content.as_ref();
-        snapshot.copies.contains(&node)
+        state.must_hold(snapshot, node)
             && is_elsewhere(state, node, snapshot.id)
             && content.is_some_and(|content| matches!(content.safety, Safety::Disk(_)))
     });
@@ -59,7 +59,7 @@ fn images_of_held_copies(state: &State, node: NodeId) -> impl Iterator<Item = Im
         .filter(move |snapshot| snapshot.copies.contains(&node) && snapshot.nodes.contains(&node))
         .flat_map(|snapshot| snapshot.spec.images())
         .filter_map(|id| state.images.get(&id))
-        .filter(move |image| !image.nodes.is_empty() && !image.nodes.contains(&node))
+        .filter(move |image| !image.is_lost() && !image.nodes.contains(&node))
         .map(|image| image.id)
 }
 

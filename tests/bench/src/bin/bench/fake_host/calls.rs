@@ -200,6 +200,10 @@ impl PeerService for Calls {
         without_guests()
     }
 
+    async fn fetch_copies(&self, _: Request<Copies>) -> Result<Response<Copies>, Status> {
+        without_guests()
+    }
+
     async fn confirm_copies(&self, _: Request<Copies>) -> Result<Response<Copies>, Status> {
         without_guests()
     }

@@ -1,0 +1,120 @@
+//! Refuses new VMs whose files cannot be reached. They would otherwise wait until a node returns.
+
+use std::time::Duration;
+
+use client::failure::chain;
+use domain::{
+    Actor, CreateVm, Fork, ForkSource, Holding, NodeId, ObjectKind, Problem, Rejection, Serving,
+    names,
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::cluster_access::ClusterAccess;
+use crate::errors::ApiError;
+
+/// How long a request waits for an offline node, or for the bucket. An agent restarts in less.
+const TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between two looks at the heartbeats.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Leaves an unknown source to the command, and a failing bucket to the fork's download.
+pub(super) async fn check_fork(
+    cluster: &ClusterAccess,
+    by: &Actor,
+    command: &Fork,
+) -> Result<(), ApiError> {
+    if let ForkSource::Snapshot { snapshot, vm } = &command.source
+        && let Ok(found) = names::snapshot_of(&cluster.state(), by, snapshot, vm.as_deref())
+        && let Some(node) = awaited_holder(cluster, Holding::Snapshot(found.id)).await
+    {
+        return Err(refusal(
+            cluster,
+            node,
+            ObjectKind::Snapshot,
+            snapshot,
+            &command.serving,
+        ));
+    }
+    Ok(())
+}
+
+/// Leaves an unknown image to the command.
+pub(super) async fn check_create(
+    cluster: &ClusterAccess,
+    by: &Actor,
+    command: &CreateVm,
+) -> Result<(), ApiError> {
+    let state = cluster.state();
+    let Ok(image) = names::image(&state, by, &command.image) else {
+        return Ok(());
+    };
+
+    if let Some(node) = awaited_holder(cluster, Holding::Image(image.id)).await {
+        return Err(refusal(
+            cluster,
+            node,
+            ObjectKind::Image,
+            &command.image,
+            &command.serving,
+        ));
+    }
+    if image.is_in_bucket
+        && image
+            .nodes
+            .iter()
+            .all(|node| cluster.heartbeats.is_offline(*node))
+    {
+        return check_bucket(cluster, &command.image).await;
+    }
+    Ok(())
+}
+
+/// An offline node without which `object` cannot be used, and which has not returned within [`TIMEOUT`].
+async fn awaited_holder(cluster: &ClusterAccess, object: Holding) -> Option<NodeId> {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let node = cluster
+            .state()
+            .awaited_holder(object, &cluster.heartbeats.online()?)?;
+        if Instant::now() >= deadline {
+            return Some(node);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn check_bucket(cluster: &ClusterAccess, image: &str) -> Result<(), ApiError> {
+    let cause = match timeout(TIMEOUT, async { cluster.bucket()?.owner().await }).await {
+        Ok(Ok(Some(_))) => return Ok(()),
+        Ok(Ok(None)) => bucket::BucketError::Unclaimed.to_string(),
+        Ok(Err(error)) => chain(&error),
+        Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
+    };
+    Err(ApiError::WorkFailed(format!(
+        "image {image:?} is only in the store, which cannot be read: {cause}; see `fpagent store show`"
+    )))
+}
+
+fn refusal(
+    cluster: &ClusterAccess,
+    node: NodeId,
+    kind: ObjectKind,
+    name: &str,
+    serving: &Serving,
+) -> ApiError {
+    // The gateway would repeat an `UNAVAILABLE` call for half a minute. Maps need that code to wait for the node.
+    if serving.sandbox.is_some() {
+        return Rejection::WrongState {
+            kind,
+            name: name.to_owned(),
+            problem: Problem::HoldersOffline,
+        }
+        .into();
+    }
+    ApiError::NodeOffline {
+        node: cluster.state().node_name(node),
+        problem: format!(
+            "it is offline, and no other node that is online has the files of {kind} {name:?}"
+        ),
+    }
+}
