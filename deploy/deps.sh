@@ -23,7 +23,7 @@ Options:
            gateway with pip (in .local/python) and, if this machine has Node.js 20.18 or newer, with npm (in
            tests/clients/node_modules). Installs Chromium for the web console. Unpacks Prometheus and
            promtool in .local, for the alert rules and the dashboard, and Squid as an upstream proxy. If this
-           machine has micromamba, installs actionlint and cargo-deny from conda-forge (in .local/linters)
+           machine has micromamba, installs actionlint, cargo-deny and SeaweedFS from conda-forge (in .local)
   --bench  also download Debian's etcd-server, which `deploy/bench.sh raft` compares with. Unpacks it in
            .local/etcd instead of installing it, because the package would start a service. Also installs wrk
   --release
@@ -206,16 +206,18 @@ unpack_server() ( # PROGRAM PACKAGE...
     rm -rf "$repo/.local/${1:?}"
     mv root "$repo/.local/$1"
 )
-# The supported systems do not package these two, and building them takes long. deploy/test.sh skips a missing one.
-install_linters() {
-    local prefix=$repo/.local/linters
-    if [ -x "$prefix/bin/cargo-deny" ] || ! command -v micromamba >/dev/null; then return; fi
-    say "installing actionlint and cargo-deny from conda-forge"
-    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge \
-        actionlint=1.7.12 cargo-deny=0.19.0 >/dev/null || say "cannot install actionlint and cargo-deny"
+# The supported systems do not package these programs, and building them takes long. deploy/test.sh skips a missing one.
+install_from_conda_forge() { # FOLDER PROGRAM PACKAGE...
+    local prefix=$repo/.local/$1 program=$2
+    shift 2
+    if [ -x "$prefix/bin/$program" ] || ! command -v micromamba >/dev/null; then return; fi
+    say "installing $* from conda-forge"
+    micromamba create --quiet --yes --prefix "$prefix" --override-channels --channel conda-forge "$@" >/dev/null ||
+        say "cannot install $*"
 }
+if [ "$with_all_tests" = 1 ] || [ "$with_bench" = 1 ]; then install_from_conda_forge seaweedfs weed seaweedfs=4.18; fi
 if [ "$with_all_tests" = 1 ]; then
-    install_linters
+    install_from_conda_forge linters cargo-deny actionlint=1.7.12 cargo-deny=0.19.0
     unpack_server docker-registry docker-registry
     unpack_server squid squid libecap3 libltdl7 libnetfilter-conntrack3 libnfnetlink0
     unpack_server prometheus prometheus

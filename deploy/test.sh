@@ -103,6 +103,7 @@ if [ "$size" = full ]; then
     export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
+    export FP_PAUSED=${FP_PAUSED:-50}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi
@@ -262,6 +263,10 @@ fi
 has_node || skip "the linter and unit tests of the web console: they need Node.js 20.18 or newer, with npm"
 if is_complete && ! { has_node && [ -x /usr/bin/chromium ]; }; then
     skip "the web console in a browser: it needs Node.js and /usr/bin/chromium" 'test(/^web_console::/)'
+fi
+if is_complete && [ ! -x "$repo/.local/seaweedfs/bin/weed" ]; then
+    skip "the store with an S3 service: it needs micromamba, with which deploy/deps.sh --test installs SeaweedFS" \
+        '(binary(durability) and test(s3))'
 fi
 if [ "$size" = all ]; then skip "PCI devices in guests: they need an emulated IOMMU (--full, or deploy/test-hosts.sh devices)"; fi
 

@@ -4,6 +4,8 @@
 //! Strings that refer to objects may hold a name, an id or an unambiguous prefix of an id; `apply` resolves them.
 //! Fields are named like the fields of the objects that they fill; exceptions are documented at the field or command.
 
+mod backups;
+mod bucket;
 mod egress;
 mod eviction;
 mod fields;
@@ -13,13 +15,14 @@ mod life;
 mod map;
 mod membership;
 mod owner;
+mod resume;
 mod snapshot;
 mod template;
 mod vm;
 
 pub use self::{
-    egress::*, eviction::*, fields::*, gateway::*, image::*, life::*, map::*, membership::*,
-    owner::*, snapshot::*, template::*, vm::*,
+    backups::*, bucket::*, egress::*, eviction::*, fields::*, gateway::*, image::*, life::*,
+    map::*, membership::*, owner::*, resume::*, snapshot::*, template::*, vm::*,
 };
 use crate::layout::layouts;
 
@@ -144,4 +147,20 @@ commands! {
     94: RedeemLink in "sessions",
     95: Evict in "eviction",
     96: SetImageCopies in "eviction",
+    97: SetBucket in "bucket",
+    98: UnsetBucket in "bucket",
+    99: BeginUploads in "bucket",
+    100: FinishUploads in "bucket",
+    101: AbandonUploads in "bucket",
+    102: LoseUploads in "bucket",
+    103: ReleaseFiles in "bucket",
+    104: SetSecondCopies in "second-copies",
+    105: ReportDrainCopies in "second-copies",
+    106: AdoptBackups in "bucket",
+    107: BeginBackup in "bucket",
+    108: FinishBackup in "bucket",
+    109: ExpireBackups in "bucket",
+    110: ReportBackups in "bucket",
+    111: ClaimResume in "resume-anywhere",
+    112: ReassignResume in "resume-anywhere",
 }

@@ -39,6 +39,19 @@ pub const DISK_LAYERS: &str = "disk-layers";
 /// Nodes give up spare copies and the caches of builds. Images have requested copies.
 pub const EVICTION: &str = "eviction";
 
+/// A bucket holds files of images and snapshots, and backups of the state.
+pub const BUCKET: &str = "bucket";
+
+/// Suspended VMs and snapshots get a second copy without a request. A drain takes last copies along.
+pub const SECOND_COPIES: &str = "second-copies";
+
+/// A suspended VM resumes on any node, and a reset fetches its snapshot.
+pub const RESUME_ANYWHERE: &str = "resume-anywhere";
+inventory::submit!(Feature(RESUME_ANYWHERE));
+
+/// Forks and resets can boot a snapshot's disk. They are refused at once if no online node can load its memory.
+pub const BOOT_DISK: &str = "boot-disk";
+
 /// The declaration of a feature, by its name.
 pub(crate) struct Feature(pub(crate) &'static str);
 inventory::collect!(Feature);

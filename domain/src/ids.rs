@@ -69,6 +69,10 @@ ulid_types! {
     MapId,
     /// The build of a template.
     BuildId,
+    /// One attempt to upload a file to the bucket. It names the objects there.
+    UploadId,
+    /// A backup of the state in the bucket.
+    BackupId,
     /// A user's certificate. Also its serial number.
     CertificateId,
 }

@@ -1,6 +1,7 @@
 //! Invariants of the state. Tests check them after every command; they also serve to diagnose a doubtful state.
 
 mod attachments;
+mod bucket;
 mod gateway;
 mod maps;
 mod membership;
@@ -34,6 +35,7 @@ pub fn check(state: &State) -> Result<(), Violation> {
     attachments::layers(state)?;
     attachments::devices(state)?;
     gateway::check(state)?;
+    bucket::check(state)?;
     membership::replacement(state)?;
     require(
         state.events.is_sound(),

@@ -8,6 +8,7 @@
 mod apply;
 mod authority;
 pub mod codec;
+mod collector;
 mod command;
 pub mod compatible;
 mod devices;
@@ -35,6 +36,7 @@ mod proposal;
 mod published;
 mod quota_usage;
 mod quotas;
+mod redundancy;
 mod requests;
 mod response;
 mod restore_backup;
@@ -44,6 +46,7 @@ mod sizes;
 mod snapshots;
 mod space;
 mod upgrades;
+mod uploads;
 pub mod version;
 mod visibility;
 mod vms;
@@ -51,10 +54,11 @@ mod vms;
 pub use self::estimates::{CHILD_BYTES, QEMU_BYTES, memory_of_boot, memory_of_fork};
 pub use self::kind::ObjectKind;
 pub use apply::{
-    BUILD_LEASE, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image, dependents_of_snapshot,
-    find_device, places_of_fork,
+    BUILD_LEASE, CopyHints, PlacementRequest, UPLOAD_TIME, apply, dependents_of_image,
+    dependents_of_snapshot, find_device, places_of_boots, places_of_fork,
 };
 pub use authority::*;
+pub use collector::{BucketIds, Collector};
 pub use command::*;
 pub use events::{Audience, BadPosition, Event, EventKind, Events, KEPT_EVENTS, Subject};
 pub use holders::{Held, HeldFile};
@@ -65,6 +69,7 @@ pub use loads::Load;
 pub use model::*;
 pub use owned_map::OwnedMap;
 pub use owners::*;
+pub use problem::BOOT_DISK_OFFER;
 pub use problem::{Problem, Resource};
 pub use proposal::*;
 pub use published::Published;
@@ -122,6 +127,8 @@ impl Default for State {
             vault: None,
             secrets: Default::default(),
             builds: Default::default(),
+            bucket: None,
+            second_copies: Default::default(),
         }
     }
 }

@@ -11,6 +11,10 @@ use crate::{
     version::THIRD,
 };
 
+/// Ends each error about memory that cannot be loaded, if the snapshot has a disk. The gateway finds this text in
+/// errors, also in those of other nodes, and replaces it with the option of E2B's clients.
+pub const BOOT_DISK_OFFER: &str = "--boot-disk boots its disk instead";
+
 /// Defines [`Problem`] from lines of the form `CODE: Name { values } => wording;`. The wording is the arguments of
 /// `format!`. Values that are added later follow a semicolon, as `TAG: name in "FEATURE": Type`.
 macro_rules! problems {
@@ -252,6 +256,17 @@ problems! {
     148: FilesLeftAtDestination => "moves a VM to where something of it is left from before";
     149: SnapshotNotArrived => "moves a VM whose moment is not there yet";
     150: AlreadyOnNode { node: String } => "is on node {node} already";
+    218: CopiesOffline { nodes: Vec<String> } =>
+        "needs a snapshot that only offline nodes have ({}): start the agent of one, and try again", nodes.join(", ");
+    219: GroupNotSuspended { node: String } =>
+        "stays with its group, which is not all suspended, on node {node}, which is offline: start its agent";
+    220: MayRunOffline { node: String } =>
+        "may be running on node {node}, which is offline: start its agent, or make sure that its host is off and use \
+         `fpagent node rm --force {node}`";
+    221: StopNeedsNode { node: String } =>
+        "would leave its disk to node {node}, which is offline: resume or move it first";
+    222: RemainsEverywhere =>
+        "has old files on all other nodes: start the agent of one, which removes them, and try again";
 
     // Lifetimes, maps and quotas
     151: TtlTooLong => "must be at most ten years";
@@ -306,6 +321,14 @@ problems! {
         "{node} has QEMU {has}, and QEMU {wanted} captured it";
     186: NodeHasOtherProcessor { node: String, has: String, wanted: String } =>
         "{node} has another processor ({has}) than it was captured on ({wanted})";
+    223: Unloadable { qemu: String, kvm_processor: Option<String>, offline: Option<String>, has_disk: bool } =>
+        "has memory that no online node can load: it needs QEMU {qemu}{}{}; {}",
+        kvm_processor.as_ref().map_or_else(String::new, |processor| format!(" and KVM on {processor}")),
+        offline.as_ref().map_or_else(String::new, |node| format!(", as on {node}, which is offline")),
+        if *has_disk { BOOT_DISK_OFFER } else { "it has no disk to boot instead" };
+    224: NoDiskToBoot => "has no disk to boot: all its data is in its memory";
+    225: BootsOnlySnapshots => "needs a snapshot: take one of the VM, and fork that";
+    226: BootsPaused => "cannot be combined with paused: pause the VM when it has booted";
     187: NodeWithoutLabel { node: String, key: String, value: String } => "{node} has no label {key}={value}";
     188: NodeHasLabelledVm { node: String, label: String } => "{node} has a VM with {label}";
     189: NodeHasVm { node: String, vm: String } => "{node} has VM {vm}";
@@ -334,6 +357,7 @@ problems! {
     214: LinkSpent => "was used or has expired: `fpagent open` prints a new one";
     215: NoSessionParent => "needs a valid certificate or API key: a session cannot start another one";
     216: TooManySessions { max: usize } => "a certificate or key may start {max} in 12 hours";
+    217: OtherBucket => "is in use; to change to another store or key, run `fpagent store unset` first";
 }
 
 impl Problem {

@@ -288,6 +288,7 @@ fn third_proposals() -> Vec<(String, Proposal)> {
     all.extend(samples::templates::free_disk());
     all.extend(samples::eviction::proposals());
     all.extend(samples::templates::everywhere());
+    all.extend(samples::durability::proposals());
     all
 }
 
@@ -296,7 +297,7 @@ fn third_outcomes() -> Vec<(String, Outcome)> {
     [samples::outcomes(), samples::coded_outcomes(), of_features].concat()
 }
 
-fn third_states() -> [(String, State); 8] {
+fn third_states() -> [(String, State); 9] {
     let full = State {
         version: 3,
         features: [features::SERVING_EVENTS.to_owned()].into(),
@@ -327,6 +328,10 @@ fn third_states() -> [(String, State); 8] {
         (
             "template-copies".to_owned(),
             samples::templates::with_two_copies(full.clone()),
+        ),
+        (
+            features::BUCKET.to_owned(),
+            samples::durability::added_to(full.clone()),
         ),
         ("full".to_owned(), full),
         (features::MEMORY_LAYERS.to_owned(), layered),

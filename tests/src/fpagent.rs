@@ -77,7 +77,7 @@ impl Answer {
 }
 
 /// Commands that get more time than by default: on a slow host, an emulated guest may take longer than a minute to boot.
-const PATIENT: [&str; 4] = ["fork", "group", "snapshot", "vm"];
+pub(crate) const PATIENT: [&str; 4] = ["fork", "group", "snapshot", "vm"];
 
 /// Runs `fpagent` with `args` and waits until it ends. `address` is the agent's address.
 pub fn run(address: Option<&str>, args: &[&str]) -> anyhow::Result<Answer> {

@@ -20,13 +20,18 @@ pub struct Gateways {
 impl Gateways {
     /// Starts a cluster. `options` are further options of its agents.
     pub fn start(nodes: usize, options: &[&str]) -> anyhow::Result<Self> {
-        let (mut cluster, mut addresses) = (Cluster::start(nodes)?, Vec::new());
+        Self::of(Cluster::start(nodes)?, options)
+    }
+
+    /// Restarts the agents of a cluster with gateways.
+    pub fn of(mut cluster: Cluster, options: &[&str]) -> anyhow::Result<Self> {
+        let mut addresses = Vec::new();
         for agent in &mut cluster.agents {
             let address = format!("127.0.0.1:{}", free_port()?);
             agent.restart_with(&[&["--http", &address], options].concat())?;
             addresses.push(address);
         }
-        cluster.wait_online(nodes)?;
+        cluster.wait_online(addresses.len())?;
         Ok(Self { cluster, addresses })
     }
 

@@ -7,10 +7,12 @@
 //! created by `deploy/build-image.sh tiny .local/image/tiny`).
 
 pub mod archives;
+pub mod buckets;
 pub mod channels;
 pub mod cluster;
 pub mod containers;
 pub mod copies;
+pub mod early_fetches;
 pub mod failpoints;
 pub mod fpagent;
 pub mod gateway;
@@ -27,6 +29,7 @@ mod minimal;
 mod modules;
 pub mod nemesis;
 pub mod network;
+pub mod other_qemu;
 pub mod pages;
 pub mod panics;
 pub mod probe;

@@ -24,7 +24,7 @@ const NOBODY: &str = "02:00:00:00:00:ff";
 pub struct Namespace(File);
 
 impl Namespace {
-    fn new() -> anyhow::Result<Self> {
+    pub(crate) fn new() -> anyhow::Result<Self> {
         // `unshare` creates the namespace. This process opens it before `unshare` ends.
         let mut maker = Command::new("unshare")
             .args(["--net", "--", "sh", "-c", "echo; read -r _"])

@@ -2,13 +2,14 @@
 
 use std::{
     env, fs,
-    os::unix::fs::symlink,
+    os::unix::fs::PermissionsExt as _,
+    path::Path,
     process::{Command, Stdio},
 };
 
 use anyhow::{Context as _, ensure};
 
-use crate::{cluster::Cluster, fpagent, image::Image, repository};
+use crate::{cluster::Cluster, fpagent, image::Image, repository, timeouts};
 
 /// Shell functions for the tests' own commands.
 const PRELUDE: &str = r#"
@@ -82,7 +83,7 @@ impl Page {
     /// output, or fails at the first command that fails.
     pub fn run(self, cluster: &Cluster) -> anyhow::Result<String> {
         let tools = tempfile::tempdir_in(cluster.folder())?;
-        symlink(fpagent::binary(), tools.path().join("fpagent"))?;
+        install_patient_program(&tools.path().join("fpagent"))?;
         let path = format!("{}:{}", tools.path().display(), env::var("PATH")?);
         let output = Command::new("bash")
             .args(["-c", &format!("{PRELUDE}{}", self.script)])
@@ -98,4 +99,24 @@ impl Page {
         answer.success()?;
         Ok(answer.out)
     }
+}
+
+/// Writes a script that runs `fpagent` with the time limits of [`fpagent::command`].
+fn install_patient_program(path: &Path) -> anyhow::Result<()> {
+    let commands = fpagent::PATIENT.join("|");
+    let timeout = timeouts::COMMAND;
+    let program = fpagent::binary().display().to_string();
+
+    let script = format!(
+        r#"#!/bin/bash
+case $1 in {commands}) [[ $* == *--timeout* ]] || set -- --timeout {timeout} "$@" ;; esac
+exec '{program}' "$@"
+"#
+    );
+
+    fs::write(path, script)?;
+    Ok(fs::set_permissions(
+        path,
+        fs::Permissions::from_mode(0o755),
+    )?)
 }

@@ -32,6 +32,12 @@ metrics! { counter -> IntCounterVec;
     OPERATIONS: "operations_total" ["kind", "outcome"], "operations that have ended on this node, by outcome";
     PAGED_OUT: "paged_out_bytes_total" [], "memory of guests that was moved to disk";
     FETCHED: "fetched_bytes_total" [], "files fetched from other nodes";
+    UPLOADED: "store_uploaded_bytes_total" [], "files written to the store";
+    DOWNLOADED: "store_downloaded_bytes_total" [], "files read from the store";
+    UPLOAD_FAILURES: "store_upload_failures_total" [], "failed attempts to upload to the store";
+    DAMAGED_UPLOADS: "store_damaged_files_total" [], "files that a download found missing or damaged in the store";
+    EARLY_FETCHES: "early_fetches_total" ["reason"],
+        "requests for parts of files in use: awaited by a guest, or predicted by a working set";
     EVICTED: "evicted_bytes_total" [], "disk space freed by evicting spare copies and caches";
 }
 
@@ -66,6 +72,12 @@ metrics! { gauge -> GaugeVec;
     EGRESS_OPEN: "egress_connections" [], "open connections and UDP sockets of guests";
     DISK: "disk_free_bytes" [], "free disk space in the data directory's file system";
     DISK_EXCESS: "disk_excess_bytes" [], "disk space that the node wants to free; 0 below --evict-above";
+    SINGLE_COPIES: "single_copy_objects" ["kind"], "suspended VMs, named snapshots and images here that one node's loss would lose";
+    MISSING_COPIES: "missing_second_copies" [], "snapshots here that should have a second copy, and have none online";
+    STORE_WAITING: "store_waiting_bytes" [], "files that this node has yet to upload";
+    STORE_BYTES: "store_bytes" [], "files and backups that the state has in the store";
+    STORE_FAILING: "store_failing" ["work"], "1 while this node's uploads, or the cluster's backups or deletions, fail";
+    BACKUP_AGE: "store_backup_age_seconds" [], "age of the newest backup in the store; an idle cluster writes none";
 }
 
 const NO_LABELS: &[&str] = &[];
@@ -114,6 +126,10 @@ fn declare_rare_events() {
     }
     PAGED_OUT.with_label_values(NO_LABELS);
     EVICTED.with_label_values(NO_LABELS);
+    UPLOADED.with_label_values(NO_LABELS);
+    DOWNLOADED.with_label_values(NO_LABELS);
+    UPLOAD_FAILURES.with_label_values(NO_LABELS);
+    DAMAGED_UPLOADS.with_label_values(NO_LABELS);
     for outcome in ["served", "timeout", "full"] {
         QUEUE_TIME.with_label_values(&[outcome]);
     }
@@ -212,6 +228,29 @@ pub fn egress(counts: &egress::control::Counts) {
 /// Records bytes of a file that came from another node.
 pub fn fetched(bytes: usize) {
     FETCHED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}
+
+/// Counts a request for a part of a file that is fetched before the rest.
+pub fn fetched_early(reason: &str) {
+    EARLY_FETCHES.with_label_values(&[reason]).inc();
+}
+
+/// Records bytes of a file that were written to the bucket.
+pub fn uploaded(bytes: usize) {
+    UPLOADED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}
+
+/// Records bytes of a file that came from the bucket.
+pub fn downloaded(bytes: usize) {
+    DOWNLOADED.with_label_values(NO_LABELS).inc_by(bytes as u64);
+}
+
+pub fn upload_failed() {
+    UPLOAD_FAILURES.with_label_values(NO_LABELS).inc();
+}
+
+pub fn damaged_upload() {
+    DAMAGED_UPLOADS.with_label_values(NO_LABELS).inc();
 }
 
 /// Records disk space that an eviction has freed.

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     command::CreateSnapshot,
-    features::HISTORY,
+    features::{HISTORY, SECOND_COPIES},
     ids::{OperationId, SnapshotId},
     kind::ObjectKind,
     model::{Life, Millis, OperationKind, Snapshot, State, Vm, VmSource},
@@ -123,11 +123,15 @@ pub(super) fn add_snapshot(
         warm: 0,
         replicas: 0,
         copies: BTreeSet::new(),
+        is_in_bucket: false,
         is_scheduled: false,
         template: Default::default(),
         note: Default::default(),
         boot: state.has_feature(HISTORY).then_some(vm.boot),
         imported: Default::default(),
+        was_sandbox: state
+            .has_feature(SECOND_COPIES)
+            .then_some(vm.serving.sandbox.is_some()),
         life: Life::Unbounded,
         created_at: now,
     };

@@ -74,6 +74,7 @@ pub(super) fn import(state: &mut State, by: &Actor, now: Millis, command: &Impor
         boot_timeout_ms: *boot_timeout_ms,
         guest_agent: *guest_agent,
         nodes: BTreeSet::from([node]),
+        is_in_bucket: false,
         copies: BTreeSet::new(),
         created_at: now,
         firmware: firmware.filter(|_| kernel.is_none()),

@@ -79,6 +79,7 @@ pub(super) fn import(
         warm: 0,
         replicas: 0,
         copies: BTreeSet::new(),
+        is_in_bucket: false,
         is_scheduled: false,
         life: Life::Unbounded,
         created_at: now,
@@ -86,6 +87,9 @@ pub(super) fn import(
         note,
         boot: None,
         imported: history.into(),
+        was_sandbox: state
+            .has_feature(crate::features::SECOND_COPIES)
+            .then_some(false),
     };
     changed.snapshots.insert(id, Arc::new(snapshot));
     *state = changed;

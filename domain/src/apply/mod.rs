@@ -4,6 +4,9 @@
 //! unchanged.
 
 mod authority;
+mod backups;
+mod boot_disk;
+mod bucket;
 mod build;
 mod capture;
 mod completion;
@@ -33,10 +36,12 @@ mod placement;
 mod preconditions;
 mod published;
 mod quota;
+mod relocation;
 mod removal;
 mod replicas;
 mod reset;
 mod resize;
+mod resume;
 mod schedule;
 mod secrets;
 mod serving;
@@ -60,12 +65,14 @@ use crate::{
 };
 
 pub(super) use authority::revoke;
+pub use boot_disk::places_of_boots;
 pub use build::{BUILD_LEASE, UPLOAD_TIME};
 pub use devices::find_device;
 pub use fork::places_of_fork;
 pub(super) use membership::add_node;
 pub use placement::PlacementRequest;
 pub use removal::{dependents_of_image, dependents_of_snapshot};
+pub use replicas::CopyHints;
 
 /// Maximum length of a request id.
 const MAX_REQUEST_ID: usize = 64;
@@ -148,6 +155,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::LabelNode(c) => membership::label_node(state, &c.node, &c.set, &c.remove),
         Command::CordonNode(c) => membership::cordon_node(state, &c.node, c.schedulable),
         Command::DrainNode(c) => drain::drain_node(state, now, c),
+        Command::ReportDrainCopies(c) => drain::report_copies(state, c),
         Command::WakeNode(c) => drain::wake(state, c.node),
         Command::StayOnNode(c) => moving::stay_on_node(state, c.node, c.vm, &c.reason),
 
@@ -171,7 +179,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::RedeemLink(c) => keys::redeem(state, now, c),
         Command::SetServing(c) => serving::change(state, by, now, &c.vm, c.change),
         Command::ReportPorts(c) => published::report(state, c.vm, &c.ports),
-        Command::ReportVms(c) => vm::report(state, c.node, &c.reports),
+        Command::ReportVms(c) => vm::report(state, now, c.node, &c.reports),
         Command::ReportSteps(c) => vm::report_steps(state, c.vm, c.boot, &c.failed),
 
         Command::CreateSnapshot(c) => capture::create_snapshot(state, by, now, c),
@@ -181,6 +189,8 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::ReportGroup(c) => group::report(state, now, &c.results),
         Command::DeleteGroup(c) => group::delete(state, by, now, &c.group, c.force),
         Command::ResetVm(c) => reset::reset(state, by, now, c),
+        Command::ClaimResume(c) => resume::claim(state, c),
+        Command::ReassignResume(c) => resume::reassign(state, now, c),
         Command::SuspendVm(c) => reset::suspend(state, by, now, c),
         Command::MoveVm(c) => moving::begin(state, by, now, c),
         Command::Arrive(c) => moving::arrive(state, now, c),
@@ -245,6 +255,19 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
 
         Command::SetImageCopies(c) => eviction::set_image_copies(state, by, c),
         Command::Evict(c) => eviction::evict(state, now, c),
+        Command::SetBucket(c) => bucket::set(state, &c.settings),
+        Command::UnsetBucket(c) => bucket::unset(state, by, c.force),
+        Command::BeginUploads(c) => bucket::begin_uploads(state, now, c),
+        Command::FinishUploads(c) => bucket::finish_uploads(state, c),
+        Command::AbandonUploads(c) => bucket::abandon_uploads(state, &c.uploads),
+        Command::LoseUploads(c) => bucket::lose_uploads(state, &c.uploads),
+        Command::ReleaseFiles(_) => bucket::release_files(state),
+        Command::AdoptBackups(c) => backups::adopt(state, now, c),
+        Command::BeginBackup(c) => backups::begin(state, c),
+        Command::FinishBackup(c) => backups::finish(state, now, c),
+        Command::ExpireBackups(c) => backups::expire(state, c),
+        Command::ReportBackups(c) => backups::report(state, c),
+        Command::SetSecondCopies(c) => replicas::set_second_copies(state, c.scope),
         Command::Purged(c) => removal::purged(state, c.node, &c.objects),
     }
 }

@@ -36,6 +36,8 @@ pub struct Image {
     pub guest_agent: GuestAgent,
     /// Nodes that hold the image's files.
     pub nodes: BTreeSet<NodeId>,
+    /// True if the bucket holds the image's files.
+    pub is_in_bucket: bool,
     /// The nodes on which a user has requested a copy. They never evict it.
     pub copies: BTreeSet<NodeId>,
     /// Import time.
@@ -57,6 +59,11 @@ impl Image {
             .chain(&self.initrd)
             .chain(disk)
             .chain(outlines)
+    }
+
+    /// True if neither a node nor the bucket has the files.
+    pub fn is_lost(&self) -> bool {
+        self.nodes.is_empty() && !self.is_in_bucket
     }
 
     pub fn has_blob(&self, sha256: &[u8; 32]) -> bool {
@@ -141,7 +148,7 @@ pub struct LayerOrigin {
 layouts! {
     struct Image {
         id, name, ownership, kernel, initrd, disk, cmdline, ready_line, boot_timeout_ms, guest_agent, nodes, created_at;
-        1: firmware in base, 2: is_layer in base, 3: copies in "eviction",
+        1: firmware in base, 2: is_layer in base, 3: copies in "eviction", 4: is_in_bucket in "bucket",
     }
     enum GuestAgent { 0: ForkyPig, 1: Qemu, 2: None }
     enum Firmware { 0: Bios, 1: Uefi }

@@ -3,6 +3,8 @@
 //! All collections are ordered maps of shared (`Arc`) values; collections that can grow large share their parts too. A
 //! clone of the state is therefore cheap: readers keep their copy while the next command is applied.
 
+mod backups;
+mod bucket;
 mod device;
 mod image;
 mod layers;
@@ -19,6 +21,8 @@ mod template;
 mod values;
 mod vm;
 
+pub use backups::*;
+pub use bucket::*;
 pub use device::*;
 pub use image::*;
 pub use layers::*;
@@ -43,7 +47,7 @@ layouts! {
         cluster, version, next_node, nodes, removed, tokens, certificates, quotas, leases, images, vms, snapshots,
         operations, maps, tombstones, requests, events, forgotten, replacement;
         1: features in base, 2: egress_limits in "egress", 3: vault in "egress", 4: secrets in "egress",
-        5: builds in "templates",
+        5: builds in "templates", 6: bucket in "bucket", 7: second_copies in "second-copies",
     }
     struct Forgotten { from, to }
     enum ObjectId { 0: Image(id), 1: Vm(id), 2: Snapshot(id), 3: Left(id) }

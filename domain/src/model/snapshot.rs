@@ -23,6 +23,8 @@ pub struct Snapshot {
     pub parent: Option<SnapshotId>,
     /// Nodes that hold the snapshot's files.
     pub nodes: BTreeSet<NodeId>,
+    /// True if the bucket holds the snapshot's files.
+    pub is_in_bucket: bool,
     /// The VM's specification at the capture.
     pub spec: VmSpec,
     /// The VM's family. Forks of the snapshot join it, even if the VM was deleted.
@@ -55,6 +57,8 @@ pub struct Snapshot {
     pub boot: Option<u64>,
     /// The history that an imported snapshot claims, newest first.
     pub imported: Arc<Vec<HistoryStep>>,
+    /// Whether the VM was a sandbox. `None` before [`crate::features::SECOND_COPIES`].
+    pub was_sandbox: Option<bool>,
 }
 
 /// Who took a snapshot, and why. Both may be empty.
@@ -85,6 +89,11 @@ impl Snapshot {
     /// True if the snapshot has a name or a tag.
     pub fn is_named(&self) -> bool {
         self.references().next().is_some()
+    }
+
+    /// True if neither a node nor the bucket has the files.
+    pub fn is_lost(&self) -> bool {
+        self.nodes.is_empty() && !self.is_in_bucket
     }
 
     /// Removes the name and all tags.
@@ -290,6 +299,7 @@ layouts! {
         id, name, ownership, vm, parent, nodes, spec, family, member, lineage, operation, content, lost, warm, replicas,
         copies, is_scheduled, life, created_at;
         1: template in "templates", 2: note in "history", 3: boot in "history", 4: imported in "history",
+        5: is_in_bucket in "bucket", 6: was_sandbox in "second-copies",
     }
     struct Note { author, message }
     struct HistoryStep { name, note, created_at, added_bytes }

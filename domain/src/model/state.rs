@@ -7,6 +7,7 @@ use std::{
 
 use super::{
     Build, Certificate, Image, Lease, Map, Node, Operation, RemovedNode, Secret, Token, Vault,
+    bucket::{Bucket, SecondCopies},
     values::Millis,
 };
 use crate::{
@@ -76,6 +77,9 @@ pub struct State {
     pub secrets: BTreeMap<String, Arc<BTreeMap<String, Arc<Secret>>>>,
     /// Builds of templates: all open ones, and the newest ended ones of each owner.
     pub builds: SharedMap<BuildId, Arc<Build>>,
+    /// The bucket that `fpagent store set` has configured.
+    pub bucket: Option<Bucket>,
+    pub second_copies: SecondCopies,
 }
 
 /// The period that a restored state knows nothing about. Objects created in that period may still exist on the nodes.

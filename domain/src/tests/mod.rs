@@ -1,6 +1,8 @@
 //! Tests for the replicated state. Most of them send commands to the test cluster in `world`.
 
 mod authority;
+mod boot_disk;
+mod collector;
 mod devices;
 mod egress;
 mod events;
@@ -19,6 +21,7 @@ mod owners;
 mod placing;
 mod properties;
 mod quotas;
+mod redundancy;
 mod removal;
 mod replicas;
 mod requests;
@@ -26,6 +29,7 @@ mod reset;
 mod resize;
 mod resting;
 mod restore_backup;
+mod resume;
 mod samples;
 mod schedule;
 mod serving;

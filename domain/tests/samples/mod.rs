@@ -3,6 +3,7 @@
 pub mod attachments;
 mod commands;
 pub mod disk_layers;
+pub mod durability;
 pub mod egress;
 pub mod eviction;
 pub mod gateway;

@@ -196,8 +196,12 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
         );
         let is_tested = trigger(&name).is_some()
             || devices::STEPS.contains(&name.as_str())
-            || name.starts_with(evictions::PREFIX)
-            || name.starts_with(images::PREFIX)
+            // See `durability::uploads`.
+|| name.starts_with("upload.")
+|| name.starts_with(evictions::PREFIX)
+            // Tested in `durability/collector.rs`.
+|| name.starts_with("upkeep.")
+|| name.starts_with(images::PREFIX)
             || name.starts_with(imports::PREFIX)
             || name.starts_with(starters::PREFIX);
         assert!(is_tested, "no test reaches {name}");

@@ -252,3 +252,14 @@ fn http() -> anyhow::Result<()> {
     );
     Ok(())
 }
+
+#[test]
+fn store() -> anyhow::Result<()> {
+    let printed = Page::read("guides/store.md")?
+        .before("fpagent store set", &format!("mkdir store; {WEB}"))?
+        .replace(&[("s3://acme/forkypig --region eu-west-1", "$PWD/store")])?
+        .run(&Cluster::with_image(1)?)?;
+
+    assert!(printed.contains("suspended"), "{printed}");
+    Ok(())
+}

@@ -73,6 +73,27 @@ fn templates_share_the_installation_of_their_tools() -> anyhow::Result<()> {
 }
 
 #[test]
+fn pulls_and_installations_can_be_repeated_after_a_kill() -> anyhow::Result<()> {
+    let (mut gateways, registry) = start(1)?;
+    let mut client = pytest(&gateways, &registry, "test_kills.py").spawn()?;
+
+    let agent = gateways.cluster.node_mut(1);
+    let request = agent.data.with_extension("kill");
+    let status = wait_for("the client to end", 5 * TIMEOUT, || {
+        if request.exists() {
+            agent.kill()?;
+            agent.start()?;
+            agent.wait_answers()?;
+            fs::remove_file(&request)?;
+        }
+        Ok(client.try_wait()?)
+    })?;
+
+    assert!(status.success());
+    wait_until_nothing_is_left(&gateways)
+}
+
+#[test]
 fn a_template_of_debian_has_a_user_with_sudo() -> anyhow::Result<()> {
     let (gateways, registry) = start(1)?;
     let folder = gateways.cluster.folder();
@@ -135,7 +156,7 @@ fn builds_share_their_steps_and_end_with_their_node() -> anyhow::Result<()> {
 fn builds_use_no_snapshots_that_a_new_qemu_cannot_load() -> anyhow::Result<()> {
     let (mut gateways, registry) = start(1)?;
     let newer = gateways.cluster.folder().join("qemu");
-    crate::qemu_upgrades::install_newer(&newer)?;
+    harness::other_qemu::install_newer(&newer)?;
 
     for (qemu, test) in [
         (

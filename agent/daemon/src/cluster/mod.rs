@@ -1,6 +1,7 @@
 //! This node as a member of its cluster: the replicated state, proposals to change it, the cluster time, the other
 //! nodes, and this node's certificates.
 
+mod bucket;
 pub mod clock;
 pub mod heartbeats;
 pub mod peers;
@@ -10,6 +11,7 @@ pub mod vault;
 
 use std::{sync::Arc, time::Duration};
 
+use ::bucket::{BucketError, Objects};
 use domain::{
     Actor, Candidate, ClusterId, Command, Millis, NodeId, Outcome, Proposal, Published, Rejection,
     RequestKey, Room, State,
@@ -24,7 +26,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use trust::{authority::Authority, identity::Identity, tls::own::OwnCertificate};
 
-use self::{clock::Clock, heartbeats::HeartbeatLog, peers::Peers};
+use self::{bucket::BucketClient, clock::Clock, heartbeats::HeartbeatLog, peers::Peers};
 use crate::metrics;
 
 /// Time limit for one attempt to report a fact to the cluster.
@@ -60,6 +62,7 @@ pub struct Cluster {
     pub replacing: tokio::sync::Mutex<()>,
     /// The certificate authority with which this node signs.
     signing: RwLock<Arc<Authority>>,
+    bucket: BucketClient,
     /// Set once this agent's state has been up to date.
     caught_up: OnceCell<()>,
     /// Cancelled when the agent ends.
@@ -87,6 +90,7 @@ impl Cluster {
             own,
             replacing: tokio::sync::Mutex::default(),
             signing: RwLock::new(Arc::new(authority)),
+            bucket: BucketClient::default(),
             caught_up: OnceCell::new(),
             cancel,
         }
@@ -94,6 +98,12 @@ impl Cluster {
 
     pub fn id(&self) -> ClusterId {
         ClusterId(self.identity.cluster.0)
+    }
+
+    /// The cluster's objects in its bucket. Sends no request.
+    pub fn bucket(&self) -> Result<Arc<Objects>, BucketError> {
+        self.bucket
+            .objects(self.id(), &self.state(), &self.authority())
     }
 
     /// This node's number.

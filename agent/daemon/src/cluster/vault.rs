@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use domain::{CreateVault, State, Vault};
+use bucket::Secrets;
+use domain::{BucketSettings, CreateVault, State, Vault};
 use egress::control::{Hidden, SignerKeys};
 use trust::{
     authority::Authority,
@@ -13,6 +14,7 @@ use zeroize::Zeroizing;
 /// The places of the vault's own values. Those of secrets contain a slash.
 const KEY: &str = "key";
 const SIGNER: &str = "signer";
+const BUCKET: &str = "bucket";
 
 /// A vault whose key this node has decrypted.
 #[derive(Debug)]
@@ -74,6 +76,17 @@ impl OpenVault {
             &format!("{owner}/{name}"),
             &state.secret(owner, name)?.sealed,
         )
+    }
+
+    /// Returns the value for [`BucketSettings::sealed_secrets`].
+    pub fn seal_bucket_secrets(&self, secrets: &Secrets) -> Result<Vec<u8>, SealingError> {
+        let json = Zeroizing::new(serde_json::to_vec(secrets).map_err(|_| SealingError)?);
+        self.key.seal(BUCKET, &json)
+    }
+
+    pub fn bucket_secrets(&self, settings: &BucketSettings) -> Option<Secrets> {
+        let json = Zeroizing::new(self.key.open(BUCKET, &settings.sealed_secrets).ok()?);
+        serde_json::from_slice(&json).ok()
     }
 
     pub fn signer(&self) -> Option<SignerKeys> {

@@ -100,7 +100,7 @@ pub(super) async fn assemble(
     let services = base.services(store, guest_requests);
     let (egress, egress_driver) = base.egress(&services.vms, egress_settings);
     let builds = base.builds(data, own_calls)?;
-    let starters = base.starters(&services)?;
+    let starters = Arc::new(base.starters(&services)?);
 
     Ok(Assembled {
         node: Arc::new(base.into_node(services, egress, builds, starters, audit)),
@@ -376,7 +376,7 @@ impl Base<'_> {
         services: Services,
         egress: Egress,
         builds: Builds,
-        starters: Starters,
+        starters: Arc<Starters>,
         audit: Audit,
     ) -> Node {
         let Self {
@@ -402,7 +402,7 @@ impl Base<'_> {
 
         Node {
             builds: Arc::new(builds),
-            starters: Arc::new(starters),
+            starters: starters.clone(),
             space: Space {
                 limit: options.evict_above,
                 grace: options.evict_after,
@@ -419,7 +419,12 @@ impl Base<'_> {
             networks: services.networks.clone(),
             egress: Arc::new(egress),
             attacher,
-            operations: Arc::new(Operations::new(services, wake.clone(), cancel.clone())),
+            operations: Arc::new(Operations::new(
+                services,
+                starters,
+                wake.clone(),
+                cancel.clone(),
+            )),
             ports: Arc::new(ports),
             audit: Arc::new(audit),
             activity: Default::default(),

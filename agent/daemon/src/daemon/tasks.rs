@@ -15,8 +15,8 @@ use crate::{
     host::{density, devices},
     leader::{newcomers, upgrade, upkeep},
     node::{FromNode as _, Node},
-    reconcile::{self, draining, eviction, holdings, schedules, sleep},
-    storage::archive::staging,
+    reconcile::{self, copies, draining, eviction, holdings, schedules, sleep},
+    storage::{archive::staging, transfer::run_uploads},
     vms::{egress::EgressDriver, guest, pager::Pager, pool::Refill},
 };
 
@@ -60,6 +60,7 @@ pub(super) fn work(
         reconcile_when_caught_up(Arc::clone(node)).boxed(),
         holdings::run(Arc::clone(node)).boxed(),
         eviction::run(Arc::clone(node)).boxed(),
+        copies::run(Arc::clone(node)).boxed(),
         refill_pool(node),
         draining::run(Arc::clone(node)).boxed(),
         schedules::run(Arc::clone(node)).boxed(),
@@ -81,8 +82,10 @@ pub(super) fn work(
     for task in [
         async move { vms.secrets.expire().await }.boxed(),
         sweep_uploads(Arc::clone(node)).boxed(),
+        run_uploads(Arc::clone(&node.storage)).boxed(),
         async move { match cluster.queue.serve().await {} }.boxed(),
         sleep::run(Arc::clone(node)).boxed(),
+        crate::leader::bucket::run(Arc::clone(node)).boxed(),
         Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
             .run()
             .boxed(),

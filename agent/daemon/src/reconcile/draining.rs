@@ -319,6 +319,7 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             vm: vm.to_string(),
             mode: CaptureMode::Auto,
             expires_at,
+            boots_on_resume: false,
         }
         .into(),
         Step::Resume(vm, power) => ResetVm {
@@ -327,6 +328,8 @@ fn command_for(node: &Node, step: Step) -> domain::Command {
             to: None,
             paused: power == Power::Paused,
             expires_at,
+            boots_disk: false,
+            candidates: Vec::new(),
         }
         .into(),
         Step::Stay(vm, reason) => {

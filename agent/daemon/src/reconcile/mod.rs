@@ -2,6 +2,7 @@
 //! level-triggered: each round compares states, not changes, so missed changes do no harm.
 
 pub mod collect;
+pub mod copies;
 pub mod draining;
 pub mod eviction;
 mod execute;
@@ -13,6 +14,7 @@ mod restart;
 pub mod schedules;
 pub mod sleep;
 pub mod survey;
+mod suspended;
 mod sweep;
 mod trim;
 
@@ -48,6 +50,8 @@ const SWEEP: Duration = Duration::from_secs(60);
 
 /// Each image adds this pause after a search, so that searches take a fixed small share of a processor.
 const SWEEP_PAUSE_PER_IMAGE: Duration = Duration::from_millis(1);
+/// Likewise for each snapshot. Every copy that arrives asks for a search.
+const SWEEP_PAUSE_PER_SNAPSHOT: Duration = Duration::from_micros(200);
 
 /// Removes unused files after notifications, and from time to time. Runs until the agent ends.
 pub async fn sweep_periodically(node: Arc<Node>) {
@@ -64,8 +68,11 @@ pub async fn sweep_periodically(node: Arc<Node>) {
 
         let swept = Instant::now();
         let images = node.cluster.state().images.len() as u32;
+        let snapshots = node.cluster.state().snapshots.len() as u32;
         node.cancel
-            .run_until_cancelled(sleep(SWEEP_PAUSE_PER_IMAGE * images))
+            .run_until_cancelled(sleep(
+                SWEEP_PAUSE_PER_IMAGE * images + SWEEP_PAUSE_PER_SNAPSHOT * snapshots,
+            ))
             .await;
         while swept.elapsed() < execute::sweep_interval(&node) {
             if node.cancel.run_until_cancelled(sleep(TICK)).await.is_none() {

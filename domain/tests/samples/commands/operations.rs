@@ -31,6 +31,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
             labels: labels(),
             settings: settings(),
             by_guest,
+            boots_disk: false,
             has_secrets: by_guest,
             placing,
             life: match by_guest {
@@ -102,6 +103,8 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 to: Some(("gold".into(), Some("a".into()))),
                 paused: true,
                 expires_at: 70,
+                boots_disk: false,
+                candidates: Vec::new(),
             }
             .into(),
         ),
@@ -113,6 +116,8 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 to: None,
                 paused: false,
                 expires_at: 70,
+                boots_disk: false,
+                candidates: Vec::new(),
             }
             .into(),
         ),
@@ -123,6 +128,7 @@ pub fn commands(operation: OperationId) -> Vec<(&'static str, Command)> {
                 vm: "a".into(),
                 mode: CaptureMode::Auto,
                 expires_at: 70,
+                boots_on_resume: false,
             }
             .into(),
         ),

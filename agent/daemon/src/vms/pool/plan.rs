@@ -132,11 +132,13 @@ mod tests {
             warm,
             replicas: 0,
             copies: Default::default(),
+            is_in_bucket: false,
             is_scheduled: false,
             template: Default::default(),
             note: Default::default(),
             boot: None,
             imported: Default::default(),
+            was_sandbox: None,
             life: Default::default(),
             created_at: 0,
         }

@@ -64,11 +64,13 @@ fn snapshot(id: u128, safety: Safety) -> Snapshot {
         warm: 0,
         replicas: 0,
         copies: BTreeSet::new(),
+        is_in_bucket: false,
         is_scheduled: false,
         template: Default::default(),
         note: Default::default(),
         boot: None,
         imported: Default::default(),
+        was_sandbox: None,
         life: Default::default(),
         created_at: 0,
     }

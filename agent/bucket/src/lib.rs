@@ -1,0 +1,19 @@
+//! The encrypted objects of a cluster, in an S3 bucket or in a folder that all nodes mount. The agent and
+//! `fpagent store restore` use this crate. It does not know what the objects contain.
+
+mod backend;
+mod errors;
+mod key;
+mod objects;
+mod owner;
+mod secrets;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    backend::{Listed, check_location, clusters},
+    errors::BucketError,
+    key::{Key, SEAL_OVERHEAD},
+    objects::Objects,
+    secrets::{Credentials, Secrets},
+};

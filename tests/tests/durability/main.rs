@@ -1,0 +1,12 @@
+//! What outlives a host: second copies, the store, and VMs that continue elsewhere.
+mod boot_disk;
+mod collector;
+mod copies;
+mod eviction;
+mod lost_hosts;
+mod rebuild;
+mod resume;
+mod settings;
+mod store_folder;
+mod uploads;
+mod working_sets;
