@@ -18,7 +18,7 @@ use trust::{
     identity::DataDir,
     tls::{
         self, AGENT_SERVER_NAME,
-        connect::{Target, probe},
+        connect::{ConnectError, Target, probe},
     },
 };
 use ulid::Ulid;
@@ -165,7 +165,7 @@ async fn refuse_living_cluster(backup: &Backup) -> Result<(), Failure> {
             server_name: AGENT_SERVER_NAME.to_owned(),
             config: Arc::clone(&config),
         };
-        async move { probe(&target).await.is_ok().then_some(node) }
+        async move { answers(&target).await.then_some(node) }
     });
 
     match join_all(probes).await.into_iter().flatten().next() {
@@ -178,6 +178,14 @@ async fn refuse_living_cluster(backup: &Backup) -> Result<(), Failure> {
             "stop its agents, or rehearse with --trial; --force takes the store away from it",
         )),
     }
+}
+
+/// A node proves that it belongs to the cluster, and then refuses the probe, which has no certificate.
+async fn answers(target: &Target) -> bool {
+    matches!(
+        probe(target).await,
+        Ok(()) | Err(ConnectError::Refused { .. })
+    )
 }
 
 /// Gives the state the present location and credentials and, unless it is for a trial, a new owner.
