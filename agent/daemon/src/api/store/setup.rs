@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use bucket::{BucketError, Objects};
 use domain::{Actor, Bucket, BucketSettings, RequestKey, SetBucket, UploadId, features::BUCKET};
 use raft::node::ProposeError;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use ulid::Ulid;
 
 use super::{
@@ -23,6 +23,8 @@ use crate::{
 const PROBES: &str = "probes";
 /// Age at which the folder of a probe counts as the remains of an interrupted call.
 const PROBE_LIFETIME: Duration = Duration::from_secs(600);
+/// Time limit for the first write, after the store has answered a read. A new SeaweedFS holds writes back for 15 s.
+const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(25);
 /// Time that a new or upgraded cluster gets to enable the feature.
 const FEATURE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -213,7 +215,12 @@ impl StoreSetup {
     async fn probe(&self, objects: &Objects, settings: &BucketSettings) -> Result<(), ApiError> {
         let id = Ulid::new();
         let folder = format!("{PROBES}/{id}");
-        in_time(objects.put(&marker(&folder), b"marker")).await?;
+        timeout(
+            FIRST_WRITE_TIMEOUT,
+            objects.put(&marker(&folder), b"marker"),
+        )
+        .await
+        .map_err(|_| BucketError::Silent)??;
 
         let probed = self.nodes.probe(settings, Some(&folder)).await;
         let deleted = in_time(delete_probes(objects, id)).await;
