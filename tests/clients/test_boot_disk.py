@@ -14,7 +14,7 @@ def template():
 
 def test_before():
     fp("vm", "create", "base", "--image", "small", "--memory", "128M", "--wait", "--timeout", "5m")
-    shell("base", "echo built >/built; busybox sync")
+    shell("base", "busybox mkdir /root; echo built >/built; busybox sync")
     fp("snapshot", "create", "base", "base")
     fp("vm", "suspend", "base")
 
@@ -31,8 +31,6 @@ def test_after_connect_offers_a_reboot():
     with Sandbox.connect(paused.sandbox_id, on_resume="reboot") as box:
         assert box.commands.run("echo $WORD $(<note)").stdout == "oink kept\n"
         assert box.get_info().metadata == {"job": "7"}
-        box.pause()
-        assert box.connect().files.read("note") == "kept"
 
 
 def test_after_create_offers_the_metadata():
@@ -49,9 +47,9 @@ def test_after_the_python_package_has_the_option():
     with forkypig.Cluster() as cluster:
         vm = cluster.vm("base")
         vm.resume(boot_disk=True)
-        vm.write("/built", "changed")
+        vm.run("echo changed >/built; busybox sync")
         vm.reset("base", boot_disk=True)
-        assert vm.read("/built") == b"built\n"
+        assert vm.run("busybox cat /built").stdout.text == "built\n"
 
         (copy,) = cluster.snapshot("base").fork(boot_disk=True)
-        assert copy.read("/built") == b"built\n"
+        assert copy.run("busybox cat /built").stdout.text == "built\n"

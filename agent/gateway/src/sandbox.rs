@@ -111,6 +111,9 @@ impl Sandbox {
 
     /// True if the sandbox runs, or a request resumes it.
     pub fn answers(&self) -> bool {
-        !self.is_paused() || (self.settings.resumes && self.vm.power == Power::Suspended)
+        !self.is_paused()
+            || (self.settings.resumes
+                && !self.settings.boots_on_resume
+                && self.vm.power == Power::Suspended)
     }
 }

@@ -105,9 +105,9 @@ class Vm(_Object[aio.Vm]):
     resume = _plain(aio.Vm.resume)
     delete = _plain(aio.Vm.delete)
 
-    def reset(self, snapshot: Snapshot | str) -> None:
-        """Puts memory, processes and disk back to a snapshot."""
-        _wait(self._inner.reset(snapshot if isinstance(snapshot, str) else snapshot.id))
+    def reset(self, snapshot: Snapshot | str, *, boot_disk: bool = False) -> None:
+        """Puts memory, processes and disk back to a snapshot. `boot_disk` takes only the disk, and boots it."""
+        _wait(self._inner.reset(snapshot if isinstance(snapshot, str) else snapshot.id, boot_disk=boot_disk))
 
     @contextmanager
     def forward(self, port: int) -> Iterator[int]:

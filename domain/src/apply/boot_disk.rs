@@ -6,14 +6,14 @@ use super::{
     fields::invalid,
     origin::{self, Origin},
     placement::{self, PlacementRequest},
-    preconditions::wrong_snapshot_state,
+    preconditions::{wrong_snapshot_state, wrong_state},
 };
 use crate::{
     command::{Candidate, ForkSource, Placing},
     compatible,
     features::BOOT_DISK,
     ids::{NodeId, OperationId},
-    model::{Accelerator, Content, Node, OperationKind, Snapshot, State, Vm},
+    model::{Accelerator, Content, Node, OperationKind, SecondCopies, Snapshot, State, Vm},
     problem::Problem,
     response::Rejection,
 };
@@ -155,5 +155,36 @@ pub(super) fn mark(state: &mut State, id: OperationId) {
     };
     for vm in vms {
         state.vms.change(&vm, Vm::boots);
+    }
+}
+
+/// Records how a suspension that is about to begin is resumed. Changes nothing if it refuses.
+pub(super) fn set_for_resume(state: &mut State, vm: &Vm, boots: bool) -> Result<(), Rejection> {
+    if boots == vm.serving.boots_on_resume() {
+        return Ok(());
+    }
+    if vm.serving.sandbox.is_none() {
+        return Err(wrong_state(vm, Problem::NotASandbox));
+    }
+    if vm.spec.disk_bytes == 0 {
+        return Err(wrong_state(vm, Problem::NoDiskToBoot));
+    }
+
+    state.vms.change(&vm.id, |vm| {
+        if let Some(sandbox) = &mut Arc::make_mut(&mut vm.serving).sandbox {
+            sandbox.boots_on_resume = boots;
+        }
+    });
+    Ok(())
+}
+
+impl State {
+    /// True if a sandbox that pauses without memory should be suspended, and not stopped. Only the disk in a snapshot
+    /// gets copies, so this is worth its cost wherever copies are made.
+    pub fn suspends_for_disk(&self, vm: &Vm) -> bool {
+        let has_second_copies = self.nodes.len() > 1 && self.second_copies != SecondCopies::Off;
+        self.has_feature(BOOT_DISK)
+            && vm.spec.disk_bytes > 0
+            && (has_second_copies || self.bucket.is_some())
     }
 }

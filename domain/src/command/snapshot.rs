@@ -70,6 +70,8 @@ pub struct SuspendVm {
     pub vm: String,
     pub mode: CaptureMode,
     pub expires_at: Millis,
+    /// See [`crate::Sandbox::boots_on_resume`].
+    pub boots_on_resume: bool,
 }
 
 /// Starts to move a VM to `node`. Without `node`, the planner chooses among the online nodes in `candidates`.
@@ -310,7 +312,7 @@ layouts! {
         1: candidates in "resume-anywhere",
         2: boots_disk in "boot-disk",
     }
-    struct SuspendVm { operation, vm, mode, expires_at }
+    struct SuspendVm { operation, vm, mode, expires_at; 1: boots_on_resume in "boot-disk" }
     struct MoveVm { operation, vm, node, candidates, expires_at }
     struct Arrive { operation, node, content, disk }
     struct Fork {

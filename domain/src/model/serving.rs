@@ -17,6 +17,11 @@ pub struct Serving {
 }
 
 impl Serving {
+    /// See [`Sandbox::boots_on_resume`].
+    pub fn boots_on_resume(&self) -> bool {
+        self.sandbox.as_ref().is_some_and(|one| one.boots_on_resume)
+    }
+
     /// True if a request resumes the VM while it is suspended.
     pub fn wakes(&self) -> bool {
         self.sleep_after.is_some() || self.sandbox.as_ref().is_some_and(|one| one.resumes)
@@ -52,6 +57,8 @@ pub struct Sandbox {
     pub host_mask: Option<String>,
     /// Ports on which the guest speaks TLS.
     pub https_ports: BTreeSet<u16>,
+    /// Whether the latest suspension stands for a pause without memory. Its resume boots the disk, and no request wakes it.
+    pub boots_on_resume: bool,
 }
 
 layouts! {
@@ -59,5 +66,6 @@ layouts! {
     struct Sandbox {
         template, metadata, timeout, pauses, resumes, retention, is_public, salt, ends_at, paused_at;
         1: drops_memory in "sandbox-options", 2: host_mask in "sandbox-options", 3: https_ports in "https-ports",
+        4: boots_on_resume in "boot-disk",
     }
 }

@@ -172,3 +172,41 @@ fn a_suspended_vm_keeps_its_state_until_a_boot_succeeds() {
     assert_eq!((vm.node, vm.phase), (2, Phase::Running));
     assert_eq!(vm.own_bytes, memory_of_boot(256 * MIB));
 }
+
+#[test]
+fn only_the_marked_suspension_of_a_sandbox_boots() {
+    let mut world = upgraded(&[]);
+    let suspend = SuspendVm {
+        operation: OperationId(world.id()),
+        vm: "a".into(),
+        mode: CaptureMode::Auto,
+        expires_at: 60_000,
+        boots_on_resume: true,
+    };
+    assert!(world.wrong_state(suspend.clone()).contains("sandbox"));
+
+    let sandbox = Sandbox {
+        pauses: true,
+        timeout: 60_000,
+        ..Sandbox::default()
+    };
+    let id = world.find("a").id;
+    world.state.vms.change(&id, |vm| {
+        Arc::make_mut(&mut vm.serving).sandbox = Some(sandbox)
+    });
+    for boots_on_resume in [true, false] {
+        let operation = OperationId(world.id());
+        world.ok(SuspendVm {
+            operation,
+            boots_on_resume,
+            ..suspend.clone()
+        });
+        world.ready(operation);
+        world.children(operation, &[(0, "")]);
+
+        let resume = world.reset_command("a", None);
+        let resume = world.begun(resume);
+        assert_eq!(world.state.operations[&resume].boots_disk, boots_on_resume);
+        world.children(resume, &[(0, "")]);
+    }
+}

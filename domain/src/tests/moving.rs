@@ -203,6 +203,7 @@ fn a_suspended_vm_moves_when_its_moment_is_there() {
         vm: "a".into(),
         mode: CaptureMode::Auto,
         expires_at: 9_000,
+        boots_on_resume: false,
     };
     let suspended = world.begun(suspend);
     world.ready(suspended);

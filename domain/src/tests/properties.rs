@@ -58,6 +58,7 @@ fn command() -> impl Strategy<Value = Command> {
             vm,
             mode: CaptureMode::Auto,
             expires_at: 9,
+            boots_on_resume: false,
         }.into()),
         3 => moves(),
         4 => operation().prop_map(|id| SnapshotReady { operation: id, content: content(id) }.into()),

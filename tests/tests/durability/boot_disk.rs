@@ -153,9 +153,11 @@ fn forks_and_resets_on_another_node_fetch_only_the_disk() -> anyhow::Result<()> 
     );
     check_no_memory(&cluster, 2)?;
 
-    // The copies are ordinary VMs, and the snapshot is as it was.
+    // The copies are ordinary VMs, and the snapshot is as it was. Processes report their real version, so only node 1
+    // loads their captures.
     node.json(&["vm", "restart", "copy-2"])?;
-    node.json(&["fork", "copy-2", "--name", "new"])?;
+    node.json(&["snapshot", "create", "copy-2", "renewed"])?;
+    node.json(&["fork", "@renewed", "--name", "new"])?;
     assert_eq!(shell(&cluster, 2, "new", READ_NOTES)?, "new\ndisk\n");
     node.json(&["fork", "@golden", "--name", "old"])?;
     assert_eq!(
@@ -262,10 +264,7 @@ fn the_next_agent_completes_a_boot() -> anyhow::Result<()> {
 
 #[test]
 fn the_clients_for_e2b_and_python_boot_disks() -> anyhow::Result<()> {
-    let mut gateways = Gateways::start(1, &[])?;
-    let config = json!({"Cmd": ["busybox", "sleep", "inf"]});
-    containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
-    containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
+    let mut gateways = with_small_image(1)?;
 
     gateways.pytest(&["test_boot_disk.py", "-k", "before"])?;
 
@@ -275,4 +274,22 @@ fn the_clients_for_e2b_and_python_boot_disks() -> anyhow::Result<()> {
         &["--http", &gateways.addresses[0]],
     )?;
     gateways.pytest(&["test_boot_disk.py", "-k", "after"])
+}
+
+#[test]
+fn sandboxes_that_paused_without_memory_outlive_their_host() -> anyhow::Result<()> {
+    let mut gateways = with_small_image(3)?;
+    gateways.cluster.wait_all_voters()?;
+    gateways.pytest(&["test_disk_pause.py::test_pause_on_node2"])?;
+
+    gateways.cluster.node_mut(2).kill()?;
+    gateways.pytest(&["test_disk_pause.py::test_connect_without_node2"])
+}
+
+fn with_small_image(nodes: usize) -> anyhow::Result<Gateways> {
+    let gateways = Gateways::start(nodes, &[])?;
+    let config = json!({"Cmd": ["busybox", "sleep", "inf"]});
+    containers::save(gateways.cluster.folder(), "small.tar", "amd64", &config)?;
+    containers::image(&gateways.cluster, "import small docker-archive:small.tar")?.success()?;
+    Ok(gateways)
 }

@@ -146,6 +146,7 @@ async fn suspend(context: &Context, vm: String, change: &Change) -> Result<(), F
     let _progress = Progress::spinner(format!("suspending {vm}"));
     let request = SuspendVmRequest {
         vm,
+        boots_on_resume: false,
         request_id: change.id(),
     };
     let reach = context.reach()?;

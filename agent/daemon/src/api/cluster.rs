@@ -135,7 +135,7 @@ impl ClusterService for ClusterApi {
         request: Request<CheckHostRequest>,
     ) -> Result<Response<CheckHostResponse>, Status> {
         let (by, deadline) = asked(&request)?;
-        if !request.get_ref().qemu_version.is_empty() {
+        if *request.get_ref() != CheckHostRequest::default() {
             let state = self.cluster.read(deadline).await?;
             let checks = doctor::snapshots::check_upgrade(&state, &by, request.get_ref())?;
             return Ok(Response::new(CheckHostResponse { checks }));

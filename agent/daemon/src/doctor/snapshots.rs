@@ -94,6 +94,7 @@ impl Affected {
             .filter(|vm| vm.power == Power::Suspended && vm.ownership.is_seen_by(by))
         {
             if let VmSource::Snapshot(id) = vm.source
+                && !vm.serving.boots_on_resume()
                 && state
                     .snapshots
                     .get(&id)

@@ -29,6 +29,7 @@ use crate::{
         errors::OperationError,
         guest::identity,
         launch,
+        starters::Starters,
         status::VmPhase,
     },
 };
@@ -36,17 +37,26 @@ use crate::{
 pub(super) struct DiskBoot<'a> {
     job: &'a Job<'a>,
     content: &'a Content,
+    starters: &'a Starters,
 }
 
 impl<'a> DiskBoot<'a> {
     /// Carries out this node's part. `shutdown` is cancelled when the agent ends.
-    pub async fn run(job: &'a Job<'a>, shutdown: &CancellationToken) -> Result<(), OperationError> {
+    pub async fn run(
+        job: &'a Job<'a>,
+        starters: &'a Starters,
+        shutdown: &CancellationToken,
+    ) -> Result<(), OperationError> {
         let content = job
             .snapshot
             .content
             .as_ref()
             .ok_or(OperationError::SnapshotNotReady)?;
-        let boot = Self { job, content };
+        let boot = Self {
+            job,
+            content,
+            starters,
+        };
         if job.operation.kind == OperationKind::Fork {
             return Box::pin(boot.fork()).await;
         }
@@ -286,6 +296,7 @@ impl<'a> DiskBoot<'a> {
 
         let handle = vms.get_or_create(vm.id, lineage)?;
         let launch = launch::boot(state, vm, &host.fitness.now(), handle.place(), None, true)?;
+        let starter = self.starters.find_ready(state, vm, &launch);
         let command = VmCommand::Boot {
             launch: Box::new(launch::on_disk(launch, layers)),
             timeout: launch::timeout(launch::image(state, &vm.spec)?),
@@ -295,7 +306,7 @@ impl<'a> DiskBoot<'a> {
                 installer: None,
                 image: vm.spec.image,
                 storage: storage.clone(),
-                starter: None,
+                starter,
             },
         };
         handle

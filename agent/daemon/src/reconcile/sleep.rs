@@ -1,11 +1,11 @@
 //! Suspends this node's VMs that have been idle for their `--sleep-after`, and sandboxes that pause when they time out.
-//! A sandbox that pauses without its memory is stopped instead.
+//! A sandbox that pauses without its memory is stopped instead, unless its disk is to get copies.
 //! Idle times are kept in memory only: a restarted agent counts anew.
 
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use domain::{
-    Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, PowerAction, SetPower,
+    Actor, CaptureMode, Command, Millis, OperationId, Phase, Power, PowerAction, SetPower, State,
     SuspendVm, Vm, VmId,
 };
 use os::{process::cpu_time, ticks::next_tick};
@@ -131,7 +131,7 @@ async fn sleep_if_due(node: &Arc<Node>, vm: &Arc<Vm>, idle: Millis) -> bool {
         node.tasks
             .spawn(node.cancel.clone().run_until_cancelled_owned(stopping));
     } else {
-        suspend(node, vm).await;
+        suspend(node, vm, false).await;
     }
     true
 }
@@ -146,20 +146,24 @@ async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
 
     // Meanwhile, a client may have extended the time-out, or paused or forked the sandbox.
     let state = node.cluster.state();
-    let is_unchanged = state
-        .vms
-        .get(&vm.id)
-        .is_some_and(|now| (now.boot, now.power) == (vm.boot, vm.power));
-    let is_due = state
-        .sandbox(vm.id)
-        .is_some_and(|one| one.ends_at <= node.cluster.now());
-    if !is_unchanged || !is_due || state.has_operation(vm.id) {
+    if !is_still_due(&node, &state, &vm) || state.has_operation(vm.id) {
         return;
     }
 
     if let Err(error) = flushed.unwrap_or_else(|late| Err(io::Error::from(late))) {
         tracing::warn!(vm = vm.name, %error, "a sandbox did not write its cached data; pausing it with its memory");
-        return suspend(&node, &vm).await;
+        return suspend(&node, &vm, false).await;
+    }
+
+    if state.suspends_for_disk(&vm) {
+        suspend(&node, &vm, true).await;
+        if !keeps_running(&node, &vm).await {
+            return;
+        }
+        tracing::warn!(
+            vm = vm.name,
+            "cannot suspend a sandbox; stopping it, so its disk gets no copy"
+        );
     }
     let command = SetPower {
         vm: vm.id.to_string(),
@@ -168,8 +172,30 @@ async fn stop(node: Arc<Node>, vm: Arc<Vm>) {
     propose(&node, &vm, command.into()).await;
 }
 
-async fn suspend(node: &Node, vm: &Vm) {
+/// Waits for the end of a sandbox's suspension. Returns true if the sandbox still runs past its time-out.
+async fn keeps_running(node: &Node, vm: &Vm) -> bool {
+    let deadline = Instant::now() + Duration::from_millis(SUSPEND_TIMEOUT);
+    let settled = node.cluster.wait_for(deadline, |state| {
+        (!state.has_operation(vm.id)).then(|| is_still_due(node, state, vm))
+    });
+    settled.await == Some(true)
+}
+
+/// True if a sandbox that had timed out is unchanged in a later state.
+fn is_still_due(node: &Node, state: &State, vm: &Vm) -> bool {
+    let is_unchanged = state
+        .vms
+        .get(&vm.id)
+        .is_some_and(|now| (now.boot, now.power) == (vm.boot, vm.power));
+    is_unchanged
+        && state
+            .sandbox(vm.id)
+            .is_some_and(|one| one.ends_at <= node.cluster.now())
+}
+
+async fn suspend(node: &Node, vm: &Vm, boots_on_resume: bool) {
     let command = SuspendVm {
+        boots_on_resume,
         operation: OperationId::from_ulid(Ulid::new().0),
         vm: vm.id.to_string(),
         mode: CaptureMode::Auto,

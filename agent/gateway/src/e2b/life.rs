@@ -69,9 +69,9 @@ pub async fn pause(team: &Team, id: &str, options: LifeOptions) -> Result<Answer
     }
 
     let paused = if keeps_memory {
-        suspend(team, &sandbox).await
+        suspend(team, &sandbox, false).await
     } else {
-        power(team, &sandbox, PowerAction::ForceStop).await
+        pause_without_memory(team, &sandbox).await
     };
     match paused {
         // To the clients, the HTTP status of this code means that the sandbox was paused already.
@@ -80,6 +80,24 @@ pub async fn pause(team: &Team, id: &str, options: LifeOptions) -> Result<Answer
         }
         paused => paused.map(|()| answer::nothing()),
     }
+}
+
+/// A stop needs no space and no quota, so it remains possible where a suspension is not.
+async fn pause_without_memory(team: &Team, sandbox: &Sandbox) -> Result<(), Status> {
+    if team.caller.agent.state().suspends_for_disk(&sandbox.vm) {
+        let Err(status) = suspend(team, sandbox, true).await else {
+            return Ok(());
+        };
+        if team.find_settled(&sandbox.id).await?.is_paused() {
+            return Ok(());
+        }
+        tracing::warn!(
+            vm = sandbox.vm.name,
+            problem = status.message(),
+            "cannot suspend a sandbox; stopping it, so its disk gets no copy"
+        );
+    }
+    power(team, sandbox, PowerAction::ForceStop).await
 }
 
 /// Resumes a paused sandbox. The time-out of a running one is only ever extended.
@@ -101,7 +119,8 @@ pub async fn connect(team: &Team, id: &str, options: LifeOptions) -> Result<Answ
     }
 
     let has_memory = matches!(sandbox.vm.power, Power::Suspended | Power::Paused);
-    let reboots = options.memory == Some(false);
+    let reboots = options.memory == Some(false)
+        || (sandbox.vm.power == Power::Suspended && sandbox.settings.boots_on_resume);
     if has_memory && (!reboots || has_saved_disk(&team.caller.agent.state(), &sandbox.vm)) {
         let request = SetVmPowerRequest {
             boot_disk: reboots,
@@ -181,8 +200,9 @@ pub async fn set(team: &Team, sandbox: &Sandbox, change: Change) -> Result<Answe
     Ok(answer::nothing())
 }
 
-async fn suspend(team: &Team, sandbox: &Sandbox) -> Result<(), Status> {
+async fn suspend(team: &Team, sandbox: &Sandbox, boots_on_resume: bool) -> Result<(), Status> {
     let request = SuspendVmRequest {
+        boots_on_resume,
         vm: sandbox.vm.id.to_string(),
         ..Default::default()
     };

@@ -127,11 +127,8 @@ impl Starters {
         if self.has_failed(&profile) {
             return Choice::Boot;
         }
-        if let Some(entry) = self.catalog.lock().find(&profile)
-            && entry.is_verified()
-        {
-            entry.note_use();
-            return Choice::Load(entry.starter.clone());
+        if let Some(starter) = self.use_verified(&profile) {
+            return Choice::Load(starter);
         }
 
         pending.push(Pending {
@@ -141,6 +138,20 @@ impl Starters {
         let providing = Arc::clone(self).provide(profile, launch.start.clone(), timeout);
         self.context.tasks.spawn(providing);
         Choice::Wait
+    }
+
+    /// Like [`Self::choose`], for a caller that does not wait: returns the starter only if it is ready.
+    pub fn find_ready(&self, state: &State, vm: &Vm, launch: &Launch) -> Option<Arc<Starter>> {
+        let profile = Profile::of(state, vm, launch, &self.context.host.fitness.now())?;
+        self.drop_faulty();
+        self.use_verified(&profile)
+    }
+
+    fn use_verified(&self, profile: &Profile) -> Option<Arc<Starter>> {
+        let mut catalog = self.catalog.lock();
+        let entry = catalog.find(profile).filter(|entry| entry.is_verified())?;
+        entry.note_use();
+        Some(entry.starter.clone())
     }
 
     /// Makes a starter usable, or records its failure. Then lets the VMs start that wait for it.
