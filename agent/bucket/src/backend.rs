@@ -14,7 +14,10 @@ use object_store::{
 use reqwest::Url;
 use tokio::{sync::Semaphore, task::spawn_blocking, time::timeout};
 
-use crate::{errors::BucketError, secrets::Credentials};
+use crate::{
+    errors::{BucketError, is_broken_connection},
+    secrets::Credentials,
+};
 
 /// Time limit for a request about one object, with its retries.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -23,6 +26,8 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Maximum number of threads that a folder whose server hangs can block.
 const FOLDER_THREADS: usize = 64;
 
+/// How often a request is repeated as a whole.
+const REPEATS: usize = 3;
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(20),
@@ -140,8 +145,9 @@ impl Backend {
     }
 
     pub(crate) async fn put(&self, name: &str, content: Bytes) -> Result<(), BucketError> {
-        self.request(name, OBJECT_TIMEOUT, |store, path| async move {
-            store.put(&path, content.into()).await.map(drop)
+        self.request(name, OBJECT_TIMEOUT, |store, path| {
+            let payload = content.clone().into();
+            async move { store.put(&path, payload).await.map(drop) }
         })
         .await
     }
@@ -151,9 +157,9 @@ impl Backend {
         name: &str,
         range: Option<Range<u64>>,
     ) -> Result<Bytes, BucketError> {
-        let options = GetOptions::new().with_range(range);
-        self.request(name, OBJECT_TIMEOUT, |store, path| async move {
-            store.get_opts(&path, options).await?.bytes().await
+        self.request(name, OBJECT_TIMEOUT, |store, path| {
+            let options = GetOptions::new().with_range(range.clone());
+            async move { store.get_opts(&path, options).await?.bytes().await }
         })
         .await
     }
@@ -208,14 +214,14 @@ impl Backend {
         &self,
         name: &str,
         limit: Duration,
-        send: impl FnOnce(Arc<dyn ObjectStore>, Path) -> Answer,
+        send: impl Fn(Arc<dyn ObjectStore>, Path) -> Answer,
     ) -> Result<T, BucketError> {
-        let answer = send(Arc::clone(&self.store), join(&self.prefix, name));
+        let send = || send(Arc::clone(&self.store), join(&self.prefix, name));
 
         let answer = match &self.kind {
-            Kind::S3 => timeout(limit, answer).await,
+            Kind::S3 => timeout(limit, repeating_broken(send)).await,
             Kind::Folder { threads } => {
-                timeout(limit, holding_thread(Arc::clone(threads), answer)).await
+                timeout(limit, holding_thread(Arc::clone(threads), send())).await
             }
         };
 
@@ -227,6 +233,20 @@ impl Backend {
 
 fn join(prefix: &Path, name: &str) -> Path {
     prefix.parts().chain(Path::from(name).parts()).collect()
+}
+
+/// `object_store` repeats neither a listing nor a deletion whose connection breaks.
+async fn repeating_broken<T, Answer: Future<Output = object_store::Result<T>>>(
+    send: impl Fn() -> Answer,
+) -> object_store::Result<T> {
+    for _ in 0..REPEATS {
+        match send().await {
+            Err(error) if is_broken_connection(&error) => {}
+            answer => return answer,
+        }
+    }
+
+    send().await
 }
 
 /// A call of the file system cannot be cancelled, so it keeps its permit after the caller has given up.

@@ -2,6 +2,8 @@
 
 use std::{error::Error, iter};
 
+use object_store::client::{HttpError, HttpErrorKind};
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BucketError {
     #[error("a store is s3://BUCKET/PREFIX, or the absolute path of a folder")]
@@ -64,6 +66,16 @@ impl BucketError {
     }
 }
 
+pub(crate) fn is_broken_connection(error: &object_store::Error) -> bool {
+    causes(error)
+        .find_map(|cause| cause.downcast_ref::<HttpError>())
+        .is_some_and(|http| !matches!(http.kind(), HttpErrorKind::Connect | HttpErrorKind::Timeout))
+}
+
+fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn Error + 'static)> {
+    iter::successors(Some(error), |error| (*error).source())
+}
+
 /// True if a range was requested that an object does not reach. `object_store` has no public type for this.
 fn is_beyond_end(cause: &str) -> bool {
     cause.starts_with("416 ") || cause.starts_with("Wanted range starting at")
@@ -71,10 +83,7 @@ fn is_beyond_end(cause: &str) -> bool {
 
 /// The innermost cause. Of an answer, only the status and S3's error code remain: the rest may repeat credentials.
 fn cause(error: &(dyn Error + 'static)) -> String {
-    let innermost = iter::successors(Some(error), |error| (*error).source())
-        .last()
-        .unwrap_or(error);
-    let text = innermost.to_string();
+    let text = causes(error).last().unwrap_or(error).to_string();
 
     let Some((_, answer)) = text.split_once("Server returned ") else {
         return text;

@@ -48,6 +48,26 @@ impl Sleepers {
     }
 }
 
+/// Prints the figures that docs/production.md uses.
+fn print_costs(bucket: &TestBucket) -> anyhow::Result<()> {
+    let objects = bucket.objects()?;
+    let bytes: u64 = objects.iter().map(|object| object.bytes).sum();
+    let backups = objects
+        .iter()
+        .filter(|object| object.name.starts_with("backups/"));
+    let backup_bytes = backups
+        .map(|object| object.bytes)
+        .max()
+        .context("no backup")?;
+
+    println!(
+        "{} objects of {bytes} bytes, a backup of {backup_bytes}, {:?}",
+        objects.len(),
+        bucket.relay().traffic()
+    );
+    Ok(())
+}
+
 /// The index of the agent with the most VMs.
 fn busiest(cluster: &Cluster) -> anyhow::Result<usize> {
     let vms = items(cluster, "vm")?;
@@ -108,11 +128,7 @@ fn all_resume_on_a_new_cluster_from_a_faulty_s3_service_which_is_empty_in_the_en
 
     let sleepers = Sleepers::pause(&old)?;
     sync(&old.cluster)?;
-    println!(
-        "{}{:?}",
-        fp(&old.cluster, "store show")?.out,
-        bucket.relay().traffic()
-    );
+    print_costs(&bucket)?;
     drop(old);
 
     let new = Gateways::of(bucket.rebuild(3, &["--yes"])?, &[])?;
