@@ -365,13 +365,13 @@ fn a_faulty_or_silent_s3_delays_only_what_must_be_read_from_it() -> anyhow::Resu
         is_silent: false,
     };
     let bucket = TestBucket::seaweed()?;
-    bucket.relay().set(faulty);
     let (mut cluster, expected) = with_uploaded_snapshot(&bucket)?;
 
     bucket.relay().set(Faults {
         is_silent: true,
         ..faulty
     });
+    import_random(&cluster, "late")?;
     boot(&cluster, 1, &[("local", &["--node", "node1"])])?;
     for command in [
         "vm suspend local",

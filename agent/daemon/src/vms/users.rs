@@ -151,7 +151,11 @@ impl FileUsers for Vms {
             if !needs.is_disjoint(files) {
                 tracing::error!(%vm, problem, "killing a VM: files that it needs cannot be fetched");
                 // If the VM's task has ended, so has the VM.
-                let _gone = handle.tell(VmCommand::Kill).await;
+                let _gone = handle
+                    .tell(VmCommand::LoseFiles {
+                        problem: problem.to_owned(),
+                    })
+                    .await;
             }
         }
     }

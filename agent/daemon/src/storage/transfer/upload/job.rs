@@ -14,7 +14,7 @@ use ulid::Ulid;
 use super::{
     errors::UploadError,
     plan::{LocalFile, content_of},
-    put::FileUploader,
+    put::{FileUploader, retry},
 };
 use crate::{
     cluster::Cluster,
@@ -54,7 +54,7 @@ impl UploadJob {
         };
 
         if !files.is_empty() {
-            check_owner(cluster).await?;
+            retry(&self.storage, || check_owner(cluster)).await?;
             cluster
                 .report(
                     FinishUploads {

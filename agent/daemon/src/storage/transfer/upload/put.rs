@@ -1,8 +1,6 @@
 //! Verifies one local file, and writes its objects to the bucket.
 
-use std::{
-    fs::File, io, os::unix::fs::OpenOptionsExt as _, pin::pin, sync::Arc, thread, time::Duration,
-};
+use std::{fs::File, io, os::unix::fs::OpenOptionsExt as _, pin::pin, thread, time::Duration};
 
 use bucket::{BucketError, Objects};
 use domain::UploadId;
@@ -31,7 +29,7 @@ use crate::{
 
 /// Number of chunks of a file that are sent at once.
 const PUTS: usize = 3;
-/// Seconds between the attempts to write an object. A short outage must not restart the upload of a large file.
+/// Seconds between the attempts of a request. A short outage must not restart the upload of a large file.
 const RETRY_PAUSES: [u64; 6] = [1, 2, 4, 8, 15, 30];
 /// The longest wait for operations to end. The work then continues for as long, so that a busy node uploads, too.
 const MAX_PAUSE: Duration = Duration::from_secs(2);
@@ -88,8 +86,7 @@ impl<'a> FileUploader<'a> {
     ) -> Result<u64, UploadError> {
         let objects = self.storage.cluster.bucket()?;
         let (sender, chunks) = mpsc::channel(1);
-        let sealer = Arc::clone(&objects);
-        let packing = at_low_priority(move || pack(&sealer, upload, name, file, &sender));
+        let packing = at_low_priority(move || pack(&objects, upload, name, file, &sender));
 
         let (index, chunk_bytes) = tokio::join!(packing, self.put_chunks(chunks));
         let chunk_bytes = chunk_bytes?;
@@ -98,12 +95,16 @@ impl<'a> FileUploader<'a> {
 
         // A folder may have been unmounted for a part of the time.
         if chunk_bytes > 0 {
-            check_upload(&objects, upload, Depth::Sizes).await?;
+            let cluster = &self.storage.cluster;
+            retry(self.storage, || async {
+                check_upload(&cluster.bucket()?, upload, Depth::Sizes).await
+            })
+            .await?;
         }
         Ok(chunk_bytes + index_bytes)
     }
 
-    async fn put_chunks(&self, chunks: mpsc::Receiver<Object>) -> Result<u64, BucketError> {
+    async fn put_chunks(&self, chunks: mpsc::Receiver<Object>) -> Result<u64, StoredError> {
         let mut sizes = pin!(
             ReceiverStream::new(chunks)
                 .map(|chunk| self.put(chunk))
@@ -118,26 +119,17 @@ impl<'a> FileUploader<'a> {
     }
 
     /// Returns the object's size.
-    async fn put(&self, object: Object) -> Result<u64, BucketError> {
+    async fn put(&self, object: Object) -> Result<u64, StoredError> {
         self.yield_to_operations().await;
 
-        let mut pauses = RETRY_PAUSES.into_iter().map(Duration::from_secs);
-        while let Err(error) = self
-            .storage
-            .cluster
-            .bucket()?
-            .put_sealed(&object.name, object.sealed.clone())
-            .await
-        {
-            let Some(pause) = pauses.next() else {
-                return Err(error);
-            };
-            self.storage
-                .transfers
-                .uploads
-                .note_failure(error.to_string());
-            sleep(pause).await;
-        }
+        let cluster = &self.storage.cluster;
+        retry(self.storage, || async {
+            cluster
+                .bucket()?
+                .put_sealed(&object.name, object.sealed.clone())
+                .await
+        })
+        .await?;
         metrics::uploaded(object.sealed.len());
         Ok(object.sealed.len() as u64)
     }
@@ -152,6 +144,25 @@ impl<'a> FileUploader<'a> {
             *self.runs_until.lock() = Instant::now() + MAX_PAUSE;
         }
     }
+}
+
+/// Repeats a request while the bucket fails, for about a minute.
+pub(super) async fn retry<T, E: Into<StoredError>, Answer: Future<Output = Result<T, E>>>(
+    storage: &Storage,
+    request: impl Fn() -> Answer,
+) -> Result<T, StoredError> {
+    for pause in RETRY_PAUSES {
+        match request().await.map_err(Into::into) {
+            Err(StoredError::Bucket(
+                error @ (BucketError::Failed(_) | BucketError::Silent | BucketError::Denied(_)),
+            )) => {
+                storage.transfers.uploads.note_failure(error.to_string());
+            }
+            answer => return answer,
+        }
+        sleep(Duration::from_secs(pause)).await;
+    }
+    request().await.map_err(Into::into)
 }
 
 /// Sends the chunks of a file to `chunks`, and returns the index. Blocks.
