@@ -62,8 +62,10 @@ pub(super) async fn pass_on(services: &Services, operation: OperationId, problem
     match problem {
         // Other nodes would wait for the same sources.
         OperationError::Storage(error) if lacks_source(error) => candidates.clear(),
-        OperationError::NoRoom(_) | OperationError::NoUser(_) | OperationError::Incompatible(_) => {
-        }
+        OperationError::NoRoom(_)
+        | OperationError::NoUser(_)
+        | OperationError::Incompatible(_)
+        | OperationError::OnlyDiskUsable(_) => {}
         // The files here may be damaged. Without another copy, the VM must stay with its disk.
         _ => candidates.retain(|candidate| candidate.node != cluster.here()),
     }
