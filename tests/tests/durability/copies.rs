@@ -81,8 +81,7 @@ fn a_sandbox_and_its_snapshot_outlive_their_node_without_setup() -> anyhow::Resu
 
 #[test]
 fn the_next_suspension_sends_only_new_layers_and_a_lost_copy_is_replaced() -> anyhow::Result<()> {
-    let mut cluster = Cluster::start(3)?;
-    cluster.import("guest", "")?;
+    let mut cluster = Cluster::with_guests(3)?;
     cluster.node_mut(1).restart_with(&["--lost-after", "5s"])?;
     cluster.wait_online(3)?;
     cluster.wait_settled()?;

@@ -40,10 +40,9 @@ fn a_node_above_its_limit_leaves_a_suspended_vm_to_the_store() -> anyhow::Result
 #[test]
 fn all_commands_work_on_what_only_the_store_has() -> anyhow::Result<()> {
     let bucket = TestBucket::folder()?;
-    let cluster = Cluster::start(1)?;
-    cluster.import("guest", "")?;
+    let cluster = Cluster::with_guests(1)?;
     bucket.set(&cluster, &[])?;
-    boot(&cluster, 1, &[("web", &["--disk", "64M"])])?;
+    boot(&cluster, 1, &[("web", &[])])?;
     let write = "head -c 4194304 /dev/urandom > /tmp/data; md5sum /tmp/data";
     let old = shell(&cluster, 1, "web", write)?;
     json(&cluster, "snapshot create web gold")?;

@@ -121,10 +121,12 @@ fn a_drain_moves_all_vms_and_reports_those_that_stay() -> anyhow::Result<()> {
         .fp(&["node", "drain", "node1", "--timeout", "2m"])?;
     answer.success()?;
     assert!(
-        answer.out.contains("drained") && answer.out.contains("kept"),
+        answer.out.contains("drained") && !answer.out.contains("only there"),
         "{}",
         answer.out
     );
+    let kept = cluster.node(1).json(&["snapshot", "show", "@kept"])?;
+    assert_eq!(kept["nodes"].as_array().map(Vec::len), Some(2), "{kept}");
     let shown = cluster.node(1).json(&["node", "show", "node1"])?;
     assert_eq!(
         (&shown["state"], &shown["vms"]),
