@@ -22,6 +22,14 @@ pub(super) struct Seaweed(Child);
 
 impl Seaweed {
     pub(super) fn start(folder: &Path) -> anyhow::Result<Self> {
+        wait_for("SeaweedFS to start without spinning", TIMEOUT, || {
+            let home = tempfile::tempdir_in(folder)?.keep();
+            let server = Self::start_once(&home)?;
+            Ok((!is_spinning(&fs::read_to_string(home.join("seaweed.log"))?)).then_some(server))
+        })
+    }
+
+    fn start_once(folder: &Path) -> anyhow::Result<Self> {
         let users = json!({"identities": [{
             "name": "tests",
             "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}],
@@ -80,6 +88,14 @@ impl Seaweed {
             Ok(put("/ready", "yes")?.filter(|()| is_last_there))
         })
     }
+}
+
+/// Detects a race in the start of SeaweedFS 4.18: if a component reconnects before the master has dropped its first
+/// connection, the master drops the new one's channel and keeps a processor busy from then on.
+fn is_spinning(log: &str) -> bool {
+    ["filer", "s3"].iter().any(|name| {
+        log.rfind(&format!("- client .{name}@")) > log.rfind(&format!("+ client .{name}@"))
+    })
 }
 
 /// Returns `None` if the request fails.
