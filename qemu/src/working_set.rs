@@ -12,6 +12,8 @@ use crate::page_set::{PageSet, page_count, push};
 const BLOCK: u32 = 16;
 /// Maximum size of a set: 128 MiB. An idle Debian guest touches half of that.
 const MAX_PAGES: usize = 32 * 1024;
+/// Pages in 2 MiB, which the host allocates at once.
+const HUGE_PAGE: usize = 512;
 
 /// Two lists of ascending runs, which have no page in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,6 +38,14 @@ impl WorkingSet {
         let mut later = PageSet::of(&self.later);
         later.extend(&self.fitting(runs));
         self.later = later.runs();
+    }
+
+    /// Adds memory that the guest has allocated, but may never touch again. Of a large amount, only short runs count.
+    pub fn add_allocated(&mut self, mut runs: Vec<Range<u32>>) {
+        if page_count(&runs) > MAX_PAGES {
+            runs.retain(|run| run.len() <= HUGE_PAGE);
+        }
+        self.add_later(&runs);
     }
 
     /// Returns new blocks of `runs` for which there is room. Prefers short runs: long ones are mostly bulk data, and cost
@@ -86,7 +96,7 @@ mod tests {
     #[test]
     fn scattered_pages_are_kept_and_bulk_data_is_not() {
         let mut set = WorkingSet::of_first(&[3..4, 17..18, 1000..200_000, 300_000..300_001]);
-        set.add_later(&[0..40, 64..65]);
+        set.add_allocated(vec![0..40, 64..65, 1000..5000, 10_000..100_000]);
 
         assert_eq!(set.first, [0..32, 300_000..300_016]);
         assert_eq!(set.later, [32..48, 64..80]);

@@ -125,7 +125,7 @@ impl Recorder {
             let mut set = first.unwrap_or_else(|| WorkingSet::of_first(&touched));
             set.add_later(&inherited.first);
             set.add_later(&touched);
-            set.add_later(&allocated.runs());
+            set.add_allocated(allocated.runs());
             engine.working_sets.offer(&stream, pages, &set)
         })
         .await

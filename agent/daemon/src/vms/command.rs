@@ -119,6 +119,8 @@ pub enum VmCommand {
     Stop,
     /// Kill the process.
     Kill,
+    /// Kill the process, because a file that it uses will never arrive.
+    LoseFiles { problem: String },
     /// End the VM at its guest's request.
     Exit {
         /// The guest's exit code.

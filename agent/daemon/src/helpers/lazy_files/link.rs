@@ -203,6 +203,11 @@ impl Arriving {
         }
     }
 
+    /// Starts the server, unless it runs. [`Self::show`] tries again after a failure, and reports it.
+    pub async fn start_ahead(&self) {
+        drop(self.link().await);
+    }
+
     /// Shows a new file, and places a link to it at `path`. `part` is the partial file that receives the data. Both
     /// paths are relative to the data directory. Only `group` may read the file, or only root if `group` is `None`.
     pub async fn show(

@@ -14,7 +14,7 @@ const MAX_BACKGROUND: usize = 16;
 /// Longer than between nodes: a guest that has its working set rarely waits for a page, but needs the processors.
 const QUIET: Duration = Duration::from_secs(1);
 /// Maximum delay of a file's download.
-const AT_LATEST: Duration = Duration::from_secs(3);
+const AT_LATEST: Duration = Duration::from_secs(5);
 
 /// This node's reads from the bucket.
 #[derive(Debug)]

@@ -83,14 +83,15 @@ impl Fetch<'_> {
         let mut fetching = FuturesUnordered::new();
         loop {
             tokio::select! {
-                range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
-                    for segment in self.take_blocks(unrequested, range) {
-                        metrics::fetched_early("awaited");
-                        fetching.push(self.first_part(part, segment));
-                    }
-                }
-                Some(()) = fetching.next() => {}
-            }
+                            range = unrequested.served.wanted(), if fetching.len() < MAX_AWAITED => {
+                                for segment in self.take_blocks(unrequested, range) {
+                                    metrics::fetched_early("awaited");
+            tracing::trace!(file = self.wanted.file.relative(), ?segment, "a process waits for pages");
+                                    fetching.push(self.first_part(part, segment));
+                                }
+                            }
+                            Some(()) = fetching.next() => {}
+                        }
         }
     }
 
@@ -129,13 +130,13 @@ impl Fetch<'_> {
 
         // Take the pages only now: until their turn, a guest that waits for them gets a request of its own.
         let turn = self.storage.transfers.bucket_reads.ahead.acquire().await;
-        let Some(segment) = unrequested.take(range) else {
+        let Some(mut segment) = unrequested.take(range) else {
             return;
         };
         metrics::fetched_early("predicted");
         self.note_wait();
 
-        if !self.try_sources(part, &segment).await {
+        if !self.try_sources(part, &mut segment).await {
             // An unreadable file must not use up the turns of other files.
             drop(turn);
             self.first_part(part, segment).await;
@@ -143,16 +144,24 @@ impl Fetch<'_> {
     }
 
     /// Fetches a segment. Retries until it succeeds.
-    async fn first_part(&self, part: &Part, segment: Segment) {
-        while !self.try_sources(part, &segment).await {
+    async fn first_part(&self, part: &Part, mut segment: Segment) {
+        while !self.try_sources(part, &mut segment).await {
             sleep(PAUSE).await;
         }
     }
 
-    /// Asks one source after another for a segment. Returns whether it has arrived.
-    async fn try_sources(&self, part: &Part, segment: &Segment) -> bool {
+    /// Asks one source after another for a segment. Returns whether it has arrived; if not, `segment` is the rest.
+    async fn try_sources(&self, part: &Part, segment: &mut Segment) -> bool {
         for source in self.sources() {
-            match self.segment(source, part, segment, true, &mut 0).await {
+            let mut received_to = 0;
+            let fetched = self
+                .segment(source, part, segment, true, &mut received_to)
+                .await;
+            segment.retain_mut(|range| {
+                range.start = range.start.max(received_to);
+                range.start < range.end
+            });
+            match fetched {
                 Ok(()) => return true,
                 Err(error) => tracing::debug!(
                     file = self.wanted.file.relative(),

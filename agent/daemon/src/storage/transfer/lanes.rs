@@ -22,7 +22,7 @@ const NODE_LANES: usize = 2;
 /// Number of concurrent segments from the bucket, whose single connections are slow.
 const BUCKET_LANES: usize = 8;
 /// Bytes at the beginning of a disk's file in which QEMU reads one table after another when it opens the file.
-const DISK_HEADER: u64 = 512 << 10;
+const DISK_HEADER: u64 = 1 << 20;
 
 impl Fetch<'_> {
     /// Fetches all that the partial file lacks.

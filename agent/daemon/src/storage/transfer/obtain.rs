@@ -150,6 +150,13 @@ impl Storage {
             disk: self.missing_memory(content),
         })?;
 
+        // The page server starts while the first requests are on their way.
+        if until == Until::Usable && snapshot.is_some_and(|snapshot| snapshot.is_in_bucket) {
+            let storage = Arc::clone(self);
+            self.tasks
+                .spawn(async move { storage.transfers.arriving.start_ahead().await });
+        }
+
         let usable = Arc::<Usable>::default();
         let download = SnapshotDownload {
             storage: Arc::clone(self),

@@ -48,6 +48,7 @@ impl VmTask {
             VmCommand::Stop => result = self.stop().await,
 
             VmCommand::Kill => self.kill("it was stopped").await,
+            VmCommand::LoseFiles { problem } => self.kill(&problem).await,
             VmCommand::Exit { code, done } => {
                 self.exit(code).await;
                 answer(done, ());

@@ -39,11 +39,11 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
     });
 
     eprintln!("==> two clusters, each with a paused sandbox");
-    let mut plain = with_paused_sandbox("off")?;
-    let mut copied = with_paused_sandbox("all")?;
+    let mut plain = with_paused_sandbox()?;
+    let mut copied = with_paused_sandbox()?;
     report.machine = host::describe(plain.folder())?;
     bucket.set(&copied, &[])?;
-    wait_for_copies(&copied)?;
+    buckets::sync(&copied)?;
 
     // This is the sandbox's first pause, so its working set cannot come from an earlier resume.
     let mut results = Results::default();
@@ -51,11 +51,23 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
         results.resume_on_empty_node(&bucket)?;
     }
 
-    eprintln!("==> pauses and local resumes");
-    for _ in 0..if quick { 3 } else { 15 } {
-        results.local_ms.push(first_answer(&plain)?);
-        results.plain_pause_ms.push(change_and_pause(&plain)?);
-        results.pause_with_copies(&copied, &bucket)?;
+    eprintln!("==> pauses with the store");
+    let rounds = if quick { 3 } else { 11 };
+    for _ in 0..rounds {
+        let before = bucket.relay().traffic().uploaded;
+        results.with_store.measure(&plain, &copied)?;
+        results
+            .uploaded_mib
+            .push((bucket.relay().traffic().uploaded - before) as f64 / MIB as f64);
+    }
+
+    // What the store holds gets no second copy.
+    eprintln!("==> pauses with second copies");
+    fp(&copied, "store unset")?;
+    fp(&copied, "store copies all")?;
+    wait_for_copy(&copied)?;
+    for _ in 0..rounds {
+        results.with_second_copy.measure(&plain, &copied)?;
     }
 
     report.held.extend(results.held()?);
@@ -65,12 +77,34 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 }
 
 #[derive(Default)]
+struct Pauses {
+    local_answer_ms: Vec<f64>,
+    plain_ms: Vec<f64>,
+    copied_ms: Vec<f64>,
+}
+
+impl Pauses {
+    /// Resumes, changes and pauses the sandbox of each cluster.
+    fn measure(&mut self, plain: &Cluster, copied: &Cluster) -> anyhow::Result<()> {
+        self.local_answer_ms.push(first_answer(plain)?);
+        self.plain_ms.push(change_and_pause(plain)?);
+
+        first_answer(copied)?;
+        self.copied_ms.push(change_and_pause(copied)?);
+        wait_for_copy(copied)
+    }
+
+    fn held(&self, what: &str) -> anyhow::Result<Held> {
+        ratio(what, &self.copied_ms, &self.plain_ms, 1.1, "ms")
+    }
+}
+
+#[derive(Default)]
 struct Results {
-    local_ms: Vec<f64>,
     empty_ms: Vec<f64>,
     fetched_mib: Vec<f64>,
-    plain_pause_ms: Vec<f64>,
-    copied_pause_ms: Vec<f64>,
+    with_store: Pauses,
+    with_second_copy: Pauses,
     uploaded_mib: Vec<f64>,
 }
 
@@ -88,27 +122,17 @@ impl Results {
         eprintln!(
             "==> an empty node: {requests} requests, {predicted} parts predicted, {awaited} awaited"
         );
+
         empty.prints_logs = false;
         Ok(())
     }
 
-    fn pause_with_copies(&mut self, cluster: &Cluster, bucket: &TestBucket) -> anyhow::Result<()> {
-        let before = bucket.relay().traffic().uploaded;
-        first_answer(cluster)?;
-        self.copied_pause_ms.push(change_and_pause(cluster)?);
-
-        wait_for_copies(cluster)?;
-        self.uploaded_mib
-            .push((bucket.relay().traffic().uploaded - before) as f64 / MIB as f64);
-        Ok(())
-    }
-
-    fn held(&self) -> anyhow::Result<[Held; 4]> {
+    fn held(&self) -> anyhow::Result<[Held; 5]> {
         Ok([
             ratio(
                 "first answer, empty node to local",
                 &self.empty_ms,
-                &self.local_ms,
+                &self.with_store.local_answer_ms,
                 3.0,
                 "ms",
             )?,
@@ -119,13 +143,9 @@ impl Results {
                 0.2,
                 "MiB",
             )?,
-            ratio(
-                "pause, with copies to without",
-                &self.copied_pause_ms,
-                &self.plain_pause_ms,
-                1.1,
-                "ms",
-            )?,
+            self.with_store.held("pause, with the store to without")?,
+            self.with_second_copy
+                .held("pause, with a second copy to without")?,
             ratio(
                 "uploaded to changed",
                 &self.uploaded_mib,
@@ -155,11 +175,11 @@ fn ratio(
     Ok(Held::at_most("bucket", what, value / base, most, "times").noted(note))
 }
 
-/// Starts two nodes. `copies` is the argument of `store copies`.
-fn with_paused_sandbox(copies: &str) -> anyhow::Result<Cluster> {
+/// Starts two nodes that make no copies.
+fn with_paused_sandbox() -> anyhow::Result<Cluster> {
     let cluster = Cluster::start(2)?;
     cluster.import_image("debian", Image::Debian, "")?;
-    fp(&cluster, &format!("store copies {copies}"))?;
+    fp(&cluster, "store copies off")?;
     fp(
         &cluster,
         "vm create booted --image debian --memory 1536M --node node1 --wait",
@@ -182,13 +202,12 @@ fn with_paused_sandbox(copies: &str) -> anyhow::Result<Cluster> {
     Ok(cluster)
 }
 
-/// Waits until the store and the second node have the paused sandbox.
-fn wait_for_copies(cluster: &Cluster) -> anyhow::Result<()> {
-    buckets::sync(cluster)?;
-    wait_for("the second copy", TIMEOUT, || {
-        let vm = cluster.vm(1, "sandbox")?;
-        let holders = vm["copies"]["nodes"].as_array().context("no copies")?;
-        Ok((holders.len() == 2).then_some(()))
+/// Waits until the store or the second node has the paused sandbox.
+fn wait_for_copy(cluster: &Cluster) -> anyhow::Result<()> {
+    wait_for("a copy of the sandbox", TIMEOUT, || {
+        let copies = &cluster.vm(1, "sandbox")?["copies"];
+        let holders = copies["nodes"].as_array().context("no copies")?;
+        Ok((copies["inStore"] == true || holders.len() == 2).then_some(()))
     })
 }
 
