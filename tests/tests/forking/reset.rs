@@ -119,7 +119,9 @@ fn a_vm_is_reset_to_a_snapshot() -> anyhow::Result<()> {
 
     create(&cluster, "elsewhere", &["--node", "node1"])?;
     node.fp(&["vm", "reset", "elsewhere", "--to", "s"])?
-        .refused(&["not on node node1"])?;
+        .success()?;
+    cluster.wait_pulses("elsewhere", 2)?;
+
     create(&cluster, "larger", &["--node", "node2", "--memory", "512M"])?;
     node.fp(&["vm", "reset", "larger", "--to", "s"])?
         .refused(&["another image, size or machine type"])?;
