@@ -47,7 +47,7 @@ pub fn run(report: &mut Report, quick: bool) -> anyhow::Result<()> {
 
     // This is the sandbox's first pause, so its working set cannot come from an earlier resume.
     let mut results = Results::default();
-    for _ in 0..if quick { 2 } else { 5 } {
+    for _ in 0..if quick { 3 } else { 5 } {
         results.resume_on_empty_node(&bucket)?;
     }
 
