@@ -257,7 +257,7 @@ problems! {
     149: SnapshotNotArrived => "moves a VM whose moment is not there yet";
     150: AlreadyOnNode { node: String } => "is on node {node} already";
     218: CopiesOffline { nodes: Vec<String> } =>
-        "needs a snapshot that only offline nodes have ({}): start the agent of one, and try again", nodes.join(", ");
+        "needs files that only offline nodes have ({}): start the agent of one, and try again", nodes.join(", ");
     219: GroupNotSuspended { node: String } =>
         "stays with its group, which is not all suspended, on node {node}, which is offline: start its agent";
     220: MayRunOffline { node: String } =>

@@ -155,6 +155,11 @@ impl State {
             self.apply_offline(now, DeleteNode { node, force: true }.into())?;
         }
 
+        // New nodes have no files that the state has forgotten. They would never delete those that they fetch of that period.
+        if let Some(forgotten) = &mut self.forgotten {
+            forgotten.from = forgotten.to;
+        }
+
         if let Some(node) = self.nodes.get_mut(&number) {
             name.clone_into(&mut Arc::make_mut(node).name);
         }

@@ -1,20 +1,41 @@
 //! Says which images and snapshots belong in the bucket, and which nodes have their files.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, iter};
 
-use crate::{BucketFile, Holding, NodeId, Power, Snapshot, State, VmSource, holders::HeldFile};
+use crate::{BucketFile, Holding, NodeId, Snapshot, State, VmSource, holders::HeldFile};
 
 impl State {
-    /// True for named and scheduled snapshots, and for those of suspended VMs.
+    /// True for named and scheduled snapshots, and for each VM's latest suspension.
     pub fn belongs_in_bucket(&self, snapshot: &Snapshot) -> bool {
-        let is_suspension = self.vms.get(&snapshot.vm.vm).is_some_and(|vm| {
-            vm.power == Power::Suspended && vm.source == VmSource::Snapshot(snapshot.id)
-        });
+        let is_suspension = self
+            .vms
+            .get(&snapshot.vm.vm)
+            .is_some_and(|vm| vm.source == VmSource::Snapshot(snapshot.id));
         is_suspension || snapshot.is_scheduled || snapshot.is_named() && !snapshot.is_build_cache()
     }
 
-    /// What the bucket still lacks for the sake of `object`: the object itself, and the images of a snapshot. The image
-    /// of a build is uploaded only for a snapshot.
+    /// The ancestors that are uploaded only for the sake of `snapshot`: steps of builds, and snapshots of forks. They have
+    /// most files in common with it, and would keep these on a node's disk.
+    fn hidden_ancestors(&self, snapshot: &Snapshot) -> impl Iterator<Item = &Snapshot> {
+        let parent = |child: &Snapshot| self.snapshots.get(&child.parent?).map(AsRef::as_ref);
+
+        iter::successors(parent(snapshot), move |child| parent(child))
+            .take_while(|ancestor| !self.belongs_in_bucket(ancestor))
+            .filter(|ancestor| !ancestor.is_lost())
+    }
+
+    /// A snapshot's images and the snapshot itself, as far as the bucket lacks them.
+    fn lacking_for(&self, snapshot: &Snapshot) -> impl Iterator<Item = Holding> {
+        snapshot
+            .spec
+            .images()
+            .filter(|id| self.images.get(id).is_some_and(|image| !image.is_in_bucket))
+            .map(Holding::Image)
+            .chain((!snapshot.is_in_bucket).then_some(Holding::Snapshot(snapshot.id)))
+    }
+
+    /// What the bucket still lacks for the sake of `object`: the object itself, and the images and hidden ancestors of a
+    /// snapshot. The image of a build is uploaded only for a snapshot.
     pub fn lacking_in_bucket(&self, object: Holding) -> Vec<Holding> {
         match object {
             Holding::Image(id) => {
@@ -32,12 +53,10 @@ impl State {
                 else {
                     return Vec::new();
                 };
-                snapshot
-                    .spec
-                    .images()
-                    .filter(|id| self.images.get(id).is_some_and(|image| !image.is_in_bucket))
-                    .map(Holding::Image)
-                    .chain((!snapshot.is_in_bucket).then_some(object))
+
+                self.hidden_ancestors(snapshot)
+                    .chain([snapshot.as_ref()])
+                    .flat_map(|one| self.lacking_for(one))
                     .collect()
             }
         }

@@ -86,15 +86,22 @@ pub fn problem(status: StatusCode, message: &str) -> Answer {
 
 /// Like [`problem`], for an error of the API with its hint.
 pub fn failure(status: &Status) -> Answer {
-    let hint = status
-        .get_details_error_info()
-        .and_then(|mut info| info.metadata.remove("hint"));
+    let info = status.get_details_error_info();
+
+    // The request can succeed when the node is back, and clients repeat only after a 5xx.
+    let is_node_offline = info
+        .as_ref()
+        .is_some_and(|info| info.reason == "NODE_OFFLINE");
+    let code = if is_node_offline {
+        StatusCode::SERVICE_UNAVAILABLE
+    } else {
+        meaning(status.code()).1
+    };
+
+    let hint = info.and_then(|mut info| info.metadata.remove("hint"));
     match hint.filter(|hint| !hint.is_empty()) {
-        Some(hint) => problem(
-            meaning(status.code()).1,
-            &format!("{}; {hint}", status.message()),
-        ),
-        None => problem(meaning(status.code()).1, status.message()),
+        Some(hint) => problem(code, &format!("{}; {hint}", status.message())),
+        None => problem(code, status.message()),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::removal;
+use super::{backups, removal, suspensions};
 use crate::{
     Actor, BeginUploads, Bucket, BucketFile, BucketSettings, FinishUploads, Holding, Millis,
     NodeId, ObjectKind, Outcome, Problem, Rejection, Response, Safety, Snapshot, State, Upload,
@@ -94,7 +94,7 @@ pub(super) fn begin_uploads(state: &mut State, now: Millis, command: &BeginUploa
     Ok(Response::Done)
 }
 
-pub(super) fn finish_uploads(state: &mut State, command: &FinishUploads) -> Outcome {
+pub(super) fn finish_uploads(state: &mut State, now: Millis, command: &FinishUploads) -> Outcome {
     if let Some(bucket) = &mut state.bucket {
         for (file, uploaded) in &command.files {
             if bucket
@@ -110,7 +110,7 @@ pub(super) fn finish_uploads(state: &mut State, command: &FinishUploads) -> Outc
 
     for object in &command.objects {
         if state.bucket_has_files_of(*object) {
-            mark(state, *object);
+            mark(state, now, *object);
         }
     }
 
@@ -145,7 +145,7 @@ pub(super) fn lose_uploads(state: &mut State, uploads: &UploadIds) -> Outcome {
                 .get(file)
                 .is_some_and(|uploaded| uploaded.id == *id)
             {
-                super::backups::forget_file(bucket, file);
+                backups::forget_file(bucket, file);
             }
         }
     }
@@ -159,7 +159,7 @@ pub(super) fn release_files(state: &mut State) -> Outcome {
 
     if let Some(bucket) = &mut state.bucket {
         for file in unneeded {
-            super::backups::forget_file(bucket, &file);
+            backups::forget_file(bucket, &file);
             bucket.uploads.remove(&file);
         }
     }
@@ -167,7 +167,7 @@ pub(super) fn release_files(state: &mut State) -> Outcome {
     Ok(Response::Done)
 }
 
-fn mark(state: &mut State, object: Holding) {
+fn mark(state: &mut State, now: Millis, object: Holding) {
     match object {
         Holding::Image(id) => {
             if let Some(image) = state.images.get_mut(&id) {
@@ -178,6 +178,7 @@ fn mark(state: &mut State, object: Holding) {
             if let Some(snapshot) = state.snapshots.get_mut(&id) {
                 Arc::make_mut(snapshot).is_in_bucket = true;
             }
+            suspensions::note_copy(state, now, id);
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{removal, serving};
+use super::{removal, serving, suspensions};
 use crate::{
     features::{EGRESS, RESUME_ANYWHERE},
     ids::{NodeId, OperationId, SnapshotId, VmId},
@@ -104,25 +104,12 @@ pub(super) fn was_suspended(state: &mut State, now: Millis, id: OperationId) {
         });
         serving::follow_power(state, now, vm);
         if state.version >= SECOND {
-            replace_earlier_suspension(state, now, operation.snapshot);
+            suspensions::replace_earlier(state, now, operation.snapshot);
         }
     }
 
     // Deletes the snapshot if the suspension failed or the VM was deleted in the meantime.
     removal::collect(state, now, Some(operation.snapshot));
-}
-
-/// Lets a suspension take the place of the VM's previous one in the tree of snapshots. Otherwise a VM that sleeps often
-/// would keep all of its suspensions. Each snapshot names all files that it needs.
-fn replace_earlier_suspension(state: &mut State, now: Millis, id: SnapshotId) {
-    let earlier = state.snapshots.get(&id).and_then(|moment| {
-        let parent = state.snapshots.get(&moment.parent?)?;
-        (parent.vm.vm == moment.vm.vm && !parent.is_named()).then(|| Arc::clone(parent))
-    });
-    if let (Some(earlier), Some(moment)) = (earlier, state.snapshots.get_mut(&id)) {
-        Arc::make_mut(moment).parent = earlier.parent;
-        removal::collect(state, now, Some(earlier.id));
-    }
 }
 
 /// Keeps the disk of a suspended VM that is stopped. Its node may lack the layers, so the snapshot stays until the node
@@ -147,6 +134,8 @@ pub(super) fn forget_suspension(state: &mut State, now: Millis, vm: VmId) {
     }) else {
         return;
     };
+    suspensions::drop_fallback(state, now, moment);
+
     let before = match state.snapshots.get(&moment).and_then(|found| found.parent) {
         Some(parent) => VmSource::Snapshot(parent),
         None => VmSource::Image,

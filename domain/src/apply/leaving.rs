@@ -7,16 +7,16 @@ use std::{
 
 use super::{
     bucket, eviction, map, operation, preconditions::wrong_state, relocation, removal, replicas,
-    serving, vm,
+    serving, suspensions, vm,
 };
 use crate::{
     KEPT_REMOVED,
-    features::RESUME_ANYWHERE,
+    features::{RESUME_ANYWHERE, SECOND_COPIES},
     ids::{ImageId, NodeId, OperationId, SnapshotId, VmId},
     kind::ObjectKind,
     model::{
         Image, LostVm, Millis, Node, ObjectId, OperationState, Phase, Power, RemovedNode, Restored,
-        Snapshot, State, Vm,
+        Snapshot, State, Vm, VmSource,
     },
     names,
     owners::{Actor, Owned as _},
@@ -112,6 +112,7 @@ fn images_of(state: &State, node: NodeId) -> impl Iterator<Item = &Arc<Image>> {
 fn remove(state: &mut State, now: Millis, node: &Node) {
     let lost = format!("node {} was removed from the cluster", node.name);
     fail_operations(state, now, node.id, &lost);
+    use_fallbacks(state, now, node.id, &lost);
     let vms = give_up_vms(state, now, node.id);
     hand_over_vms(state, now, node.id, &lost);
     let snapshots = give_up_snapshots(state, now, node.id, &lost);
@@ -144,6 +145,38 @@ fn fail_operations(state: &mut State, now: Millis, node: NodeId, reason: &str) {
     }
 }
 
+/// Sets the VMs whose latest suspension is lost with `node` back to the one before, if that has a copy.
+fn use_fallbacks(state: &mut State, now: Millis, node: NodeId, lost: &str) {
+    let doomed: Vec<_> = snapshots_of(state, node)
+        .filter(|snapshot| !snapshot_survives(snapshot, node))
+        .cloned()
+        .collect();
+
+    for latest in doomed {
+        let Some(fallback) = fallback_for(state, &latest, node) else {
+            continue;
+        };
+
+        state
+            .vms
+            .change(&latest.vm.vm, |vm| vm.source = VmSource::Snapshot(fallback));
+        roll_back(state, now, latest.vm.vm, node, lost);
+    }
+}
+
+fn fallback_for(state: &State, latest: &Snapshot, node: NodeId) -> Option<SnapshotId> {
+    if !state.has_feature(SECOND_COPIES) || !suspensions::is_latest_suspension(state, latest.id) {
+        return None;
+    }
+
+    let vm = state.vms.get(&latest.vm.vm)?;
+    let may_run_elsewhere =
+        vm.node != node && (vm.power != Power::Suspended || state.has_operation(vm.id));
+
+    let earlier = state.earlier_suspension(latest)?;
+    (!may_run_elsewhere && snapshot_survives(earlier, node)).then_some(earlier.id)
+}
+
 fn give_up_vms(state: &mut State, now: Millis, node: NodeId) -> BTreeMap<VmId, LostVm> {
     let mut given_up = BTreeMap::new();
     for vm in state
@@ -168,7 +201,7 @@ fn give_up_vms(state: &mut State, now: Millis, node: NodeId) -> BTreeMap<VmId, L
 fn hand_over_vms(state: &mut State, now: Millis, node: NodeId, lost: &str) {
     let vms: Vec<Arc<Vm>> = state.vms.of(node).cloned().collect();
     for vm in vms.iter().filter(|vm| vm.power != Power::Suspended) {
-        roll_back(state, now, vm, lost);
+        roll_back(state, now, vm.id, node, lost);
     }
 
     for id in vms.iter().map(|vm| vm.id) {
@@ -181,27 +214,28 @@ fn hand_over_vms(state: &mut State, now: Millis, node: NodeId, lost: &str) {
     }
 }
 
-/// Leaves a VM suspended in the saved state from which it last continued.
-fn roll_back(state: &mut State, now: Millis, vm: &Vm, lost: &str) {
-    let restored = state.own_source(vm).map(|source| Restored {
-        from: vm.node,
+/// Leaves a VM suspended in its source, after the loss of the node `from`.
+fn roll_back(state: &mut State, now: Millis, id: VmId, from: NodeId, lost: &str) {
+    let source = state.vms.get(&id).and_then(|vm| state.own_source(vm));
+    let restored = source.map(|source| Restored {
+        from,
         snapshot: source.id,
         captured_at: source.created_at,
         heard_at: now,
         at: now,
     });
 
-    state.vms.change(&vm.id, |vm| {
+    state.vms.change(&id, |vm| {
         vm.power = Power::Suspended;
         vm.phase = Phase::Suspended;
         vm.reported_boot = vm.boot;
-        vm.reason = format!("{lost}: what the VM did since its last resume or reset is lost");
+        vm.reason = format!("{lost}: the VM is back in its last saved state that has a copy");
         vm.restored = restored;
         vm.last_capture = None;
         vm.next_start = None;
         vm.rests_from = None;
     });
-    serving::follow_power(state, now, vm.id);
+    serving::follow_power(state, now, id);
 }
 
 /// Removes the node from all snapshots. A snapshot without any node stays listed as lost if it has a name or

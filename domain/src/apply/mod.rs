@@ -48,6 +48,7 @@ mod serving;
 mod settings;
 mod share;
 mod snapshot;
+mod suspensions;
 mod template;
 mod vm;
 
@@ -258,7 +259,7 @@ fn carry_out(state: &mut State, by: &Actor, now: Millis, command: &Command) -> O
         Command::SetBucket(c) => bucket::set(state, &c.settings),
         Command::UnsetBucket(c) => bucket::unset(state, by, c.force),
         Command::BeginUploads(c) => bucket::begin_uploads(state, now, c),
-        Command::FinishUploads(c) => bucket::finish_uploads(state, c),
+        Command::FinishUploads(c) => bucket::finish_uploads(state, now, c),
         Command::AbandonUploads(c) => bucket::abandon_uploads(state, &c.uploads),
         Command::LoseUploads(c) => bucket::lose_uploads(state, &c.uploads),
         Command::ReleaseFiles(_) => bucket::release_files(state),

@@ -1,12 +1,12 @@
 //! Gives suspended VMs to other nodes. Their whole state is in their snapshots, so the old node need not take part.
 
-use std::sync::Arc;
+use std::{slice, sync::Arc};
 
 use super::{
     moving,
     origin::Origin,
     placement::{self, PlacementRequest, SourceSnapshot},
-    preconditions::wrong_state,
+    preconditions::{self, wrong_state},
 };
 use crate::{
     Actor, Candidate, Constraints, Labels, Millis, NodeId, ObjectId, Placing, Power, Problem,
@@ -27,6 +27,7 @@ pub(super) fn choose_node(
         .find(|candidate| candidate.node == vm.node);
     if let Some(own) = own
         && snapshot.nodes.contains(&vm.node)
+        && has_ports_free(state, slice::from_ref(vm), vm.node)
         && place(state, vm, snapshot, boots_disk, &[*own]).is_ok()
     {
         return Ok(vm.node);
@@ -50,13 +51,28 @@ fn place_anywhere(
     let is_tied = members.iter().any(|member| {
         member.id != vm.id && (member.power != Power::Suspended || member.is_going_back)
     });
+    // A VM whose suspension is lost still has its disk, but only on its node.
+    if let Some(lost) = members
+        .iter()
+        .filter_map(|member| state.own_source(member))
+        .find(|source| source.is_lost())
+    {
+        let reason = lost.lost.clone();
+        return Err(preconditions::wrong_snapshot_state(
+            lost,
+            Problem::SnapshotLost { reason },
+        ));
+    }
+
     if is_tied {
         let node = state.node_name(vm.node);
         return Err(wrong_state(vm, Problem::GroupNotSuspended { node }));
     }
 
     let mut clean = candidates.to_vec();
-    clean.retain(|candidate| is_clean(state, &members, candidate.node));
+    clean.retain(|candidate| {
+        is_clean(state, &members, candidate.node) && has_ports_free(state, &members, candidate.node)
+    });
     place(state, vm, snapshot, boots_disk, &clean)
 }
 
@@ -107,6 +123,7 @@ pub(super) fn successor(state: &State, vm: &Arc<Vm>) -> Option<NodeId> {
         .min_by_key(|node| {
             (
                 !node.schedulable,
+                !has_ports_free(state, &members, node.id),
                 !holders.contains(&node.id),
                 state.vms.count_of(node.id),
             )
@@ -151,6 +168,23 @@ fn with_group(state: &State, vm: &Arc<Vm>) -> Vec<Arc<Vm>> {
 
 fn is_clean(state: &State, vms: &[Arc<Vm>], node: NodeId) -> bool {
     !vms.iter().any(|vm| state.has_remains(node, vm.id))
+}
+
+/// False if another VM on `node` has a host port that a user has chosen for one of `vms`.
+fn has_ports_free(state: &State, vms: &[Arc<Vm>], node: NodeId) -> bool {
+    let mut chosen = vms
+        .iter()
+        .flat_map(|vm| vm.ports.values())
+        .filter(|port| port.chosen);
+
+    chosen.all(|port| {
+        state
+            .vms
+            .of(node)
+            .filter(|other| vms.iter().all(|vm| vm.id != other.id))
+            .flat_map(|other| other.ports.values())
+            .all(|taken| taken.port != port.port)
+    })
 }
 
 impl State {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{capture::check_name, fields::invalid, schedule};
+use super::{capture::check_name, fields::invalid, schedule, suspensions};
 use crate::{
     MAX_CHILDREN,
     ids::{NodeId, SnapshotId},
@@ -65,6 +65,8 @@ pub(super) fn hold(state: &mut State, now: Millis, id: SnapshotId, node: NodeId)
     {
         Arc::make_mut(snapshot).nodes.insert(node);
     }
+
+    suspensions::note_copy(state, now, id);
     schedule::prune_beside(state, now, id);
     Ok(Response::Done)
 }

@@ -180,10 +180,13 @@ pub(super) fn report(
             continue;
         }
 
-        let has_taken_disk = vm.phase == Phase::Suspended
-            && report.phase == Phase::Stopped
+        let has_stopped = vm.phase == Phase::Suspended && report.phase == Phase::Stopped;
+        let has_booted = matches!(report.phase, Phase::Running | Phase::Paused);
+        let has_taken_disk = (has_stopped || has_booted)
             && state.has_feature(RESUME_ANYWHERE)
-            && state.suspension_with_disk(vm).is_some();
+            && state
+                .suspension_with_disk(vm)
+                .is_some_and(|suspension| has_booted || suspension.nodes.contains(&node));
         state.vms.change(&report.vm, |vm| note(vm, report));
         if has_taken_disk {
             completion::forget_suspension(state, now, report.vm);

@@ -255,6 +255,95 @@ fn a_running_vm_of_a_removed_node_goes_back_to_its_suspension() {
     assert_eq!(vm.restored.as_ref().unwrap().snapshot, sleeper.snapshot);
 }
 
+/// Resumes and suspends a VM twice after its first suspension got a copy. Returns the latest suspension.
+fn with_fallback() -> (Sleeper, SnapshotId) {
+    let mut sleeper = Sleeper::with_copies(&[3]);
+    sleeper
+        .world
+        .state
+        .features
+        .insert(features::SECOND_COPIES.to_owned());
+    sleeper.world.state.second_copies = SecondCopies::All;
+
+    let mut latest = sleeper.snapshot;
+    for _ in 0..2 {
+        let operation = sleeper.resume(&[1]);
+        sleeper.finish(operation);
+        latest = sleeper.world.suspended("a");
+    }
+
+    assert!(
+        sleeper
+            .world
+            .state
+            .snapshots
+            .keys()
+            .eq([&sleeper.snapshot, &latest])
+    );
+    (sleeper, latest)
+}
+
+#[test]
+fn a_vm_whose_suspension_has_no_copy_yet_falls_back_to_an_earlier_one() {
+    let (mut sleeper, _) = with_fallback();
+    sleeper.world.refused(remove(1, false));
+    sleeper.world.ok(remove(1, true));
+
+    assert_eq!(
+        sleeper.world.find("a").restored.as_ref().unwrap().snapshot,
+        sleeper.snapshot
+    );
+    assert!(sleeper.world.state.snapshots.keys().eq([&sleeper.snapshot]));
+
+    let operation = sleeper.resume(&[2, 3]);
+    sleeper.finish(operation);
+    assert_eq!(sleeper.node(), 3);
+}
+
+#[test]
+fn a_fallback_goes_with_the_next_copy() {
+    let (mut sleeper, snapshot) = with_fallback();
+    sleeper.world.ok(HoldSnapshot { snapshot, node: 3 });
+
+    assert!(sleeper.world.state.snapshots.keys().eq([&snapshot]));
+}
+
+#[test]
+fn a_start_right_after_a_stop_discards_all_suspensions() {
+    let (Sleeper { mut world, vm, .. }, _) = with_fallback();
+    world.power("a", PowerAction::Stop).unwrap();
+    world.power("a", PowerAction::Start).unwrap();
+    world.report(vm, Phase::Running);
+
+    assert!(world.state.snapshots.is_empty());
+}
+
+#[test]
+fn a_vm_avoids_a_node_on_which_its_chosen_port_is_taken() {
+    let mut sleeper = Sleeper::created(&[3], |create| create.spec.publish = vec![80]);
+    let mut other = sleeper.world.vm("b");
+    other.candidates = online(vec![3]);
+    other.spec.publish = vec![80];
+
+    let both = [sleeper.vm, other.id];
+    sleeper.world.ok(other);
+    for id in both {
+        sleeper.world.state.vms.change(&id, |vm| {
+            vm.ports = [(
+                80,
+                NodePort {
+                    port: 8080,
+                    chosen: true,
+                },
+            )]
+            .into()
+        });
+    }
+
+    sleeper.resume(&[2, 3]);
+    assert_eq!(sleeper.node(), 2);
+}
+
 /// A step of a user, a node or the leader. Nodes may act on any earlier resume, as with an outdated state.
 #[derive(Debug, Clone)]
 enum Step {

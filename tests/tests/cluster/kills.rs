@@ -59,6 +59,9 @@ const FIXED: [&str; 32] = [
     "verify.summed",
 ];
 
+/// The starts of the names of the failpoints at which the tests in `durability` kill the agent.
+const OF_DURABILITY: [&str; 3] = ["resume.", "upkeep.", "upload."];
+
 /// The request that brings an agent to a failpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trigger {
@@ -196,12 +199,9 @@ fn every_failpoint_is_tested() -> anyhow::Result<()> {
         );
         let is_tested = trigger(&name).is_some()
             || devices::STEPS.contains(&name.as_str())
-            // See `durability::uploads`.
-|| name.starts_with("upload.")
-|| name.starts_with(evictions::PREFIX)
-            // Tested in `durability/collector.rs`.
-|| name.starts_with("upkeep.")
-|| name.starts_with(images::PREFIX)
+            || OF_DURABILITY.iter().any(|prefix| name.starts_with(prefix))
+            || name.starts_with(evictions::PREFIX)
+            || name.starts_with(images::PREFIX)
             || name.starts_with(imports::PREFIX)
             || name.starts_with(starters::PREFIX);
         assert!(is_tested, "no test reaches {name}");

@@ -5,9 +5,12 @@ use std::{collections::BTreeSet, fs};
 use harness::{
     buckets::{TestBucket, sync},
     cluster::{Cluster, TIMEOUT},
+    containers::Registry,
+    gateway::Gateways,
     guests::{boot, ready, shell},
     soundness::continues,
     space::{MIB, files, import_filler, json, wait_files, wait_holders, with_snapshot},
+    task_images::{self, build_template, from_image, sandbox},
     wait_for,
 };
 
@@ -84,6 +87,37 @@ fn all_commands_work_on_what_only_the_store_has() -> anyhow::Result<()> {
     json(&cluster, "snapshot replicate gold --replicas 1 --wait")?;
     json(&cluster, "vm create fresh --image copy")?;
     ready(&cluster, 1, "fresh")
+}
+
+#[test]
+fn templates_are_started_and_built_from_what_only_the_store_has() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let gateways = Gateways::start(1, &[])?;
+    let cluster = &gateways.cluster;
+    bucket.set(cluster, &[])?;
+
+    let registry = Registry::start(cluster.folder())?;
+    let mut recipes = Vec::new();
+    for task in ["one", "two"] {
+        task_images::save(cluster.folder(), "base", task)?;
+        recipes.push(from_image(&registry.push(
+            cluster.folder(),
+            &format!("{task}.tar"),
+            task,
+        )?));
+    }
+
+    build_template(&gateways, "one", &recipes[0])?;
+    evict_all(cluster)?;
+    build_template(&gateways, "two", &recipes[1])?;
+    evict_all(cluster)?;
+    build_template(&gateways, "derived", "from_template('one').run_cmd('true')")?;
+    evict_all(cluster)?;
+
+    for (template, task) in [("two", "two"), ("derived", "one")] {
+        task_images::check(cluster, &sandbox(&gateways, template)?, task)?;
+    }
+    Ok(())
 }
 
 #[test]

@@ -9,4 +9,5 @@ mod resume;
 mod settings;
 mod store_folder;
 mod uploads;
+mod wandering;
 mod working_sets;

@@ -284,21 +284,30 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
     assert_eq!(places(&third), [("node3", 1)].into());
     let where_it_is = fork(&cluster, 3, &["@kept", "--name", "fourth"])?;
     assert_ne!(places(&where_it_is), [("node1", 1)].into());
-    cluster.node_mut(1).start()?;
-    cluster.node_mut(1).wait_answers()?;
+    cluster
+        .node_mut(1)
+        .set_program(env!("CARGO_BIN_EXE_fpagent-failpoints"));
+    cluster.node_mut(1).restart_with(&[])?;
     cluster.wait_online(3)?;
 
-    // A snapshot whose only copy is on an offline node cannot be forked.
+    // The node with the only copy dies after the fork was accepted.
     let create = ["snapshot", "create", "parent", "alone"];
     cluster.node(1).fp(&create)?.success()?;
-    cluster.node_mut(1).kill()?;
-    missed(&cluster, "node1")?;
+    cluster
+        .node(1)
+        .arm("transfer.part-read", KILL)?;
     let asked = ["fork", "@alone", "--node", "node2", "--name", "late"];
     cluster
         .node(2)
         .fp(&asked)?
         .refused(&["cannot be had", "node1"])?;
     assert_eq!(cluster.vm(2, "late")?["state"], "failed");
+    cluster
+        .node(2)
+        .fp(&["fork", "@alone"])?
+        .refused(&["node1", "offline"])?;
+
+    cluster.node_mut(1).wait_end()?;
     cluster.node_mut(1).start()?;
     cluster.node_mut(1).wait_answers()?;
     cluster.node(2).fp(&["vm", "start", "late"])?.success()?;

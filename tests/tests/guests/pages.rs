@@ -263,3 +263,15 @@ fn store() -> anyhow::Result<()> {
     assert!(printed.contains("suspended"), "{printed}");
     Ok(())
 }
+
+#[test]
+fn suspending() -> anyhow::Result<()> {
+    let cluster = Cluster::with_image(2)?;
+    Page::read("guides/suspending.md")?
+        .before("fpagent vm suspend", WEB)?
+        .before("fpagent vm resume", "fpagent node cordon node1")?
+        .run(&cluster)?;
+
+    assert_eq!(cluster.vm(1, "web")?["node"], "node2");
+    Ok(())
+}

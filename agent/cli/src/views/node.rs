@@ -147,7 +147,7 @@ pub fn removal_lines(removed: &v1::DeleteNodeResponse) -> Vec<String> {
     if !removed.rolled_back_vms.is_empty() {
         let names = removed.rolled_back_vms.join(", ");
         lines.push(format!(
-            "  suspended as before their last resume or reset: VMs {names}"
+            "  suspended in their last state that has a copy: VMs {names}"
         ));
     }
     lines

@@ -103,10 +103,10 @@ impl RebuiltView {
 
         for vm in before.vms.values() {
             let reason = match (vm.power, after.vms.get(&vm.id)) {
-                (Power::Suspended, Some(_)) => continue,
+                (Power::Suspended, Some(restored)) if restored.source == vm.source => continue,
                 (Power::Suspended, None) => INCOMPLETE,
                 (_, Some(_)) => {
-                    "only its work since the last resume or reset; it is suspended in that state"
+                    "only its latest work; it is suspended in the last state that the store has"
                 }
                 (_, None) => "it was not suspended",
             };

@@ -133,6 +133,16 @@ fn places(
     places_of_fork(state, &command.source, placing, &demand)
 }
 
+/// True for a snapshot with a holder that no user has chosen. That node may be full.
+fn has_second_copy(state: &State, by: &Actor, source: &ForkSource) -> bool {
+    let ForkSource::Snapshot { snapshot, vm } = source else {
+        return false;
+    };
+
+    names::snapshot_of(state, by, snapshot, vm.as_deref())
+        .is_ok_and(|found| found.nodes.len() > 1 && state.wants_second_copy(found))
+}
+
 /// Returns a placing with which the children fit. Sandboxes leave their source's node if it takes no more.
 fn choose_placing(
     state: &State,
@@ -140,7 +150,8 @@ fn choose_placing(
     command: &Fork,
     candidates: &[Candidate],
 ) -> Result<Placing, ApiError> {
-    let may_leave = command.placing == Placing::WithSource && command.serving.sandbox.is_some();
+    let may_leave = command.placing == Placing::WithSource
+        && (command.serving.sandbox.is_some() || has_second_copy(state, by, &command.source));
     match places(state, by, command, &command.placing, candidates).map_err(ApiError::from) {
         Ok(_) => Ok(command.placing.clone()),
         Err(error) if may_leave && is_shortage(&error) => {

@@ -1,11 +1,11 @@
-//! Refuses new VMs whose files cannot be reached. They would otherwise wait until a node returns.
+//! Refuses requests whose files cannot be reached. They would otherwise wait until a node returns.
 
 use std::time::Duration;
 
 use client::failure::chain;
 use domain::{
     Actor, CreateVm, Fork, ForkSource, Holding, NodeId, ObjectKind, Problem, Rejection, Serving,
-    names,
+    State, Vm, names,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -64,7 +64,41 @@ pub(super) async fn check_create(
             .iter()
             .all(|node| cluster.heartbeats.is_offline(*node))
     {
-        return check_bucket(cluster, &command.image).await;
+        return check_bucket(cluster, ObjectKind::Image, &command.image).await;
+    }
+    Ok(())
+}
+
+/// Checks that the node of a suspended VM has its files, or can fetch them.
+pub(super) async fn check_suspension(
+    cluster: &ClusterAccess,
+    state: &State,
+    vm: &Vm,
+) -> Result<(), ApiError> {
+    let Some(snapshot) = state
+        .suspension_of(vm)
+        .filter(|snapshot| !snapshot.nodes.contains(&vm.node))
+    else {
+        return Ok(());
+    };
+
+    if let Some(node) = awaited_holder(cluster, Holding::Snapshot(snapshot.id)).await {
+        return Err(refusal(
+            cluster,
+            node,
+            ObjectKind::Vm,
+            &vm.name,
+            &vm.serving,
+        ));
+    }
+
+    if snapshot.is_in_bucket
+        && snapshot
+            .nodes
+            .iter()
+            .all(|node| cluster.heartbeats.is_offline(*node))
+    {
+        return check_bucket(cluster, ObjectKind::Vm, &vm.name).await;
     }
     Ok(())
 }
@@ -83,7 +117,11 @@ async fn awaited_holder(cluster: &ClusterAccess, object: Holding) -> Option<Node
     }
 }
 
-async fn check_bucket(cluster: &ClusterAccess, image: &str) -> Result<(), ApiError> {
+async fn check_bucket(
+    cluster: &ClusterAccess,
+    kind: ObjectKind,
+    name: &str,
+) -> Result<(), ApiError> {
     let cause = match timeout(TIMEOUT, async { cluster.bucket()?.owner().await }).await {
         Ok(Ok(Some(_))) => return Ok(()),
         Ok(Ok(None)) => bucket::BucketError::Unclaimed.to_string(),
@@ -91,7 +129,7 @@ async fn check_bucket(cluster: &ClusterAccess, image: &str) -> Result<(), ApiErr
         Err(_) => format!("no answer within {} s", TIMEOUT.as_secs()),
     };
     Err(ApiError::WorkFailed(format!(
-        "image {image:?} is only in the store, which cannot be read: {cause}; see `fpagent store show`"
+        "{kind} {name:?} is only in the store, which cannot be read: {cause}; see `fpagent store show`"
     )))
 }
 
@@ -107,7 +145,9 @@ fn refusal(
         return Rejection::WrongState {
             kind,
             name: name.to_owned(),
-            problem: Problem::HoldersOffline,
+            problem: Problem::CopiesOffline {
+                nodes: vec![cluster.state().node_name(node)],
+            },
         }
         .into();
     }

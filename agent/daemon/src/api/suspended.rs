@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
-use domain::features::RESUME_ANYWHERE;
-use domain::{Actor, Candidate, ObjectKind, Power, Problem, Rejection, State, Vm, VmId, names};
+use domain::{
+    Actor, Candidate, NodeId, ObjectKind, Power, Problem, Rejection, State, Vm, VmId,
+    features::RESUME_ANYWHERE, names,
+};
 use tokio::time::{Instant, sleep};
 
-use super::cluster_access::ClusterAccess;
+use super::{cluster_access::ClusterAccess, reachable::check_suspension};
 use crate::{cluster::heartbeats::OFFLINE_AFTER, errors::ApiError};
 
 /// Interval between two looks at the heartbeats.
@@ -79,23 +81,39 @@ fn is_stranded(cluster: &ClusterAccess, state: &State, vm: &Vm) -> bool {
     cluster.heartbeats.is_offline(vm.node) && state.awaits_own_node(vm.id)
 }
 
-/// Refuses to stop a suspended VM whose node is away. As a stopped VM, it would have to wait for that node.
+/// Refuses to stop a suspended VM whose node or files are away. As a stopped VM, it would have to wait for them.
 pub(super) async fn check_stoppable(
     cluster: &ClusterAccess,
     by: &Actor,
     vm: &str,
 ) -> Result<(), ApiError> {
     let state = cluster.state();
-    if let Ok(vm) = names::vm(&state, by, vm)
-        && vm.power == Power::Suspended
+    let Ok(vm) = names::vm(&state, by, vm) else {
+        return Ok(());
+    };
+
+    if vm.power == Power::Suspended
         && has_choice(&state)
         && vm.node != cluster.here()
-        && !cluster.peers.is_there(vm.node, PROBE_TIMEOUT).await
+        && !answers_soon(cluster, vm.node).await
     {
         let node = state.node_name(vm.node);
         return Err(refusal(vm, Problem::StopNeedsNode { node }));
     }
-    Ok(())
+
+    check_suspension(cluster, &state, vm).await
+}
+
+async fn answers_soon(cluster: &ClusterAccess, node: NodeId) -> bool {
+    let deadline = Instant::now() + RETURN_TIMEOUT;
+
+    while !cluster.peers.is_there(node, PROBE_TIMEOUT).await {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        sleep(10 * POLL_INTERVAL).await;
+    }
+    true
 }
 
 fn may_run_offline(state: &State, vm: &Vm) -> ApiError {

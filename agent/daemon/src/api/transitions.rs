@@ -93,6 +93,14 @@ impl Transitions {
         let mut room = RoomRequest::new(&self.cluster, &self.host, by, key, queue_ms, deadline);
         loop {
             room.wait_for_room(&|state, candidates| {
+                // While all nodes are full, thousands of requests may wait. The prediction is too costly for that.
+                if let Some(roomiest) = candidates
+                    .iter()
+                    .max_by_key(|one| one.room.map_or(u32::MAX, |room| room.memory_mib))
+                {
+                    check_room(state, candidates, roomiest.node)?;
+                }
+
                 let node =
                     self.predict_node(state, by, &self.resume_command(vm, boots_disk, candidates))?;
                 check_room(state, candidates, node)

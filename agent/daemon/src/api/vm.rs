@@ -185,7 +185,12 @@ impl VmService for VmApi {
         let no_wait = request.no_wait;
         let key = request_key(&request, |request| &mut request.request_id);
 
-        if action == PowerAction::Resume
+        // A sandbox that was paused without memory may be stopped or suspended. A start boots it in both cases.
+        let starts_sandbox = action == PowerAction::Start
+            && names::vm(&*self.cluster.read(deadline).await?, &by, &request.vm)
+                .is_ok_and(|vm| vm.serving.boots_on_resume());
+
+        if (action == PowerAction::Resume || starts_sandbox)
             && let Some(resumed) = self
                 .transitions
                 .resume_suspended(

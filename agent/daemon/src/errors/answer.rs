@@ -1,6 +1,6 @@
 //! The gRPC code, the machine-readable reason and the hint for each error.
 
-use domain::{ObjectKind, OperationId, Rejection};
+use domain::{ObjectKind, OperationId, Problem, Rejection};
 use guest::channel::mux::Broken;
 use proto::v1::Reason;
 use raft::node::ProposeError;
@@ -295,13 +295,21 @@ fn for_rejection(rejection: &Rejection) -> Answer {
             Answer::new(FailedPrecondition, Reason::InUse, "delete these first")
         }
         Rejection::WrongState {
-            problem: domain::Problem::Unloadable { .. },
+            problem: Problem::Unloadable { .. },
             ..
         } => Answer::new(
             FailedPrecondition,
             Reason::HostUnfit,
             "only such a node keeps the guest's processes, and data that it had not written to a disk; see `fpagent \
              doctor` and docs/hosts.md",
+        ),
+        Rejection::WrongState {
+            problem: Problem::CopiesOffline { .. } | Problem::MayRunOffline { .. },
+            ..
+        } => Answer::new(
+            FailedPrecondition,
+            Reason::NodeOffline,
+            "see `fpagent node ls`",
         ),
         Rejection::WrongState { kind, .. } => Answer::new(
             FailedPrecondition,

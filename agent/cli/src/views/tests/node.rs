@@ -22,7 +22,7 @@ fn a_removed_node_is_printed() {
             "host-c was removed from the cluster.",
             "  given up: VMs web, db",
             "  given up: images tiny",
-            "  suspended as before their last resume or reset: VMs app",
+            "  suspended in their last state that has a copy: VMs app",
         ]
     );
     check_json(

@@ -74,6 +74,14 @@ impl Backlog {
                 );
                 inherited.push((Holding::Snapshot(next), nodes));
             }
+            if let Some(fallback) = state
+                .snapshots
+                .get(&id)
+                .and_then(|latest| state.earlier_suspension(latest))
+            {
+                inherited.push((object, fallback.nodes.clone()));
+            }
+
             self.review(state, situation, object);
         }
 

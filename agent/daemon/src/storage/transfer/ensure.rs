@@ -74,8 +74,11 @@ impl Storage {
         // The future is large, and unoptimized callers would copy it on their stacks.
         let fetched = Box::pin(fetch(self, wanted, progress)).await;
         // An operation that pins the file may itself wait for a guest that waits for the damaged part.
-        if let Err(damage @ (FetchFailure::Damaged { .. } | FetchFailure::DamagedInBucket { .. })) =
-            &fetched
+        if let Err(
+            damage @ (FetchFailure::Damaged { .. }
+            | FetchFailure::DamagedInBucket { .. }
+            | FetchFailure::Lost { .. }),
+        ) = &fetched
         {
             self.discard(&[wanted.file], &damage.to_string()).await;
         }

@@ -91,6 +91,11 @@ pub enum FetchFailure {
         file: String,
         problem: String,
     },
+    #[error("the rest of {file} is lost: its last copy was removed while it was fetched")]
+    Lost {
+        /// Path relative to the data directory.
+        file: String,
+    },
     #[error("{file} cannot be written")]
     Here {
         /// Path relative to the data directory.

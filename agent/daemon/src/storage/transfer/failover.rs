@@ -71,7 +71,7 @@ impl Fetch<'_> {
     }
 
     /// Waits before the sources are asked again. Returns an error if no data has arrived for too long. A file that is
-    /// already in use is retried until its only copy turns out to be damaged, because guests wait for its pages.
+    /// already in use is retried until its only copy is damaged or given up, because guests wait for its pages.
     pub(super) async fn pause_or_fail(
         &self,
         problems: &[(Source, FetchError)],
@@ -95,6 +95,10 @@ impl Fetch<'_> {
         {
             return Err(FetchFailure::DamagedInBucket { file, problem });
         }
+        if served.is_some() && silence >= TIMEOUT && self.is_lost() {
+            return Err(FetchFailure::Lost { file });
+        }
+
         if silence < self.timeout(is_damaged, served) && !has_failed_here {
             tracing::debug!(file, problem, "trying again to fetch a file");
         } else if served.is_some() {
@@ -111,6 +115,16 @@ impl Fetch<'_> {
         // Each attempt at a damaged object downloads it again.
         sleep(if is_damaged { SHORT_TIMEOUT } else { PAUSE }).await;
         Ok(())
+    }
+
+    /// True if the state lists no copy of the file any more, not even on an offline node.
+    fn is_lost(&self) -> bool {
+        let sharers = self
+            .storage
+            .cluster
+            .state()
+            .holders_of_shared_file(self.wanted.file.in_bucket());
+        sharers.is_empty() && self.candidates().all().is_empty()
     }
 
     /// True if there are sources to try in place of those with `problems`.

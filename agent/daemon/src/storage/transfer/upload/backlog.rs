@@ -28,14 +28,20 @@ impl Backlog {
     }
 
     fn add_changes(&mut self, state: &State) {
-        let mut has_lost_image = false;
+        // Other snapshots may need what the bucket has lost, as their image or their ancestor.
+        let mut has_loss = state
+            .snapshots
+            .differences(&self.seen.snapshots)
+            .filter_map(|(_, then, now)| then.zip(now))
+            .any(|(then, now)| then.is_in_bucket && !now.is_in_bucket);
+
         for (id, then, now) in state.images.differences(&self.seen.images) {
             self.incomplete.insert(Holding::Image(*id));
-            has_lost_image |= then
+            has_loss |= then
                 .zip(now)
                 .is_some_and(|(then, now)| then.is_in_bucket && !now.is_in_bucket);
         }
-        if has_lost_image {
+        if has_loss {
             self.incomplete
                 .extend(state.snapshots.keys().copied().map(Holding::Snapshot));
         }
