@@ -25,7 +25,7 @@ Options:
              units      tests without agents and guests, the examples in doc comments, cargo-deny and actionlint
              released   the checks of released versions
              kvm        a guest's life in an emulated host with KVM
-             engine, access, cluster, forking, guests    the test program of this name
+             engine, access, cluster, durability, forking, guests    the test program of this name
   --full   test before a release: like --all, but repeat random tests more often, fuzz all parsers, and also
            run the tests of guests with the Debian image, and those of PCI devices. Takes hours
   --fast   only check the format and lints and run the unit tests, without agents and guests
@@ -50,6 +50,8 @@ These environment variables say how much the tests do:
   FP_SANDBOXES             12     100  sandboxes that E2B's client uses while the leader is killed
   FP_DRAIN                  4      50  VMs on a node that is drained
   FP_HA_ROUNDS              3      20  hosts that fail, one after the other
+  FP_PAUSED                 6      50  paused Debian sandboxes whose hosts are destroyed
+  FP_SUSPENSIONS           30     200  suspensions of one VM, with random faults in between
   FP_SELF_FORKS             2       3  children of each guest that forks itself, three levels deep
   FP_CLOUD_DISKS            -    uefi  further disks of deploy/build-cloud-disk.sh that are booted
   FP_EXEC_MIB              32    1024  MiB that are sent through a program in a guest and back
@@ -88,8 +90,8 @@ if [ "${1:-}" = --part ]; then
     part=$2
     shift 2
     case $part in
-        engine | access | cluster | forking | guests) selected="binary(=$part)" ;;
-        units) selected='not binary(/^(engine|access|cluster|forking|guests)$/)' ;;
+        engine | access | cluster | durability | forking | guests) selected="binary(=$part)" ;;
+        units) selected='not binary(/^(engine|access|cluster|durability|forking|guests)$/)' ;;
         released | kvm) selected='' ;;
         *) die "there is no part '$part'; deploy/test.sh --help lists the parts" ;;
     esac
@@ -103,7 +105,7 @@ if [ "$size" = full ]; then
     export FP_DRAIN=${FP_DRAIN:-50} FP_HA_ROUNDS=${FP_HA_ROUNDS:-20} FP_LAYER_FILES=${FP_LAYER_FILES:-100000}
     export FP_CLOUD_DISKS=${FP_CLOUD_DISKS:-uefi} FP_EXEC_MIB=${FP_EXEC_MIB:-1024} FP_EXACT_CASES=${FP_EXACT_CASES:-100} FP_EXACT_ROUNDS=${FP_EXACT_ROUNDS:-40}
     export FP_TEST_GUESTS=${FP_TEST_GUESTS:-tiny} FP_SANDBOXES=${FP_SANDBOXES:-100} FP_SEED=${FP_SEED:-$RANDOM}
-    export FP_PAUSED=${FP_PAUSED:-50}
+    export FP_PAUSED=${FP_PAUSED:-50} FP_SUSPENSIONS=${FP_SUSPENSIONS:-200}
     FP_FUZZ_SECONDS=${FP_FUZZ_SECONDS:-1800}
     say "FP_SEED=$FP_SEED"
 fi

@@ -6,11 +6,12 @@ use std::{fs, path::PathBuf};
 use crate::repository;
 
 /// Folders of the integration tests whose modules the filters name.
-const PROGRAMS: [&str; 6] = [
+const PROGRAMS: [&str; 7] = [
     "qemu/tests/engine",
     "raft/tests/consensus",
     "tests/tests/access",
     "tests/tests/cluster",
+    "tests/tests/durability",
     "tests/tests/forking",
     "tests/tests/guests",
 ];

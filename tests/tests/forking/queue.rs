@@ -69,6 +69,8 @@ fn requests_wait_for_room_only_if_they_ask_and_can_ever_fit() -> anyhow::Result<
     node.fp(&["fork", "parent", "--where", "gpu=yes", "--queue", "50m"])?
         .refused(&["cannot place", "gpu"])?;
 
+    // Otherwise the VM would resume there.
+    node.fp(&["node", "cordon", "node2"])?.success()?;
     cluster.node_mut(1).restart_with(&NO_FREE_MEMORY)?;
     cluster.wait_online(2)?;
     queued(&mut cluster, &["vm", "resume", "child"], |cluster| {

@@ -83,7 +83,6 @@ impl Transitions {
         if !self.cluster.is_repeated(by, &key) {
             check_not_stranded(&self.cluster, &state, found)?;
         }
-        wait_for_nodes(&self.cluster, found, deadline).await;
 
         let source = state
             .own_source(found)
@@ -106,6 +105,7 @@ impl Transitions {
                 check_room(state, candidates, node)
             })
             .await?;
+            wait_for_nodes(&self.cluster, found, deadline).await;
 
             let command = self.resume_command(vm, boots_disk, &self.candidates());
             let resumed = tokio::select! {
