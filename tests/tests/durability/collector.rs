@@ -208,6 +208,30 @@ fn an_older_state_uploads_what_is_gone_and_keeps_newer_backups() -> anyhow::Resu
 }
 
 #[test]
+fn a_recovered_node_takes_the_store_over() -> anyhow::Result<()> {
+    let bucket = TestBucket::folder()?;
+    let mut cluster = Cluster::start(3)?;
+    let store = StoreFolder::set(&bucket, &cluster, &HASTY)?;
+    let image = store.add_image(&cluster, "kept")?;
+    let owner = fs::read(store.path.join("owner"))?;
+
+    for agent in &mut cluster.agents {
+        agent.kill()?;
+    }
+    let data = cluster.node(1).data.display().to_string();
+    fpagent::run(None, &["recover", "--data-dir", &data, "--yes"])?.success()?;
+    start_again(&mut cluster)?;
+
+    sync(&cluster)?;
+    json(&cluster, "store check --read-data")?;
+    assert_ne!(fs::read(store.path.join("owner"))?, owner);
+    assert!(image.exists());
+
+    json(&cluster, "image rm kept")?;
+    wait_deleted(&image)
+}
+
+#[test]
 fn deleting_everything_empties_s3_after_a_rebuild() -> anyhow::Result<()> {
     let bucket = TestBucket::seaweed()?;
     let old = Cluster::with_minimal(1)?;

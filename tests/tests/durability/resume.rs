@@ -152,6 +152,53 @@ fn a_vm_leaves_a_full_node_and_can_be_suspended_while_its_files_arrive() -> anyh
 }
 
 #[test]
+fn a_guest_is_ended_when_the_only_source_of_its_missing_pages_is_removed() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3)?;
+    boot_web(&cluster)?;
+    shell(
+        &cluster,
+        1,
+        "web",
+        "head -c 40000000 /dev/urandom > /dev/big",
+    )?;
+    fp(&cluster, "vm suspend web")?;
+
+    cluster
+        .node_mut(HOME)
+        .restart_with(&["--reserve-memory", "64T", "--transfer-rate", "1M"])?;
+    cluster.wait_online(3)?;
+    fp(&cluster, "vm resume web")?;
+
+    cluster.node_mut(HOME).kill()?;
+    fp(&cluster, "node rm --force node3")?;
+
+    cluster.wait_vm(1, "web", "failed")?;
+    let vm = cluster.vm(1, "web")?;
+    assert!(vm.to_string().contains("its last copy was removed"), "{vm}");
+    Ok(())
+}
+
+#[test]
+fn a_vm_whose_last_suspension_was_not_uploaded_goes_back_to_the_one_before() -> anyhow::Result<()> {
+    let mut cluster = Cluster::start(3)?;
+    let bucket = suspend_into_store(&cluster)?;
+    let unmounted = bucket.path().with_extension("away");
+
+    fs::rename(bucket.path(), &unmounted)?;
+    shell(&cluster, 1, "web", "echo later > /dev/word")?;
+    fp(&cluster, "vm suspend web")?;
+    cluster.node_mut(HOME).kill()?;
+    fs::rename(unmounted, bucket.path())?;
+
+    cluster
+        .node(1)
+        .fp(&["vm", "resume", "web"])?
+        .refused(&["node3"])?;
+    fp(&cluster, "node rm --force node3")?;
+    check_web(&cluster).map(drop)
+}
+
+#[test]
 fn a_caller_learns_that_the_only_copy_is_offline() -> anyhow::Result<()> {
     let mut cluster = Cluster::start(3)?;
     boot_web(&cluster)?;
