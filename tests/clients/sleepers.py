@@ -18,7 +18,10 @@ from e2b import Sandbox
 from support import use_new_key
 
 AT_ONCE = 3
-WRITE = "head -c 4M /dev/urandom >/dev/shm/data; head -c 1M /dev/urandom | dd of=/data bs=64k oflag=direct iflag=fullblock"
+WRITE = (
+    "head -c 4M /dev/urandom >/dev/shm/data; "
+    "head -c 1M /dev/urandom | dd of=/data bs=64k oflag=direct iflag=fullblock"
+)
 READ = "md5sum /dev/shm/data /data"
 
 

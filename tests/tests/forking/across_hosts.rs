@@ -293,9 +293,7 @@ fn a_fork_without_a_reachable_source_fails_and_can_be_started_later() -> anyhow:
     // The node with the only copy dies after the fork was accepted.
     let create = ["snapshot", "create", "parent", "alone"];
     cluster.node(1).fp(&create)?.success()?;
-    cluster
-        .node(1)
-        .arm("transfer.part-read", KILL)?;
+    cluster.node(1).arm("transfer.part-read", KILL)?;
     let asked = ["fork", "@alone", "--node", "node2", "--name", "late"];
     cluster
         .node(2)
