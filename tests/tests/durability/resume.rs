@@ -172,7 +172,7 @@ fn a_guest_is_ended_when_the_only_source_of_its_missing_pages_is_removed() -> an
     cluster.node_mut(HOME).kill()?;
     fp(&cluster, "node rm --force node3")?;
 
-    cluster.wait_vm(1, "web", "failed")?;
+    cluster.wait_vm(1, "web", "stopped")?;
     let vm = cluster.vm(1, "web")?;
     assert!(vm.to_string().contains("its last copy was removed"), "{vm}");
     Ok(())

@@ -13,8 +13,9 @@ use harness::{
     cluster::Cluster,
     guests::{Forward, Program, boot, exec, put_script, ready, shell},
     lineage::fork,
-    processes::processor_time,
+    processes::{processor_time, signal},
 };
+use rustix::process::Signal;
 
 /// How long the guests' processor time is measured.
 const WATCHED: Duration = Duration::from_secs(3);
@@ -207,5 +208,29 @@ fn a_killed_agent_in_a_guest_is_restarted() -> anyhow::Result<()> {
         "worker"
     );
     assert_eq!(exec(&cluster, 1, "child", &["cat", "/run/hook"])?, "ran\n");
+    Ok(())
+}
+
+#[test]
+fn a_command_waits_for_a_vm_that_the_new_agent_has_not_taken_over() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    boot(&cluster, 1, &[("v", &[])])?;
+    let qemu = cluster.vm(1, "v")?["pid"]
+        .as_u64()
+        .context("no pid")?
+        .try_into()?;
+
+    signal(qemu, Signal::STOP)?;
+    cluster.node_mut(1).restart_with(&[])?;
+
+    let answer = thread::scope(|scope| {
+        let command = scope.spawn(|| shell(&cluster, 1, "v", "echo here"));
+        // The length of the stall. A command that arrives after it must succeed, too.
+        thread::sleep(Duration::from_secs(2));
+        signal(qemu, Signal::CONT)?;
+        command.join().ok().context("the command panicked")?
+    })?;
+
+    assert_eq!(answer.trim(), "here");
     Ok(())
 }

@@ -32,8 +32,9 @@ use crate::{
 /// Time to wait for a guest's agent that does not answer yet. A fork takes its new identity in less time, and a
 /// restarted host agent reconnects in less.
 pub(super) const CONTACT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same for a sandbox. It is expected to have an agent, so its silence means a busy host.
-const SANDBOX_CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
+/// The same where silence means a busy host: for a sandbox, which is expected to have an agent, and for a VM that a
+/// restarted host agent has not taken over yet.
+const BUSY_CONTACT_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Returns the agent of a guest on this node. Wakes the VM if it sleeps, and waits until the agent answers.
 pub(super) async fn guest(
@@ -61,8 +62,8 @@ pub(super) async fn guest(
     }
 
     let is_sandbox = guests.cluster.state().sandbox(found.vm).is_some();
-    let timeout = if is_sandbox {
-        SANDBOX_CONTACT_TIMEOUT
+    let timeout = if is_sandbox || is_being_adopted(&handle) {
+        BUSY_CONTACT_TIMEOUT
     } else {
         CONTACT_TIMEOUT
     };
@@ -75,6 +76,11 @@ pub(super) async fn guest(
         guest.session().map_err(|problem| found.unheard(problem))?;
     }
     Ok(guest)
+}
+
+/// True while the process from an earlier agent has not answered. It may wait for pages that this agent must fetch.
+fn is_being_adopted(handle: &VmHandle) -> bool {
+    handle.seen().phase == VmPhase::Unknown
 }
 
 /// Returns why a VM's guest does not run, if it needs somebody's action to run again.
@@ -101,6 +107,7 @@ fn at_rest(guests: &Guests, id: VmId, handle: Option<&VmHandle>) -> Option<AtRes
         (Power::Suspended, _) => AtRest::Suspended,
         (Power::Stopped { .. }, _) | (_, Phase::Stopped) => AtRest::Stopped,
         (_, Phase::Failed) => AtRest::Failed,
+        (Power::Running, _) if handle.is_some_and(is_being_adopted) => return None,
         (Power::Running | Power::Paused, _) => AtRest::Starting,
     })
 }
