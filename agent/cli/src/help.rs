@@ -40,6 +40,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &[
             "status",
             "doctor",
+            "bench",
             "node",
             "df",
             "prune",

@@ -1,6 +1,7 @@
 //! Tests of running guests, and of working in them.
 
 mod agent_restart;
+mod bench;
 mod cloud;
 mod console;
 mod container_programs;

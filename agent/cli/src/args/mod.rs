@@ -2,6 +2,7 @@
 //! never rename or remove one.
 
 pub mod archive;
+pub mod bench;
 pub mod build;
 pub mod choices;
 pub mod cluster;
@@ -290,6 +291,9 @@ Examples:
 If no agent is running, --boot starts one for the test, which needs root. Exit code 1
 means that a check failed.")]
     Doctor(DoctorArgs),
+    /// Measure how fast forks are on your hardware.
+    #[command(after_help = bench::EXAMPLES)]
+    Bench(bench::BenchArgs),
     /// Manage the nodes (hosts) of the cluster.
     #[command(subcommand, after_help = cluster::NODE_EXAMPLES)]
     Node(NodeCommand),

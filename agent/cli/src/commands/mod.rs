@@ -4,6 +4,7 @@
 mod archive;
 pub mod authority;
 pub mod backup;
+mod bench;
 mod boot_progress;
 mod build;
 pub mod cert;
@@ -84,6 +85,7 @@ pub async fn execute(global: Global, command: CliCommand) -> Result<(), Failure>
         CliCommand::Token(command) => token::run(&context, command).await,
         CliCommand::Status => status::status(&context).await,
         CliCommand::Doctor(args) => doctor::run(&context, args).await,
+        CliCommand::Bench(args) => bench::run(&context, args).await,
         CliCommand::Node(command) => node::run(&context, command).await,
         CliCommand::Df(args) => space::df(&context, args).await,
         CliCommand::Prune(args) => space::prune(&context, args).await,

@@ -5,6 +5,7 @@
 //! other messages derive `Serialize` in the build script of `proto`.
 
 pub mod authority;
+pub mod bench;
 pub mod cluster;
 pub mod copy;
 pub mod device;
