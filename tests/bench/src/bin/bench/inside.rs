@@ -16,7 +16,7 @@ use trust::tls::connect::{Target, channel};
 use crate::{
     report::{Row, Series},
     run::Bench,
-    scenario::IDLE,
+    scenario::Guest,
 };
 
 /// Size of each message with input for a program, in bytes.
@@ -33,7 +33,7 @@ struct Ran {
 impl Bench {
     /// Forks a snapshot repeatedly, and runs programs in the last child.
     pub fn inside(&self, rounds: u32, mib: u32) -> anyhow::Result<Vec<Row>> {
-        self.boot("p", IDLE)?;
+        self.boot("p", Guest::Idle)?;
         self.fp(&["vm", "wait", "p", "--for", "ready"])?;
         self.fp(&["snapshot", "create", "p", "warm"])?;
         let (mut running, mut pending_identities, mut last) = (Vec::new(), Vec::new(), None);

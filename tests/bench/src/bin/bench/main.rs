@@ -7,6 +7,7 @@
 mod bare;
 mod beside_etcd;
 mod bucket;
+mod builtin;
 mod draw;
 mod etcd;
 mod fake_host;

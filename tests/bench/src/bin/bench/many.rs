@@ -25,7 +25,7 @@ use crate::{
     qmp::Session,
     report::{Row, Series},
     run::Bench,
-    scenario,
+    scenario::Guest,
 };
 
 /// Time limit for the request, and for the answers of all guests.
@@ -58,7 +58,7 @@ impl Bench {
             "--qemu-aslr",
             "off",
         ])?;
-        self.boot("parent", scenario::IDLE)?;
+        self.boot("parent", Guest::Idle)?;
         sleep(SETTLED);
         self.fp(&["snapshot", "create", "parent", "s"])?;
         self.fp(&["vm", "pause", "parent"])?;

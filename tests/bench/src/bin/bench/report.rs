@@ -52,7 +52,7 @@ pub struct Row {
     pub running_ms: Option<Series>,
     /// Processor time of agents and children per fork, in milliseconds. Measured with paused guests.
     pub cpu_ms: Option<f64>,
-    /// Host memory per fork, in MiB: the decrease of MemAvailable.
+    /// Host memory per fork, in MiB: its private memory, or in the scenario `many` the decrease of MemAvailable.
     pub memory_mib: Option<f64>,
     /// Size of a fork's stream, which contains devices and changed memory, in KiB.
     pub stream_kib: Option<f64>,

@@ -14,7 +14,7 @@ use harness::{
 use serde_json::Value;
 
 use crate::{
-    host,
+    builtin, host,
     report::{Report, Row, Series},
     scenario::{self, Guest, Scenario},
     yardstick::{self, Floor},
@@ -41,22 +41,22 @@ pub fn run(report: &mut Report, only: &str, prototypes: Option<&Path>) -> anyhow
         }
         let rows = match &scenario {
             Scenario::Repeated {
-                guest,
-                parents,
+                memory_mib,
+                fill_mib,
                 rounds,
-            } => bench.repeated(*guest, *parents, *rounds),
+            } => bench.builtin(&format!(
+                "--memory {memory_mib}M --fill {fill_mib}M --rounds {rounds} --forks 0"
+            )),
             Scenario::Deep {
                 guest,
                 depths,
                 rounds,
             } => bench.deep(*guest, depths, *rounds),
-            Scenario::Ready { rounds } => bench.ready(*rounds),
+            Scenario::Ready { rounds, burst } => bench.ready(*rounds, *burst),
             Scenario::Inside { rounds, mib } => bench.inside(*rounds, *mib),
-            Scenario::Burst {
-                forks,
-                warm,
-                rounds,
-            } => bench.burst(*forks, *warm, *rounds),
+            Scenario::Burst { forks } => {
+                bench.builtin(&format!("--memory 256M --rounds 0 --forks {forks}"))
+            }
             Scenario::Many { forks } => bench.many(*forks),
             Scenario::Yardsticks { rounds } => yardstick::measure(&bench, *rounds, prototypes),
         };
@@ -159,31 +159,17 @@ impl Bench {
 
     /// Boots a VM with this load.
     pub fn boot(&self, name: &str, guest: Guest) -> anyhow::Result<()> {
-        let mut words = if guest.records { "fp.pulse" } else { "" }.to_owned();
-        for (flag, mib) in [("fp.fill", guest.fill_mib), ("fp.rate", guest.rate_mib)] {
-            if mib > 0 {
-                words.push_str(&format!(" {flag}={mib}"));
-            }
-        }
-        let image = format!(
-            "tiny-{}-{}-{}",
-            guest.fill_mib, guest.rate_mib, guest.records
-        );
-        if self.cluster.node(1).fp(&["image", "show", &image])?.code != 0 {
-            self.cluster.import(&image, &words)?;
-        }
-        let memory = format!("{}M", guest.memory_mib);
+        let words = if guest == Guest::Recording {
+            "fp.pulse"
+        } else {
+            ""
+        };
+        self.cluster.import(name, words)?;
         self.fp(&[
-            "vm", "create", name, "--image", &image, "--node", HOLDER, "--memory", &memory,
-            "--wait",
+            "vm", "create", name, "--image", name, "--node", HOLDER, "--wait",
         ])?;
-        if guest.fill_mib > 0 {
-            wait_for("the guest's memory to be filled", 10 * TIMEOUT, || {
-                let log = self.cluster.node(1).fp(&["logs", name])?;
-                Ok(log.out.contains("fp.fill done").then_some(()))
-            })?;
-        }
-        if !guest.records {
+
+        if guest == Guest::Idle {
             return Ok(());
         }
         self.cluster.wait_pulses(name, 10)
@@ -229,43 +215,12 @@ impl Bench {
         self.remove(&names)
     }
 
-    fn repeated(&self, guest: Guest, parents: u32, rounds: u32) -> anyhow::Result<Vec<Row>> {
-        let (mut first, mut between, mut last) =
-            (Costs::default(), Costs::default(), Costs::default());
-        for parent in 1..=parents {
-            let name = format!("p{parent}");
-            self.boot(&name, guest)?;
-            for round in 1..=rounds {
-                let costs = match round {
-                    1 => &mut first,
-                    _ if round == rounds => &mut last,
-                    _ => &mut between,
-                };
-                if let (2.., Some(seconds)) = (round, guest.fill_mib.checked_div(guest.rate_mib)) {
-                    // Waits until the guest has written as much memory as it filled at first.
-                    sleep(Duration::from_secs(u64::from(seconds)));
-                }
-                self.once(costs, self.other, &name)?;
-            }
-            self.remove(&[name])?;
-        }
-        let what = format!(
-            "{} MiB guest, {} filled, {} MiB/s",
-            guest.memory_mib, guest.fill_mib, guest.rate_mib
-        );
-        let all = Series::of([&first.pause[..], &between.pause, &last.pause].concat());
-        let mut rows = vec![
-            first.row(format!("{what}: first fork")),
-            between.row(format!("{what}: between")),
-            last.row(format!("{what}: fork {rounds}")),
-        ];
-        rows.push(Row {
-            what: format!("{what}: all"),
-            forks: 1,
-            pause_ms: all,
-            ..Row::default()
-        });
-        Ok(rows)
+    fn builtin(&self, options: &str) -> anyhow::Result<Vec<Row>> {
+        builtin::measure(
+            &self.cluster,
+            self.other,
+            &format!("--node {HOLDER} {options}"),
+        )
     }
 
     fn deep(&self, guest: Guest, depths: &[u32], rounds: u32) -> anyhow::Result<Vec<Row>> {
@@ -279,7 +234,7 @@ impl Bench {
                 for _ in 0..rounds {
                     self.once(&mut costs, self.other, &parent)?;
                 }
-                let what = if guest.records {
+                let what = if guest == Guest::Recording {
                     ""
                 } else {
                     "an idle guest at "
@@ -290,7 +245,7 @@ impl Bench {
             self.fork(self.other, &[&parent, "--name", &child])?;
             self.fp(&["vm", "pause", &parent])?;
             line.push(child);
-            if guest.records {
+            if guest == Guest::Recording {
                 self.cluster.wait_pulses(&line[line.len() - 1], 3)?;
             } else {
                 sleep(REST);
@@ -300,9 +255,9 @@ impl Bench {
         Ok(rows)
     }
 
-    /// Measures forks of a snapshot with one child each.
-    fn ready(&mut self, rounds: u32) -> anyhow::Result<Vec<Row>> {
-        self.boot("parent", scenario::quiet(256))?;
+    /// Measures forks of a snapshot with each kind of preparation.
+    fn ready(&mut self, rounds: u32, burst: u32) -> anyhow::Result<Vec<Row>> {
+        self.boot("parent", Guest::Recording)?;
         self.fp(&["snapshot", "create", "parent", "s"])?;
         self.fp(&["vm", "pause", "parent"])?;
         // Measures this first, because no children are preloaded at the start.
@@ -323,12 +278,13 @@ impl Bench {
             }
             rows.push(costs.row(format!("preloaded, {what}")));
         }
+        rows.push(self.preloaded_burst(burst)?);
         self.fp(&["snapshot", "warm", "@s", "-n", "0"])?;
         self.keep_nothing_ready()?;
         // Alternates with the reference measurement, so that other load on the host affects both.
         let (mut costs, mut floor) = (Costs::default(), Floor::of(self, "@s")?);
         for _ in 0..rounds {
-            floor.once(true)?;
+            floor.once()?;
             self.once(&mut costs, self.other, "@s")?;
         }
         let (floor, row) = (
@@ -377,94 +333,17 @@ impl Bench {
         })
     }
 
-    /// Measures many forks per request. The children first stay paused, to measure their processor time and memory, and
-    /// then run.
-    fn burst(&mut self, forks: u32, warm: bool, rounds: u32) -> anyhow::Result<Vec<Row>> {
-        self.keep_nothing_ready()?;
-        self.boot("parent", scenario::IDLE)?;
-        self.fp(&["snapshot", "create", "parent", "s"])?;
-        self.fp(&["vm", "pause", "parent"])?;
-        let mut rows = Vec::new();
-        for paused in [true, false] {
-            let mut floor = None;
-            if paused && !warm {
-                let beside = floor.insert(Floor::of(self, "@s")?);
-                for _ in 0..10 {
-                    beside.once(false)?;
-                }
-            }
-            let (mut costs, mut cpu, mut taken) = (Costs::default(), 0.0, 0.0);
-            for _ in 0..rounds {
-                let (mib, ms) = self.many_at_once(&mut costs, forks, warm, paused)?;
-                taken += mib / f64::from(forks * rounds);
-                cpu += ms / f64::from(forks * rounds);
-            }
-            let mut note = String::new();
-            if let Some(floor) = &mut floor {
-                // Measures the reference before and after, because the load of the host may change.
-                for _ in 0..10 {
-                    floor.once(false)?;
-                }
-                let row = floor.row("floor, 10 before the next and 10 after");
-                note = ratio(Some(cpu), row.cpu_ms, "of the floor's processor time");
-                rows.push(row);
-            }
-            rows.push(Row {
-                forks,
-                note,
-                cpu_ms: paused.then_some(cpu),
-                memory_mib: (!warm).then_some(taken),
-                ..costs.row(format!(
-                    "{}{}",
-                    if warm { "preloaded" } else { "nothing ready" },
-                    if paused { ", left paused" } else { "" }
-                ))
-            });
-        }
-        Ok(rows)
-    }
-
-    /// Creates many forks with one request and deletes them. Returns their memory in MiB and their processor time in
-    /// milliseconds.
-    fn many_at_once(
-        &self,
-        costs: &mut Costs,
-        forks: u32,
-        warm: bool,
-        paused: bool,
-    ) -> anyhow::Result<(f64, f64)> {
-        self.warm("@s", if warm { forks } else { 0 })?;
-        sleep(10 * REST);
-        let (free, agents) = (host::available()?, self.agents_cpu());
-        // Subtracts the processor time that the parent and preloaded children have used so far.
-        let others = self.guests_cpu()?;
-        let count = forks.to_string();
-        let mut args = vec!["@s", "-n", &count];
-        args.extend(paused.then_some("--paused"));
-        let (fork, names) = self.fork(self.other, &args)?;
-        let agents = self.agents_cpu() - agents;
-        let children = self.guests_cpu()? - others;
-        costs.add(&fork)?;
-        let taken = free.saturating_sub(host::available()?) as f64 / f64::from(1 << 20);
+    /// Takes many preloaded children with one request.
+    fn preloaded_burst(&self, forks: u32) -> anyhow::Result<Row> {
+        self.warm("@s", forks)?;
+        let (fork, names) = self.fork(self.other, &["@s", "-n", &forks.to_string()])?;
         self.remove(&names)?;
-        Ok((taken, agents + children))
-    }
 
-    fn guests_cpu(&self) -> anyhow::Result<f64> {
-        Ok(self
-            .cluster
-            .processes()?
-            .into_iter()
-            .map(host::cpu_ms)
-            .sum())
-    }
-
-    fn agents_cpu(&self) -> f64 {
-        self.cluster
-            .agents
-            .iter()
-            .filter_map(|agent| agent.pid())
-            .map(host::cpu_ms)
-            .sum()
+        let mut costs = Costs::default();
+        costs.add(&fork)?;
+        Ok(Row {
+            forks,
+            ..costs.row("preloaded, all at once")
+        })
     }
 }

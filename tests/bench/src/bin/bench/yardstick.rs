@@ -16,17 +16,17 @@ use crate::{
     host,
     report::{Row, Series},
     run::Bench,
-    scenario,
+    scenario::Guest,
 };
 
 /// Measures all reference values. `prototypes` is the directory with the prototypes, if they are available.
 pub fn measure(bench: &Bench, rounds: u32, prototypes: Option<&Path>) -> anyhow::Result<Vec<Row>> {
-    bench.boot("parent", scenario::quiet(256))?;
+    bench.boot("parent", Guest::Recording)?;
     bench.fp(&["snapshot", "create", "parent", "s"])?;
     bench.fp(&["vm", "pause", "parent"])?;
     let mut floor = Floor::of(bench, "@s")?;
     for _ in 0..rounds {
-        floor.once(true)?;
+        floor.once()?;
     }
     let Floor { bare, stream, .. } = &floor;
     let whole = whole_state(bare, stream, bench.cluster.folder(), rounds)?;
@@ -66,14 +66,12 @@ impl Floor {
         })
     }
 
-    /// Starts a QEMU process and loads the snapshot. Lets the guest run if `go` is true.
-    pub fn once(&mut self, go: bool) -> anyhow::Result<()> {
+    /// Starts a QEMU process, loads the snapshot, and lets the guest run.
+    pub fn once(&mut self) -> anyhow::Result<()> {
         let begun = Instant::now();
         let mut qemu = self.bare.start()?;
         qemu.load(&self.stream)?;
-        if go {
-            qemu.ask("cont", json!({}))?;
-        }
+        qemu.ask("cont", json!({}))?;
         self.running.push(begun.elapsed().as_secs_f64() * 1e3);
         self.cpu += host::cpu_ms(qemu.process.id());
         Ok(())
