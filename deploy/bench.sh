@@ -6,7 +6,7 @@ usage() {
     cat <<'USAGE'
 usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh raft|state|store|planner|hosts|bucket [--quick] [--out DIR]
-       deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--out DIR]
+       deploy/bench.sh kvm [--quick] [--only PRODUCTS] [--again] [--out DIR]
        deploy/bench.sh work [--only SCENARIO] [--out DIR]
        deploy/bench.sh archives [--out DIR]
        deploy/bench.sh failover
@@ -43,9 +43,10 @@ Commands:
   kvm                compares forks and snapshots of a guest that writes to its memory with those of
                      microsandbox and smolvm, which pip installs in .local/peers. Makes three passes in
                      changing order, or one with --quick. Needs root. On a machine without KVM, all run in an
-                     emulated host (deploy/test-hosts.sh), where only ratios mean anything, and a pass
-                     of msb can take an hour. Writes DIR/kvm.md, kvm.json and kvm.log. After three passes with all
-                     products, also writes its tables into docs/benchmarks.md
+                     emulated host (deploy/test-hosts.sh), where only ratios mean anything. Keeps each pass
+                     in DIR/kvm, and measures only those that are missing or whose program has changed.
+                     Writes DIR/kvm.md and kvm.svg. With three passes of all products, also writes the tables
+                     of docs/benchmarks.md and the README's chart
   work               measures busy guests on one node: a Debian guest that runs six
                      commands (job), the first fork with 6 GiB in use (first), a guest that writes 100 MiB/s
                      (writer), and 200 snapshots (history); about 20 minutes. Only prints the results
@@ -72,6 +73,7 @@ Options:
                      ready, inside, burst, many, yardstick
   --only PRODUCTS    with kvm: measure only these of fp (Forky Pig), msb (microsandbox) and smol (smolvm),
                      separated by commas
+  --again            with kvm: first discard the earlier passes of these products
   --only SCENARIO    with work: run only this one of job, first, writer and history
   --at-once N        with soak: the most episodes at once (default: 12)
   --interval SECONDS with soak: the least time between the starts of two episodes (default: 0)
@@ -82,7 +84,8 @@ Options:
 Environment:
   FP_PROFILE         Cargo's profile (default: dist, as in packages)
   FPAGENT            the agent's program to measure (default: the one that is built). With it, kvm installs no
-                     system packages and builds nothing with Cargo: it uses .local/image/tiny as it is
+                     system packages and builds nothing with Cargo: it uses the tiny image as it is
+  FP_TEST_IMAGE      with kvm: the folder of the tiny image (default: .local/image/tiny)
   FP_CLOCK           the clock of kvm's emulated host. With `instructions` (default), a second is 10^9
                      instructions: times depend little on this machine's load, but page faults and VM exits
                      count too little. With `real`, smolvm exceeds its time limit for a boot
@@ -104,7 +107,7 @@ case ${1:-} in
     raft | state | store | planner | hosts | bucket | kvm | work | failover | http | egress | archives | soak | paused)
         what=$1; shift ;;
 esac
-beside='' out='' prototypes='' arguments=() products=()
+mode=continue beside='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
@@ -116,6 +119,7 @@ while [ $# -gt 0 ]; do
         soak--at-once | soak--interval) arguments+=("$1" "${2:?$1 needs a number}"); shift ;;
         egress--beside) beside=${2:?--beside needs a program}; shift ;;
         kvm--only) select_products "${2:?--only needs products}"; shift ;;
+        kvm--again) mode=again ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
         *) usage >&2; exit 2 ;;
     esac
@@ -138,7 +142,7 @@ if [ "$what" = kvm ]; then
     passes=3
     [ ${#arguments[@]} = 0 ] || passes=1
     [ ${#products[@]} != 0 ] || products=(fp msb smol)
-    exec "$repo/deploy/bench/kvm.sh" "$out" "$passes" "${products[@]}"
+    exec "$repo/deploy/bench/kvm.sh" "$out" "$passes" "$mode" "${products[@]}"
 fi
 
 if [ "$what" = work ]; then

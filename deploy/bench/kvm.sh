@@ -1,14 +1,23 @@
 #!/usr/bin/env bash
-# Implements `deploy/bench.sh kvm`: gathers the products and their images in a folder, runs tests/bench/kvm with it on a
-# host with KVM, and writes the results to OUT_DIR.
+# Implements `deploy/bench.sh kvm`. For each pass, gathers a product and its image in a folder, and runs tests/bench/kvm
+# with it on a host with KVM. OUT_DIR/kvm keeps these files of each pass:
 #
-# usage: deploy/bench/kvm.sh OUT_DIR PASSES PRODUCT...
+#   PRODUCT-N.json          its figures
+#   PRODUCT-N.log           its output
+#   PRODUCT-N.TIME.failed   the output of an attempt that failed
+#
+# usage: deploy/bench/kvm.sh OUT_DIR PASSES continue|again PRODUCT...
 . "$(dirname "$0")/../lib.sh"
 
-out=$1 passes=$2 products=("${@:3}")
+out=$1 passes=$2 mode=$3 products=("${@:4}")
+results=$out/kvm
+# Raise this number when a change of the scenario makes earlier passes incomparable.
+scenario=2
+# Real seconds that a pass may take in an emulated host.
+pass_timeout=3600
 peer_packages=(microsandbox==0.7.11 smolmachines==1.37.3)
 peers=$repo/.local/peers
-image=$repo/.local/image/tiny
+image=${FP_TEST_IMAGE:-$repo/.local/image/tiny}
 
 # Installs both peers in .local/peers, unless these versions are there.
 install_peers() {
@@ -45,25 +54,79 @@ JSON
     rm -r "$dir"
 }
 
-gather() {
-    cp -r "$repo/tests/bench/kvm" "$image" "$work"
-    strip -o "$work/fpagent" "$fpagent"
+# Builds or installs a product. Discards its earlier passes if they have measured something else.
+prepare() { # PRODUCT
+    local version
+    case $1 in
+        fp) build_ours; version=$(cat "$fpagent" "$image/.stamp" | sha256sum) ;;
+        *) install_peers; version=${peer_packages[*]} ;;
+    esac
+    if [ "$mode" = again ] || [ "$(cat "$results/$1.stamp" 2>/dev/null)" != "$version" ]; then
+        rm -f "$results/$1"-*
+    fi
+    printf '%s\n' "$version" >"$results/$1.stamp"
+}
+
+build_ours() {
+    [ -n "${FPAGENT:-}" ] || "$repo/deploy/build-image.sh" tiny "$image"
+    [ -s "$image/image.env" ] || die "the guest image is missing; \`deploy/build-image.sh tiny $image\` builds it"
+    find_fpagent "${FP_PROFILE:-dist}"
+}
+
+gather() { # PRODUCT
+    rm -rf "${work:?}"/*
+    cp -r "$repo/tests/bench/kvm" "$work"
     cc -O2 -Wall -Wextra -static -s -o "$work/work" "$work/kvm/work.c"
-    if [ "${products[*]}" != fp ]; then
-        install_peers
+    if [ "$1" = fp ]; then
+        cp -r "$image" "$work/tiny"
+        strip -o "$work/fpagent" "$fpagent"
+    else
         cp -a "$peers" "$work/peers"
         write_peer_image
     fi
-    printf 'cd "$(dirname "$0")" && exec python3 -m kvm.measure . %s\n' "$passes ${products[*]}" >"$work/run.sh"
 }
 
-measure() {
-    local options=()
+run_on_host() { # PRODUCT
     if has_kvm; then
-        bash "$work/run.sh"
+        (cd "$work" && python3 -m kvm.measure . "$1")
     else
-        [ "$clock" = real ] || options=(-icount 'shift=0,sleep=on')
-        "$repo/deploy/test-hosts.sh" run trixie "$work" $((passes * 3600)) "${options[@]}"
+        run_on_emulated_host "$1"
+    fi
+}
+
+run_on_emulated_host() { # PRODUCT
+    local options=(-m 10G -plugin "$work/single_injection.so")
+    # Waits for an emulated disk would pass in real time, and so depend on this machine's load. A RAM disk has none.
+    cat >"$work/run.sh" <<RUN
+set -e
+modprobe brd rd_nr=1 rd_size=$((16 << 20))
+mkfs.ext4 -q -m 0 -E nodiscard,assume_storage_prezeroed=1 /dev/ram0
+mount /dev/ram0 /srv
+cp -a /in/. /srv
+cd /srv
+exec python3 -m kvm.measure . $1
+RUN
+    cc -O2 -Wall -shared -fPIC -o "$work/single_injection.so" "$repo/deploy/bench/single_injection.c"
+    # Each repetition of a string instruction counts. With these features, programs would copy and clear single bytes.
+    [ "$clock" = real ] || options+=(-icount 'shift=0,sleep=on' -cpu 'max,svm=on,la57=off,erms=off,fsrm=off,fsrs=off')
+    "$repo/deploy/test-hosts.sh" run trixie "$work" $pass_timeout "${options[@]}"
+}
+
+# Measures a pass unless it has a result. Adds the log of a failed pass to `failures`.
+measure() { # PRODUCT NUMBER
+    local pass=$results/$1-$2
+    if [ -s "$pass.json" ]; then
+        say "keeping pass $2 of $1"
+        return
+    fi
+
+    say "measuring pass $2 of $1"
+    gather "$1"
+    if run_on_host "$1" 2>&1 | tee "$pass.log" >&2; then
+        sed -n 's/.*bench-record: //p' "$pass.log" >"$pass.json"
+    else
+        failures+=("$pass.$EPOCHSECONDS.failed")
+        mv "$pass.log" "${failures[-1]}"
     fi
 }
 
@@ -81,31 +144,28 @@ esac
 if [ -z "${FPAGENT:-}" ]; then
     "$repo/deploy/deps.sh" --test
     hash -r
-    "$repo/deploy/build-image.sh" tiny "$image"
 fi
-[ -s "$image/image.env" ] || die "the guest image is missing; \`deploy/build-image.sh tiny $image\` builds it"
-find_fpagent "${FP_PROFILE:-dist}"
+
+mkdir -p "$results"
+setting="scenario $scenario, clock $clock"
+[ -e "$results/setting" ] || printf '%s\n' "$setting" >"$results/setting"
+[ "$(cat "$results/setting")" = "$setting" ] ||
+    die "$results has passes with $(cat "$results/setting"), not $setting; delete it, or choose another --out"
+for product in "${products[@]}"; do prepare "$product"; done
 
 # /tmp may be in memory. Guests run as other users, and must be able to reach their files.
 work=$(mktemp -d /var/tmp/fpb.XXXXXX)
 chmod 711 "$work"
 trap 'rm -rf "$work"' EXIT
 trap 'exit 130' INT TERM
-gather
-mkdir -p "$out"
-rm -f "$out"/kvm.{json,md}
 
-say "measuring"
-status=0
-measure 2>&1 | tee "$out/kvm.log" >&2 || status=$?
-PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out/kvm.log" --json "$out/kvm.json" \
-    --condition clock "$clock_text" --condition peers "${peer_packages[*]/==/ }" >"$out/kvm.md"
-cat "$out/kvm.md"
-say "wrote kvm.md, kvm.json and kvm.log in $out"
-[ "$status" = 0 ] || die "not all passes have finished: see $out/kvm.log"
+# The order changes, because a host may become slower or faster.
+failures=()
+for ((number = 1; number <= passes; number++)); do
+    for product in "${products[@]}"; do measure "$product" $number; done
+    products=("${products[@]:1}" "${products[0]}")
+done
 
-if [ "$passes" -gt 1 ] && [ ${#products[@]} = 3 ]; then
-    sed -i -e '/^<!-- bench.sh kvm /,/^<!-- end /{/^<!--/!d}' -e "/^<!-- bench.sh kvm /r $out/kvm.md" \
-        "$repo/docs/benchmarks.md"
-    say "wrote the tables in docs/benchmarks.md"
-fi
+PYTHONPATH=$repo/tests/bench python3 -B -m kvm.report "$out" --docs "$repo/docs" \
+    --condition clock "$clock_text" --condition peers "${peer_packages[*]/==/ }"
+[ ${#failures[@]} = 0 ] || die "not all passes have finished: see ${failures[*]}. Another run repeats only these"

@@ -24,7 +24,7 @@ def describe(data: Path) -> dict[str, str]:
         "kernel": os.uname().release,
         "qemu": processes.run("qemu-system-x86_64", "--version").splitlines()[0],
         "accelerator": "KVM in an emulated host: only ratios mean anything" if is_emulated() else "KVM",
-        "data on": processes.run("findmnt", "-n", "-o", "FSTYPE", "-T", data).strip(),
+        "data on": " ".join(processes.run("findmnt", "-n", "-o", "FSTYPE,SOURCE", "-T", data).split()),
         "date": time.strftime("%Y-%m-%d", time.gmtime()),
     }
 

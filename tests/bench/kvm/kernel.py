@@ -4,6 +4,7 @@ import re
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 from . import processes
@@ -15,6 +16,11 @@ def mount_file_systems() -> None:
     for kind, path in (("debugfs", DEBUGFS), ("tracefs", TRACEFS)):
         if not path.is_mount():
             processes.run("mount", "-t", kind, kind, path)
+
+
+def disable_halt_polling() -> None:
+    """Lets idle vCPUs sleep at once. KVM only polls while nothing else can run, but that is slow to emulate."""
+    Path("/sys/module/kvm/parameters/halt_poll_ns").write_text("0")
 
 
 class KvmGuest:
@@ -34,8 +40,51 @@ class KvmGuest:
         return {name: int((self.folder / name).read_text()) for name in names}
 
 
+@dataclass
+class Stop:
+    """The seconds from a vCPU's exit until its next entry, and those of them in which it waited for a processor."""
+
+    seconds: float
+    queued: float
+
+
+def parse_stops(trace: str, start: float, end: float) -> list[Stop]:
+    """Returns the stops of the only vCPU in a trace from `start` to `end`."""
+    vcpus = set(re.findall(r"-(\d+) +\[.*: kvm_entry", trace))
+    if len(vcpus) != 1:
+        raise RuntimeError(f"expected one running vCPU in the parent, but found {len(vcpus)}")
+    vcpu = vcpus.pop()
+    events = re.finditer(
+        rf" (?P<time>\d+\.\d+): (?:(?P<entry>kvm_entry)|(?P<exit>kvm_exit)|(?P<running>.* next_pid={vcpu} )"
+        rf"|(?P<runnable>sched_wakeup.* pid={vcpu} |.* prev_pid={vcpu} \S+ prev_state=R))", trace)
+
+    # The guest is busy, so at the start its vCPU either runs or waits for a processor.
+    stops = []
+    exit_time: float | None = start
+    queue_time: float | None = start
+    queued = 0.0
+    for event in events:
+        now = float(event["time"])
+        if event["runnable"]:
+            queue_time = now
+            continue
+        if event["running"] and queue_time is not None:
+            queued += now - queue_time
+        elif event["exit"]:
+            exit_time = now
+            queued = 0.0
+        elif event["entry"] and exit_time is not None:
+            stops.append(Stop(now - exit_time, queued))
+            exit_time = None
+        queue_time = None
+
+    if exit_time is not None:
+        stops.append(Stop(end - exit_time, queued + (0 if queue_time is None else end - queue_time)))
+    return stops
+
+
 class EntryTrace:
-    """A trace of the times at which a vCPU enters its guest. The guest's own clock may stand still during a pause."""
+    """A trace of the times at which a vCPU leaves and enters its guest, whose own clock may stand still in a pause."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -49,13 +98,14 @@ class EntryTrace:
         self.set("tracing_on", 1)
         self.start_time = time.monotonic()
 
-    def longest_stop(self) -> float:
-        """Ends the trace. Returns the longest time without an entry since `start`, in seconds."""
+    def finish(self) -> list[Stop]:
+        """Ends the trace, and returns the stops since `start`."""
         end_time = time.monotonic()
         self.set("tracing_on", 0)
-        entries = re.findall(r" (\d+\.\d+): kvm_entry", (self.folder / "trace").read_text())
-        times = sorted([self.start_time, *map(float, entries), end_time])
-        return max(later - earlier for earlier, later in zip(times, times[1:]))
+        trace = (self.folder / "trace").read_text()
+        if not re.search(r"entries-written: (\d+)/\1 ", trace):
+            raise RuntimeError("the trace has lost events: raise its buffer_size_kb")
+        return parse_stops(trace, self.start_time, end_time)
 
 
 @contextmanager
@@ -71,7 +121,8 @@ def trace_entries(guest: KvmGuest) -> Iterator[EntryTrace]:
         trace.set("buffer_size_kb", 8192)
         trace.set("trace_clock", "mono")
         trace.set("set_event_pid", " ".join(map(str, threads)))
-        trace.set("events/kvm/kvm_entry/enable", 1)
+        for event in ("kvm/kvm_entry", "kvm/kvm_exit", "sched/sched_switch", "sched/sched_wakeup"):
+            trace.set(f"events/{event}/enable", 1)
         yield trace
     finally:
         trace.folder.rmdir()

@@ -13,11 +13,6 @@ Record = dict[str, Any]
 Figures = dict[str, list[float]]
 
 
-def emit(kind: str, **fields: object) -> None:
-    """Prints a record. `kind` is `conditions`, `pass` or `failure`."""
-    print(PREFIX + json.dumps({"kind": kind, **fields}), flush=True)
-
-
-def parse(log: str) -> list[Record]:
-    """Returns the records in `log`, and ignores all other lines."""
-    return [json.loads(line.partition(PREFIX)[2]) for line in log.splitlines() if PREFIX in line]
+def emit(**fields: object) -> None:
+    """Prints the record of a pass. deploy/bench/kvm.sh saves what follows the prefix."""
+    print(PREFIX + json.dumps(fields), flush=True)

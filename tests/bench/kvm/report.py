@@ -1,50 +1,15 @@
-"""Prints the records of `measure` as Markdown tables: medians, and ratios to the peers."""
+"""Writes the saved passes as Markdown tables and as a chart. Complete results also go into the manual."""
 import argparse
-import json
-import statistics
 import sys
-from dataclasses import dataclass
 from pathlib import Path
 
-from . import records
-from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, TITLES, Figures, Record
+from . import chart
+from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, TITLES
+from .results import ROWS, Results, Row, Summary, advantage
 
-PEERS = ("msb", "smol")
-
-
-@dataclass(frozen=True)
-class Row:
-    """A figure of the comparison. Less is better in all figures."""
-
-    figure: str
-    title: str
-    peers: tuple[str, ...] = PEERS
-    decimals: int = 2
-
-
-ROWS = (
-    Row("first_fork", "first fork, until the copy answers, s"),
-    Row("next_fork", "next fork, until the copy answers, s"),
-    Row("longest_stop", "the parent's longest stop, s"),
-    Row("copy_read", f"the copy reads its newest {NEXT_WRITE_MIB} MiB, s"),
-    Row("forks_memory", "three forks: host memory with page cache, MiB", decimals=0),
-    Row("next_snapshot", "next snapshot, until it is on disk, s", peers=("msb",)),
-    Row("next_snapshot_disk", "next snapshot, MiB", peers=("msb",), decimals=0),
-)
-
-
-def medians(passes: list[Record]) -> dict[str, dict[str, float]]:
-    """Returns the median of each figure over all passes, by product and figure."""
-    values: dict[str, Figures] = {product: {} for product in TITLES}
-    for one in passes:
-        for figure, measured in one["figures"].items():
-            values[one["product"]].setdefault(figure, []).extend(measured)
-    return {product: {figure: statistics.median(measured) for figure, measured in figures.items()}
-            for product, figures in values.items()}
-
-
-def number(value: float | None, decimals: int) -> str:
-    return "-" if value is None else f"{value:,.{decimals}f}"
+PUBLISHED_PASSES = 3
+START_MARK = "<!-- bench.sh kvm writes the following tables. -->\n"
+END_MARK = "<!-- end of the tables -->"
 
 
 def table(header: list[str], rows: list[list[str]]) -> str:
@@ -52,56 +17,81 @@ def table(header: list[str], rows: list[list[str]]) -> str:
     return "\n".join([lines[0], "|---" * len(header) + "|", *lines[1:]])
 
 
-def comparison(results: dict[str, dict[str, float]]) -> str:
+def cell(row: Row, summary: Summary | None) -> str:
+    if summary is None:
+        return "-"
+    if row.number(summary.lowest) == row.number(summary.highest):
+        return row.number(summary.median)
+    return f"{row.number(summary.median)} ({row.number(summary.lowest)} to {row.number(summary.highest)})"
+
+
+def comparison(results: Results) -> str:
     rows = []
     for row in ROWS:
-        values = {product: figures[row.figure] for product, figures in results.items() if row.figure in figures}
-        ours = values.get("fp")
-        ratios = {peer: values[peer] / ours for peer in row.peers if peer in values and ours is not None and ours > 0}
-        rows.append([row.title, *(number(values.get(product), row.decimals) for product in TITLES),
-                     *(number(ratios.get(peer), 2) for peer in PEERS)])
-    ratio_titles = [f"{TITLES[peer]} / {TITLES['fp']}" for peer in PEERS]
-    return table(["median", *TITLES.values(), *ratio_titles], rows)
+        summaries = results.summaries(row.figure)
+        ratio = advantage(summaries)
+        cells = [cell(row, summaries.get(product)) for product in TITLES]
+        rows.append([f"{row.title}, {row.unit}", *cells, "-" if ratio is None else f"{ratio:.2f}"])
+    return table(["median (range)", *TITLES.values(), f"best peer / {TITLES['fp']}"], rows)
 
 
-def guest_speed(ours: dict[str, float]) -> str:
+def guest_speed(results: Results) -> str:
     counters = ("pf_taken", "pf_fixed", "pages_2m", "pages_4k")
-    writes = {"first_write": f"the first {FIRST_WRITE_MIB} MiB", "next_write": f"{NEXT_WRITE_MIB} MiB after a fork"}
-    rows = [[title, number(ours[figure], 2), *(number(ours[f"{figure}_{name}"], 0) for name in counters)]
-            for figure, title in writes.items()]
-    return table([f"{TITLES['fp']}'s parent writes", "seconds", *(f"`{name}`" for name in counters)], rows)
+    writes = (Row("first_write", f"the first {FIRST_WRITE_MIB} MiB"),
+              Row("next_write", f"{NEXT_WRITE_MIB} MiB after a fork"))
+    rows = []
+    for write in writes:
+        for product, summary in results.summaries(write.figure).items():
+            counts = [f"{results.summaries(f'{write.figure}_{name}')[product].median:,.0f}" for name in counters]
+            rows.append([write.title, TITLES[product], write.number(summary.median), *counts])
+    return table(["the parent writes", "product", "ms", *(f"`{name}`" for name in counters)], rows)
 
 
-def count_passes(passes: list[Record], failures: list[Record]) -> str:
+def count_passes(results: Results) -> str:
     counts = []
     for product, title in TITLES.items():
-        finished, failed = (sum(one["product"] == product for one in some) for some in (passes, failures))
-        if finished or failed:
-            counts.append(f"{title} {finished}" + (f" (and {failed} that failed)" if failed else ""))
+        failed = results.count_failures(product)
+        counts.append(f"{title} {len(results.passes_of(product))}" + (f" (and {failed} that failed)" if failed else ""))
     return ", ".join(counts)
+
+
+def describe(results: Results, more_conditions: dict[str, str]) -> str:
+    order = " ".join(one["product"] for one in results.passes)
+    conditions = {**results.conditions(), **more_conditions, "passes": count_passes(results), "order": order}
+    return "\n".join(["```", *(f"{name:12} {value}" for name, value in conditions.items()), "```\n"])
+
+
+def publish(docs: Path, tables: str, picture: str) -> None:
+    page = docs / "benchmarks.md"
+    text = page.read_text()
+    if START_MARK not in text or END_MARK not in text:
+        sys.exit(f"{page} has no place for the tables; add these lines:\n{START_MARK}{END_MARK}")
+
+    page.write_text(text[:text.index(START_MARK)] + START_MARK + tables + text[text.index(END_MARK):])
+    (docs / "peers.svg").write_text(picture)
+    print(f"wrote benchmarks.md and peers.svg in {docs}", file=sys.stderr)
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("log", type=Path, help="the output of `measure`")
-    parser.add_argument("--json", type=Path, help="also write the conditions and all measured values to this file")
+    parser.add_argument("out", type=Path, help="folder that has the passes in kvm/, and gets kvm.md and kvm.svg")
+    parser.add_argument("--docs", type=Path, required=True, help="folder of the manual")
     parser.add_argument("--condition", nargs=2, action="append", default=[], metavar=("NAME", "VALUE"),
                         help="a condition that the measuring host does not know")
     arguments = parser.parse_args()
-    found = records.parse(arguments.log.read_text(errors="replace"))
-    hosts, passes, failures = ([one for one in found if one["kind"] == kind]
-                               for kind in ("conditions", "pass", "failure"))
-    if not passes:
-        sys.exit(f"no pass has finished: see {arguments.log}")
+    results = Results(arguments.out / "kvm")
+    if not results.passes:
+        sys.exit(f"no pass has finished: see the logs in {results.folder}")
 
-    conditions = {**hosts[0]["conditions"], **dict(arguments.condition), "passes": count_passes(passes, failures)}
-    if arguments.json:
-        arguments.json.write_text(json.dumps({"conditions": conditions, "passes": passes}, indent=2) + "\n")
-    results = medians(passes)
-    print(comparison(results), end="\n\n")
-    if results["fp"]:
-        print(guest_speed(results["fp"]), end="\n\n")
-    print("```", *(f"{name:12} {value}" for name, value in conditions.items()), "```", sep="\n")
+    tables = "\n\n".join([comparison(results), guest_speed(results), describe(results, dict(arguments.condition))])
+    picture = chart.draw(results)
+    print(tables, end="", flush=True)
+    (arguments.out / "kvm.md").write_text(tables)
+    (arguments.out / "kvm.svg").write_text(picture)
+    print(f"wrote kvm.md and kvm.svg in {arguments.out}", file=sys.stderr)
+
+    if all(len(results.passes_of(product)) >= PUBLISHED_PASSES for product in TITLES):
+        publish(arguments.docs, tables, picture)
 
 
 if __name__ == "__main__":

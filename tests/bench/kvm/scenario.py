@@ -1,4 +1,4 @@
-"""One pass with one product: a guest writes to its memory before each of four forks and three snapshots."""
+"""One pass with one product: a guest writes to its memory before each of six forks and two snapshots."""
 import os
 import time
 
@@ -7,12 +7,13 @@ from .kernel import KvmGuest, trace_entries
 from .products import PARENT, Product
 from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, Figures
 
-NEXT_FORKS, NEXT_SNAPSHOTS = 3, 2
+NEXT_FORKS, BUSY_FORKS, NEXT_SNAPSHOTS = 3, 2, 2
 # A copy has answered when it has checked one in this many pages of its newest file.
 SAMPLE_STEP = 1024
-# Interval at which the parent wakes, in milliseconds. A measured stop can include one interval. The shorter interval
-# would take all of an emulated host's processor.
-TICK_MS, EMULATED_TICK_MS = 10, 100
+# A product may go on working after a fork has answered. Its stops count for this many more seconds.
+LATE_STOP_SECONDS = 3
+# Idle seconds after which a product counts as being at rest.
+REST_SECONDS = 10
 
 
 class Pass:
@@ -31,29 +32,45 @@ class Pass:
         start = time.monotonic()
         self.product.execute(PARENT, "true")
         self.add("empty_command", time.monotonic() - start)
+
+        before = host.used_memory()
         self.measure_write("first_write", FIRST_WRITE_MIB)
         self.add("first_fork", self.fork())
         self.measure_next_forks()
         self.measure_read()
+        time.sleep(REST_SECONDS)
+        self.add("resting_memory", host.used_memory() - before)
+
+        self.measure_stops()
         if self.product.measures_snapshots:
-            self.measure_snapshot("first_snapshot")
+            self.product.snapshot("first")
             for _ in range(NEXT_SNAPSHOTS):
                 self.measure_snapshot("next_snapshot")
         self.product.remove([*reversed(self.copies), PARENT])
 
     def measure_next_forks(self) -> None:
-        self.product.spawn("work", "tick", EMULATED_TICK_MS if host.is_emulated() else TICK_MS)
+        before = host.used_memory()
+        for _ in range(NEXT_FORKS):
+            self.measure_write("next_write", NEXT_WRITE_MIB)
+            self.add("next_fork", self.fork())
+        self.add("forks_memory", host.used_memory() - before)
+
+    def measure_stops(self) -> None:
+        """Forks a guest that is never idle. These forks share the host's processors with it and with its copy."""
+        self.product.spawn("work", "spin")
         with trace_entries(self.guest) as trace:
-            before = host.used_memory()
-            for _ in range(NEXT_FORKS):
-                self.measure_write("next_write", NEXT_WRITE_MIB)
+            for _ in range(BUSY_FORKS):
+                self.write(NEXT_WRITE_MIB)
                 trace.start()
                 seconds = self.fork()
-                self.add("longest_stop", trace.longest_stop())
-                self.add("next_fork", seconds)
                 self.product.execute(self.copies[-1], "work", "stop")
-            self.product.execute(PARENT, "work", "stop")
-            self.add("forks_memory", host.used_memory() - before)
+                time.sleep(LATE_STOP_SECONDS)
+                stops = trace.finish()
+
+                self.add("busy_fork", seconds)
+                self.add("longest_stop", max(stop.seconds for stop in stops))
+                self.add("longest_stop_unqueued", max(stop.seconds - stop.queued for stop in stops))
+        self.product.execute(PARENT, "work", "stop")
 
     def measure_read(self) -> None:
         # Each copy must still have the file that was its newest, although the parent has gone on.
@@ -99,4 +116,4 @@ class Pass:
 
     def add(self, figure: str, value: float) -> None:
         self.figures.setdefault(figure, []).append(round(value, 4))
-        print(f"    {figure}: {self.figures[figure][-1]}", flush=True)
+        print(f"{time.monotonic():9.3f} {figure}: {self.figures[figure][-1]}", flush=True)

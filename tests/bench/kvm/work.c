@@ -2,8 +2,8 @@
 //
 //   work fill FILE MIB         writes pseudo-random pages to the file with this number, and prints the seconds it took
 //   work check FILE MIB STEP   compares every STEPth page of that file with what `fill` wrote, and prints "ok"
-//   work tick MS               wakes every MS milliseconds, so that the vCPU is never idle for longer
-//   work stop                  ends `work tick`
+//   work spin                  keeps the vCPU busy
+//   work stop                  ends `work spin`
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -13,7 +13,7 @@
 #include <unistd.h>
 
 enum { PAGE_BYTES = 4096, PAGE_WORDS = PAGE_BYTES / 8, PAGES_PER_MIB = 256 };
-static const char TICKING[] = "/w/ticking";
+static const char SPINNING[] = "/w/spinning";
 
 static void fail(const char *what) {
     perror(what);
@@ -71,22 +71,25 @@ static int check(int file, int mib, int step) {
     return 0;
 }
 
-static int tick(int milliseconds) {
-    if (creat(TICKING, 0644) < 0) fail(TICKING);
-    while (access(TICKING, F_OK) == 0) usleep(milliseconds * 1000);
+// An emulated host counts a NOP like any other instruction, but needs no time for it.
+static int spin(void) {
+    if (creat(SPINNING, 0644) < 0) fail(SPINNING);
+    while (access(SPINNING, F_OK) == 0) {
+        for (int round = 0; round < 10000; round++) __asm__ volatile(".rept 100; nop; .endr");
+    }
     return 0;
 }
 
 static int stop(void) {
-    if (unlink(TICKING)) fail(TICKING);
+    if (unlink(SPINNING)) fail(SPINNING);
     return 0;
 }
 
 int main(int argc, char **argv) {
     if (argc == 4 && !strcmp(argv[1], "fill")) return fill(atoi(argv[2]), atoi(argv[3]));
     if (argc == 5 && !strcmp(argv[1], "check")) return check(atoi(argv[2]), atoi(argv[3]), atoi(argv[4]));
-    if (argc == 3 && !strcmp(argv[1], "tick")) return tick(atoi(argv[2]));
+    if (argc == 2 && !strcmp(argv[1], "spin")) return spin();
     if (argc == 2 && !strcmp(argv[1], "stop")) return stop();
-    fputs("usage: work fill FILE MIB | check FILE MIB STEP | tick MS | stop\n", stderr);
+    fputs("usage: work fill FILE MIB | check FILE MIB STEP | spin | stop\n", stderr);
     return 2;
 }
