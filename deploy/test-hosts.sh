@@ -234,7 +234,8 @@ fi
 
 if [ "$what" = qemu ]; then
     threads=$(nproc) failed=0 boot_timeout=60s
-    gather "$work/in" fp-qemu:engine:{forks,layers,chains,stream,echo}:: fp-tests:guests:lifecycle::
+    gather "$work/in" fp-qemu:engine:{forks,layers,sharing,chains,stream,echo}:: fp-tests:guests:lifecycle:: \
+        fp-tests:forking:zygotes::copies
     for name in noble trixie sid; do
         make_root "$name"
         say "testing the engine with $name's QEMU"
@@ -275,11 +276,11 @@ if [ "${1:-}" = --quick ]; then
     gather "$work/in" fp-tests:guests:lifecycle::a_microvm_with_one_processor_lives
 else
     gather "$work/in" fp-tests:guests:lifecycle:: fp-tests:guests:memory_is_gone fp-qemu:engine:{forks,layers,echo}:: \
-        fp-tests:guests:starters::vms_of_one_starter
+        fp-tests:guests:starters::vms_of_one_starter fp-qemu:engine:sharing::
     # Also now, so that both hosts test the same code, even if a developer changes it in the meantime.
     say "skipping the test of early bases with Linux 6.1: it merges a process's memory, which that kernel cannot do"
     tracking=marks gather "$work/in-older" 'fp-qemu:engine:forks:: --skip created_early' fp-qemu:engine:layers:: \
-        fp-qemu:engine:exact::a_microvm_with_one_processor
+        fp-qemu:engine:exact::a_microvm_with_one_processor fp-qemu:engine:sharing::
 fi
 if has_kvm; then
     say "testing with this machine's KVM"

@@ -9,14 +9,17 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 3] = [
+const SOURCES: [&str; 5] = [
+    "preload/page_cache.c",
+    "preload/zygote.c",
     "preload/egress.c",
     "preload/write_tracking.c",
     "preload/guest_memory.c",
 ];
 
 /// The generated headers, each with the Rust file that defines its constants.
-const HEADERS: [(&str, &str); 2] = [
+const HEADERS: [(&str, &str); 3] = [
+    ("zygote_protocol.h", "src/zygote/protocol.rs"),
     ("memory_protocol.h", "src/preload/protocol.rs"),
     ("egress_protocol.h", "../agent/egress/src/protocol.rs"),
 ];

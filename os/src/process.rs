@@ -56,9 +56,11 @@ pub struct Process {
 
 impl Process {
     pub fn start(what: Spawn) -> io::Result<Self> {
-        let child = spawn(what)?;
-        let pid = child.id();
-        // The process is a child and was not reaped yet, so `pid` still names it.
+        Self::of_child(spawn(what)?.id())
+    }
+
+    /// Opens a child of this process. It must not have been reaped, so that `pid` still names it.
+    pub fn of_child(pid: u32) -> io::Result<Self> {
         let pidfd = readiness::watch(open(pid)?)?;
         let started = start_time(pid)?;
         Ok(Self {

@@ -22,7 +22,8 @@
 #define UFFD_USER_MODE_ONLY 1
 #endif
 
-__attribute__((constructor)) static void open_tracking(void)
+/* A userfaultfd belongs to the process that opened it, so each copy of a zygote calls this again. */
+__attribute__((constructor, visibility("hidden"))) void open_tracking(void)
 {
     int uffd = syscall(SYS_userfaultfd, O_CLOEXEC | O_NONBLOCK | UFFD_USER_MODE_ONLY);
     if (uffd < 0)

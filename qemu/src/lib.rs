@@ -14,6 +14,7 @@ pub mod hardware;
 pub mod host;
 pub mod kvm;
 pub mod layer_disk;
+pub mod layer_use;
 pub mod layout;
 pub mod machine;
 pub mod memory;
@@ -33,6 +34,7 @@ pub mod stream;
 pub mod sys;
 pub mod working_set;
 pub mod working_sets;
+pub mod zygote;
 
 /// Shared library that is preloaded into QEMU. It maps the guest's memory, and opens the userfaultfd through which the
 /// agent tracks writes.

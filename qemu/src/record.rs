@@ -67,6 +67,9 @@ pub struct VmRecord {
     /// Pages that may be mapped from the [page file](VmDir::page_file), ascending.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub paged_out: Vec<Range<u32>>,
+    /// The parts of its own captures' layers that the process may map. Each map has one file, and zeros elsewhere.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub shared: Vec<MemoryMap>,
     /// Layers of the disk, the writable one first; the image's disk lies below. Empty without a disk.
     pub layers: Vec<LayerName>,
     /// A layer that is being added on top of the disk. Only QEMU knows whether the layer is already in use. An unused
@@ -189,7 +192,10 @@ impl VmRecord {
             .mapped
             .clone()
             .or_else(|| self.flat(self.base.as_ref()));
-        mapped.into_iter().chain(self.builds_on())
+        mapped
+            .into_iter()
+            .chain(self.shared.clone())
+            .chain(self.builds_on())
     }
 
     fn flat(&self, base: Option<&BaseName>) -> Option<MemoryMap> {
@@ -292,6 +298,7 @@ mod tests {
             has_shared_memory: false,
             sealed_as: None,
             paged_out: Vec::new(),
+            shared: Vec::new(),
             layers: Vec::new(),
             next_layer: None,
             image_disk: None,

@@ -7,8 +7,8 @@ use parking_lot::RwLock;
 
 use super::capture::EarlyBases;
 use crate::{
-    bases::Bases, disk::Overlays, layout::Layout, memory::Tracking, program::Qemu,
-    shared_memory::Tmpfs, working_sets::WorkingSets,
+    bases::Bases, disk::Overlays, layer_use::LayerUse, layout::Layout, memory::Tracking,
+    program::Qemu, shared_memory::Tmpfs, working_sets::WorkingSets, zygote::Zygotes,
 };
 
 /// State that all machines of a node share.
@@ -20,6 +20,8 @@ pub struct Engine {
     pub bases: Bases,
     /// What the guests of snapshots touch first.
     pub working_sets: WorkingSets,
+    /// Which memory layers have forks.
+    pub layer_use: LayerUse,
     /// Whether snapshots may have memory layers. False while other nodes could not load them; never false again.
     pub memory_layers: AtomicBool,
     /// Provides the memory of booted guests. `None` if they get anonymous memory.
@@ -27,6 +29,8 @@ pub struct Engine {
     pub overlays: Overlays,
     /// The QEMU binary.
     pub qemu: Qemu,
+    /// Creates QEMU processes that need not be linked. `None` to execute QEMU for each process.
+    pub zygotes: Option<Zygotes>,
     /// How the kernel tracks writes to guests' memory. `None` if it does not.
     pub tracking: Option<Tracking>,
     /// Whether the kernel may merge equal pages of processes that are started from now on.

@@ -25,6 +25,9 @@ pub struct Launch {
     pub exits: ExitHistory,
     /// User id and group id of the process. The group is the one of the VM's lineage.
     pub user: Option<(u32, u32)>,
+    /// The owner whose [zygote](crate::zygote) creates the process. Without one, QEMU is executed, and gets a memory
+    /// layout of its own.
+    pub owner: Option<String>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
     /// Resource limits of the process.

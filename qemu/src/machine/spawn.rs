@@ -1,6 +1,6 @@
 //! Executes QEMU with its arguments, descriptors, user and control group. Called by [`super::start`].
 
-use std::{ffi::OsString, fs, io, os::fd::OwnedFd, path::PathBuf};
+use std::{ffi::OsString, fs, io, os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 use os::{
     jail::NetworkJail,
@@ -53,9 +53,9 @@ impl Sockets {
 }
 
 /// Starts the process. Also returns the path of its control group, if it has one.
-pub(super) fn spawn(
+pub(super) async fn spawn(
     engine: &Engine,
-    program: &Program,
+    program: &Arc<Program>,
     dir: &VmDir,
     launch: &Launch,
     sockets: &Sockets,
@@ -87,7 +87,7 @@ pub(super) fn spawn(
         .map_err(system(cannot_group))?;
     let procs = group.as_ref().map(|group| group.procs.try_clone());
 
-    let started = Process::start(Spawn {
+    let spawn = Spawn {
         program: program.path.clone(),
         args: arguments.into_iter().map(OsString::from).collect(),
         env,
@@ -96,7 +96,7 @@ pub(super) fn spawn(
         output,
         user: launch.user,
         cgroups: supplementary_groups(engine, launch),
-        // This thread waits until the program is executed, so the process must not wait for guests until then.
+        // A thread waits until the program is executed, so the process must not wait for guests until then.
         nice: priority::own_nice(),
         huge_pages: uses_huge_pages(engine, launch),
         merge_memory: engine.merge_memory,
@@ -104,17 +104,33 @@ pub(super) fn spawn(
         oom_score: Some(oom::WAITING),
         group: procs.transpose().map_err(system(cannot_group))?,
         network: jail.map_err(system("cannot open the network namespace"))?,
-    });
+    };
 
-    match started {
-        Ok(process) => Ok((process, group.map(|group| group.path))),
+    let cgroup = group.map(|group| group.path);
+    match start_process(engine, program, launch.owner.clone(), spawn, cgroup.clone()).await {
+        Ok(process) => Ok((process, cgroup)),
         Err(error) => {
-            if let Some(group) = &group {
-                engine.cgroups.remove(&group.path);
+            if let Some(cgroup) = &cgroup {
+                engine.cgroups.remove(cgroup);
             }
             Err(explain_failure(program, launch, error))
         }
     }
+}
+
+async fn start_process(
+    engine: &Engine,
+    program: &Arc<Program>,
+    owner: Option<String>,
+    spawn: Spawn,
+    cgroup: Option<PathBuf>,
+) -> io::Result<Process> {
+    let Some((zygotes, owner)) = engine.zygotes.clone().zip(owner) else {
+        return Process::start(spawn);
+    };
+    let program = Arc::clone(program);
+    tokio::task::spawn_blocking(move || zygotes.start(&owner, &program, spawn, cgroup.as_deref()))
+        .await?
 }
 
 fn arguments(engine: &Engine, dir: &VmDir, launch: &Launch) -> Vec<String> {

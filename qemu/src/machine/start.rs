@@ -68,7 +68,7 @@ pub(super) async fn launch(
     create_files(engine, &dir, launch).await?;
 
     let sockets = Sockets::of(&dir)?;
-    let (process, cgroup) = spawn(engine, &program, &dir, launch, &sockets, tmpfs)?;
+    let (process, cgroup) = spawn(engine, &program, &dir, launch, &sockets, tmpfs).await?;
     let pid = process.id().pid;
     let raised_priority = set_start_priority(engine, launch.priority, &process, cgroup.as_deref());
     failpoint::reached_by("restore.process-started", pid);
@@ -192,6 +192,7 @@ fn new_record(engine: &Engine, launch: &Launch, tmpfs: Option<&Tmpfs>) -> VmReco
         has_shared_memory: tmpfs.is_some(),
         sealed_as: None,
         paged_out: Vec::new(),
+        shared: Vec::new(),
         layers: launch.layers.clone(),
         next_layer: None,
         image_disk: launch.image_disk.clone(),

@@ -17,6 +17,10 @@ use crate::hardware::MachineType;
 /// Time limit for the binary to answer. It needs 0.2 s on an idle host.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// The newest QEMU with which `initialize_types` in `preload/zygote.c` was tested. That calls internal functions, about
+/// which QEMU cannot be asked.
+const NEWEST_WITH_EARLY_TYPES: (u32, u32) = (10, 0);
+
 /// QMP commands that are sent together. QEMU answers them in this order.
 const COMMANDS: &str = r#"{"execute":"qmp_capabilities"}
 {"execute":"query-qmp-schema"}
@@ -54,6 +58,7 @@ pub(super) fn examine(path: &Path) -> Result<Program, QemuProblem> {
         supports: Supports {
             exit_on_error: answers.has_argument("migrate-incoming", "exit-on-error"),
             set_active: answers.has_command("blockdev-set-active"),
+            early_types: major_minor(&version) <= Some(NEWEST_WITH_EARLY_TYPES),
         },
         machines: answers
             .machines

@@ -41,17 +41,19 @@ pub struct Program {
     pub machines: BTreeSet<String>,
     /// The newest versioned `q35` type.
     pub(super) q35: MachineType,
-    /// Optional QMP features.
+    /// Optional features.
     pub(crate) supports: Supports,
 }
 
-/// QMP features that some supported versions lack.
+/// Features that some supported versions lack.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Supports {
     /// `migrate-incoming` accepts `exit-on-error` (QEMU 9.1). Without it, QEMU exits if a stream cannot be loaded.
     pub exit_on_error: bool,
     /// `blockdev-set-active` exists (QEMU 10.0). Without it, QEMU activates the disks at the end of a load.
     pub set_active: bool,
+    /// A [zygote](crate::zygote) may initialize QEMU's types before its main function runs.
+    pub early_types: bool,
 }
 
 impl Program {

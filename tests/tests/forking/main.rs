@@ -19,3 +19,4 @@ mod replicas;
 mod reset;
 mod schedules;
 mod store;
+mod zygotes;

@@ -16,7 +16,7 @@ use super::{call::unexpected, cluster_access::ClusterAccess};
 use crate::{
     errors::ApiError,
     node::from_node,
-    operations::{Operations, Parent},
+    operations::{ExpectedChildren, Operations, Parent},
     tasks::TaskTracker,
 };
 
@@ -38,13 +38,13 @@ impl Coordinator {
         self.cluster.now() + OPERATION_TIMEOUT.as_millis() as Millis
     }
 
-    /// Notifies `node` of a fork with a known `source`. `children` are the numbers of the children on that node.
+    /// Notifies `node` of a fork with a known `source`. `children` are the children on that node.
     pub(super) fn prepare(
         &self,
         node: NodeId,
         operation: OperationId,
         source: Parent,
-        children: Vec<u32>,
+        children: ExpectedChildren,
         mode: CaptureMode,
     ) -> oneshot::Receiver<Instant> {
         let (notified, when) = oneshot::channel();
@@ -62,7 +62,8 @@ impl Coordinator {
                 Parent::Vm(vm) => vm.to_string(),
                 Parent::Snapshot(snapshot) => format!("@{snapshot}"),
             },
-            children,
+            children: children.numbers,
+            owner: children.owner.unwrap_or_default(),
             mode: match mode {
                 CaptureMode::Auto => proto::v1::CaptureMode::Auto,
                 CaptureMode::Paused => proto::v1::CaptureMode::Paused,

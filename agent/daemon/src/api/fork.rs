@@ -33,7 +33,7 @@ use crate::{
     errors::ApiError,
     host::Host,
     node::from_node,
-    operations::Parent,
+    operations::{ExpectedChildren, Parent},
     vms::{
         Vms,
         secrets::{self, ForkSecrets},
@@ -400,7 +400,15 @@ impl Forker {
             children.entry(place).or_default().push(number);
         }
 
-        let notified = children.into_iter().map(|(node, children)| {
+        let owner = match parent {
+            Parent::Vm(vm) if command.by_guest => &state.vms.get(&vm)?.ownership.owner,
+            _ => &by.owner,
+        };
+        let notified = children.into_iter().map(|(node, numbers)| {
+            let children = ExpectedChildren {
+                numbers,
+                owner: Some(owner.clone()),
+            };
             let notified =
                 self.coordinator
                     .prepare(node, command.operation, parent, children, command.mode);

@@ -28,7 +28,13 @@ use super::{
     fork::fork_source,
     lists::in_parts,
 };
-use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
+use crate::{
+    convert,
+    errors::ApiError,
+    host::Host,
+    node::from_node,
+    operations::{ExpectedChildren, Parent},
+};
 
 /// Default time that a map is kept after its end, milliseconds.
 const KEPT_FOR: Millis = 24 * 3_600_000;
@@ -66,8 +72,13 @@ impl MapService for MapApi {
             && let Ok(vm) = names::vm(&state, &by, vm)
         {
             let mode = convert::capture_mode(v1::CaptureMode::Unspecified);
-            self.coordinator
-                .prepare(vm.node, operation, Parent::Vm(vm.id), vec![], mode);
+            self.coordinator.prepare(
+                vm.node,
+                operation,
+                Parent::Vm(vm.id),
+                ExpectedChildren::default(),
+                mode,
+            );
         }
 
         let kept_for = match request.kept_for_ms {

@@ -48,7 +48,7 @@ use crate::{
     convert,
     errors::ApiError,
     node::from_node,
-    operations::{Operations, Parent},
+    operations::{ExpectedChildren, Operations, Parent},
     storage::{Storage, transfer},
     vms::{Vms, guest::wait::Waited, secrets},
 };
@@ -103,9 +103,11 @@ impl PeerService for PeerApi {
             None => Parent::Vm(request.source.parse().map_err(|_| malformed_id())?),
         };
 
-        let mut children = request.children;
-        children.retain(|number| *number < MAX_CHILDREN);
-        children.truncate(MAX_CHILDREN as usize);
+        let mut numbers = request.children;
+        numbers.retain(|number| *number < MAX_CHILDREN);
+        numbers.truncate(MAX_CHILDREN as usize);
+        let owner = Some(request.owner).filter(|owner| !owner.is_empty());
+        let children = ExpectedChildren { numbers, owner };
         self.operations.prepare(operation, source, children, mode);
         Ok(Response::new(PrepareForkResponse {}))
     }

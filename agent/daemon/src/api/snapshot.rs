@@ -35,7 +35,7 @@ use crate::{
     errors::{ApiError, invalid},
     host::Host,
     node::from_node,
-    operations::Parent,
+    operations::{ExpectedChildren, Parent},
 };
 
 from_node! {
@@ -73,8 +73,13 @@ impl SnapshotService for SnapshotApi {
         if !self.cluster.is_repeated(&by, &key)
             && let Ok(vm) = names::vm(&state, &by, &request.vm)
         {
-            self.coordinator
-                .prepare(vm.node, operation, Parent::Vm(vm.id), vec![], mode);
+            self.coordinator.prepare(
+                vm.node,
+                operation,
+                Parent::Vm(vm.id),
+                ExpectedChildren::default(),
+                mode,
+            );
         }
 
         let wait = request.wait;

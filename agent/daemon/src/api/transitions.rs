@@ -22,7 +22,13 @@ use super::{
     queue::RoomRequest,
     suspended::{check_not_stranded, has_choice, until_stranded, wait_for_nodes},
 };
-use crate::{convert, errors::ApiError, host::Host, node::from_node, operations::Parent};
+use crate::{
+    convert,
+    errors::ApiError,
+    host::Host,
+    node::from_node,
+    operations::{ExpectedChildren, Parent},
+};
 
 from_node! {
     /// Handles requests for operations on one VM.
@@ -170,13 +176,17 @@ impl Transitions {
         let operation = command.operation;
         // A boot has no use for a process that waits for memory.
         let source = source.filter(|_| !command.boots_disk);
+        let children = ExpectedChildren {
+            numbers: vec![0],
+            owner: None,
+        };
         let notified = match (
             self.predict_node(&self.cluster.state(), by, &command),
             source,
         ) {
             (Ok(node), Some(source)) if !self.cluster.is_repeated(by, &room.key) => Some(
                 self.coordinator
-                    .prepare(node, operation, source, vec![0], CaptureMode::Auto),
+                    .prepare(node, operation, source, children, CaptureMode::Auto),
             ),
             _ => None,
         };
@@ -218,8 +228,13 @@ impl Transitions {
             && vm.ownership.is_ruled_by(by)
         {
             let source = Parent::Vm(vm.id);
-            self.coordinator
-                .prepare(vm.node, operation, source, vec![], CaptureMode::Auto);
+            self.coordinator.prepare(
+                vm.node,
+                operation,
+                source,
+                ExpectedChildren::default(),
+                CaptureMode::Auto,
+            );
         }
 
         let command = SuspendVm {

@@ -22,6 +22,7 @@ use qemu::{
     record::host_boot,
     shared_memory::Tmpfs,
     working_sets::WorkingSets,
+    zygote::Zygotes,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -95,10 +96,12 @@ pub(super) async fn inspect_host(options: &RunOptions) -> anyhow::Result<Host> {
     let engine = Engine {
         working_sets: WorkingSets::new(layout.clone()),
         bases: Bases::open(layout.clone()).context("cannot inspect the files of memory")?,
+        layer_use: Default::default(),
         memory_layers: AtomicBool::new(false),
         tmpfs: tmpfs.ok(),
         overlays: Overlays::new(layout.clone(), options.qemu_img.clone()),
         qemu,
+        zygotes: (options.zygotes == Switch::On).then(Zygotes::default),
         tracking: write_tracking.as_ref().ok().copied(),
         merge_memory: options.merge_memory != MergeMemory::Off && can_merge.is_ok(),
         aslr: options.qemu_aslr == Switch::On,

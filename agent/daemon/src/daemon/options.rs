@@ -222,6 +222,10 @@ pub struct RunOptions {
     /// merged; but an attacker who escapes from a guest into its QEMU knows all addresses.
     #[arg(long, value_enum, default_value_t = Switch::On)]
     pub qemu_aslr: Switch,
+    /// Whether forks get their QEMU processes as copies of a zygote, a process that has loaded QEMU's libraries
+    /// already. This halves their start. VMs of one owner that start within ten seconds then share a memory layout.
+    #[arg(long, value_enum, default_value_t = Switch::On)]
+    pub zygotes: Switch,
     /// Memory counts as low when less than this percentage is available.
     #[arg(long, value_name = "PERCENT", default_value_t = 15, value_parser = clap::value_parser!(u8).range(..=100))]
     pub pressure_some: u8,

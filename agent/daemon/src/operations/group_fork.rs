@@ -17,7 +17,7 @@ use super::{
     children::{self, Loaded},
     job::{ChildResults, Job, Services, failed, measure, running},
     phases::Phase,
-    prepare::{Parent, Prepared},
+    prepare::{ExpectedChildren, Parent, Prepared},
 };
 use crate::{host::admission::Need, vms::errors::OperationError};
 
@@ -294,7 +294,10 @@ async fn prepare_member(job: &Job<'_>, prepared: &mut Prepared) {
             job.state,
             operation.id,
             Parent::Vm(vm),
-            job.children(),
+            ExpectedChildren {
+                numbers: job.children(),
+                owner: Some(operation.owner.clone()),
+            },
             operation.mode,
         )
         .await;

@@ -28,7 +28,7 @@ mod turns;
 pub use self::{
     inbox::{Arrival, Delivery},
     job::Services,
-    prepare::Parent,
+    prepare::{ExpectedChildren, Parent},
     runner::Operations,
     turns::Turns,
 };

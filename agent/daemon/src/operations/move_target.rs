@@ -221,6 +221,7 @@ impl<'a> MoveTarget<'a> {
         let disk_bytes = self.vm.spec.disk_bytes;
         let attach = async move { launcher::attach_disk(&handle, &disk, disk_bytes, None).await };
         Ok(Some(Starting {
+            owner: None,
             backing,
             disk_bytes,
             started: AbortOnDropHandle::new(services.tasks.spawn(attach)),

@@ -36,6 +36,14 @@ pub enum Parent {
     Snapshot(SnapshotId),
 }
 
+/// The children that an operation will probably have on one node.
+#[derive(Debug, Default)]
+pub struct ExpectedChildren {
+    pub numbers: Vec<u32>,
+    /// `None` if the announcement does not name their owner.
+    pub owner: Option<String>,
+}
+
 /// The results of preparations.
 #[derive(Debug, Default)]
 pub(super) struct Prepared {
@@ -57,6 +65,7 @@ pub(super) struct Prepared {
 struct ChildTemplate<'a> {
     operation: OperationId,
     spec: &'a VmSpec,
+    owner: Option<String>,
     hardware: Hardware,
     backing: Backing,
     /// The snapshot's stream, if it has been written.
@@ -77,6 +86,7 @@ impl ChildTemplate<'_> {
             id: self.operation.child(number),
             boot: 1,
             spec: self.spec.clone(),
+            owner: self.owner.clone(),
         };
         let launcher = Arc::clone(&services.launcher);
         let hardware = self.hardware.clone();
@@ -87,6 +97,7 @@ impl ChildTemplate<'_> {
         Starting {
             backing: self.backing.clone(),
             disk_bytes: self.spec.disk_bytes,
+            owner: self.owner.clone(),
             started: AbortOnDropHandle::new(services.tasks.spawn(start)),
         }
     }
@@ -100,7 +111,7 @@ impl Prepared {
         state: &State,
         operation: OperationId,
         parent: Parent,
-        children: Vec<u32>,
+        children: ExpectedChildren,
         mode: CaptureMode,
     ) -> Self {
         let prepared = match parent {
@@ -119,17 +130,23 @@ impl Prepared {
         state: &State,
         operation: OperationId,
         id: VmId,
-        children: &[u32],
+        children: &ExpectedChildren,
         mode: CaptureMode,
     ) -> Result<Self, OperationError> {
         let vm = state.vms.get(&id).ok_or(OperationError::VmUnknown)?;
         if vm.node != services.cluster.here() {
-            return Self::for_remote_parent(services, state, vm.lineage, &vm.spec, children);
+            return Self::for_remote_parent(
+                services,
+                state,
+                vm.lineage,
+                &vm.spec,
+                &children.numbers,
+            );
         }
 
         let handle = services.vms.get(id).ok_or(OperationError::NoProcess)?;
         let (expected, priority) = handle.ask(|done| VmCommand::Expect { done }).await??;
-        let parent_priority = (!children.is_empty()).then_some(priority);
+        let parent_priority = (!children.numbers.is_empty()).then_some(priority);
 
         // Nothing waits for this command. The capture follows in the VM's queue, and handles all problems itself.
         let stream = names::stream_name(fresh_file(operation));
@@ -143,6 +160,7 @@ impl Prepared {
         let template = ChildTemplate {
             operation,
             spec: &vm.spec,
+            owner: children.owner.clone(),
             hardware: expected.hardware,
             backing: Backing {
                 lineage: handle.lineage(),
@@ -153,7 +171,7 @@ impl Prepared {
         Ok(Self {
             capture: Some((id, stream)),
             parent_priority,
-            starting: template.start_all(services, children),
+            starting: template.start_all(services, &children.numbers),
             ..Self::default()
         })
     }
@@ -163,7 +181,7 @@ impl Prepared {
         state: &State,
         operation: OperationId,
         id: SnapshotId,
-        children: &[u32],
+        children: &ExpectedChildren,
     ) -> Result<Self, OperationError> {
         let snapshot = state
             .snapshots
@@ -175,13 +193,20 @@ impl Prepared {
             .ok_or(OperationError::SnapshotNotReady)?;
         let spec = &snapshot.spec;
         if !snapshot.nodes.contains(&services.cluster.here()) {
-            return Self::for_remote_parent(services, state, snapshot.lineage, spec, children);
+            return Self::for_remote_parent(
+                services,
+                state,
+                snapshot.lineage,
+                spec,
+                &children.numbers,
+            );
         }
 
         services.storage.store.check_usable(id, content)?;
         let template = ChildTemplate {
             operation,
             spec,
+            owner: children.owner.clone(),
             hardware: launch::snapshot_hardware(spec, content, &services.host.fitness.now())?,
             backing: services.launcher.backing(content)?,
             stream: Some(names::stream_name(content.stream)),
@@ -189,8 +214,9 @@ impl Prepared {
 
         // Ready forks take the highest child numbers; processes are started for the rest.
         let mut prepared = Self::default();
-        let ready = prepared.reserve_ready(services, id, children.len());
-        let rest = &children[..children.len().saturating_sub(ready)];
+        let numbers = &children.numbers;
+        let ready = prepared.reserve_ready(services, id, numbers.len());
+        let rest = &numbers[..numbers.len().saturating_sub(ready)];
         prepared.starting = template.start_all(services, rest);
         Ok(prepared)
     }

@@ -159,6 +159,7 @@ impl<'a> Reset<'a> {
             id: self.temporary,
             boot: self.boot,
             spec: snapshot.spec.clone(),
+            owner: Some(self.job.operation.owner.clone()),
         };
 
         let launcher = &services.launcher;

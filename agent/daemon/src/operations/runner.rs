@@ -29,7 +29,7 @@ use super::{
     move_source::MoveSource,
     move_target::MoveTarget,
     phases::{PhaseTime, Timeline, Timelines},
-    prepare::{Parent, Prepared},
+    prepare::{ExpectedChildren, Parent, Prepared},
     reset::Reset,
     resume, snapshot,
     suspend::Suspend,
@@ -120,7 +120,7 @@ impl Operations {
         self: &Arc<Self>,
         operation: OperationId,
         parent: Parent,
-        children: Vec<u32>,
+        children: ExpectedChildren,
         mode: CaptureMode,
     ) {
         let mut preparing = self.preparing.lock();

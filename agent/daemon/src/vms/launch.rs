@@ -47,6 +47,8 @@ pub struct Child {
     /// Number of the boot.
     pub boot: u64,
     pub spec: VmSpec,
+    /// `None` if the owner is not known yet.
+    pub owner: Option<String>,
 }
 
 impl Child {
@@ -56,6 +58,7 @@ impl Child {
             id: vm.id,
             boot: vm.boot,
             spec: vm.spec.clone(),
+            owner: Some(vm.ownership.owner.clone()),
         }
     }
 }
@@ -253,6 +256,7 @@ pub fn restore(
     };
     Ok(Launch {
         layers,
+        owner: child.owner.clone(),
         ..of_image(child, hardware, image, wiring)
     })
 }
@@ -355,6 +359,7 @@ pub(super) fn skeleton(
         has_run: false,
         exits: ExitHistory::default(),
         user: wiring.user,
+        owner: None,
         hardware,
         limits,
         start: Start::Incoming,

@@ -52,6 +52,8 @@ pub struct Starting {
     pub backing: Backing,
     /// The size that the disk was expected to have.
     pub disk_bytes: u64,
+    /// The owner that the child was expected to have, if one was announced.
+    pub owner: Option<String>,
     /// Ends when the process waits.
     pub started: AbortOnDropHandle<Result<(), OperationError>>,
 }
@@ -59,8 +61,10 @@ pub struct Starting {
 impl Starting {
     /// Waits for the start. Returns whether the process can load the snapshot that was really captured.
     async fn turns_out_usable(self, child: &Child, captured: &Backing) -> bool {
+        let has_other_owner = self.owner.is_some() && self.owner != child.owner;
         // The parent may have been resized between the start of the process and the operation.
-        if self.backing != *captured || self.disk_bytes != child.spec.disk_bytes {
+        if self.backing != *captured || self.disk_bytes != child.spec.disk_bytes || has_other_owner
+        {
             tracing::debug!(vm = %child.id, expected = ?self.backing, ?captured, "restarting a child");
             drop(self.started.await);
             return false;

@@ -156,11 +156,13 @@ impl Host {
         let engine = Engine {
             working_sets: WorkingSets::new(layout.clone()),
             bases: Bases::open(layout.clone())?,
+            layer_use: Default::default(),
             memory_layers: true.into(),
             tmpfs: Some(Tmpfs::new()?),
             overlays: Overlays::new(layout.clone(), "qemu-img".into()),
             layout,
             qemu: Qemu::new("qemu-system-x86_64"),
+            zygotes: Some(Default::default()),
             tracking: track_writes.then(tracking),
             merge_memory,
             aslr: true,
@@ -203,6 +205,7 @@ impl Host {
             has_run: false,
             exits: ExitHistory::default(),
             user: Some((uid, GID)),
+            owner: Some("test".to_owned()),
             hardware: Hardware {
                 machine: shape.machine,
                 accelerator: *ACCELERATOR,
@@ -433,6 +436,7 @@ pub async fn merge(
                 machine.copy_early(BaseName(format!("early{name}"))).await?;
             }
             Ok(MachineEvent::FreeSealed) => machine.free_sealed_pages().await?,
+            Ok(MachineEvent::ShareLayer) => _ = machine.share_layer().await?,
             Ok(MachineEvent::GuestStopped) => {}
             Ok(MachineEvent::Ended(ending)) => anyhow::bail!("the machine ended: {ending:?}"),
             Err(_) if until.is_some() => return Ok(steps),

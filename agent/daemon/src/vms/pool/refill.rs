@@ -156,6 +156,8 @@ impl Refill {
             id: VmId(Ulid::new().0),
             boot: 1,
             spec: snapshot.spec.clone(),
+            // Anybody with whom the snapshot is shared may get this fork.
+            owner: None,
         };
 
         self.storage.fetch_image(snapshot.spec.image).await?;
@@ -171,6 +173,7 @@ impl Refill {
             handle
                 .ask(|done| VmCommand::Load { stream, done })
                 .await??;
+            let _gone = handle.tell(VmCommand::Prefault).await;
             Ok(handle)
         };
 
