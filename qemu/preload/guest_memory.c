@@ -13,7 +13,9 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
 #include <unistd.h>
@@ -25,6 +27,10 @@
 /* A flag in the state of a block, which the agent ignores. */
 #define HAS_FILE 4
 _Static_assert(!(HAS_FILE & (FREED | NEWLY_FREED)), "the flags of a block overlap");
+
+/* KVM_PRE_FAULT_MEMORY of Linux 6.11, which older headers lack. */
+struct pre_fault { uint64_t address, size, flags, padding[5]; };
+#define PRE_FAULT_MEMORY _IOWR(0xae, 0xd5, struct pre_fault)
 
 /* Followed by `extents` extents. */
 struct request { uint32_t operation, extents; };
@@ -113,6 +119,35 @@ static int seal(const struct extent *holes, size_t count, int file, char *aside)
     return error;
 }
 
+static long disk_reads(void)
+{
+    struct rusage usage = {0};
+    getrusage(RUSAGE_THREAD, &usage);
+    return usage.ru_majflt;
+}
+
+/* Takes the page faults for extents now, without changing their content. `vcpu` is a stopped processor of KVM, or -1.
+ * With it, the pages also enter KVM's tables, at the guest's physical page `file_page`.
+ *
+ * Ends early if the files are not in the page cache: the guest may never need the pages that it would wait for. */
+static int populate(const struct extent *extents, size_t count, int advice, int vcpu)
+{
+    long most_reads = disk_reads() + 4;
+    for (size_t i = 0; i < count && disk_reads() <= most_reads; i++) {
+        size_t at = extents[i].page * PAGE, length = extents[i].pages * PAGE;
+        if (at + length > size)
+            return EINVAL;
+        if (advise(memory + at, length, advice))
+            return errno;
+
+        /* ENOENT means that the guest has no RAM there. Other errors mean that this KVM cannot map ahead. */
+        struct pre_fault range = {.address = extents[i].file_page * PAGE, .size = length};
+        if (vcpu >= 0 && ioctl(vcpu, PRE_FAULT_MEMORY, &range) && errno != ENOENT)
+            vcpu = -1;
+    }
+    return 0;
+}
+
 /* Returns memory to the host that the guest has reported as free. It reads as zeros afterwards. */
 static int give_back(size_t at, size_t length)
 {
@@ -152,6 +187,11 @@ static size_t answer_length(uint32_t operation)
     return sizeof(struct answer) + (operation == GET_VERSION ? sizeof(uint32_t) : 0);
 }
 
+static int has_hung_up(int agent)
+{
+    return poll(&(struct pollfd){.fd = agent}, 1, 0) > 0;
+}
+
 static void carry_out(int agent, const struct request *request, const struct extent *extents, const int *files,
                       size_t file_count)
 {
@@ -171,7 +211,11 @@ static void carry_out(int agent, const struct request *request, const struct ext
     } else if (request->operation == MAP) {
         answer->error = map(extents, request->extents, files, file_count);
     } else if (request->operation == OVERLAY) {
-        answer->error = overlay(extents, request->extents, files, file_count);
+        /* An agent that no longer waits may have let the guest continue. */
+        answer->error = has_hung_up(agent) ? EPIPE : overlay(extents, request->extents, files, file_count);
+    } else if (request->operation == POPULATE_READ || request->operation == POPULATE_WRITE) {
+        int advice = request->operation == POPULATE_READ ? MADV_POPULATE_READ : MADV_POPULATE_WRITE;
+        answer->error = populate(extents, request->extents, advice, file_count ? files[0] : -1);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);

@@ -130,6 +130,18 @@ pub fn own_memory(pid: u32) -> io::Result<u64> {
     )
 }
 
+/// Whether more threads can run than the host has processors.
+pub fn is_busy() -> io::Result<bool> {
+    // For example `0.20 0.18 0.12 3/80 11206`, where 3 threads can run.
+    let load = fs::read_to_string("/proc/loadavg")?;
+    let runnable = load
+        .split([' ', '/'])
+        .nth(3)
+        .and_then(|count| count.parse::<u32>().ok());
+    let processors = rustix::thread::sched_getaffinity(None)?.count();
+    Ok(runnable.is_some_and(|runnable| runnable > processors))
+}
+
 fn kib_line(text: &str, key: &str) -> io::Result<u64> {
     text.lines()
         .find_map(|line| line.strip_prefix(key)?.trim().strip_suffix(" kB"))

@@ -119,6 +119,8 @@ pub struct Memory {
     is_guessed: bool,
     /// Pages that count as private although they may be mapped from the page file.
     paged_out: PageSet,
+    /// Pages that may be mapped from layers that were captured from this process.
+    shared: PageSet,
 }
 
 impl Memory {
@@ -161,6 +163,7 @@ impl Memory {
             delta: fresh.then(Delta::default),
             is_guessed: !fresh,
             paged_out: PageSet::default(),
+            shared: PageSet::default(),
         })
     }
 
@@ -223,7 +226,9 @@ impl Memory {
         // where the guest has freed memory. They are listed after the protecting scan, so that the next scan finds what
         // is written between the two.
         if known.is_none() {
-            written = PageSet::of(&[written, self.own_pages()?].concat()).runs();
+            // A page that was freed, used again and then shared is neither private nor zero.
+            let reused = self.shared.within(&freed);
+            written = PageSet::of(&[written, self.own_pages()?, reused].concat()).runs();
         } else if !freed.is_empty() {
             let mut all = PageSet::of(&written);
             for run in &freed {
@@ -279,6 +284,38 @@ impl Memory {
         self.note_new_mappings();
     }
 
+    /// Records pages that are, or will be, mapped from a layer of this process.
+    pub fn add_shared(&mut self, runs: &[Range<u32>]) {
+        self.shared.extend(runs);
+        self.note_new_mappings();
+    }
+
+    /// Returns those of the ascending `runs` that are known to equal the memory map of the last capture. Unlike a scan,
+    /// this looks only at `runs`, and changes nothing.
+    pub fn unchanged(&self, runs: &[Range<u32>]) -> io::Result<Vec<Range<u32>>> {
+        let Some((delta, tracking)) = self.delta.as_ref().zip(self.tracking) else {
+            return Ok(Vec::new());
+        };
+
+        let mut pages = PageSet::of(runs);
+        pages.subtract(&delta.written);
+        pages.subtract(&delta.freed);
+
+        for run in runs {
+            let range = self.address(run.start)..self.address(run.end);
+            let written = match tracking {
+                Tracking::Protection => pagemap::unprotected(&self.pagemap, range)?,
+                Tracking::Marks => pagemap::marked(&self.pagemap, range)?,
+            };
+            pages.remove_all(&shifted(written, run.start));
+        }
+
+        if let Some(balloon) = &self.balloon {
+            pages.remove_all(&balloon.status()?.newly_freed());
+        }
+        Ok(pages.within(runs))
+    }
+
     /// Makes the next capture read these pages, because the file that it builds on loses them.
     pub fn mark_written(&mut self, runs: &[Range<u32>]) {
         if let Some(delta) = &mut self.delta {
@@ -292,22 +329,18 @@ impl Memory {
         Ok(PageSet::of(&[private, self.paged_out.runs()].concat()).runs())
     }
 
-    fn own_pages_in(&self, pages: Range<u32>) -> io::Result<Vec<Range<u32>>> {
+    /// Lists the private pages among `pages`.
+    pub fn own_pages_in(&self, pages: Range<u32>) -> io::Result<Vec<Range<u32>>> {
         let range = self.address(pages.start)..self.address(pages.end);
         let own = or_older(page_scan::own(&self.pagemap, range.clone()), || {
             pagemap::own(&self.pagemap, range)
         })?;
-        Ok(own
-            .into_iter()
-            .map(|run| pages.start + run.start..pages.start + run.end)
-            .collect())
+        Ok(shifted(own, pages.start))
     }
 
     /// Lists the private pages that are not swapped out.
     pub fn resident_pages(&self) -> io::Result<Vec<Range<u32>>> {
-        or_older(page_scan::resident(&self.pagemap, self.range()), || {
-            pagemap::resident(&self.pagemap, self.range())
-        })
+        resident(&self.pagemap, self.range())
     }
 
     /// Reads pages from the guest into the buffers of a stream. Returns the number of bytes.
@@ -360,6 +393,11 @@ impl MainMemory {
         read_blocks(self.pid, &self.others)
     }
 
+    /// Address of main memory in the process.
+    pub fn address(&self) -> u64 {
+        self.main.address
+    }
+
     /// Size of main memory, bytes.
     pub fn len(&self) -> u64 {
         self.main.block.used
@@ -381,13 +419,15 @@ impl MainMemory {
             let present = or_older(page_scan::present(&pagemap, range.clone()), || {
                 pagemap::present(&pagemap, range)
             })?;
-            touched.extend(
-                present
-                    .iter()
-                    .map(|found| run.start + found.start..run.start + found.end),
-            );
+            touched.extend(shifted(present, run.start));
         }
         Ok(touched)
+    }
+
+    /// Lists the private pages that are not swapped out.
+    pub fn resident_pages(&self) -> io::Result<Vec<Range<u32>>> {
+        let pagemap = File::open(format!("/proc/{}/pagemap", self.pid))?;
+        resident(&pagemap, self.main.address..self.main.address + self.len())
     }
 
     /// Reads bytes at an offset. Reading a hole of the base adds a page to the page cache, which the kernel can evict.
@@ -400,6 +440,19 @@ impl MainMemory {
         }
         vm_read::read(self.pid, &mut [(self.main.address + offset, bytes)])
     }
+}
+
+fn resident(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    or_older(page_scan::resident(pagemap, range.clone()), || {
+        pagemap::resident(pagemap, range)
+    })
+}
+
+/// Converts runs that are counted from the page `first` to the guest's numbers.
+fn shifted(runs: Vec<Range<u32>>, first: u32) -> Vec<Range<u32>> {
+    runs.into_iter()
+        .map(|run| first + run.start..first + run.end)
+        .collect()
 }
 
 /// Returns `result`, or calls `older` if the kernel does not have `PAGEMAP_SCAN`.

@@ -48,6 +48,15 @@ enum Operation {
     Seal = protocol::SEAL,
     Overlay = protocol::OVERLAY,
     GetVersion = protocol::GET_VERSION,
+    PopulateRead = protocol::POPULATE_READ,
+    PopulateWrite = protocol::POPULATE_WRITE,
+}
+
+/// What a guest will do with a page.
+#[derive(Debug, Clone, Copy)]
+pub enum Access {
+    Read,
+    Write,
 }
 
 /// Returns the value of [`VARIABLE`]. `socket` and `shared` are numbers of descriptors in the QEMU process.
@@ -150,19 +159,32 @@ impl Library {
             .map(drop)
     }
 
-    /// Replaces `runs` by private mappings of the same pages of `file`. The guest must be paused. With a library of
-    /// version 1, this fails as `Unsupported` even without any runs.
-    pub fn overlay(&self, file: &File, runs: &[Range<u32>]) -> io::Result<()> {
-        let extents = runs
-            .iter()
-            .map(|run| [run.start, run.end - run.start, 0, run.start]);
-        match self.call(Operation::Overlay, extents.collect(), &[file.as_fd()]) {
+    /// Replaces runs by private mappings of `file`. Each comes with its first page in the file. The guest must be
+    /// paused. With a library of version 1, this fails as `Unsupported` even without any runs.
+    pub fn overlay(&self, file: &File, runs: &[(Range<u32>, u32)]) -> io::Result<()> {
+        match self.call(Operation::Overlay, placed_extents(runs), &[file.as_fd()]) {
             Err(error) if is_refusal(&error) && self.version()? < 2 => Err(io::Error::new(
                 io::ErrorKind::Unsupported,
                 "an older agent has started the VM's process; restart the VM",
             )),
             answer => answer.map(drop),
         }
+    }
+
+    /// Takes the page faults for runs ahead, also those of KVM. Each run comes with its first physical page in the
+    /// guest. `vcpu` is one of the process's processors. The guest must be paused.
+    pub fn populate(
+        &self,
+        access: Access,
+        runs: &[(Range<u32>, u32)],
+        vcpu: Option<BorrowedFd<'_>>,
+    ) -> io::Result<()> {
+        let operation = match access {
+            Access::Read => Operation::PopulateRead,
+            Access::Write => Operation::PopulateWrite,
+        };
+        self.call(operation, placed_extents(runs), vcpu.as_slice())
+            .map(drop)
     }
 
     /// Turns shared memory into a private mapping of the same file, which then never changes. The guest must be paused.
@@ -230,6 +252,13 @@ impl Library {
             [error, _] => Err(io::Error::from_raw_os_error(error)),
         }
     }
+}
+
+/// Returns extents that refer to a request's only descriptor.
+fn placed_extents(runs: &[(Range<u32>, u32)]) -> Vec<[u32; 4]> {
+    runs.iter()
+        .map(|(run, place)| [run.start, run.end - run.start, 0, *place])
+        .collect()
 }
 
 /// All versions answer an invalid request or an unknown operation with `EINVAL`.

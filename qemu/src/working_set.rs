@@ -15,6 +15,42 @@ const MAX_PAGES: usize = 32 * 1024;
 /// Pages in 2 MiB, which the host allocates at once.
 const HUGE_PAGE: usize = 512;
 
+/// Limit for [`Faults::written`]: 4 MiB. A fork that does other work has copied these pages in vain.
+const MAX_WRITTEN: usize = 1024;
+
+/// The pages on which a fork took faults in its first moments, as ascending runs.
+#[derive(Debug)]
+pub struct Faults {
+    pub written: Vec<Range<u32>>,
+    /// Includes the pages that Linux has mapped around each fault.
+    pub read: Vec<Range<u32>>,
+}
+
+impl Faults {
+    /// `touched` are the pages in a fork's page tables, and `private` those that it has written.
+    pub fn new(touched: &[Range<u32>], private: Vec<Range<u32>>) -> Self {
+        let mut read = PageSet::of(touched);
+        read.remove_all(&private);
+        Self {
+            written: shortest(private, MAX_WRITTEN),
+            read: shortest(read.runs(), MAX_PAGES),
+        }
+    }
+}
+
+/// Returns the shortest runs that fit into `room` pages, ascending.
+fn shortest(mut runs: Vec<Range<u32>>, room: usize) -> Vec<Range<u32>> {
+    runs.sort_by_key(Range::len);
+
+    let mut chosen = PageSet::default();
+    for run in runs {
+        if chosen.len() + run.len() <= room {
+            chosen.extend(&[run]);
+        }
+    }
+    chosen.runs()
+}
+
 /// Two lists of ascending runs, which have no page in common.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkingSet {
@@ -62,17 +98,7 @@ impl WorkingSet {
         new.remove_all(&self.first);
         new.remove_all(&self.later);
 
-        let mut candidates = new.runs();
-        candidates.sort_by_key(Range::len);
-
-        let mut chosen = PageSet::default();
-        let room = MAX_PAGES.saturating_sub(self.pages());
-        for run in candidates {
-            if chosen.len() + run.len() <= room {
-                chosen.extend(&[run]);
-            }
-        }
-        chosen.runs()
+        shortest(new.runs(), MAX_PAGES.saturating_sub(self.pages()))
     }
 
     fn pages(&self) -> usize {

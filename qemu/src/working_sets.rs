@@ -2,10 +2,11 @@
 //! because a damaged one only counts as missing.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeSet, VecDeque},
     ffi::OsString,
     fs, io,
     path::{Path, PathBuf},
+    sync::Arc,
 };
 
 use parking_lot::Mutex;
@@ -14,11 +15,13 @@ use tokio::sync::broadcast;
 use crate::{
     layout::{self, Layout, remove_if_there, write_whole},
     names::StreamName,
-    working_set::WorkingSet,
+    working_set::{Faults, WorkingSet},
 };
 
 /// Number of new sets by which a subscriber may lag.
 const BACKLOG: usize = 1024;
+/// Number of streams whose [`Faults`] are kept. Each takes about 10 KiB.
+const KEPT_FAULTS: usize = 256;
 
 /// The folder of working sets.
 #[derive(Debug)]
@@ -27,6 +30,8 @@ pub struct WorkingSets {
     /// Forks of one snapshot offer their sets at the same moment.
     writing: Mutex<()>,
     recorded: broadcast::Sender<StreamName>,
+    /// The most recently used first. Only in memory: the next fork records them again.
+    faults: Mutex<VecDeque<(StreamName, Arc<Faults>)>>,
 }
 
 impl WorkingSets {
@@ -36,6 +41,7 @@ impl WorkingSets {
             layout,
             writing: Mutex::default(),
             recorded: broadcast::Sender::new(BACKLOG),
+            faults: Mutex::default(),
         }
     }
 
@@ -61,6 +67,24 @@ impl WorkingSets {
             let _unheard = self.recorded.send(stream.clone());
         }
         Ok(())
+    }
+
+    /// The faults of an earlier fork of `stream` on this node.
+    pub fn faults(&self, stream: &StreamName) -> Option<Arc<Faults>> {
+        let mut kept = self.faults.lock();
+        let position = kept.iter().position(|(name, _)| name == stream)?;
+        let (name, faults) = kept.remove(position)?;
+        kept.push_front((name, Arc::clone(&faults)));
+        Some(faults)
+    }
+
+    /// Keeps the faults of a fork, unless those of an earlier one are known.
+    pub(crate) fn offer_faults(&self, stream: &StreamName, faults: Faults) {
+        let mut kept = self.faults.lock();
+        if kept.iter().all(|(name, _)| name != stream) {
+            kept.push_front((stream.clone(), Arc::new(faults)));
+            kept.truncate(KEPT_FAULTS);
+        }
     }
 
     /// Subscribes to the streams for which this node records a set from now on.

@@ -260,6 +260,48 @@ static void an_overlay_keeps_the_rest(void)
     CHECK(memory[0] == 'x' && memory[PAGE] == 'b');
 }
 
+static void an_overlay_that_nobody_waits_for_is_dropped(void)
+{
+    start(-1);
+    memory[0] = 'x';
+    int file = file_with("a");
+
+    int first = connect_to(SOCKET);
+    int second = begin(OVERLAY, 1, &file, 1);
+    struct extent extent = {0, 1, 0, 0};
+    CHECK(write(second, &extent, sizeof extent) == sizeof extent);
+    close(second);
+    close(first);
+
+    CHECK(ask(STATUS).error == 0 && memory[0] == 'x');
+}
+
+/* The highest three bits of an entry in /proc/self/pagemap. */
+enum page_state { ABSENT = 0, PRIVATE = 4, OF_FILE = 5 };
+
+static enum page_state state_of(size_t page)
+{
+    uint64_t entry;
+    int pagemap = open("/proc/self/pagemap", O_RDONLY);
+    CHECK(pread(pagemap, &entry, sizeof entry, ((uintptr_t)memory / PAGE + page) * sizeof entry) == sizeof entry);
+    close(pagemap);
+    return entry >> 61;
+}
+
+static void populated_pages_keep_their_content(void)
+{
+    start(-1);
+    int file = file_with("ab");
+    CHECK(apply(MAP, (struct extent){0, 2, 0, 0}, file) == 0 && state_of(1) == ABSENT);
+
+    /* The file refuses the ioctl, as the processor of an older KVM does. */
+    CHECK(apply(POPULATE_WRITE, (struct extent){0, 1, 0, 0}, file) == 0);
+    CHECK(call(POPULATE_READ, &(struct extent){0, 2, 0, 0}, 1, NULL, 0).error == 0);
+    CHECK(state_of(0) == PRIVATE && state_of(1) == OF_FILE);
+    CHECK(memory[0] == 'a' && memory[PAGE] == 'b');
+    CHECK(apply(POPULATE_WRITE, (struct extent){PAGES, 1, 0, 0}, file) == EINVAL);
+}
+
 static void the_version_is_reported(void)
 {
     start(empty_file());
@@ -280,5 +322,7 @@ int main(void)
     RUN(bad_operations_leave_shared_memory_alone);
     RUN(an_agent_that_ends_early_changes_nothing);
     RUN(an_overlay_keeps_the_rest);
+    RUN(an_overlay_that_nobody_waits_for_is_dropped);
+    RUN(populated_pages_keep_their_content);
     RUN(the_version_is_reported);
 }

@@ -21,6 +21,7 @@ mod load;
 pub mod merge;
 mod network;
 mod nodes;
+mod prefault;
 mod recorder;
 mod rescue;
 mod rest;
@@ -40,6 +41,7 @@ use tokio::{
 use self::{
     capture::{
         CaptureError, CaptureRequest, Captured, Capturer, Expected, MemoryWork, Mode, PageOut,
+        ShareStep,
     },
     chain::DiskChain,
     errors::system,
@@ -47,6 +49,7 @@ use self::{
     layer_disk::LayerFiles,
     load::Loader,
     merge::Merger,
+    prefault::Scope,
     recorder::Recorder,
 };
 use crate::{
@@ -100,6 +103,8 @@ pub enum MachineEvent {
     CopyEarly,
     /// It is time for `Machine::free_sealed_pages`.
     FreeSealed,
+    /// It is time for [`Machine::share_layer`].
+    ShareLayer,
     /// The guest was stopped. [`Machine::state`] returns whether QEMU did this by itself.
     GuestStopped,
 }
@@ -168,6 +173,7 @@ impl Machine {
                     MemoryWork::CheckEarlyBase => self.capturer.check_early_base(&self.vm),
                     MemoryWork::CopyEarly => return MachineEvent::CopyEarly,
                     MemoryWork::FreeSealed => return MachineEvent::FreeSealed,
+                    MemoryWork::ShareLayer => return MachineEvent::ShareLayer,
                 },
             }
         }
@@ -264,6 +270,11 @@ impl Machine {
         self.disk.grow(&mut self.vm, disk_bytes).await
     }
 
+    /// Maps all pages that an earlier fork of the loaded snapshot has touched. For a fork that nobody waits for yet.
+    pub async fn prefault(&mut self) {
+        self.recorder.prefault(&self.vm, Scope::All).await;
+    }
+
     /// Gives a process from the pool the name of its VM.
     pub fn rename(&mut self, name: &VmName) -> Result<(), MachineError> {
         claim::rename(&mut self.vm, name)
@@ -284,6 +295,7 @@ impl Machine {
     /// which the guest started.
     pub async fn resume(&mut self) -> Result<Instant, MachineError> {
         self.vm.raised_priority = Some(self.raise_priority());
+        self.recorder.prefault(&self.vm, Scope::Written).await;
         let started_at = claim::claim_and_resume(&mut self.vm).await;
         self.recorder.note_start();
         self.vm.raised_priority = None;
@@ -391,6 +403,11 @@ impl Machine {
     /// many.
     pub async fn free_sealed_pages(&mut self) -> Result<(), CaptureError> {
         self.capturer.free_sealed_pages(&self.vm).await
+    }
+
+    /// Replaces the next part of the guest's private memory by a layer that its forks map as well.
+    pub async fn share_layer(&mut self) -> Result<ShareStep, CaptureError> {
+        self.capturer.share_layer(&mut self.vm).await
     }
 
     /// Moves the next part of the guest's private memory to disk. Leaves `disk_reserve` bytes of the disk free.

@@ -14,10 +14,16 @@ use super::{
     engine::Engine,
     errors::{MachineError, in_thread, system},
     instance::Instance,
+    prefault::{self, Scope},
 };
 use crate::{
-    memory::MainMemory, memory_map::MemoryMap, names::StreamName, page_set::PageSet,
-    qmp::QueryRamblock, working_set::WorkingSet,
+    hardware::Accelerator,
+    memory::MainMemory,
+    memory_map::MemoryMap,
+    names::StreamName,
+    page_set::PageSet,
+    qmp::QueryRamblock,
+    working_set::{Faults, WorkingSet},
 };
 
 /// Pages that a guest touches within this time after its start count as its first ones.
@@ -42,6 +48,8 @@ struct Sample {
     memory: MainMemory,
     mapped: MemoryMap,
     stream: StreamName,
+    /// Whether the page tables have only what the guest needs, and later forks would gain from knowing it.
+    records_faults: bool,
 }
 
 impl Sample {
@@ -52,9 +60,15 @@ impl Sample {
         if set.first.is_empty() {
             return Ok(());
         }
-        self.engine
-            .working_sets
-            .offer(&self.stream, self.mapped.pages(), set)
+
+        let sets = &self.engine.working_sets;
+        if self.records_faults {
+            sets.offer_faults(
+                &self.stream,
+                Faults::new(&touched, self.memory.resident_pages()?),
+            );
+        }
+        sets.offer(&self.stream, self.mapped.pages(), set)
     }
 }
 
@@ -70,6 +84,8 @@ impl Recorder {
             memory,
             mapped,
             stream: stream.clone(),
+            // In emulation, faults take a hundredth of the time until a fork answers.
+            records_faults: vm.record.hardware.accelerator == Accelerator::Kvm,
         });
         Self {
             inherited: inherited.unwrap_or_default(),
@@ -78,11 +94,25 @@ impl Recorder {
         }
     }
 
-    /// Schedules the sample, if the guest has started for the first time since the load.
+    /// Maps the pages that an earlier fork has touched. Acts at most once, and only before the guest first starts.
+    pub async fn prefault(&mut self, vm: &Instance, scope: Scope) {
+        if let Some(sample) = self.pending.as_mut().filter(|sample| sample.records_faults)
+            && let Some(faults) = vm.engine.working_sets.faults(&sample.stream)
+        {
+            // Pages that were mapped ahead would count as touched in every later fork.
+            sample.records_faults = false;
+            if let Err(error) = prefault::run(vm, faults, scope).await {
+                tracing::warn!(?error, "a fork starts without pages that were mapped ahead");
+            }
+        }
+    }
+
+    /// At the guest's first start since the load, reports the use of its files and schedules the sample.
     pub fn note_start(&mut self) {
         let Some(sample) = self.pending.take() else {
             return;
         };
+        sample.engine.layer_use.note(sample.mapped.files());
         let first = Arc::clone(&self.first);
 
         self.sampling = Some(AbortOnDropHandle::new(tokio::spawn(async move {

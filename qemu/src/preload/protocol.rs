@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -24,6 +24,9 @@ pub const SEAL: u32 = 3;
 pub const OVERLAY: u32 = 4;
 /// Since version 3.
 pub const GET_VERSION: u32 = 5;
+// Operations of version 4.
+pub const POPULATE_READ: u32 = 6;
+pub const POPULATE_WRITE: u32 = 7;
 
 // Flags in the state of a block. The library uses the flag 4 for itself.
 pub const FREED: u8 = 1;

@@ -1,5 +1,6 @@
 //! Kernel interfaces that no safe crate provides, one module for each. All `unsafe` code of this crate is here.
 
+pub mod descriptors;
 pub mod page_scan;
 pub mod pagemap;
 pub mod socket;

@@ -16,6 +16,7 @@ use os::PAGE;
 use crate::page_set::push;
 
 const MARKED: u64 = 1 << 55;
+const PROTECTED: u64 = 1 << 57;
 const FILE_OR_SHARED: u64 = 1 << 61;
 const SWAPPED: u64 = 1 << 62;
 const PRESENT: u64 = 1 << 63;
@@ -45,6 +46,13 @@ pub fn present(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>>
 /// Lists the private pages that were written since [`remove_marks`] was last called for the process.
 pub fn marked(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
     select(pagemap, range, |entry| entry & MARKED != 0 && is_own(entry))
+}
+
+/// Lists the private pages that no userfaultfd protects against writes, also in mappings that are not registered.
+pub fn unprotected(pagemap: &File, range: Range<u64>) -> io::Result<Vec<Range<u32>>> {
+    select(pagemap, range, |entry| {
+        entry & PROTECTED == 0 && is_own(entry)
+    })
 }
 
 /// Removes the marks of all pages of a process. Marks that it sets between a call of [`marked`] and this are lost, so

@@ -3,12 +3,12 @@
 //! what the kernel supports.
 
 use std::{
-    fs, io,
+    io,
     ops::Range,
     os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd},
 };
 
-use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
+use super::descriptors;
 
 /// `struct uffdio_register` of linux/userfaultfd.h.
 #[repr(C)]
@@ -62,25 +62,7 @@ pub fn open() -> io::Result<OwnedFd> {
 
 /// Duplicates the userfaultfd of process `pid` into this process. Returns `None` if the process has none.
 pub fn find(pid: u32, pidfd: BorrowedFd<'_>) -> io::Result<Option<OwnedFd>> {
-    for entry in fs::read_dir(format!("/proc/{pid}/fd"))? {
-        let entry = entry?;
-        // The process may close a descriptor during the search. Its link is then gone.
-        let Ok(target) = fs::read_link(entry.path()) else {
-            continue;
-        };
-        if target.as_os_str() != "anon_inode:[userfaultfd]" {
-            continue;
-        }
-        let Some(number) = entry
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse().ok())
-        else {
-            continue;
-        };
-        return Ok(Some(pidfd_getfd(pidfd, number, PidfdGetfdFlags::empty())?));
-    }
-    Ok(None)
+    descriptors::find(pid, pidfd, "anon_inode:[userfaultfd]")
 }
 
 /// Registers `range` for write protection. Registering it again has no effect.

@@ -10,5 +10,6 @@ mod forks;
 mod layers;
 mod merging;
 mod planted;
+mod sharing;
 mod stream;
 mod support;

@@ -24,7 +24,7 @@ use anyhow::Context as _;
 use harness::failpoints;
 
 /// The failpoints that are tested without `FP_FAILPOINTS`: for each [`Trigger`], a step at which much is half done.
-const FIXED: [&str; 32] = [
+const FIXED: [&str; 33] = [
     "authority.asked",
     "authority.in-place",
     "capture.base-copied",
@@ -51,6 +51,7 @@ const FIXED: [&str; 32] = [
     "secure.base-copied",
     "secure.stream-kept",
     "shape.overlay-made",
+    "sharing.mapped",
     "suspend.killed",
     "transfer.file-whole",
     "transfer.part-read",
@@ -75,6 +76,8 @@ enum Trigger {
     Trim,
     /// The copy of a quiet VM's memory.
     CopyEarly,
+    /// The fork of a guest that has written much.
+    ShareLayer,
     /// A shortage of memory.
     PageOut,
     /// `snapshot create`.
@@ -145,6 +148,7 @@ fn trigger(failpoint: &str) -> Option<Trigger> {
             "restore" => Trigger::ForkSnapshot,
             "shape" => Trigger::ForkWaiting,
             "early" => Trigger::CopyEarly,
+            "sharing" => Trigger::ShareLayer,
             "paging" => Trigger::PageOut,
             "trim" => Trigger::Trim,
             "merge" => Trigger::Merge,

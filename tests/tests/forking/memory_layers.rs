@@ -200,6 +200,46 @@ fn freed_memory_and_disk_return_to_the_host_and_are_not_stored() -> anyhow::Resu
     })
 }
 
+/// The pages are in blocks that the guest had freed. A new agent takes such blocks for zeros unless it knows better.
+#[test]
+fn a_parent_shares_its_layer_also_through_a_restart_and_without_the_snapshot() -> anyhow::Result<()>
+{
+    let mut cluster = with_parent(1)?;
+    snapshot(&cluster, "parent", "base")?;
+    shell(
+        &cluster,
+        1,
+        "parent",
+        "dd if=/dev/zero of=/dev/shm/freed bs=1M count=80 2>&1",
+    )?;
+    let peak = private(&cluster, "parent")?;
+    shell(&cluster, 1, "parent", "rm /dev/shm/freed")?;
+    wait_private(&cluster, "parent", peak - 56 * MIB)?;
+
+    let expected = write(&cluster, "parent", "a", 48)?;
+    snapshot(&cluster, "parent", "layer")?;
+    let unshared = private(&cluster, "parent")?;
+    check(&cluster, 1, "layer", &expected)?;
+    wait_private(&cluster, "parent", unshared - 32 * MIB)?;
+
+    cluster.node_mut(1).restart_with(&[])?;
+    cluster.wait_online(1)?;
+    let once = stored(&cluster, 1)?;
+    snapshot(&cluster, "parent", "adopted")?;
+    check(&cluster, 1, "adopted", &expected)?;
+
+    // That capture has stored the pages again, so only the parent's mappings still need the first layer.
+    let before = stored(&cluster, 1)?;
+    ensure!(
+        before > once + 8 * MIB,
+        "the guest has not reused freed blocks"
+    );
+    remove(&cluster, "layer")?;
+    wait_stored(&cluster, 1, before - 1)?;
+    ensure!(digest(&cluster, "parent")? == expected);
+    Ok(())
+}
+
 /// `FP_HISTORY` sets the number of steps.
 #[test]
 fn a_long_history_is_merged_and_stays_exact() -> anyhow::Result<()> {

@@ -166,7 +166,7 @@ fn free_unused(
     }
     remove_files(layout, free)?;
 
-    let mut known = known_files(state, node);
+    let mut known = known_files(state, node, &records[1]);
     known.retain(|file| settled.contains(&file.0));
     if !known.is_empty() {
         let records = records.iter().flat_map(BTreeMap::values);

@@ -9,7 +9,7 @@ use std::{
     io,
 };
 
-use domain::{FileId, NodeId, OperationKind, OperationState, State, VmSource};
+use domain::{FileId, NodeId, OperationKind, OperationState, State, VmId, VmSource};
 use qemu::{
     bases::Bases,
     memory_map::MemoryMap,
@@ -21,8 +21,12 @@ use qemu::{
 use crate::storage::names::base_name;
 
 /// The files of memory whose uses `node` knows completely: it holds every snapshot that has them, and each VM on
-/// another node needs no more of them than one of these snapshots.
-pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
+/// another node needs no more of them than one of these snapshots. `records` are those of the node's VMs, by id.
+pub(super) fn known_files(
+    state: &State,
+    node: NodeId,
+    records: &BTreeMap<String, VmRecord>,
+) -> BTreeSet<BaseName> {
     let mut files = BTreeMap::new();
     let mut unknown = BTreeSet::<FileId>::new();
     for snapshot in state.snapshots.values() {
@@ -46,7 +50,11 @@ pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
             .flat_map(|last| &last.files.memory)
             .map(|used| used.file);
         if vm.node == node {
-            files.extend(memory.map(|file| (file, vm.lineage)));
+            let shared = records
+                .get(&vm.id.to_string())
+                .into_iter()
+                .flat_map(shared_layers);
+            files.extend(memory.chain(shared).map(|file| (file, vm.lineage)));
         } else if last.is_some_and(|last| !state.snapshots.contains_key(&last.snapshot)) {
             unknown.extend(memory);
         } else if matches!(vm.source, VmSource::Snapshot(source) if !state.snapshots.contains_key(&source))
@@ -64,6 +72,12 @@ pub(super) fn known_files(state: &State, node: NodeId) -> BTreeSet<BaseName> {
 
     files.retain(|file, lineage| !unknown.contains(file) && !unsettled.contains(lineage));
     files.into_keys().map(base_name).collect()
+}
+
+/// The layers that a VM has written and maps. The state may no longer list them.
+fn shared_layers(record: &VmRecord) -> impl Iterator<Item = FileId> {
+    let names = record.shared.iter().flat_map(MemoryMap::files);
+    names.filter_map(|name| Some(name.0.parse::<VmId>().ok()?.0))
 }
 
 /// Frees all pages of `files` that neither a VM's record nor one of the node's streams needs.

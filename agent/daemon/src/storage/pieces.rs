@@ -1,14 +1,7 @@
 //! Background work on whole files: syncs them to disk, and computes their checksums. The work is done in small pieces,
 //! and gives way to operations and to guests between them.
 
-use std::{
-    fs::{self, File},
-    io,
-    ops::Range,
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs::File, io, ops::Range, path::Path, sync::Arc, time::Duration};
 
 use os::write_back::WriteBack;
 use qemu::{
@@ -101,7 +94,7 @@ impl Storage {
             (work, result, rest) = blocking(move || {
                 let begun = thread_time();
                 let result = step(&mut work)?;
-                let rest = (yields_to_forks && is_host_busy()?)
+                let rest = (yields_to_forks && qemu::host::is_busy()?)
                     .then(|| thread_time().saturating_sub(begun) * REST);
                 Ok((work, result, rest))
             })
@@ -145,16 +138,4 @@ fn thread_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime)
         .try_into()
         .unwrap_or_default()
-}
-
-/// Whether more threads can run than the host has processors.
-fn is_host_busy() -> io::Result<bool> {
-    // For example `0.20 0.18 0.12 3/80 11206`, where 3 threads can run.
-    let load = fs::read_to_string("/proc/loadavg")?;
-    let runnable = load
-        .split([' ', '/'])
-        .nth(3)
-        .and_then(|count| count.parse::<u32>().ok());
-    let processors = rustix::thread::sched_getaffinity(None)?.count();
-    Ok(runnable.is_some_and(|runnable| runnable > processors))
 }

@@ -241,6 +241,8 @@ pub enum VmCommand {
     Unprepare(StreamName),
     /// Store the working set for the snapshot that was just captured.
     SaveWorkingSet(StreamName),
+    /// Map the pages that a ready fork will probably touch.
+    Prefault,
     Capture {
         stream: StreamName,
         /// Name of the new overlay for later writes. Must never have been used.

@@ -5,6 +5,8 @@ use std::{sync::Arc, time::Instant};
 use parking_lot::Mutex;
 
 use super::{
+    breaks::Breaks,
+    draft::PageReader,
     errors::{CaptureError, memory, write},
     prepared::Prepared,
     seal::MemoryPlan,
@@ -38,6 +40,8 @@ pub(super) async fn copy(
         let mut guest = guest.lock();
         let mut copier = Copier {
             guest: &mut guest,
+            step,
+            breaks: Breaks::begin(),
             prepared,
         };
         match step {
@@ -53,6 +57,8 @@ pub(super) async fn copy(
 /// Copies memory for one capture.
 struct Copier<'a> {
     guest: &'a mut Memory,
+    step: Step,
+    breaks: Breaks,
     prepared: Prepared,
 }
 
@@ -136,14 +142,21 @@ impl Copier<'_> {
 
     /// With `sift`, skips pages that were reported as written but have not changed.
     fn store(&mut self, mut changes: Changes, sift: bool) -> Result<u64, CaptureError> {
+        let from = match self.step {
+            Step::Begin | Step::CatchUp => PageReader::Running(self.guest, &self.breaks),
+            Step::Last => PageReader::Guest(self.guest),
+        };
+
         let draft = &mut self.prepared.draft;
         if sift {
             draft.zero(&std::mem::take(&mut changes.freed));
-            let different = draft.sift(self.guest, &changes.written);
+            let different = draft.sift(from, &changes.written);
             changes.written =
                 different.map_err(memory("compare the guest's memory with its files"))?;
         }
-        draft.store(self.guest, &changes).map_err(write("memory"))
+        draft
+            .store(self.guest, from, &changes)
+            .map_err(write("memory"))
     }
 
     fn count_round(&mut self, bytes: u64) {

@@ -5,7 +5,10 @@ use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
 
 use os::{PAGE, failpoint};
 
-use super::plan::{self, ALLOWANCE};
+use super::{
+    breaks::Breaks,
+    plan::{self, ALLOWANCE},
+};
 use crate::{
     bases::Bases,
     layout::{Layout, remove_if_there, share},
@@ -99,10 +102,14 @@ impl Draft {
     }
 
     /// Takes in the changes of a guest. Writes them to the file, unless they are few. Returns the number of bytes
-    /// copied.
-    pub(super) fn store(&mut self, guest: &Memory, changes: &Changes) -> io::Result<u64> {
+    /// copied. `from` reads the same guest.
+    pub(super) fn store(
+        &mut self,
+        guest: &Memory,
+        from: PageReader<'_>,
+        changes: &Changes,
+    ) -> io::Result<u64> {
         self.zero(&changes.freed);
-        let from = PageReader::Guest(guest);
         let mut copied = self.rewrite(&changes.written, from)?;
 
         let stream_limit = if self.target.has_layers {
@@ -144,10 +151,10 @@ impl Draft {
     /// Returns those of `runs` in which the guest differs from the map. The others are no longer pending.
     pub(super) fn sift(
         &mut self,
-        guest: &Memory,
+        from: PageReader<'_>,
         runs: &[Range<u32>],
     ) -> io::Result<Vec<Range<u32>>> {
-        let compared = self.compare(runs, PageReader::Guest(guest))?;
+        let compared = self.compare(runs, from)?;
         self.settle(&compared.equal);
         Ok(compared.different)
     }
@@ -359,6 +366,8 @@ struct Compared {
 #[derive(Clone, Copy)]
 pub(super) enum PageReader<'a> {
     Guest(&'a Memory),
+    /// A guest that needs a processor during a long copy.
+    Running(&'a Memory, &'a Breaks),
     /// Copies from the instant of the capture, for a guest that has continued.
     Held(&'a Pages),
 }
@@ -368,6 +377,10 @@ impl PageReader<'_> {
     fn read(self, first: u32, content: &mut [u8]) -> io::Result<()> {
         match self {
             Self::Guest(guest) => guest.read(first, content),
+            Self::Running(guest, breaks) => {
+                breaks.take_if_due()?;
+                guest.read(first, content)
+            }
             Self::Held(pages) => pages.read(first, content),
         }
     }

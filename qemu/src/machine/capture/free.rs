@@ -38,6 +38,8 @@ pub(super) struct Freeing {
     settled: PageCounts,
     /// Pages over which this agent has mapped the page file. The VM's record may name more: it is saved first.
     pub paged_out: PageSet,
+    /// Pages over which this agent has mapped a memory layer.
+    pub shared: PageSet,
 }
 
 /// Numbers of a process's pages.
@@ -53,11 +55,17 @@ impl Default for Freeing {
             check_at: Instant::now(),
             settled: PageCounts::default(),
             paged_out: PageSet::default(),
+            shared: PageSet::default(),
         }
     }
 }
 
 impl Freeing {
+    /// Pages over which this agent has mapped any file. The runs may overlap.
+    pub fn replaced(&self) -> Vec<Range<u32>> {
+        [self.paged_out.runs(), self.shared.runs()].concat()
+    }
+
     /// Frees unused pages if the base has its copy on disk, and sets the time of the next check.
     pub async fn run(
         &mut self,
@@ -78,7 +86,7 @@ impl Freeing {
             base,
             pages: vm.record.memory_pages(),
             pid: vm.pid(),
-            paged_out: self.paged_out.runs(),
+            replaced: self.replaced(),
         };
         let settled = self.settled;
         self.settled = blocking(move || {
@@ -100,13 +108,13 @@ struct Search {
     base: BaseName,
     pages: u32,
     pid: u32,
-    paged_out: Vec<Range<u32>>,
+    replaced: Vec<Range<u32>>,
 }
 
 impl Search {
     /// Returns the new value of [`Freeing::settled`].
     fn free_unused(self, settled: PageCounts) -> io::Result<PageCounts> {
-        let freed = [self.library.status()?.freed(), self.paged_out].concat();
+        let freed = [self.library.status()?.freed(), self.replaced].concat();
         let now = PageCounts {
             private: host::own_memory(self.pid)? as usize / PAGE,
             freed: page_count(&freed),

@@ -67,6 +67,9 @@ impl GuestMemory {
         }
 
         opened.add_paged_out(&vm.record.paged_out);
+        for map in &vm.record.shared {
+            opened.add_shared(&map.stored_pages());
+        }
         Ok(Arc::clone(self.memory.insert(Arc::new(Mutex::new(opened)))))
     }
 
@@ -119,20 +122,29 @@ impl GuestMemory {
             return Ok(Changes::default());
         }
 
-        let was_running = vm.is_running().await?;
-        let port = vm.hold_port().await?;
-        let raised_priority = vm.raise_priority();
-        if was_running {
-            vm.pause().await?;
-        }
         let scan = memory("scan the guest's memory");
-        let scanned = blocking(move || guest.lock().scan_paused().map_err(scan)).await;
-
-        // Continue the guest even after a failure.
-        if was_running {
-            vm.cont().await?;
-        }
-        drop((raised_priority, port));
-        scanned
+        while_paused(
+            vm,
+            blocking(move || guest.lock().scan_paused().map_err(scan)),
+        )
+        .await
     }
+}
+
+/// Runs `work` while neither the guest nor its devices write to its memory. A guest that ran continues afterwards,
+/// also after a failure.
+pub(super) async fn while_paused<T>(
+    vm: &Instance,
+    work: impl Future<Output = Result<T, CaptureError>>,
+) -> Result<T, CaptureError> {
+    let _priority = vm.raise_priority();
+    let was_running = vm.is_running().await?;
+    let _port = vm.hold_port().await?;
+
+    vm.pause().await?;
+    let result = work.await;
+    if was_running {
+        vm.cont().await?;
+    }
+    result
 }

@@ -7,8 +7,9 @@
 //! 3. `snapshot`: writes the stream.
 //!
 //! The other work on a guest's memory is here too, because it must not disturb a prepared capture: `early` bases,
-//! `page_out`, and `free` for sealed memory.
+//! `page_out`, `share` for layers that forks use, and `free` for sealed memory.
 
+mod breaks;
 mod copier;
 mod draft;
 mod early;
@@ -24,6 +25,7 @@ mod prepared;
 mod report;
 mod request;
 mod seal;
+mod share;
 mod snapshot;
 mod tasks;
 mod together;
@@ -36,6 +38,7 @@ use self::{
     guest_memory::GuestMemory,
     pause::Pause,
     prepared::Prepared,
+    share::Sharing,
     together::{Stage, wait_for_others},
 };
 use super::{chain::DiskChain, engine::Engine, errors::NotReady, instance::Instance};
@@ -52,6 +55,7 @@ pub use self::{
     page_out::PageOut,
     report::Report,
     request::{AfterCapture, CaptureRequest, Captured, Expected, Mode},
+    share::ShareStep,
     together::{Ticket, together},
 };
 
@@ -62,6 +66,7 @@ pub(super) struct Capturer {
     prepared: Option<Prepared>,
     early_base: EarlyBase,
     freeing: Freeing,
+    sharing: Sharing,
 }
 
 /// Work on the guest's memory between captures.
@@ -69,6 +74,7 @@ pub(super) enum MemoryWork {
     CheckEarlyBase,
     CopyEarly,
     FreeSealed,
+    ShareLayer,
 }
 
 impl Capturer {
@@ -83,6 +89,7 @@ impl Capturer {
                 EarlyBase::off()
             },
             freeing: Freeing::default(),
+            sharing: Sharing::default(),
         }
     }
 
@@ -93,6 +100,7 @@ impl Capturer {
             prepared: None,
             early_base: EarlyBase::new(vm),
             freeing: Freeing::default(),
+            sharing: Sharing::default(),
         }
     }
 
@@ -140,7 +148,9 @@ impl Capturer {
 
         let state = pause.run(vm, disk, &self.memory, prepared, port).await?;
 
+        let file = state.prepared.draft.target.name.clone();
         let captured = snapshot::save(vm, &self.memory, state).await?;
+        self.sharing.note_capture(vm, file);
         self.early_base.note_capture(&vm.record);
         Ok(captured)
     }
@@ -184,6 +194,7 @@ impl Capturer {
     /// Drops all work that scans the guest's memory, because a device of the host will write to it.
     pub fn stop_scanning(&mut self) {
         self.early_base = EarlyBase::off();
+        self.sharing = Sharing::default();
         self.prepared = None;
     }
 
@@ -192,12 +203,14 @@ impl Capturer {
         loop {
             let is_copying = self.early_base.is_copying() && !self.is_prepared();
             let can_free = record.sealed_as.is_some() && !self.is_prepared();
+            let can_share = !record.held && !self.is_prepared();
 
             tokio::select! {
                 () = self.early_base.next_check() => return MemoryWork::CheckEarlyBase,
                 Some(turn) = self.early_base.next_turn(engine) => self.early_base.begin(turn),
                 () = std::future::ready(()), if is_copying => return MemoryWork::CopyEarly,
                 () = sleep_until(self.freeing.check_at), if can_free => return MemoryWork::FreeSealed,
+                () = self.sharing.next_step(), if can_share => return MemoryWork::ShareLayer,
             }
         }
     }
@@ -216,6 +229,10 @@ impl Capturer {
 
     pub async fn free_sealed_pages(&mut self, vm: &Instance) -> Result<(), CaptureError> {
         self.freeing.run(vm, &mut self.memory).await
+    }
+
+    pub async fn share_layer(&mut self, vm: &mut Instance) -> Result<ShareStep, CaptureError> {
+        self.sharing.step(vm, &self.memory, &mut self.freeing).await
     }
 
     pub async fn page_out(

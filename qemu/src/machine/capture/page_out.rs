@@ -13,7 +13,7 @@ use super::{
     draft::{PageReader, copy_pages},
     errors::{CaptureError, memory},
     free::Freeing,
-    guest_memory::GuestMemory,
+    guest_memory::{GuestMemory, while_paused},
 };
 use crate::{
     host,
@@ -83,14 +83,14 @@ async fn blocks_to_page_out(
         .has_shared_memory
         .then(|| guest.open_shared(vm))
         .transpose()?;
-    let paged_out = freeing.paged_out.runs();
+    let replaced = freeing.replaced();
     let pages = vm.record.memory_pages();
 
     Ok(in_thread("cannot list the guest's private pages", move || {
         let mut resident = PageSet::default();
         if let Some(shared) = shared {
             resident.extend(&sparse::data(&shared, 0..pages)?);
-            resident.remove_all(&paged_out);
+            resident.remove_all(&replaced);
         }
         resident.extend(&opened.lock().resident_pages()?);
         Ok(fullest_blocks(&resident.runs(), pages))
@@ -112,17 +112,11 @@ async fn move_to_page_file(
     })?;
     failpoint::reached("paging.saved");
 
-    let priority = vm.raise_priority();
-    let was_running = vm.is_running().await?;
-    let port = vm.hold_port().await?;
-    vm.pause().await?;
-    let replaced = replace_blocks(vm, guest, Arc::clone(&file), blocks.clone()).await;
-    // Continue the guest even after a failure.
-    if was_running {
-        vm.cont().await?;
-    }
-    drop((priority, port));
-    replaced?;
+    while_paused(
+        vm,
+        replace_blocks(vm, guest, Arc::clone(&file), blocks.clone()),
+    )
+    .await?;
 
     freeing.paged_out.extend(&blocks);
     freeing.check_at = Instant::now();
@@ -174,7 +168,7 @@ async fn replace_blocks(
         failpoint::write("paging.written")?;
 
         guest.note_new_mappings();
-        library.overlay(&File::open(path)?, &blocks)?;
+        library.overlay(&File::open(path)?, &places)?;
         failpoint::reached("paging.mapped");
 
         if let Some(shared) = unshared {

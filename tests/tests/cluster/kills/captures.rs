@@ -230,3 +230,27 @@ fn paging_out_survives_a_kill_at_each_step() -> anyhow::Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn sharing_a_layer_survives_a_kill_at_each_step() -> anyhow::Result<()> {
+    let mut cluster = Cluster::with_guests(1)?;
+    restart_with_failpoints(cluster.node_mut(1))?;
+    cluster.wait_online(1)?;
+    harness::guests::boot(&cluster, 1, &[("parent", &[])])?;
+    memory::snapshot(&cluster, "parent", "base")?;
+
+    for (number, name) in failpoints_of(&[Trigger::ShareLayer])?.iter().enumerate() {
+        let expected = memory::write(&cluster, "parent", name, 16)?;
+        cluster.node(1).arm(name, KILL)?;
+        let request = Request::begin(&cluster, 1, &["fork", "parent"]);
+        wait_killed(&mut cluster, 1, name)?;
+        restart(&mut cluster)?;
+        request.answer()?.success()?;
+
+        assert_eq!(memory::digest(&cluster, "parent")?, expected, "{name}");
+        let snapshot = format!("after{number}");
+        memory::snapshot(&cluster, "parent", &snapshot)?;
+        memory::check(&cluster, 1, &snapshot, &expected)?;
+    }
+    Ok(())
+}

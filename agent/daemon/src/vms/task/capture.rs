@@ -5,7 +5,9 @@ use os::priority::RaisedPriority;
 use qemu::{
     machine::{
         Machine, MachineError, NotReady,
-        capture::{AfterCapture, CaptureError, CaptureRequest, Captured, Expected, Mode},
+        capture::{
+            AfterCapture, CaptureError, CaptureRequest, Captured, Expected, Mode, ShareStep,
+        },
     },
     names::{LayerName, StreamName},
 };
@@ -48,9 +50,7 @@ impl VmTask {
         &mut self,
         request: CaptureRequest,
     ) -> Result<Captured, CaptureError> {
-        let seen = self.seen.borrow().clone();
-        let running =
-            matches!(seen.phase, VmPhase::Running { .. }) && seen.paging.throttle == Throttle::Off;
+        let running = self.is_guest_running();
         let after_capture = request.after_capture;
 
         let machine = self.machine.as_mut().ok_or(NotReady::NoProcess)?;
@@ -122,6 +122,28 @@ impl VmTask {
                 self.disconnect_if_silent(error);
             }
         }
+    }
+
+    pub(super) async fn share_layer(&mut self) {
+        let Some(machine) = &mut self.machine else {
+            return;
+        };
+
+        match machine.share_layer().await {
+            Ok(ShareStep::Finished) if self.is_guest_running() => self.guest.send_time(),
+            Ok(_) => {}
+            Err(error) => {
+                tracing::warn!(vm = %self.name, error = %chain(&error), "a VM keeps its own copy of a memory layer");
+                if let CaptureError::Machine(error) = &error {
+                    self.disconnect_if_silent(error);
+                }
+            }
+        }
+    }
+
+    fn is_guest_running(&self) -> bool {
+        let seen = self.seen.borrow();
+        matches!(seen.phase, VmPhase::Running { .. }) && seen.paging.throttle == Throttle::Off
     }
 
     pub(super) async fn copy_early(&mut self) {

@@ -87,6 +87,11 @@ impl VmTask {
                 answer(done, self.capture(request).await);
             }
             VmCommand::SaveWorkingSet(stream) => self.save_working_set(stream).await,
+            VmCommand::Prefault => {
+                if let Some(machine) = &mut self.machine {
+                    machine.prefault().await;
+                }
+            }
             VmCommand::Unprepare(stream) => self.release_capture(&stream),
 
             // The child's part, in order.

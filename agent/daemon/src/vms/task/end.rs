@@ -210,6 +210,7 @@ impl VmTask {
             Some(mut record) => {
                 record.process = None;
                 record.paged_out.clear();
+                record.shared.clear();
                 change(&mut record);
                 record.save(&dir)
             }

@@ -135,6 +135,7 @@ impl VmTask {
             MachineEvent::Merge => self.merge().await,
             MachineEvent::CopyEarly => self.copy_early().await,
             MachineEvent::FreeSealed => self.free_sealed_pages().await,
+            MachineEvent::ShareLayer => self.share_layer().await,
             MachineEvent::GuestStopped => self.handle_guest_stop().await,
         }
     }

@@ -258,7 +258,8 @@ fn a_node_trims_only_files_of_which_it_knows_all_uses() {
         if let Some(vm) = vm {
             state.vms.insert(vm.id, Arc::new(vm.clone()));
         }
-        let files = crate::reconcile::trim::known_files(&state, NODE).into_iter();
+        let files =
+            crate::reconcile::trim::known_files(&state, NODE, &Default::default()).into_iter();
         files
             .map(|file| file.0.parse::<VmId>().unwrap().0)
             .collect()
