@@ -14,15 +14,16 @@ usage: deploy/bench.sh [--quick] [--only WORD] [--out DIR] [--prototypes DIR]
        deploy/bench.sh soak [--quick] [--at-once N] [--interval SECONDS] [--out DIR]
        deploy/bench.sh paused [--quick] [--out DIR]
        deploy/bench.sh egress --beside PROGRAM [--out DIR]
+       deploy/bench.sh start --beside PROGRAM [--beside-images DIR] [--only IMAGE] [--out DIR]
 
 Measures what forks and the replicated state cost on this machine. First installs missing packages
 (deploy/deps.sh) and builds the optimized agent. Nothing else should run on the machine meanwhile.
 docs/benchmarks.md explains the results.
 
-Without a command, forks real guests on a cluster of three agents and measures the parent's pause, the
-time until the children run, and the processor time, memory and snapshot size per fork. Compares them
-with a bare QEMU process that loads the same files, and with QEMU's own migration to a file. Prints a
-table and writes DIR/bench.json and DIR/bench.svg. Takes about half an hour.
+Without a command, runs `fpagent bench` with several sizes of guests on a cluster of three agents. Also
+measures chains of forks, ready forks and a thousand forks, beside a bare QEMU process that loads the same
+files, and QEMU's own migration to a file. Prints a table and writes DIR/bench.json and DIR/bench.svg.
+Takes about half an hour. To measure an existing cluster, use `fpagent bench` itself.
 
 Commands:
   raft               compares writes with Debian's etcd: three members each, on the same disk and with
@@ -64,6 +65,8 @@ Commands:
                      none; about half an hour, and 2 GB of disk. Copies the agent's log to DIR
   egress             measures the egress proxy's memory with 1,000 VMs and 10,000 connections, and compares forks
                      and a guest's throughput with another fpagent; about five minutes. Only prints the results
+  start              compares a fork and its first commands with those of another fpagent, and 100 paused forks
+                     also with 100 starts of an empty QEMU; about eight minutes. Only prints the results
 
 The other commands add their results to DIR/bench.json and keep what it already contains.
 
@@ -75,6 +78,9 @@ Options:
                      separated by commas
   --again            with kvm: first discard the earlier passes of these products
   --only SCENARIO    with work: run only this one of job, first, writer and history
+  --only IMAGE       with start: measure only tiny or debian
+  --beside-images DIR
+                     with start: the other program's own images tiny and debian (default: this program's)
   --at-once N        with soak: the most episodes at once (default: 12)
   --interval SECONDS with soak: the least time between the starts of two episodes (default: 0)
   --out DIR          write the results to DIR (default: target/bench)
@@ -104,20 +110,21 @@ select_products() { # LIST
 
 what=forks
 case ${1:-} in
-    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | egress | archives | soak | paused)
+    raft | state | store | planner | hosts | bucket | kvm | work | failover | http | egress | archives | soak | paused | start)
         what=$1; shift ;;
 esac
-mode=continue beside='' out='' prototypes='' arguments=() products=()
+mode=continue beside='' beside_images='' out='' prototypes='' arguments=() products=()
 while [ $# -gt 0 ]; do
     case $what$1 in
         *-h | *--help) usage; exit 0 ;;
         failover*) usage >&2; exit 2 ;;
-        work--quick | archives--quick) usage >&2; exit 2 ;;
+        work--quick | archives--quick | start--quick) usage >&2; exit 2 ;;
         *--quick) arguments+=(--quick) ;;
         *--out) out=${2:?--out needs a directory}; shift ;;
-        forks--only | work--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
+        forks--only | work--only | start--only) arguments+=(--only "${2:?--only needs a word}"); shift ;;
         soak--at-once | soak--interval) arguments+=("$1" "${2:?$1 needs a number}"); shift ;;
-        egress--beside) beside=${2:?--beside needs a program}; shift ;;
+        egress--beside | start--beside) beside=${2:?--beside needs a program}; shift ;;
+        start--beside-images) beside_images=${2:?--beside-images needs a directory}; shift ;;
         kvm--only) select_products "${2:?--only needs products}"; shift ;;
         kvm--again) mode=again ;;
         forks--prototypes) prototypes=${2:?--prototypes needs a directory}; shift ;;
@@ -173,6 +180,18 @@ if [ "$what" = egress ]; then
     find_fpagent "${FP_PROFILE:-dist}"
     PYTHONPATH=$repo/tests/bench exec unshare --net sh -c 'ip link set lo up && exec python3 -Bu -m work.egress "$@"' - \
         "$fpagent" "$beside" "$repo/.local/image/tiny" "$out"
+fi
+
+if [ "$what" = start ]; then
+    [ -n "$beside" ] || die "name the fpagent to compare with: --beside PROGRAM"
+    "$repo/deploy/deps.sh" --test
+    images=$repo/.local/image
+    for image in tiny debian; do "$repo/deploy/build-image.sh" $image "$images/$image"; done
+    find_fpagent "${FP_PROFILE:-dist}"
+
+    mkdir -p "$out"
+    PYTHONPATH=$repo/tests/bench exec python3 -Bu -m work.start \
+        "$fpagent" "$images" "$beside" "${beside_images:-$images}" "$out" "${arguments[@]}"
 fi
 
 import_image() { # NAME FOLDER
