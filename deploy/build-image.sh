@@ -113,9 +113,10 @@ build_image
 # Otherwise a guest on microvm can measure it only with the PIT, which fails on a busy host, and then the boot hangs.
 # crypto_kdf108_init only tests the kernel's own code, and clearing all memory that the kernel allocates is a protection
 # that these images do not need. Each takes a tenth of a boot without KVM. noreplace-smp saves almost as much: with one
-# processor, the kernel would remove the lock prefixes from its code one by one.
+# processor, the kernel would remove the lock prefixes from its code one by one. Naming AppArmor turns TOMOYO off, which
+# has no rules here, but examines each program that starts.
 cat >"$work/image.env" <<ENV
-CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0 noreplace-smp$cmdline_more"
+CMDLINE="console=ttyS0 quiet panic=-1 reboot=t cryptomgr.notests initcall_blacklist=crypto_kdf108_init init_on_alloc=0 noreplace-smp security=apparmor$cmdline_more"
 READY_LINE="forkypig-guest ready"
 ENV
 [ "$kind" != tiny ] || echo CONTAINERS=3 >>"$work/image.env"

@@ -88,7 +88,8 @@ fn traits(cluster: &Cluster, through: usize, name: &str) -> anyhow::Result<Vec<S
     let address = published(cluster, through, name, 22)?;
     let (host, port) = (address.ip().to_string(), address.port().to_string());
     let shown = Command::new("ssh-keyscan")
-        .args(["-t", "ed25519", "-p", &port, &host])
+        // On a busy host, an emulated server needs more than the default of 5 s to start.
+        .args(["-T", "120", "-t", "ed25519", "-p", &port, &host])
         .output()?;
     let shown = String::from_utf8(shown.stdout)?;
     let key = shown

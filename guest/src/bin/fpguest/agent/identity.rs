@@ -26,7 +26,7 @@ use self::network::{
 #[cfg(test)]
 pub use self::root::temporary;
 pub use self::{
-    follow_up::{keep_hostname, set_host_keys, wants_host_keys},
+    follow_up::{keep_hostname, set_host_keys, sync_host_keys, wants_host_keys},
     root::Root,
 };
 use super::kernel::{self, Card};
@@ -37,6 +37,8 @@ const MIN_CLOCK_ERROR: Duration = Duration::from_millis(1);
 const STATE: &str = "run/forkypig";
 /// The file in [`STATE`] that contains the guest's incarnation.
 const INCARNATION: &str = "incarnation";
+/// The file in [`STATE`] that contains the last incarnation whose follow-up steps are complete.
+const SETTLED: &str = "settled";
 /// The file in [`STATE`] that is mounted over `/etc/machine-id`.
 const MACHINE_ID: &str = "machine-id";
 
@@ -49,6 +51,7 @@ pub struct Tools {
     random: Option<File>,
     machine_id: Option<File>,
     incarnation: Option<File>,
+    settled: Option<File>,
     card: Option<Card>,
     /// Whether waiting for a network card has failed once. The agent then does not wait again.
     has_no_card: bool,
@@ -134,7 +137,7 @@ impl Tools {
             }
         };
         // All ids have the same length, so this overwrites the previous one completely.
-        file.write_all_at(format!("{id}\n").as_bytes(), 0)?;
+        file.write_all_at([id, "\n"].concat().as_bytes(), 0)?;
 
         let written = file.metadata()?;
         if (written.dev(), written.ino()) != (visible.dev(), visible.ino()) {
@@ -196,17 +199,28 @@ impl Tools {
 
     /// Stores the incarnation, so that a restarted agent does not apply the identity again.
     fn remember_incarnation(&mut self, incarnation: &str) -> io::Result<()> {
-        let file = match &self.incarnation {
-            Some(file) => file,
-            None => {
-                let file = open_for_rewriting(&state_folder(&self.root)?.join(INCARNATION))?;
-                self.incarnation.insert(file)
-            }
-        };
-        // A longer previous incarnation may leave text after the first line. Readers use only that
-        // line.
-        file.write_all_at(format!("{incarnation}\n").as_bytes(), 0)
+        store_line(&mut self.incarnation, &self.root, INCARNATION, incarnation)
     }
+
+    /// Records that the follow-up steps of this incarnation are complete.
+    pub fn remember_settled(&mut self, incarnation: &str) -> io::Result<()> {
+        store_line(&mut self.settled, &self.root, SETTLED, incarnation)
+    }
+}
+
+/// Writes the first line of the file `name` in [`STATE`], which stays open in `file`. The rest of a longer previous line
+/// may follow it.
+fn store_line(file: &mut Option<File>, root: &Root, name: &str, line: &str) -> io::Result<()> {
+    let file = match file {
+        Some(file) => file,
+        None => file.insert(open_for_rewriting(&state_folder(root)?.join(name))?),
+    };
+    file.write_all_at([line, "\n"].concat().as_bytes(), 0)
+}
+
+fn stored_line(root: &Root, name: &str) -> Option<String> {
+    let text = fs::read_to_string(root.file(STATE).join(name)).ok()?;
+    text.lines().next().map(str::to_owned)
 }
 
 /// Stores settings on the disk, for this boot and all later ones.
@@ -262,21 +276,12 @@ fn state_folder(root: &Root) -> io::Result<PathBuf> {
 
 /// Returns the stored incarnation, or `None` if no identity was applied since the boot.
 pub fn remembered_incarnation(root: &Root) -> Option<String> {
-    let text = fs::read_to_string(root.file(STATE).join(INCARNATION)).ok()?;
-    text.lines().next().map(str::to_owned)
-}
-
-/// Records that the follow-up steps of this incarnation are complete.
-///
-/// # Errors
-/// Returns an error if the file cannot be written.
-pub fn remember_settled(root: &Root, incarnation: &str) -> io::Result<()> {
-    fs::write(state_folder(root)?.join("settled"), incarnation)
+    stored_line(root, INCARNATION)
 }
 
 /// Returns whether the follow-up steps of this incarnation are complete.
 pub fn was_settled(root: &Root, incarnation: &str) -> bool {
-    fs::read_to_string(root.file(STATE).join("settled")).is_ok_and(|settled| settled == incarnation)
+    stored_line(root, SETTLED).is_some_and(|settled| settled == incarnation)
 }
 
 #[cfg(test)]
@@ -306,7 +311,8 @@ mod tests {
         tools.remember_incarnation("01A.1").unwrap();
         assert_eq!(remembered_incarnation(&root).as_deref(), Some("01A.1"));
         assert!(!was_settled(&root, "01A.1"));
-        remember_settled(&root, "01A.1").unwrap();
+        tools.remember_settled("01A.10").unwrap();
+        tools.remember_settled("01A.1").unwrap();
         assert!(was_settled(&root, "01A.1") && !was_settled(&root, "01A.2"));
     }
 }

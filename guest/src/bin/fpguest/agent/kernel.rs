@@ -1,5 +1,5 @@
-//! System calls of the agent that have no safe wrapper: entropy, clock, network cards, terminals,
-//! users. All unsafe code of the agent is in this file.
+//! System calls of the agent that have no safe wrapper: entropy, clock, network cards, users.
+//! All unsafe code of the agent is in this file and in `runner::spawn`.
 
 use std::{
     fs::File,
@@ -12,8 +12,9 @@ use std::{
 use std::os::unix::process::CommandExt as _;
 
 use rustix::{
-    fs::{FileType, fstat},
+    fs::{FileType, Gid, Mode, OFlags, Uid, fchown, fstat, open},
     stdio::{stderr, stdin, stdout},
+    thread::{set_thread_gid, set_thread_groups, set_thread_uid},
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
@@ -312,55 +313,70 @@ pub fn watch(fd: OwnedFd, interest: Interest) -> io::Result<AsyncFd<OwnedFd>> {
     Ok(unsafe { AsyncFd::register_with_interest(fd, interest) }?)
 }
 
-/// Makes a program the leader of a new session. Its standard input becomes the session's
-/// controlling terminal.
-pub fn with_terminal(command: &mut Command) {
-    // SAFETY: both system calls are safe between fork and exec and allocate no memory.
-    unsafe {
-        command.pre_exec(|| {
-            check(libc::setsid())?;
-            check(libc::ioctl(0, libc::TIOCSCTTY as _, 0))?;
-            Ok(())
-        });
-    }
-}
-
 /// Lets the kernel kill a program when memory is short, which it may not do to the agent.
 pub fn as_ordinary_process(command: &mut Command) {
-    use rustix::fs::{Mode, OFlags, open};
-    // SAFETY: these system calls are safe between fork and exec and allocate no memory.
+    // SAFETY: the function only makes system calls.
     unsafe {
         command.pre_exec(|| {
-            // Without /proc, the agent has no protection either.
-            let flags = OFlags::WRONLY | OFlags::CLOEXEC;
-            if let Ok(score) = open(c"/proc/self/oom_score_adj", flags, Mode::empty()) {
-                let _unchanged = rustix::io::write(score, b"0");
-            }
+            drop_oom_protection();
             Ok(())
         });
     }
 }
 
-/// Runs a program as this user, with these groups. The user gets the program's pipes, so that it can open them as
-/// `/dev/stdout` and the like.
-pub fn with_user(command: &mut Command, uid: u32, gid: u32, groups: Vec<u32>) {
+/// Lets the kernel kill the calling process when memory is short. Allocates no memory.
+pub fn drop_oom_protection() {
+    // Without /proc, the agent has no protection either.
+    let flags = OFlags::WRONLY | OFlags::CLOEXEC;
+    if let Ok(score) = open(c"/proc/self/oom_score_adj", flags, Mode::empty()) {
+        let _unchanged = rustix::io::write(score, b"0");
+    }
+}
+
+/// The user and the groups of a process.
+#[derive(Debug)]
+pub struct Credentials {
+    uid: Uid,
+    gid: Gid,
+    groups: Vec<Gid>,
+}
+
+impl Credentials {
+    /// Invalid ids are refused by the kernel, in [`Self::assume`].
+    pub fn new(uid: u32, gid: u32, groups: &[u32]) -> Self {
+        Self {
+            uid: Uid::from_raw_unchecked(uid),
+            gid: Gid::from_raw_unchecked(gid),
+            groups: groups
+                .iter()
+                .copied()
+                .map(Gid::from_raw_unchecked)
+                .collect(),
+        }
+    }
+
+    /// Changes the calling thread, which is about to execute a program. The user gets the program's pipes, so that it
+    /// can open them as `/dev/stdout` and the like. Allocates no memory.
+    pub fn assume(&self) -> rustix::io::Result<()> {
+        for stream in [stdin(), stdout(), stderr()] {
+            if FileType::from_raw_mode(fstat(stream)?.st_mode) == FileType::Fifo {
+                fchown(stream, Some(self.uid), Some(self.gid))?;
+            }
+        }
+
+        // In a process that shares the agent's memory, libc's functions would also try to change the agent's threads.
+        set_thread_groups(&self.groups)?;
+        set_thread_gid(self.gid)?;
+        set_thread_uid(self.uid)
+    }
+}
+
+/// Runs a program as another user.
+pub fn with_user(command: &mut Command, credentials: Credentials) {
     // `Command::uid` and `Command::gid` are not used: they take effect before this closure runs,
     // and the program could then no longer set its groups.
-    // SAFETY: all system calls are safe between fork and exec, and use memory that was allocated
-    // before the fork.
-    unsafe {
-        command.pre_exec(move || {
-            for stream in [stdin(), stdout(), stderr()] {
-                if FileType::from_raw_mode(fstat(stream)?.st_mode) == FileType::Fifo {
-                    check(libc::fchown(stream.as_raw_fd(), uid, gid))?;
-                }
-            }
-            check(libc::setgroups(groups.len(), groups.as_ptr()))?;
-            check(libc::setgid(gid))?;
-            check(libc::setuid(uid))?;
-            Ok(())
-        });
-    }
+    // SAFETY: `assume` only makes system calls, with memory that was allocated before the fork.
+    unsafe { command.pre_exec(move || Ok(credentials.assume()?)) };
 }
 
 fn check(result: libc::c_int) -> io::Result<libc::c_int> {

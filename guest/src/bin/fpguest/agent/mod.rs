@@ -212,7 +212,7 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
             *link = Some(Link::new(Side::Guest, frame.session));
         }
         agent.link.send_replace(link.clone());
-        tokio::spawn(end_lost_connections());
+        tokio::spawn(end_lost_connections(begun.elapsed()));
     }
 
     let me = agent.me();
@@ -240,9 +240,11 @@ fn greet(agent: &Arc<Agent>, wire: &mut Wire<Port>, link: &mut Option<Link>, fra
 }
 
 /// A new session may mean a new QEMU process.
-async fn end_lost_connections() {
-    // The host waits for the answer to its greeting.
-    sleep(Duration::from_millis(50)).await;
+async fn end_lost_connections(greeting_time: Duration) {
+    // The host waits for the answer to its greeting, and a user for the first command. The greeting has shown how slow
+    // this guest is.
+    let delay = (greeting_time * 10).clamp(Duration::from_millis(50), Duration::from_secs(1));
+    sleep(delay).await;
     if let Err(error) = connections::probe_all() {
         eprintln!("fpguest agent: cannot end the connections that this VM has lost: {error}");
     }
@@ -252,7 +254,7 @@ async fn end_lost_connections() {
 pub fn skip_follow_up() -> io::Result<()> {
     let root = Root::default();
     identity::remembered_incarnation(&root).map_or(Ok(()), |incarnation| {
-        identity::remember_settled(&root, &incarnation)
+        identity::Tools::default().remember_settled(&incarnation)
     })
 }
 
@@ -341,12 +343,8 @@ async fn settle(agent: Arc<Agent>, identity: Arc<Identity>, word: oneshot::Recei
     };
     let wants_keys = agent.me().wants_host_keys;
     let mut failed = settle::settle(&agent.root, &identity, wants_keys, word).await;
-    if let Err(error) = identity::remember_settled(&agent.root, &identity.incarnation) {
-        failed.push(Failed {
-            step: "settled".to_owned(),
-            reason: error.to_string(),
-        });
-    }
+    let remembered = agent.me().tools.remember_settled(&identity.incarnation);
+    failed.extend(Failed::of("settled", remembered));
     {
         let mut me = agent.me();
         match &mut me.identity_applied {

@@ -11,7 +11,11 @@ use std::{
 };
 
 use fp_guest::channel::message::{Failed, HostKeys, Identity, Origin, Settle};
-use tokio::{process::Command, time::timeout};
+use tokio::{
+    process::Command,
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use super::{
     first_boot,
@@ -23,6 +27,8 @@ use super::{
 const HOOKS: &str = "etc/forkypig/fork.d";
 /// Timeout for one hook.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// New SSH host keys are written to the disk after this time, so that the first commands need not wait for that.
+const SYNC_DELAY: Duration = Duration::from_secs(4);
 /// Maximum number of characters of a hook's error output that are reported.
 const MAX_ERRORS: usize = 400;
 
@@ -73,8 +79,10 @@ pub async fn settle(
     let finished = first_boot::wait_for_cloud_init(root).await;
     failed.extend(Failed::of("cloud-init", finished));
 
+    // A booted guest reads the folder, too, so that its forks find it in the cache.
+    let hooks = hooks(&root.file(HOOKS));
     if identity.origin() == Origin::Fork {
-        match hooks(&root.file(HOOKS)) {
+        match hooks {
             Ok(hooks) => {
                 for hook in hooks {
                     let name = hook.file_name().unwrap_or_default().to_string_lossy();
@@ -91,7 +99,16 @@ pub async fn settle(
 fn take_keys(root: &Root, keys: Option<HostKeys>) -> Result<(), StepError> {
     let keys = keys.ok_or(StepError::NoKeys)?;
     identity::set_host_keys(root, &keys.ed25519, &keys.ed25519_public)?;
+    tokio::spawn(sync_keys(root.clone()));
     reload_sshd(root).map_err(StepError::Reload)
+}
+
+/// The kernel alone would wait for 30 s. A fork that crashed until then would boot with its parent's keys.
+async fn sync_keys(root: Root) {
+    sleep(SYNC_DELAY).await;
+    if let Ok(Err(error)) = spawn_blocking(move || identity::sync_host_keys(&root)).await {
+        eprintln!("fpguest agent: cannot write the SSH host keys to the disk: {error}");
+    }
 }
 
 /// Makes sshd reload its keys, if it is running.

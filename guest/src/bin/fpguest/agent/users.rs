@@ -11,7 +11,11 @@ use std::{
 
 use fp_guest::container::{Config, PATH};
 
-use super::{identity::Root, kernel, trust};
+use super::{
+    identity::Root,
+    kernel::{self, Credentials},
+    trust,
+};
 
 /// The guest has no user with this name or number.
 #[derive(Debug, thiserror::Error)]
@@ -50,20 +54,46 @@ impl User {
         let mut command = Command::new(program);
         command
             .env_clear()
-            .env("PATH", PATH)
-            .env("HOME", &self.home)
-            .env("USER", &self.name)
-            .env("LOGNAME", &self.name)
-            .env("SHELL", &self.shell)
-            .envs(container.map(|_| ("HOSTNAME", hostname())))
-            .envs(trust::variables(&Root::default()))
-            .envs(container.into_iter().flat_map(Config::variables))
-            .current_dir(container.map_or(&*self.home, Config::folder));
+            .envs(self.variables(container))
+            .current_dir(self.folder(container));
         kernel::as_ordinary_process(&mut command);
-        if self.uid != 0 || self.gid != 0 {
-            kernel::with_user(&mut command, self.uid, self.gid, self.groups.clone());
+        if let Some(credentials) = self.credentials() {
+            kernel::with_user(&mut command, credentials);
         }
         command
+    }
+
+    /// Returns the environment of this user's programs. Later entries replace earlier ones.
+    pub fn variables<'a>(&self, container: Option<&'a Config>) -> Vec<(&'a str, String)> {
+        let mut variables = vec![
+            ("PATH", PATH.to_owned()),
+            ("HOME", self.home.clone()),
+            ("USER", self.name.clone()),
+            ("LOGNAME", self.name.clone()),
+            ("SHELL", self.shell.clone()),
+        ];
+        for (name, value) in trust::variables(&Root::default()) {
+            variables.push((name, value.to_owned()));
+        }
+        if let Some(container) = container {
+            variables.push(("HOSTNAME", hostname()));
+            variables.extend(
+                container
+                    .variables()
+                    .map(|(name, value)| (name, value.to_owned())),
+            );
+        }
+        variables
+    }
+
+    /// Returns the default working directory of this user's programs.
+    pub fn folder<'a>(&'a self, container: Option<&'a Config>) -> &'a str {
+        container.map_or(&self.home, Config::folder)
+    }
+
+    /// Returns the ids that a process of the agent must assume, unless this user is root.
+    pub fn credentials(&self) -> Option<Credentials> {
+        (self.uid != 0 || self.gid != 0).then(|| Credentials::new(self.uid, self.gid, &self.groups))
     }
 
     /// Makes this user the owner of a file.

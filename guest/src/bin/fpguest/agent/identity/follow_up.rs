@@ -4,12 +4,15 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
+    io,
+    os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _},
     path::Path,
 };
 
 use super::root::{Root, read_if_exists};
+
+const PRIVATE_KEY: &str = "etc/ssh/ssh_host_ed25519_key";
+const PUBLIC_KEY: &str = "etc/ssh/ssh_host_ed25519_key.pub";
 
 /// Stores the host name on disk for the next boot.
 ///
@@ -18,14 +21,22 @@ use super::root::{Root, read_if_exists};
 pub fn keep_hostname(root: &Root, name: &str) -> io::Result<()> {
     let path = root.file("etc/hostname");
     let before = read_if_exists(&path)?;
-    write_if_different(&path, &format!("{name}\n"))?;
-    let hosts = root.file("etc/hosts");
-    match (read_if_exists(&hosts)?, before) {
-        (Some(text), Some(before)) => {
-            write_if_different(&hosts, &renamed_hosts(&text, before.trim(), name))
-        }
-        _ => Ok(()),
+    let line = [name, "\n"].concat();
+    if before.as_ref() == Some(&line) {
+        return Ok(());
     }
+    overwrite(&path, &line, 0o644)?;
+
+    let hosts = root.file("etc/hosts");
+    if let (Some(text), Some(before)) = (read_if_exists(&hosts)?, before) {
+        // After a crash, zeros may follow the name.
+        let before = before.trim_end_matches('\0').trim();
+        let renamed = renamed_hosts(&text, before, name);
+        if renamed != text {
+            overwrite(&hosts, &renamed, 0o644)?;
+        }
+    }
+    Ok(())
 }
 
 /// Replaces the host name in the `127.0.1.1` line of `/etc/hosts`.
@@ -46,18 +57,24 @@ fn renamed_hosts(text: &str, before: &str, name: &str) -> String {
     hosts
 }
 
-/// Writes a small file in place. Does nothing if the content is already correct.
-fn write_if_different(path: &Path, content: &str) -> io::Result<()> {
-    match fs::read_to_string(path) {
-        Ok(there) if there == content => Ok(()),
-        Err(error)
-            if error.kind() != io::ErrorKind::NotFound
-                && error.kind() != io::ErrorKind::InvalidData =>
-        {
-            Err(error)
-        }
-        _ => fs::write(path, content),
+/// Writes a small file in the block that it already has. A new file gets `mode`.
+///
+/// For a file that is emptied or replaced, ext4 frees the block, allocates another one and writes it at once. An emulated
+/// fork would have to translate all that code before its first command.
+fn overwrite(path: &Path, content: &str, mode: u32) -> io::Result<()> {
+    let file = File::options()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(mode)
+        .open(path)?;
+    file.write_all_at(content.as_bytes(), 0)?;
+
+    let length = content.len() as u64;
+    if file.metadata()?.len() > length {
+        file.set_len(length)?;
     }
+    Ok(())
 }
 
 /// Returns whether each fork of this image needs its own SSH host keys.
@@ -71,18 +88,15 @@ pub fn wants_host_keys(root: &Root) -> bool {
 /// Returns an error if a file cannot be written or removed.
 pub fn set_host_keys(root: &Root, private: &str, public: &str) -> io::Result<()> {
     let folder = root.file("etc/ssh");
-    fs::create_dir_all(&folder)?;
-    let private_path = folder.join("ssh_host_ed25519_key");
-    let new = folder.join("ssh_host_ed25519_key.new");
-    let mut file = File::options()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&new)?;
-    file.write_all(private.as_bytes())?;
-    fs::write(folder.join("ssh_host_ed25519_key.pub"), public)?;
-    fs::rename(&new, &private_path)?;
+    let private_path = root.file(PRIVATE_KEY);
+    match fs::symlink_metadata(&private_path) {
+        Ok(old) if is_private(&old) => {}
+        Ok(_) => fs::remove_file(&private_path)?,
+        Err(_) => fs::create_dir_all(&folder)?,
+    }
+    overwrite(&private_path, private, 0o600)?;
+    overwrite(&root.file(PUBLIC_KEY), public, 0o644)?;
+
     for entry in fs::read_dir(&folder)? {
         let entry = entry?;
         let name = entry.file_name();
@@ -94,6 +108,17 @@ pub fn set_host_keys(root: &Root, private: &str, public: &str) -> io::Result<()>
         }
     }
     Ok(())
+}
+
+/// Returns whether a file can take a new key without showing it to another user or under another name.
+fn is_private(file: &fs::Metadata) -> bool {
+    file.mode() == libc::S_IFREG | 0o600 && file.uid() == 0 && file.nlink() == 1
+}
+
+/// Waits until the keys of [`set_host_keys`] are on the disk.
+pub fn sync_host_keys(root: &Root) -> io::Result<()> {
+    File::open(root.file(PRIVATE_KEY))?.sync_data()?;
+    File::open(root.file(PUBLIC_KEY))?.sync_data()
 }
 
 #[cfg(test)]
@@ -111,6 +136,30 @@ mod tests {
         let read = |file: &str| fs::read_to_string(root.file(file)).unwrap();
         assert_eq!(read("etc/hostname"), "web-1\n");
         assert_eq!(read("etc/hosts"), "127.0.1.1\tweb-1\n");
+    }
+
+    #[test]
+    fn a_shorter_name_or_key_leaves_nothing_of_the_previous_one() {
+        let (_folder, root) = temporary();
+        for text in ["a-long-text", "short"] {
+            keep_hostname(&root, text).unwrap();
+            set_host_keys(&root, text, text).unwrap();
+        }
+
+        let contents = ["etc/hostname", PRIVATE_KEY, PUBLIC_KEY]
+            .map(|file| fs::read_to_string(root.file(file)).unwrap());
+        assert_eq!(contents, ["short\n", "short", "short"]);
+    }
+
+    #[test]
+    fn a_new_key_does_not_reach_another_name_of_the_old_one() {
+        let (_folder, root) = temporary();
+        set_host_keys(&root, "old", "old").unwrap();
+        fs::hard_link(root.file(PRIVATE_KEY), root.file("backup")).unwrap();
+
+        set_host_keys(&root, "new", "new").unwrap();
+        assert_eq!(fs::read(root.file("backup")).unwrap(), b"old");
+        assert_eq!(fs::read(root.file(PRIVATE_KEY)).unwrap(), b"new");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 mod pipe;
 mod process;
+mod spawn;
 mod start;
 mod terminal;
 #[cfg(test)]

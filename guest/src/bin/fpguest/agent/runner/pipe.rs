@@ -25,13 +25,14 @@ impl OutputPipe {
     pub(super) fn new(reader: Box<dyn AsyncRead + Send + Unpin>) -> Self {
         Self {
             reader,
-            buffer: vec![0; Self::READ],
+            buffer: Vec::with_capacity(Self::READ),
         }
     }
 
     /// Returns the next bytes, or `None` once all writers have closed the output. Dropping the future loses nothing.
     pub async fn read(&mut self) -> Option<&[u8]> {
-        match self.reader.read(&mut self.buffer).await {
+        self.buffer.clear();
+        match self.reader.read_buf(&mut self.buffer).await {
             // A terminal reports its end as an error.
             Ok(0) | Err(_) => None,
             Ok(count) => Some(&self.buffer[..count]),
@@ -40,7 +41,7 @@ impl OutputPipe {
 
     /// Reads to the end, so that background processes neither block nor get a broken pipe.
     pub async fn discard(mut self) {
-        self.buffer = vec![0; Self::DISCARD];
+        self.buffer = Vec::with_capacity(Self::DISCARD);
         while self.read().await.is_some() {}
     }
 }

@@ -1,11 +1,18 @@
 //! A started process. One task owns it and waits for its end ([`Process`]), while others can signal it ([`Control`]).
 
-use std::{io, process::ExitStatus, time::Duration};
+use std::{io, os::unix::process::ExitStatusExt as _, process::ExitStatus, time::Duration};
 
-use rustix::process::{Pid, Signal, kill_process_group};
-use tokio::{process::Child, time::timeout};
+use rustix::process::{
+    Pid, PidfdFlags, Signal, WaitOptions, kill_process, kill_process_group, pidfd_open, waitpid,
+};
+use tokio::{
+    io::Interest,
+    signal::unix::{SignalKind, signal},
+    time::timeout,
+};
 
 use super::terminal::Terminal;
+use crate::agent::kernel;
 
 /// Time between SIGTERM and SIGKILL for a program that is to end.
 const GRACE: Duration = Duration::from_secs(2);
@@ -20,20 +27,20 @@ pub enum Exit {
     Unknown(io::Error),
 }
 
-/// A process that leads its own process group.
+/// A process that leads its own process group. Its owner must wait for its end, or detach it.
 #[derive(Debug)]
 pub struct Process {
-    child: Child,
     group: Pid,
+    /// Set once the process is reaped. Its id may then belong to another one.
+    status: Option<ExitStatus>,
 }
 
 impl Process {
-    pub(super) fn new(child: Child) -> io::Result<Self> {
-        let group = child
-            .id()
-            .and_then(|id| Pid::from_raw(id.try_into().ok()?))
-            .ok_or_else(|| io::Error::other("the process has no id"))?;
-        Ok(Self { child, group })
+    pub(super) fn new(group: Pid) -> Self {
+        Self {
+            group,
+            status: None,
+        }
     }
 
     pub(super) fn control(&self, terminal: Option<Terminal>) -> Control {
@@ -45,7 +52,7 @@ impl Process {
 
     /// Waits for the end of the process, for at most `limit`. Does not end it.
     pub async fn wait(&mut self, limit: Duration) -> Exit {
-        match timeout(limit, self.child.wait()).await {
+        match timeout(limit, self.reap()).await {
             Ok(Ok(status)) => Exit::Status(status),
             Ok(Err(error)) => Exit::Unknown(error),
             Err(_) => Exit::TimedOut,
@@ -58,17 +65,52 @@ impl Process {
         let _ended = kill_process_group(self.group, Signal::TERM);
         self.wait(GRACE).await;
         let _ended = kill_process_group(self.group, Signal::KILL);
-        let _reaped = self.child.wait().await;
+        let _reaped = self.reap().await;
     }
 
     /// Kills only the process itself. Its children continue.
     pub async fn kill(&mut self) {
-        let _ended = self.child.kill().await;
+        if self.status.is_none() && kill_process(self.group, Signal::KILL).is_ok() {
+            let _reaped = self.reap().await;
+        }
     }
 
     /// Lets the process continue, and reaps it when it ends.
     pub fn detach(mut self) {
-        tokio::spawn(async move { drop(self.child.wait().await) });
+        tokio::spawn(async move { drop(self.reap().await) });
+    }
+
+    async fn reap(&mut self) -> io::Result<ExitStatus> {
+        if let Some(status) = self.try_reap()? {
+            return Ok(status);
+        }
+        if let Ok(pidfd) = pidfd_open(self.group, PidfdFlags::empty())
+            && let Ok(end) = kernel::watch(pidfd, Interest::READABLE)
+            && end.readable().await.is_ok()
+            && let Some(status) = self.try_reap()?
+        {
+            return Ok(status);
+        }
+        self.reap_at_signal().await
+    }
+
+    /// Waits without a pidfd: before Linux 5.3, without a free descriptor, or while a debugger holds the ended process.
+    pub(super) async fn reap_at_signal(&mut self) -> io::Result<ExitStatus> {
+        let mut ends = signal(SignalKind::child())?;
+        loop {
+            if let Some(status) = self.try_reap()? {
+                return Ok(status);
+            }
+            ends.recv().await;
+        }
+    }
+
+    fn try_reap(&mut self) -> io::Result<Option<ExitStatus>> {
+        if self.status.is_none() {
+            let ended = waitpid(Some(self.group), WaitOptions::NOHANG)?;
+            self.status = ended.map(|(_, status)| ExitStatus::from_raw(status.as_raw()));
+        }
+        Ok(self.status)
     }
 }
 

@@ -1,26 +1,27 @@
 //! Starts programs, with pipes or with a terminal.
 
 use std::{
-    ffi::OsStr,
+    collections::BTreeMap,
+    ffi::{CString, NulError},
+    fs::File,
     io,
-    os::unix::{ffi::OsStrExt as _, process::CommandExt as _},
-    process::{Command, Stdio},
+    os::fd::{AsFd as _, OwnedFd},
 };
 
 use fp_guest::{
     channel::message::{Exec, Size},
     container::{CONFIG, Config},
 };
+use rustix::io::ioctl_fionbio;
+use tokio::net::unix::pipe::{Receiver, Sender};
 
 use super::{
     pipe::{InputPipe, OutputPipe},
     process::{Control, Process},
+    spawn::Launch,
     terminal::Terminal,
 };
-use crate::agent::{
-    kernel,
-    users::{UnknownUser, User},
-};
+use crate::agent::users::{UnknownUser, User};
 
 /// A running program with its input and outputs.
 pub struct Program {
@@ -40,6 +41,8 @@ pub enum StartError {
     User(#[from] UnknownUser),
     #[error("an environment variable is not of the form NAME=VALUE")]
     Environment,
+    #[error("the command, its environment or its working directory contains a zero byte")]
+    ZeroByte(#[from] NulError),
     #[error("{CONFIG}: {0}")]
     Container(io::Error),
     #[error("{0}: the program or its working directory does not exist")]
@@ -55,29 +58,13 @@ pub enum StartError {
 /// # Errors
 /// The request is invalid, or the process cannot be created.
 pub fn start(request: &Exec) -> Result<Program, StartError> {
-    let (name, arguments) = request.argv.split_first().ok_or(StartError::NoCommand)?;
+    let name = request.argv.first().ok_or(StartError::NoCommand)?;
     let user = User::find(&request.user)?;
-    let container = Config::load().map_err(StartError::Container)?;
-
-    let mut command = user.command(OsStr::from_bytes(name), container.as_ref());
-    command.args(arguments.iter().map(|argument| OsStr::from_bytes(argument)));
-    if request.terminal.is_some() {
-        command.env("TERM", "xterm");
-    }
-    for setting in &request.env {
-        let mut parts = setting.splitn(2, |byte| *byte == b'=');
-        let key = parts.next().unwrap_or_default();
-        let value = parts.next().filter(|_| !key.is_empty());
-        let value = value.ok_or(StartError::Environment)?;
-        command.env(OsStr::from_bytes(key), OsStr::from_bytes(value));
-    }
-    if !request.cwd.is_empty() {
-        command.current_dir(OsStr::from_bytes(&request.cwd));
-    }
+    let launch = describe(name, request, &user)?;
 
     let spawned = match request.terminal {
-        Some(size) => with_terminal(command, size, &user),
-        None => with_pipes(command, request.input),
+        Some(size) => with_terminal(&launch, size, &user),
+        None => with_pipes(&launch, request.input),
     };
     spawned.map_err(|error| {
         let name = String::from_utf8_lossy(name).into_owned();
@@ -89,41 +76,98 @@ pub fn start(request: &Exec) -> Result<Program, StartError> {
     })
 }
 
-fn with_pipes(mut command: Command, has_input: bool) -> io::Result<Program> {
-    let stdin = if has_input {
-        Stdio::piped()
-    } else {
-        Stdio::null()
+fn describe(name: &[u8], request: &Exec, user: &User) -> Result<Launch, StartError> {
+    let container = Config::load().map_err(StartError::Container)?;
+    let folder = match &request.cwd[..] {
+        [] => user.folder(container.as_ref()).as_bytes(),
+        folder => folder,
     };
-    command
-        .process_group(0)
-        .stdin(stdin)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
 
-    let mut child = tokio::process::Command::from(command).spawn()?;
-    let input = child.stdin.take().map(|pipe| Box::new(pipe) as _);
-    let output = child.stdout.take().map(|pipe| Box::new(pipe) as _);
-    let errors = child.stderr.take().map(|pipe| Box::new(pipe) as _);
-    let process = Process::new(child)?;
+    let defaults = user.variables(container.as_ref());
+    let mut variables = BTreeMap::new();
+    variables.extend(
+        defaults
+            .iter()
+            .map(|(key, value)| (key.as_bytes(), value.as_bytes())),
+    );
+    if request.terminal.is_some() {
+        variables.insert(b"TERM", b"xterm");
+    }
+    for setting in &request.env {
+        let mut parts = setting.splitn(2, |byte| *byte == b'=');
+        let key = parts.next().unwrap_or_default();
+        let value = parts.next().filter(|_| !key.is_empty());
+        variables.insert(key, value.ok_or(StartError::Environment)?);
+    }
+
+    let search_path = variables.get(&b"PATH"[..]).copied().unwrap_or_default();
+    let environment = variables
+        .iter()
+        .map(|(key, value)| [*key, b"=", value].concat());
+    Ok(Launch {
+        paths: c_strings(candidates(name, search_path))?,
+        arguments: c_strings(request.argv.clone())?,
+        environment: c_strings(environment.collect())?,
+        folder: CString::new(folder.to_vec())?,
+        credentials: user.credentials(),
+        has_terminal: request.terminal.is_some(),
+    })
+}
+
+/// Returns the paths that a program's name can stand for.
+fn candidates(name: &[u8], search_path: &[u8]) -> Vec<Vec<u8>> {
+    if name.is_empty() || name.contains(&b'/') {
+        return vec![name.to_vec()];
+    }
+    search_path
+        .split(|byte| *byte == b':')
+        .map(|folder| if folder.is_empty() { b"." } else { folder })
+        .map(|folder| [folder, b"/", name].concat())
+        .collect()
+}
+
+fn c_strings(strings: Vec<Vec<u8>>) -> Result<Vec<CString>, NulError> {
+    strings.into_iter().map(CString::new).collect()
+}
+
+fn with_pipes(launch: &Launch, has_input: bool) -> io::Result<Program> {
+    let (input, stdin) = input_pipe(has_input)?;
+    let (output, stdout) = output_pipe()?;
+    let (errors, stderr) = output_pipe()?;
+
+    let process = Process::new(launch.spawn([stdin.as_fd(), stdout.as_fd(), stderr.as_fd()])?);
     Ok(Program {
         control: process.control(None),
         process,
         input,
-        outputs: [output.map(OutputPipe::new), errors.map(OutputPipe::new)],
+        outputs: [Some(output), Some(errors)],
     })
 }
 
-fn with_terminal(mut command: Command, size: Size, user: &User) -> io::Result<Program> {
+/// Returns the agent's end and the program's end.
+fn input_pipe(has_input: bool) -> io::Result<(Option<InputPipe>, OwnedFd)> {
+    if !has_input {
+        return Ok((None, File::open("/dev/null")?.into()));
+    }
+    let (reader, writer) = io::pipe()?;
+    ioctl_fionbio(&writer, true)?;
+    let writer = Sender::from_owned_fd_unchecked(writer.into())?;
+    Ok((Some(Box::new(writer)), reader.into()))
+}
+
+/// Returns the agent's end and the program's end.
+fn output_pipe() -> io::Result<(OutputPipe, OwnedFd)> {
+    let (reader, writer) = io::pipe()?;
+    ioctl_fionbio(&reader, true)?;
+    let reader = Receiver::from_owned_fd_unchecked(reader.into())?;
+    Ok((OutputPipe::new(Box::new(reader)), writer.into()))
+}
+
+fn with_terminal(launch: &Launch, size: Size, user: &User) -> io::Result<Program> {
     let (terminal, program_end) = Terminal::open(size)?;
     user.own(&program_end)?;
-    command
-        .stdin(program_end.try_clone()?)
-        .stdout(program_end.try_clone()?)
-        .stderr(program_end);
-    kernel::with_terminal(&mut command);
 
-    let process = Process::new(tokio::process::Command::from(command).spawn()?)?;
+    let process = Process::new(launch.spawn([program_end.as_fd(); 3])?);
     Ok(Program {
         control: process.control(Some(terminal.clone())),
         process,
