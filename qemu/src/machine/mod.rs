@@ -113,10 +113,10 @@ pub enum MachineEvent {
 impl Machine {
     /// Starts a QEMU process and connects to it. The guest is not started yet.
     pub async fn launch(engine: &Arc<Engine>, mut launch: Launch) -> Result<Self, MachineError> {
-        let vm = start::launch(engine, &mut launch).await?;
+        let (vm, loader) = start::launch(engine, &mut launch).await?;
         Ok(Self {
             disk: DiskChain::new(&launch),
-            loader: Loader::default(),
+            loader,
             recorder: Recorder::default(),
             capturer: Capturer::new(&vm, &launch.start),
             merger: Merger::default(),

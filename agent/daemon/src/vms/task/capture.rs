@@ -129,14 +129,16 @@ impl VmTask {
             return;
         };
 
-        match machine.share_layer().await {
-            Ok(ShareStep::Finished) if self.is_guest_running() => self.guest.send_time(),
-            Ok(_) => {}
-            Err(error) => {
-                tracing::warn!(vm = %self.name, error = %chain(&error), "a VM keeps its own copy of a memory layer");
-                if let CaptureError::Machine(error) = &error {
-                    self.disconnect_if_silent(error);
-                }
+        let step = machine.share_layer().await;
+        // The guest's clock has stood still in each step.
+        if matches!(step, Ok(ShareStep::Finished) | Err(_)) && self.is_guest_running() {
+            self.guest.send_time();
+        }
+
+        if let Err(error) = step {
+            tracing::warn!(vm = %self.name, error = %chain(&error), "a VM keeps its own copy of a memory layer");
+            if let CaptureError::Machine(error) = &error {
+                self.disconnect_if_silent(error);
             }
         }
     }
