@@ -9,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const SOURCES: [&str; 5] = [
+const SOURCES: [&str; 6] = [
+    "preload/descriptor_table.c",
     "preload/page_cache.c",
     "preload/zygote.c",
     "preload/egress.c",

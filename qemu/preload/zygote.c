@@ -47,7 +47,7 @@ static int (*qemu_main)(int, char **, char **);
 static struct fork_handler { void (*prepare)(void), (*child)(void); } handlers[MAX_HANDLERS];
 static unsigned handler_count;
 
-__attribute__((visibility("hidden"))) void open_tracking(void);
+__attribute__((visibility("hidden"))) void open_tracking(void), enlarge_descriptor_table(void);
 
 /* Notes what pthread_atfork(3) registers, because only fork(3) would run it. This way, libraries seed their random
  * numbers again, and QEMU starts its RCU thread. */
@@ -209,6 +209,7 @@ static void set_up_copy(void)
     close(files[REPLY]);
 
     open_tracking();
+    enlarge_descriptor_table();
 }
 
 /* Waits for a request. Returns whether a complete one has arrived. */
@@ -222,6 +223,12 @@ static int receive(void)
     struct cmsghdr *header = length > 0 ? CMSG_FIRSTHDR(&message) : NULL;
     if (!header || (message.msg_flags & (MSG_TRUNC | MSG_CTRUNC)))
         return 0;
+    /* A copy must not find the end of an earlier request. */
+    static ssize_t last_length;
+    if (last_length > length)
+        memset((char *)request + length, 0, last_length - length);
+    last_length = length;
+
     file_count = (header->cmsg_len - CMSG_LEN(0)) / sizeof(int);
     memcpy(files, CMSG_DATA(header), file_count * sizeof(int));
     return 1;

@@ -8,7 +8,7 @@ use crate::{
     console::{ReadyLine, Wire},
     exits::ExitHistory,
     hardware::Hardware,
-    names::{LayerName, VmName},
+    names::{LayerName, StreamName, VmName},
     port::Line,
     spec::{NetworkLine, Start},
 };
@@ -34,6 +34,8 @@ pub struct Launch {
     pub limits: Limits,
     /// Whether the guest boots a kernel or loads a stream.
     pub start: Start,
+    /// The stream that the process will load, if it exists already. Its memory is then mapped while QEMU starts.
+    pub stream: Option<StreamName>,
     /// Content of a disk that is attached only while the guest boots for the first time.
     pub seed: Option<Arc<Vec<u8>>>,
     /// The priority of the process until its guest runs.

@@ -11,11 +11,13 @@ use super::{
     instance::{Instance, log_tail},
 };
 use crate::{
+    bases::Bases,
     checksum::CheckedStream,
     disk, layout,
     memory::MainMemory,
     memory_map::MemoryMap,
     names::{LayerName, StreamName},
+    preload::Library,
     qmp::{
         BlockdevAdd, BlockdevSetActive, Capability, Event, ExitPreconfig, MigrateIncoming,
         MigrateSetCapabilities, MigrationStatus, Qmp, QmpError, QueryMigrate, QueryRamblock,
@@ -48,6 +50,14 @@ pub(super) struct Loader {
 }
 
 impl Loader {
+    /// For a new process, with the result of [`map_ahead`].
+    pub fn new(mapped_ahead: Option<MemoryMap>) -> Self {
+        Self {
+            mapped_ahead,
+            memory: None,
+        }
+    }
+
     /// Loads the stream of a starter. That belongs to no lineage, so the process gets a copy.
     pub async fn load_starter(
         &mut self,
@@ -181,9 +191,9 @@ impl Loader {
             None => None,
         };
 
-        // The library answers only once the devices exist, so a failure of QMP must end the wait for it.
-        (_, self.mapped_ahead) =
-            tokio::try_join!(biased; create_devices(&vm.qmp, chain), map_ahead(vm, shape.stream))?;
+        // A failure of QMP must end the wait for the library.
+        let mapping = map_ahead(&vm.engine.bases, vm.library(), shape.stream);
+        (_, self.mapped_ahead) = tokio::try_join!(biased; create_devices(&vm.qmp, chain), mapping)?;
         failpoint::reached("shape.taken");
         Ok(())
     }
@@ -205,15 +215,15 @@ async fn create_devices(qmp: &Qmp, chain: Option<Value>) -> Result<(), MachineEr
 }
 
 /// Maps the memory of a stream, and returns its map. Leaves flat and unreadable streams to [`Loader::load`].
-async fn map_ahead(
-    vm: &Instance,
+pub(super) async fn map_ahead(
+    bases: &Bases,
+    library: Library,
     stream: Option<StreamName>,
 ) -> Result<Option<MemoryMap>, MachineError> {
     let Some(stream) = stream else {
         return Ok(None);
     };
-    let bases = vm.engine.bases.clone();
-    let library = vm.library();
+    let bases = bases.clone();
     in_thread("cannot map the snapshot's memory", move || {
         let Ok(Some(map)) = bases.map_of(&stream) else {
             return Ok(None);

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures::future::try_join;
 use os::{
     failpoint,
     priority::{self, RaisedPriority},
@@ -22,7 +23,7 @@ use super::{
     initrd,
     instance::{Connections, Instance, log_tail},
     launch::{Launch, StartPriority},
-    load::activate_disk,
+    load::{Loader, activate_disk, map_ahead},
     seed,
     spawn::{PORT_SOCKET, Sockets, spawn},
 };
@@ -54,7 +55,7 @@ const ADOPT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) async fn launch(
     engine: &Arc<Engine>,
     launch: &mut Launch,
-) -> Result<Instance, MachineError> {
+) -> Result<(Instance, Loader), MachineError> {
     let program = engine.qemu.program()?;
     let dir = engine.layout.vm(&launch.vm);
     dir.create(launch.user)
@@ -79,18 +80,21 @@ pub(super) async fn launch(
 
     // Connect before a stream is loaded: a guest that was captured with a full console buffer waits until its console
     // is read.
+    let connecting = connect(&dir, &sockets, launch, program.supports);
+    let library = preload::Library::new(dir.clone(), launch.hardware.memory_bytes);
+    let mapping = map_ahead(&engine.bases, library, launch.stream.clone());
     let connected = tokio::select! {
-        connected = connect(&dir, &sockets, launch, program.supports) => connected,
+        connected = try_join(connecting, mapping) => connected,
         never = raise_when_starved(engine, &process, cgroup.as_deref()) => match never {},
     };
     failpoint::reached_by("restore.connected", pid);
 
     match connected {
-        Ok(connections) => {
+        Ok((connections, mapped)) => {
             let mut vm = Instance::new(engine, dir, record, process, connections, cgroup);
             vm.raised_priority = raised_priority;
             vm.supports = program.supports;
-            Ok(vm)
+            Ok((vm, Loader::new(mapped)))
         }
         Err(error) => {
             process

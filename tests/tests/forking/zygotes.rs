@@ -163,6 +163,7 @@ fn copies_are_confined_and_share_a_layout_only_within_an_owner() -> anyhow::Resu
         let id = vm["id"].as_str().context("no id")?;
         assert_eq!(confinement(pid)?, confinement(parent)?);
         assert!(read(pid, "cmdline")?.contains(&format!("\0-name\0fp-{id}\0")));
+        assert_eq!(status_lines(pid, &["FDSize"])?, ["FDSize:\t512"]);
         assert!(processes::group(pid)?.is_none_or(|group| group.ends_with(id)));
         for belonging in belongings(pid)? {
             assert!(taken.insert(belonging.clone()), "{name} shares {belonging}");

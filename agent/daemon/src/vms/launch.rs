@@ -363,6 +363,7 @@ pub(super) fn skeleton(
         hardware,
         limits,
         start: Start::Incoming,
+        stream: None,
         layers: vec![],
         disk_bytes: 0,
         new_layer: true,

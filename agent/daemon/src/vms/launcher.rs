@@ -179,7 +179,7 @@ impl Launcher {
         )?;
 
         if let Some(process) = self.waiting.take(&profile) {
-            let Err(problem) = self.assign(&process, child, backing, stream).await else {
+            let Err(problem) = self.assign(&process, child, backing, stream.clone()).await else {
                 return Ok(());
             };
             tracing::warn!(
@@ -193,8 +193,15 @@ impl Launcher {
                 .map_err(|_| OperationError::Stuck(problem.reason()))?;
         }
 
-        self.spawn(&state, child, hardware, backing, StartPriority::Awaited)
-            .await
+        self.spawn(
+            &state,
+            child,
+            hardware,
+            backing,
+            stream,
+            StartPriority::Awaited,
+        )
+        .await
     }
 
     /// Like [`Self::start`], but leaves the waiting processes and the priority to forks that users wait for.
@@ -209,6 +216,7 @@ impl Launcher {
             child,
             hardware,
             backing,
+            None,
             StartPriority::Normal,
         )
         .await
@@ -329,6 +337,7 @@ impl Launcher {
         child: &Child,
         hardware: Hardware,
         backing: &Backing,
+        stream: Option<StreamName>,
         priority: StartPriority,
     ) -> Result<(), OperationError> {
         let handle = self.vms.get_or_create(child.id, backing.lineage)?;
@@ -339,6 +348,7 @@ impl Launcher {
             handle.place(),
             &backing.layers,
         )?);
+        launch.stream = stream;
         launch.priority = priority;
         Ok(handle
             .ask(|done| VmCommand::Prestart { launch, done })

@@ -206,6 +206,7 @@ impl Host {
             exits: ExitHistory::default(),
             user: Some((uid, GID)),
             owner: Some("test".to_owned()),
+            stream: None,
             hardware: Hardware {
                 machine: shape.machine,
                 accelerator: *ACCELERATOR,
