@@ -270,7 +270,11 @@ async fn raise_when_starved(
     process: &Process,
     cgroup: Option<&Path>,
 ) -> Infallible {
-    sleep(STARVED).await;
+    // A guest's usual priority, which the drop leaves behind, mostly suffices. Coming first stops a guest for 60 ms.
+    sleep(STARVED / 2).await;
+    drop(engine.priorities.first(process.id(), cgroup));
+
+    sleep(STARVED / 2).await;
     let _priority = engine.priorities.first(process.id(), cgroup);
     std::future::pending().await
 }
