@@ -3,7 +3,7 @@
 // When VMRUN injects an interrupt into a KVM guest, QEMU delivers it but leaves its number in `exception_index`
 // (target/i386/tcg/system/svm_helper.c, up to 11.1 at least). If the emulation is interrupted before the next VM exit,
 // QEMU delivers it again, even if the guest has disabled interrupts. With `-icount`, each timer interrupts the
-// emulation. The guest then crashes, or waits forever for a lock that it holds itself.
+// emulation. The guest can then spin forever on a lock that it holds itself.
 //
 // The delivery writes to the guest's stack, so a callback for the writes of VMRUN can reset the field.
 #include <stdint.h>

@@ -6,9 +6,9 @@ from .records import FIRST_WRITE_MIB, NEXT_WRITE_MIB, TITLES
 from .results import ROWS, Results, Row, Summary, advantage
 
 # Lengths are in pixels.
-COLUMNS, MARGIN, HEADER = 3, 20, 104
-PANEL_WIDTH, PANEL_HEIGHT = 290, 122
-LABEL_WIDTH, BAR_WIDTH, BAR_PITCH = 92, 104, 20
+COLUMNS, MARGIN, HEADER = 2, 20, 104
+PANEL_WIDTH, PANEL_HEIGHT = 430, 94
+LABEL_WIDTH, BAR_WIDTH, BAR_PITCH = 92, 234, 19
 # A smaller ratio between two medians is called a tie.
 TIE = 1.1
 STYLE = """
@@ -17,7 +17,8 @@ text { font: 12px Helvetica, Arial, sans-serif; fill: #1f2328 }
 .title { font-size: 14px; font-weight: bold }
 .note { fill: #59636e }
 .better { fill: #0969da }
-.worse { fill: #bc4c00; font-weight: bold }
+.worse { fill: #bc4c00 }
+.verdict { font-weight: bold; text-anchor: end }
 .fp { fill: #54aeff }
 .msb, .smol { fill: #c1c8d0 }
 path { stroke: #1f2328 }
@@ -28,12 +29,13 @@ def text(x: float, y: float, words: str, style: str = "plain") -> str:
     return f'<text x="{x:.0f}" y="{y:.0f}" class="{style}">{escape(words)}</text>'
 
 
-def verdict(ratio: float, y: int) -> str:
+def verdict(ratio: float) -> str:
+    right = PANEL_WIDTH - 2 * MARGIN
     if ratio >= TIE:
-        return text(0, y, f"{ratio:.1f} times better than the best peer", "better")
+        return text(right, 0, f"{ratio:.1f} times better", "verdict better")
     if ratio <= 1 / TIE:
-        return text(0, y, f"{1 / ratio:.1f} times worse than the best peer", "worse")
-    return text(0, y, "Within a tenth of the best peer", "note")
+        return text(right, 0, f"{1 / ratio:.1f} times worse", "verdict worse")
+    return text(right, 0, f"about equal ({ratio:.2f})", "verdict note")
 
 
 def bar(row: Row, product: str, summary: Summary, scale: float, y: int) -> list[str]:
@@ -49,10 +51,10 @@ def bar(row: Row, product: str, summary: Summary, scale: float, y: int) -> list[
 def panel(row: Row, summaries: dict[str, Summary]) -> list[str]:
     parts = [text(0, 0, row.title, "title")]
     if ratio := advantage(summaries):
-        parts.append(verdict(ratio, 18))
+        parts.append(verdict(ratio))
 
     scale = BAR_WIDTH / max((summary.highest for summary in summaries.values()), default=1)
-    for line, (product, title) in enumerate(TITLES.items(), start=2):
+    for line, (product, title) in enumerate(TITLES.items(), start=1):
         y = line * BAR_PITCH
         parts.append(text(0, y, title))
         if product in summaries:
@@ -73,8 +75,8 @@ def draw(results: Results) -> str:
         '<rect width="100%" height="100%" rx="6" fill="#fff"/>',
         text(MARGIN, 32, heading, "heading"),
         text(MARGIN, 52, f"Measured under {results.conditions()['accelerator']}."),
-        text(MARGIN, 69, "Shorter is better. Bars are medians, lines span all values. Each panel has its own scale.",
-             "note"),
+        text(MARGIN, 69, "Shorter is better. Bars are medians, lines span all values. Each panel has its own scale. "
+             "Ratios compare Forky Pig with the best peer.", "note"),
     ]
 
     for index, row in enumerate(ROWS):
