@@ -107,13 +107,13 @@ async fn attempt(
     }
 }
 
-/// True if an operation waits for the work, or the copies of the snapshot on other nodes do.
+/// True if an operation waits for the work, a user who has requested copies, or the copies on other nodes.
 fn is_awaited(state: &State, work: Work, snapshot: SnapshotId) -> bool {
     match work {
-        Work::Secure => state
-            .snapshots
-            .get(&snapshot)
-            .is_some_and(|snapshot| snapshot.copies.len() > 1),
+        Work::Secure => state.snapshots.get(&snapshot).is_some_and(|snapshot| {
+            let is_requested = snapshot.replicas > 0 && !snapshot.is_scheduled;
+            is_requested || snapshot.copies.len() > 1
+        }),
         Work::Verify => state.operations.values().any(|operation| {
             operation.snapshot == snapshot && operation.state == OperationState::Open
         }),
