@@ -5,7 +5,6 @@
 //!
 //! A disk without cloud-init gets the agent before that boot, from the [`installer`].
 
-mod cpio;
 mod iso;
 
 use domain::{FirstBoot, Network, Vm};
@@ -32,7 +31,7 @@ pub const INSTALLED: &str = "forkypig: the guest agent is installed";
 
 /// Returns the archive that turns the initrd of the tiny image into an installer of `agent`.
 pub fn installer(agent: &[u8]) -> Vec<u8> {
-    cpio::archive(&[("install", INSTALL_OFFLINE.as_bytes()), ("fpguest", agent)])
+    qemu::cpio::archive(&[("install", INSTALL_OFFLINE.as_bytes()), ("fpguest", agent)])
 }
 
 /// Returns the content of the disk. `agent` is the program `fpguest`.

@@ -1,9 +1,9 @@
 //! Writes archives for an initrd (Linux's Documentation/driver-api/early-userspace/buffer-format.rst).
 
-/// Returns an archive of programs, given as names and contents. They belong to root.
-pub fn archive(programs: &[(&str, &[u8])]) -> Vec<u8> {
+/// Returns an archive of files, given as names and contents. They belong to root, and are executable.
+pub fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     let mut archive = Vec::new();
-    for (name, content) in programs.iter().chain(&[("TRAILER!!!", &[][..])]) {
+    for (name, content) in files.iter().chain(&[("TRAILER!!!", &[][..])]) {
         // Inode, mode, owner, group, links, time, size, four device numbers, length of the name, checksum.
         let size = content.len();
         let name_size = name.len() + 1;
