@@ -2,10 +2,12 @@
 //! builds the gRPC status from them.
 
 mod answer;
+mod path;
 mod status;
 mod store;
+mod volume;
 
-pub use self::store::StoreError;
+pub use self::{path::PathError, store::StoreError};
 
 use std::time::Duration;
 
@@ -44,6 +46,9 @@ pub enum ApiError {
         node: String,
         problem: String,
     },
+    /// The files of a volume cannot be reached at present.
+    #[error("{0}")]
+    VolumeUnavailable(String),
     /// The deadline passed before the work was complete. The work continues.
     #[error("{what} is still under way")]
     Pending {
@@ -122,6 +127,8 @@ pub enum ApiError {
     PositionOutOfRange(BadPosition),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error(transparent)]
+    Path(#[from] PathError),
     /// An internal error, which should not happen.
     #[error("{0}")]
     Internal(String),

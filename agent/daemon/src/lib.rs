@@ -21,3 +21,4 @@ pub mod space;
 pub mod storage;
 pub mod tasks;
 pub mod vms;
+pub mod volumes;

@@ -38,6 +38,7 @@ metrics! { counter -> IntCounterVec;
     DAMAGED_UPLOADS: "store_damaged_files_total" [], "files that a download found missing or damaged in the store";
     EARLY_FETCHES: "early_fetches_total" ["reason"],
         "requests for parts of files in use: awaited by a guest, or predicted by a working set";
+    VOLUME_EVENTS: "volume_events_total" ["event"], "volumes that a drain has moved, failed moves, and failed servers";
     EVICTED: "evicted_bytes_total" [], "disk space freed by evicting spare copies and caches";
 }
 
@@ -74,6 +75,9 @@ metrics! { gauge -> GaugeVec;
     DISK_EXCESS: "disk_excess_bytes" [], "disk space that the node wants to free; 0 below --evict-above";
     SINGLE_COPIES: "single_copy_objects" ["kind"], "suspended VMs, named snapshots and images here that one node's loss would lose";
     MISSING_COPIES: "missing_second_copies" [], "snapshots here that should have a second copy, and have none online";
+    VOLUME_BYTES: "volume_bytes" [], "size of the volumes in this node's data directory";
+    VOLUME_SERVERS: "volume_servers" [], "running servers of volumes";
+    VOLUME_CONNECTIONS: "volume_connections" [], "connections to this node's servers of volumes";
     STORE_WAITING: "store_waiting_bytes" [], "files that this node has yet to upload";
     STORE_BYTES: "store_bytes" [], "files and backups that the state has in the store";
     STORE_FAILING: "store_failing" ["work"], "1 while this node's uploads, or the cluster's backups or deletions, fail";
@@ -124,6 +128,9 @@ fn declare_rare_events() {
     for event in ["failed", "damaged"] {
         STARTERS.with_label_values(&[event]);
     }
+    for event in ["move-failed", "server-failed"] {
+        VOLUME_EVENTS.with_label_values(&[event]);
+    }
     PAGED_OUT.with_label_values(NO_LABELS);
     EVICTED.with_label_values(NO_LABELS);
     UPLOADED.with_label_values(NO_LABELS);
@@ -173,6 +180,11 @@ pub fn boot(method: &str) {
 /// Records that a starter was made or given up.
 pub fn starter(event: &str) {
     STARTERS.with_label_values(&[event]).inc();
+}
+
+/// Records a move of a volume, or a failure of its server.
+pub fn volume(event: &str) {
+    VOLUME_EVENTS.with_label_values(&[event]).inc();
 }
 
 /// Records a capture of a guest.

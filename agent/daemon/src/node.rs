@@ -27,6 +27,7 @@ use crate::{
         Vms, activity::Activity, attach::Attacher, egress::Egress, guest::ports::Ports,
         launcher::Launcher, network::Networks, pool::Pool, starters::Starters,
     },
+    volumes::Volumes,
 };
 
 /// The parts of a running agent.
@@ -40,6 +41,8 @@ pub struct Node {
     pub storage: Arc<Storage>,
     /// The limit of the disk, and the order of evictions.
     pub space: Space,
+    /// The servers of volumes here, and the routes to all others.
+    pub volumes: Arc<Volumes>,
     pub vms: Arc<Vms>,
     /// Starts and loads processes for children.
     pub launcher: Arc<Launcher>,
@@ -140,6 +143,7 @@ parts! {
     host: Arc<Host>,
     builds: Arc<Builds>,
     storage: Arc<Storage>,
+    volumes: Arc<Volumes>,
     vms: Arc<Vms>,
     pool: Arc<Pool>,
     networks: Arc<Networks>,

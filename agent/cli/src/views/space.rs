@@ -215,6 +215,7 @@ fn word(kind: SpaceKind) -> &'static str {
         SpaceKind::Snapshot => "snapshot",
         SpaceKind::BuildCache => "build-cache",
         SpaceKind::Vm => "vm",
+        SpaceKind::Volume => "volume",
         SpaceKind::Other | SpaceKind::Unspecified => "other",
     }
 }

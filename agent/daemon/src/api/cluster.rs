@@ -144,6 +144,9 @@ impl ClusterService for ClusterApi {
         self.host.fitness.test_kvm().await;
         let mut checks = doctor::check(&self.node);
         checks.extend(doctor::snapshots::check(&self.cluster.state(), &by));
+        if by.is_admin {
+            checks.extend(doctor::volumes::check(&self.node).await);
+        }
         let node = Arc::clone(&self.node);
         let devices = spawn_blocking(move || doctor::devices::check(&node)).await;
         checks.push(devices.map_err(|panic| ApiError::Internal(panic.to_string()))?);

@@ -35,6 +35,7 @@ pub async fn text(node: &Arc<Node>) -> String {
     let updated = spawn_blocking(move || {
         update_copies(&node);
         update_store(&node);
+        update_volumes(&node);
     });
     if let Err(error) = updated.await {
         tracing::warn!(%error, "the metrics lack the copies and the store");
@@ -143,6 +144,22 @@ fn set_single_copies(state: &State, kind: &str, objects: impl Iterator<Item = Ho
     metrics::SINGLE_COPIES
         .with_label_values(&[kind])
         .set(count as f64);
+}
+
+fn update_volumes(node: &Node) {
+    let state = node.cluster.state();
+    let here = state.volumes_to_move(node.cluster.here());
+    set(
+        &metrics::VOLUME_BYTES,
+        here.map(|volume| volume.used_bytes).sum(),
+    );
+
+    let connections = node.volumes.servers.slots.connections();
+    set(&metrics::VOLUME_SERVERS, connections.len() as u64);
+    set(
+        &metrics::VOLUME_CONNECTIONS,
+        connections.iter().sum::<usize>() as u64,
+    );
 }
 
 fn update_store(node: &Node) {

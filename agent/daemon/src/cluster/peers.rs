@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use proto::{
     peer::{
         peer_service_client::PeerServiceClient, store_node_service_client::StoreNodeServiceClient,
+        volume_node_service_client::VolumeNodeServiceClient,
     },
     v1::Reason,
 };
@@ -32,7 +33,7 @@ use tonic::{
 use trust::{
     identity::Identity,
     tls::{
-        connect::{ConnectError, STREAMS, Target, channel, channel_with, probe},
+        connect::{ConnectError, STREAMS, Target, Windows, channel, channel_with, probe},
         node_server_name,
     },
 };
@@ -115,7 +116,15 @@ enum Purpose {
     Streams,
     /// File transfers, which may take all bandwidth.
     Files,
+    /// The connections of guests to volumes.
+    Volumes,
 }
+
+/// A guest's read-ahead must fit into the window of its connection to a volume.
+const VOLUME_WINDOWS: Windows = Windows {
+    stream: 1 << 20,
+    connection: i32::MAX as u32,
+};
 
 impl std::fmt::Debug for Peers {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -283,6 +292,7 @@ impl Peers {
         let made = match purpose {
             Purpose::Calls | Purpose::Files => channel(target),
             Purpose::Streams => channel_with(target, STREAMS),
+            Purpose::Volumes => channel_with(target, VOLUME_WINDOWS),
         };
         channels.insert((node, purpose), (address, made.clone()));
         Ok(made)
@@ -328,6 +338,27 @@ impl Peers {
     pub fn store_client(&self, node: NodeId) -> Result<StoreNodeServiceClient, PeerError> {
         Ok(StoreNodeServiceClient::with_interceptor(
             self.channel(node)?,
+            self.incarnation.clone(),
+        ))
+    }
+
+    /// Returns a client for the node's volumes.
+    pub fn volume_client(&self, node: NodeId) -> Result<VolumeNodeServiceClient, PeerError> {
+        let channel = self.channel_for(node, Purpose::Volumes)?;
+        Ok(VolumeNodeServiceClient::with_interceptor(
+            channel,
+            self.incarnation.clone(),
+        ))
+    }
+
+    /// Returns a client for moving a volume to the node.
+    pub fn volume_transfer_client(
+        &self,
+        node: NodeId,
+    ) -> Result<VolumeNodeServiceClient, PeerError> {
+        let channel = self.channel_for(node, Purpose::Files)?;
+        Ok(VolumeNodeServiceClient::with_interceptor(
+            channel,
             self.incarnation.clone(),
         ))
     }

@@ -161,8 +161,12 @@ pub struct RunOptions {
     /// Time after its last use for which nothing is evicted. At most 30s while the file system is over 95% full.
     #[arg(long, value_name = "TIME", default_value = "10m", value_parser = parse_duration)]
     pub evict_after: Duration,
-    /// Maximum rate at which images and snapshots are sent to other nodes, in bytes a second, such as 50M; at least 1M.
-    /// Unlimited by default.
+    /// A folder on a file system that all hosts mount, such as NFS or CephFS. New volumes are created there, each node
+    /// serves them itself, and they survive the loss of hosts. By default, each volume is in one node's data directory.
+    #[arg(long, value_name = "DIR")]
+    pub volumes: Option<PathBuf>,
+    /// Maximum rate at which images, snapshots and the volumes of a drain are sent to other nodes, in bytes a second, such
+    /// as 50M; at least 1M. Unlimited by default.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     pub transfer_rate: Option<u64>,
     /// How this node runs the VMs that ask for no accelerator.

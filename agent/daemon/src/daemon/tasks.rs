@@ -18,6 +18,7 @@ use crate::{
     reconcile::{self, copies, draining, eviction, holdings, schedules, sleep},
     storage::{archive::staging, transfer::run_uploads},
     vms::{egress::EgressDriver, guest, pager::Pager, pool::Refill},
+    volumes::{Drain, Keeper},
 };
 
 /// Starts all background tasks of the node.
@@ -85,6 +86,8 @@ pub(super) fn work(
         run_uploads(Arc::clone(&node.storage)).boxed(),
         async move { match cluster.queue.serve().await {} }.boxed(),
         sleep::run(Arc::clone(node)).boxed(),
+        Keeper::new(&node.volumes).run().boxed(),
+        drain_volumes(node),
         crate::leader::bucket::run(Arc::clone(node)).boxed(),
         Pager::new(Arc::clone(&node.host), Arc::clone(&node.vms))
             .run()
@@ -99,6 +102,14 @@ pub(super) fn work(
 async fn reconcile_when_caught_up(node: Arc<Node>) {
     node.cluster.catch_up().await;
     node.wake.notify_one();
+}
+
+fn drain_volumes(node: &Node) -> BoxFuture<'static, ()> {
+    let drain = Drain {
+        servers: node.volumes.servers.clone(),
+        storage: node.storage.clone(),
+    };
+    drain.run().boxed()
 }
 
 /// Replaces used ready forks while no operation runs.

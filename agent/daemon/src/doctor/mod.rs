@@ -6,6 +6,7 @@ pub mod egress;
 mod finding;
 mod memory;
 pub mod snapshots;
+pub mod volumes;
 
 use client::failure::chain;
 use domain::ObjectId;

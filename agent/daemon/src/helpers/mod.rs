@@ -6,3 +6,4 @@ pub mod lazy_files;
 pub mod log;
 pub(crate) mod supervisor;
 pub mod switch;
+pub mod volume_server;

@@ -1,21 +1,27 @@
 //! Helper processes beside the agent, which must outlive the agent because guests depend on them, as they depend on
-//! QEMU. A node runs one process of each kind. The agent starts a helper when it is needed; the next agent finds a
-//! running helper by its socket.
+//! QEMU. The agent starts a helper when it is needed; the next agent finds a running helper by its socket.
 
 use std::{ffi::OsString, fs, io, path::PathBuf, sync::Arc};
 
-use os::{cgroups::Limits, process::Process, sys::spawn::Spawn};
+use os::{
+    cgroups::Limits,
+    process::{Process, ProcessId},
+    sys::spawn::Spawn,
+};
 use qemu::{layout::SocketPath, machine::Engine};
 use serde::Serialize;
 use tokio_util::sync::CancellationToken;
 
 use crate::tasks::TaskTracker;
 
-/// One kind of helper process. It listens on `run/NAME.sock` in the data directory.
+/// One helper process. It listens on `run/NAME.sock` in the data directory.
 #[derive(Debug)]
 pub struct HelperProcess {
-    /// The helper's subcommand of `fpagent`, also the name of its control group.
-    name: &'static str,
+    /// The helper's subcommand of `fpagent`.
+    command: &'static str,
+    /// Names the helper's socket, log and control group.
+    name: String,
+    limits: Limits,
     engine: Arc<Engine>,
     cancel: CancellationToken,
     tasks: TaskTracker,
@@ -31,11 +37,41 @@ impl HelperProcess {
         tasks: TaskTracker,
     ) -> Self {
         Self {
-            name,
+            command: name,
+            name: name.to_owned(),
+            limits: Limits::default(),
             engine,
             cancel,
             tasks,
         }
+    }
+
+    /// Describes one of several helpers of this kind.
+    pub fn instance(&self, id: &str, limits: Limits) -> Self {
+        Self {
+            name: format!("{}-{id}", self.command),
+            limits,
+            ..Self::new(
+                self.command,
+                self.engine.clone(),
+                self.cancel.clone(),
+                self.tasks.clone(),
+            )
+        }
+    }
+
+    /// The ids of the instances that have a socket. Their processes may have ended.
+    pub fn instances(&self) -> io::Result<Vec<String>> {
+        let prefix = format!("{}-", self.command);
+        let mut ids = Vec::new();
+        for entry in fs::read_dir(self.engine.layout.root().join("run"))? {
+            let name = entry?.file_name();
+            let id = name
+                .to_str()
+                .and_then(|name| name.strip_prefix(&prefix)?.strip_suffix(".sock"));
+            ids.extend(id.map(str::to_owned));
+        }
+        Ok(ids)
     }
 
     /// The path of the helper's socket.
@@ -48,8 +84,8 @@ impl HelperProcess {
     }
 
     /// Starts the helper with `args`. The helper's socket accepts connections when this returns.
-    pub fn start(&self, args: impl IntoIterator<Item = OsString>) -> io::Result<()> {
-        let name = self.name;
+    pub fn start(&self, args: impl IntoIterator<Item = OsString>) -> io::Result<ProcessId> {
+        let name = self.name.clone();
         let listener = self.socket()?.listen()?;
         // Helpers wait in accept(2) for the next agent.
         listener.set_nonblocking(false)?;
@@ -57,10 +93,10 @@ impl HelperProcess {
 
         // The helper has its own control group, as guests have: ending all processes of the agent's group must not end
         // it.
-        let group = self.engine.cgroups.prepare(name, &Limits::default())?;
+        let group = self.engine.cgroups.prepare(&name, &self.limits)?;
         let procs = group.as_ref().map(|group| group.procs.try_clone());
         let process = Process::start(Spawn {
-            args: std::iter::once(name.into()).chain(args).collect(),
+            args: std::iter::once(self.command.into()).chain(args).collect(),
             fds: vec![listener.into()],
             directory: std::path::absolute(self.engine.layout.root())?,
             // The helper inherits the agent's OOM score, so that the kernel kills it no earlier than the agent.
@@ -68,7 +104,8 @@ impl HelperProcess {
             group: procs.transpose()?,
             ..Spawn::new("/proc/self/exe", &[], log)
         })?;
-        tracing::debug!(name, pid = process.id().pid, "started a helper process");
+        let id = process.id();
+        tracing::debug!(name, pid = id.pid, "started a helper process");
 
         let cancel = self.cancel.clone();
         let engine = Arc::clone(&self.engine);
@@ -88,10 +125,11 @@ impl HelperProcess {
                 engine.cgroups.remove(&group.path);
             }
         });
-        Ok(())
+        Ok(id)
     }
 
-    fn log(&self) -> PathBuf {
+    /// The file with the helper's output.
+    pub fn log(&self) -> PathBuf {
         self.engine
             .layout
             .root()
@@ -116,7 +154,7 @@ impl HelperProcess {
             }
             _ => {}
         }
-        if let Some(group) = self.engine.cgroups.named(self.name) {
+        if let Some(group) = self.engine.cgroups.named(&self.name) {
             self.engine.cgroups.remove(&group);
         }
     }

@@ -211,6 +211,8 @@ fn is_in_use(id: ObjectId, observed: &Observed) -> bool {
             observed.vms.contains_key(&vm) || !observed.scope.contains(vm)
         }
         ObjectId::Image(image) => observed.fetching.contains(&image),
+        // `volumes::Keeper` deletes and reports these.
+        ObjectId::Volume(_) => true,
         ObjectId::Snapshot(snapshot) => {
             observed.held.contains(&snapshot) || observed.coming.contains(&snapshot)
         }

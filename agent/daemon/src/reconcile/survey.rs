@@ -10,7 +10,7 @@ use std::{
 
 use domain::{
     Evictable, EvictionGround, Holding, ImageId, Millis, NodeId, Owned as _, Retained, Retention,
-    Snapshot, State,
+    Snapshot, State, Volume,
 };
 use proto::v1::SpaceKind;
 use qemu::names::LayerName;
@@ -25,6 +25,7 @@ use crate::{
         transfer::FileName,
     },
     vms::vm_name,
+    volumes,
 };
 
 /// Longest time for which a lease keeps the caches that were used under it. No build on a node takes longer.
@@ -79,10 +80,28 @@ pub fn survey(node: &Node, state: &State, others: &OtherCopies) -> io::Result<In
     for (path, file) in &survey.files {
         sizes[*file] = allocated(path)?;
     }
-    Ok(Inventory {
+
+    let mut inventory = Inventory {
         items: survey.items,
         sizes,
-    })
+    };
+    for volume in state.volumes_to_move(node.cluster.here()) {
+        add_volume(&mut inventory, volume);
+    }
+    Ok(inventory)
+}
+
+/// A volume counts as one file of its reported size. It may have millions.
+fn add_volume(inventory: &mut Inventory, volume: &Volume) {
+    inventory.items.push(Item {
+        kind: SpaceKind::Volume,
+        name: volume.name.clone(),
+        owner: volume.ownership.owner.clone(),
+        files: BTreeSet::from([inventory.sizes.len()]),
+        used_at: volume.created_at,
+        removal: Err(Retained::LastCopy),
+    });
+    inventory.sizes.push(volume.used_bytes);
 }
 
 struct Survey<'a> {
@@ -341,11 +360,15 @@ pub fn has_whole_copy(node: &Node, state: &State, object: Holding) -> bool {
 
 /// The allocated bytes of the whole data directory.
 pub fn data_bytes(node: &Node) -> io::Result<u64> {
-    let mut bytes = 0;
+    let state = node.cluster.state();
+    let mut bytes = state
+        .volumes_to_move(node.cluster.here())
+        .map(|volume| volume.used_bytes)
+        .sum();
     for entry in fs::read_dir(node.vms.engine().layout.root())? {
         let entry = entry?;
         // The page server only shows files of other folders.
-        if entry.file_name() != "arriving" {
+        if entry.file_name() != "arriving" && entry.file_name() != volumes::FOLDER {
             bytes += allocated(&entry.path())?;
         }
     }

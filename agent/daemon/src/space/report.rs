@@ -89,7 +89,8 @@ fn describe(inventory: &Inventory, users: &[usize], item: &Item) -> SpaceItem {
         owner: item.owner.clone(),
         own_bytes: inventory.size_of(item.files.iter().filter(|file| users[**file] == 1)),
         shared_bytes: inventory.size_of(item.files.iter().filter(|file| users[**file] > 1)),
-        used_at: (item.kind != SpaceKind::Vm).then(|| timestamp(item.used_at)),
+        used_at: (!matches!(item.kind, SpaceKind::Vm | SpaceKind::Volume))
+            .then(|| timestamp(item.used_at)),
         kept: String::new(),
     }
 }

@@ -62,6 +62,11 @@ impl Transfers {
         }
     }
 
+    /// Waits until the rate limit allows `bytes` more for another node.
+    pub async fn pace(&self, bytes: usize) {
+        self.pace.wait(bytes, false).await;
+    }
+
     pub(super) fn snapshots(&self) -> MutexGuard<'_, BTreeMap<SnapshotId, Download>> {
         self.snapshots.lock()
     }

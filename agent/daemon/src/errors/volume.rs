@@ -1,0 +1,31 @@
+//! The errors of volumes as answers of the API.
+
+use domain::{ObjectKind, Rejection};
+use tonic::Status;
+
+use super::ApiError;
+use crate::volumes::VolumeError;
+
+impl From<VolumeError> for Status {
+    fn from(error: VolumeError) -> Self {
+        let problem = error.to_string();
+        let error = match error {
+            VolumeError::Remote(status) => return status,
+            VolumeError::Deleted(id) => ApiError::Rejected(Rejection::NotFound {
+                kind: ObjectKind::Volume,
+                name: id.to_string(),
+            }),
+            VolumeError::Denied => ApiError::NotAllowed(problem),
+            VolumeError::HostFolder { .. } => ApiError::InvalidField {
+                field: "hostPath",
+                problem,
+            },
+            VolumeError::Lost | VolumeError::Missing { .. } => ApiError::HostIncompatible {
+                problem,
+                hint: "see `fpagent doctor` on the nodes, or delete the volume with `fpagent volume rm`",
+            },
+            _ => ApiError::VolumeUnavailable(problem),
+        };
+        error.into()
+    }
+}

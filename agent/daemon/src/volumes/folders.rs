@@ -1,0 +1,169 @@
+//! Where the files of volumes are on this host.
+//!
+//! | below `DATA/volumes` | content |
+//! |---|---|
+//! | `ID` | A volume that this node serves, or has served |
+//! | `arriving/ID/partial` | A copy that another node is sending |
+//! | `arriving/ID/MOVES` | The complete copy of that move. No guest has used it, and its source still has the original |
+//! | `trash` | Trees that are being deleted |
+
+use std::{
+    collections::BTreeSet,
+    fs, io,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
+
+use domain::VolumeId;
+
+use super::{errors::VolumeError, shared::SharedFolder, trash::Trash};
+use crate::blocking::blocking;
+
+/// The folder of volumes in the data directory.
+pub const FOLDER: &str = "volumes";
+const ARRIVING: &str = "arriving";
+
+#[derive(Debug, Clone)]
+pub struct Folders {
+    data: PathBuf,
+    pub local: PathBuf,
+    pub shared: Option<SharedFolder>,
+}
+
+impl Folders {
+    pub fn open(data: &Path, shared: Option<SharedFolder>) -> io::Result<Self> {
+        let data = data.canonicalize()?;
+        let local = data.join(FOLDER);
+        Trash::of(&local).create()?;
+        Ok(Self {
+            data,
+            local,
+            shared,
+        })
+    }
+
+    pub fn of(&self, id: VolumeId) -> PathBuf {
+        self.local.join(id.to_string())
+    }
+
+    /// The volumes that have a folder in `root`.
+    pub async fn volumes_in(root: &Path) -> io::Result<BTreeSet<VolumeId>> {
+        names_in(root.to_owned()).await
+    }
+
+    pub(super) fn arriving(&self, id: VolumeId) -> PathBuf {
+        self.local.join(ARRIVING).join(id.to_string())
+    }
+
+    pub(super) async fn all_arriving(&self) -> io::Result<BTreeSet<VolumeId>> {
+        names_in(self.local.join(ARRIVING)).await
+    }
+
+    pub(super) fn partial(&self, id: VolumeId) -> PathBuf {
+        self.arriving(id).join("partial")
+    }
+
+    /// Durably marks the partial copy as the complete one of a move.
+    pub(super) async fn complete(&self, id: VolumeId, moves: u64) -> io::Result<()> {
+        let arriving = self.arriving(id);
+        tokio::fs::rename(self.partial(id), arriving.join(moves.to_string())).await?;
+
+        for folder in [
+            arriving,
+            self.local.join(ARRIVING),
+            self.local.clone(),
+            self.data.clone(),
+        ] {
+            sync(&folder).await?;
+        }
+        Ok(())
+    }
+
+    /// The move of which this node has a complete copy.
+    pub(super) async fn arrived(&self, id: VolumeId) -> io::Result<Option<u64>> {
+        Ok(names_in(self.arriving(id)).await?.pop_last())
+    }
+
+    /// Makes a complete copy the volume, if there is one. The state must have assigned the volume to this node.
+    pub(super) async fn promote(&self, id: VolumeId) -> io::Result<()> {
+        if let Some(moves) = self.arrived(id).await? {
+            tokio::fs::rename(self.arriving(id).join(moves.to_string()), self.of(id)).await?;
+            sync(&self.local).await?;
+        }
+        Ok(())
+    }
+
+    /// Checks a folder that an administrator offers as a volume.
+    pub(super) async fn check_host_folder(&self, path: &str) -> Result<(), VolumeError> {
+        let folders = self.clone();
+        let offered = PathBuf::from(path);
+        let problem = match blocking(move || folders.objection_to(&offered)).await {
+            Ok(None) => return Ok(()),
+            Ok(Some(objection)) => objection,
+            Err(error) => format!("cannot be opened: {error}"),
+        };
+        Err(VolumeError::HostFolder {
+            path: path.to_owned(),
+            problem,
+        })
+    }
+
+    fn objection_to(&self, path: &Path) -> io::Result<Option<String>> {
+        // A guest that has a folder further up as a volume could point a link anywhere.
+        let real = path.canonicalize()?;
+        if real != path {
+            return Ok(Some(format!(
+                "leads through a link: use {}",
+                real.display()
+            )));
+        }
+        if !real.is_dir() {
+            return Ok(Some("is not a folder".to_owned()));
+        }
+
+        if ["/dev", "/proc", "/sys"]
+            .iter()
+            .any(|special| real.starts_with(special))
+        {
+            return Ok(Some("belongs to the host's kernel".to_owned()));
+        }
+
+        let shared = self.shared.as_ref().map(|shared| {
+            shared
+                .root
+                .canonicalize()
+                .unwrap_or_else(|_| shared.root.clone())
+        });
+        let mut private = shared.iter().chain([&self.data]);
+        let overlap =
+            private.find(|private| private.starts_with(&real) || real.starts_with(private));
+        Ok(overlap
+            .map(|private| format!("overlaps with the agent's own folder {}", private.display())))
+    }
+}
+
+/// Deletes a tree below `root`, the local or the shared folder.
+pub(super) async fn delete(root: &Path, tree: PathBuf) -> io::Result<()> {
+    let trash = Trash::of(root);
+    blocking(move || trash.delete(&tree)).await
+}
+
+async fn sync(folder: &Path) -> io::Result<()> {
+    tokio::fs::File::open(folder).await?.sync_all().await
+}
+
+/// The names in a folder that are values of `T`. None if the folder is missing.
+async fn names_in<T: FromStr + Ord + Send + 'static>(folder: PathBuf) -> io::Result<BTreeSet<T>> {
+    blocking(move || {
+        let mut names = BTreeSet::new();
+        let entries = match fs::read_dir(folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(names),
+            entries => entries?,
+        };
+        for entry in entries {
+            names.extend(entry?.file_name().to_string_lossy().parse::<T>());
+        }
+        Ok(names)
+    })
+    .await
+}

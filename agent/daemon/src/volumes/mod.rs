@@ -1,0 +1,29 @@
+//! Volumes on this node: their folders, their server processes, and the routes to the volumes of other nodes. The agent
+//! decides who may connect, and relays bytes. Only a confined server reads what a guest sends.
+
+mod access;
+mod drain;
+mod errors;
+mod folders;
+mod import;
+mod keeper;
+mod leftovers;
+mod relay;
+mod routes;
+mod servers;
+mod shared;
+mod slots;
+mod trash;
+
+pub use self::{
+    access::Client,
+    drain::Drain,
+    errors::VolumeError,
+    folders::{FOLDER, Folders},
+    import::Import,
+    keeper::Keeper,
+    routes::{Connection, Volumes},
+    servers::Servers,
+    shared::SharedFolder,
+    slots::Slots,
+};
