@@ -6,7 +6,7 @@ use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 
-const FILES: [&str; 27] = [
+const FILES: &[&str] = &[
     "forkypig/v1/archive.proto",
     "forkypig/v1/cluster.proto",
     "forkypig/v1/device.proto",
@@ -30,14 +30,17 @@ const FILES: [&str; 27] = [
     "forkypig/v1/store.proto",
     "forkypig/v1/template.proto",
     "forkypig/v1/vm.proto",
+    "forkypig/v1/volume.proto",
+    "forkypig/v1/volume_content.proto",
     "forkypig/peer/v1/peer.proto",
     "forkypig/peer/v1/raft.proto",
     "forkypig/peer/v1/space.proto",
     "forkypig/peer/v1/store.proto",
+    "forkypig/peer/v1/volume.proto",
 ];
 
 /// The messages that `fpagent` prints as they are. The names and the order of their fields are released output.
-const PRINTED: [&str; 18] = [
+const PRINTED: [&str; 20] = [
     "DeleteNodeResponse",
     "Difference",
     "EndLeaseResponse",
@@ -49,6 +52,7 @@ const PRINTED: [&str; 18] = [
     "NodeRoom",
     "PublishedPort",
     "Quota",
+    "Rates",
     "Sharing",
     "StayingVm",
     "StoreCheck",
@@ -56,6 +60,7 @@ const PRINTED: [&str; 18] = [
     "SuspendedCopies",
     "Transfer",
     "Usage",
+    "VolumeMount",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -43,6 +43,12 @@ impl fmt::Debug for ForkRequest {
             sandbox,
             egress,
             boot_disk,
+            volumes,
+            no_volumes,
+            cpus,
+            memory_bytes,
+            disk_bytes,
+            rates,
         } = self;
         f.debug_struct("ForkRequest")
             .field("source", source)
@@ -58,6 +64,12 @@ impl fmt::Debug for ForkRequest {
             .field("owner", owner)
             .field("layers", layers)
             .field("devices", devices)
+            .field("volumes", volumes)
+            .field("no_volumes", no_volumes)
+            .field("cpus", cpus)
+            .field("memory_bytes", memory_bytes)
+            .field("disk_bytes", disk_bytes)
+            .field("rates", rates)
             .field("sleep_after_ms", sleep_after_ms)
             .field("queue_ms", queue_ms)
             .field("sandbox", sandbox)
