@@ -12,6 +12,7 @@ pub mod oom;
 pub mod priority;
 pub mod process;
 pub mod processor;
+pub mod rate;
 pub mod sys;
 pub mod ticks;
 pub mod untrusted;

@@ -1,0 +1,162 @@
+//! Byte streams under a limit. No byte passes before the limit allows it, so many short connections get no more than
+//! one long one.
+
+use std::{
+    io,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    task::JoinSet,
+};
+
+use super::limit::RateLimit;
+
+/// Streams take turns at about this frequency, so that a bulk transfer hardly delays the others.
+const TURNS_PER_SECOND: u64 = 100;
+/// Bounds of the bytes in one turn.
+const MIN_TURN: u64 = 1 << 10;
+const MAX_TURN: u64 = 64 << 10;
+
+/// A limit for each direction. Clones share the limits.
+#[derive(Debug, Clone, Default)]
+pub struct Bandwidth {
+    pub inbound: Arc<RateLimit>,
+    pub outbound: Arc<RateLimit>,
+}
+
+impl Bandwidth {
+    /// Sets the bytes a second of each direction. 0 removes the limits.
+    pub fn set(&self, rate: u64) {
+        self.inbound.set(rate);
+        self.outbound.set(rate);
+    }
+
+    /// Limits a connection to the outside: its reads are inbound, and its writes outbound.
+    pub fn throttle<T>(&self, outside: T) -> Throttled<T> {
+        Throttled {
+            inner: outside,
+            reads: Allowance::new(&self.inbound),
+            writes: Allowance::new(&self.outbound),
+            held: Vec::new(),
+        }
+    }
+}
+
+/// What one direction of a stream has acquired from its limit.
+struct Allowance {
+    limit: Arc<RateLimit>,
+    unused: usize,
+    /// Waits for the next turn. It is a task, because a stream that is no longer polled must not block the queue.
+    acquiring: Option<JoinSet<usize>>,
+}
+
+impl Allowance {
+    fn new(limit: &Arc<RateLimit>) -> Self {
+        Self {
+            limit: Arc::clone(limit),
+            unused: 0,
+            acquiring: None,
+        }
+    }
+
+    fn is_unlimited(&self) -> bool {
+        self.limit.get().is_none()
+    }
+
+    fn turn_bytes(&self) -> usize {
+        let rate = self.limit.get().unwrap_or(u64::MAX);
+        (rate / TURNS_PER_SECOND).clamp(MIN_TURN, MAX_TURN) as usize
+    }
+
+    /// Returns how many of `bytes` may pass now. The caller subtracts from `unused` what it has passed on.
+    fn poll_acquire(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<io::Result<usize>> {
+        if self.unused == 0 && self.acquiring.is_none() {
+            let turn = bytes.min(self.turn_bytes());
+            let limit = Arc::clone(&self.limit);
+            self.acquiring.insert(JoinSet::new()).spawn(async move {
+                limit.acquire(turn).await;
+                turn
+            });
+        }
+
+        if let Some(task) = &mut self.acquiring {
+            while let Some(turn) = ready!(task.poll_join_next(context)) {
+                self.unused += turn?;
+            }
+            self.acquiring = None;
+        }
+        Poll::Ready(Ok(self.unused.min(bytes)))
+    }
+}
+
+/// A stream, or a half of one, under a [`Bandwidth`].
+pub struct Throttled<T> {
+    inner: T,
+    reads: Allowance,
+    writes: Allowance,
+    /// Bytes that were read, and wait for their turn.
+    held: Vec<u8>,
+}
+
+impl<T> Throttled<T> {
+    pub fn get_ref(&self) -> &T {
+        &self.inner
+    }
+}
+
+impl<T: AsyncRead + Unpin> AsyncRead for Throttled<T> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = self.get_mut();
+        if this.held.is_empty() {
+            let start = buffer.filled().len();
+            ready!(Pin::new(&mut this.inner).poll_read(context, buffer))?;
+            if this.reads.is_unlimited() || buffer.filled().len() == start {
+                return Poll::Ready(Ok(()));
+            }
+
+            this.held = buffer.filled()[start..].to_vec();
+            buffer.set_filled(start);
+        }
+
+        let allowed = ready!(this.reads.poll_acquire(context, this.held.len()))?;
+        let count = allowed.min(buffer.remaining());
+        buffer.put_slice(&this.held[..count]);
+        this.held = this.held.split_off(count);
+        this.reads.unused -= count;
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<T: AsyncWrite + Unpin> AsyncWrite for Throttled<T> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let this = self.get_mut();
+        if this.writes.is_unlimited() || bytes.is_empty() {
+            return Pin::new(&mut this.inner).poll_write(context, bytes);
+        }
+
+        let allowed = ready!(this.writes.poll_acquire(context, bytes.len()))?;
+        let count = ready!(Pin::new(&mut this.inner).poll_write(context, &bytes[..allowed]))?;
+        this.writes.unused -= count;
+        Poll::Ready(Ok(count))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().inner).poll_flush(context)
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.get_mut().inner).poll_shutdown(context)
+    }
+}
