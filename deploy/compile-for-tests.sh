@@ -7,7 +7,7 @@
 #
 # Cargo does not notice changes of this script. Run `cargo clean` after a change.
 arguments=" $* "
-libraries='fp_guest|os|qemu|test_guest'
+libraries='fp_guest|os|qemu|test_guest|volume'
 if [[ $arguments =~ \ --crate-name\ ($libraries)\ .*\ --crate-type\ lib\  && $arguments != *' opt-level='* ]]; then
     exec clippy-driver "$@" -C opt-level=1 -C debug-assertions=on
 fi

@@ -18,6 +18,7 @@ Targets:
   archive                                      exported snapshots
   egress                                       TLS, HTTP and DNS of guests in the egress proxy
   gateway                                      requests to the HTTP gateway
+  volume                                       requests of guests to the server of a volume
   settings                                     the agent's settings file
   disk                                         disks of images
   stored                                       data on a node's disk

@@ -1,6 +1,8 @@
 //! Kernel interfaces that no safe crate provides, one module for each. All `unsafe` code of this crate is here.
 
 pub mod cpuid;
+pub mod file_handle;
+pub mod range_lock;
 pub mod readiness;
 pub mod spawn;
 pub mod write_back;

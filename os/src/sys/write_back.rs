@@ -14,3 +14,13 @@ pub fn write_back(file: &File, offset: i64, length: i64) -> io::Result<()> {
         _ => Err(io::Error::last_os_error()),
     }
 }
+
+/// Does what closing `file` would do, and returns its error. A network file system sends the written data then.
+pub fn flush(file: &File) -> io::Result<()> {
+    let copy = std::os::fd::IntoRawFd::into_raw_fd(file.try_clone()?);
+    // SAFETY: nothing else owns the descriptor.
+    if unsafe { libc::close(copy) } < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
+}

@@ -1,6 +1,7 @@
 //! Fuzz targets for all code that reads untrusted bytes: the channel between a guest's agent and its host, join tokens,
 //! settings files, disks of images, data on a node's disk, messages between nodes, snapshot streams, exported snapshots,
-//! the egress proxy and the HTTP gateway. Each target accepts any bytes and panics if a property does not hold.
+//! the egress proxy, the HTTP gateway and the servers of volumes. Each target accepts any bytes and panics if a property
+//! does not hold.
 //!
 //! `deploy/fuzz.sh` runs the targets with an engine that chooses the bytes by the code that they reach. The tests of
 //! this crate run the targets with the inputs in `corpus`.
@@ -20,12 +21,13 @@ mod records;
 mod settings;
 mod stream;
 mod token;
+mod volume;
 
 /// Name of a target, and the function that processes the bytes.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
-pub const TARGETS: [Target; 14] = [
+pub const TARGETS: [Target; 15] = [
     ("frame", frame::run),
     ("host_end", end::host),
     ("guest_end", end::guest),
@@ -40,4 +42,5 @@ pub const TARGETS: [Target; 14] = [
     ("archive", archive::run),
     ("egress", egress::run),
     ("gateway", gateway::run),
+    ("volume", volume::run),
 ];

@@ -1,0 +1,6 @@
+//! Access to the host's file system. Nothing here follows a symbolic link.
+
+pub mod beneath;
+pub mod roots;
+pub mod state_file;
+pub mod walk;

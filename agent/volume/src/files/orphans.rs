@@ -1,0 +1,120 @@
+//! Deletes the files that have lost their last name.
+//!
+//! An orphan stays while a client has it open. The others stay for a while too: a new fork, or a client of another
+//! server, may have one open without this server's knowledge.
+
+use std::{collections::HashSet, io, thread, time::Duration};
+
+use guest::volume::FileId;
+
+use super::{
+    inode::{Access, Inode},
+    ledger::{BLOCK, content_cost},
+    tree::Tree,
+};
+use crate::disk::beneath::{self, numbered};
+
+const GRACE: Duration = Duration::from_mins(10);
+/// Most orphans that stay without being open.
+const MAX_UNUSED: usize = 1024;
+/// Within this time, each server has published the files that its clients have open.
+const PUBLISHED_AFTER: Duration = Duration::from_secs(3);
+
+/// Returns the files that clients have open.
+pub type InUse<'a> = &'a dyn Fn() -> io::Result<HashSet<FileId>>;
+
+struct Orphan {
+    id: FileId,
+    age: Duration,
+    cost: u64,
+}
+
+/// The bytes that [`reclaim`] would free.
+pub fn reclaimable(tree: &Tree, in_use: InUse<'_>) -> io::Result<u64> {
+    Ok(unused(tree, in_use)?
+        .iter()
+        .fold(0, |sum, orphan| sum.saturating_add(orphan.cost)))
+}
+
+/// Deletes the unused orphans that are old or too many.
+pub fn expire(tree: &Tree, in_use: InUse<'_>) -> io::Result<()> {
+    for (newer, orphan) in unused(tree, in_use)?.iter().enumerate() {
+        if orphan.age
+            > if newer < MAX_UNUSED {
+                GRACE
+            } else {
+                PUBLISHED_AFTER
+            }
+        {
+            delete(tree, orphan.id)?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes all unused orphans, for lack of space.
+pub fn reclaim(tree: &Tree, in_use: InUse<'_>) -> io::Result<()> {
+    let mut orphans = unused(tree, in_use)?;
+    if let Some(newest) = orphans.first().filter(|_| tree.roots.is_shared) {
+        thread::sleep(PUBLISHED_AFTER.saturating_sub(newest.age));
+        let in_use = in_use()?;
+        orphans.retain(|orphan| !in_use.contains(&orphan.id));
+    }
+    orphans
+        .iter()
+        .try_for_each(|orphan| delete(tree, orphan.id))
+}
+
+/// Returns the newest first.
+fn unused(tree: &Tree, in_use: InUse<'_>) -> io::Result<Vec<Orphan>> {
+    let mut orphans = Vec::new();
+    for name in beneath::own_names(&tree.orphans)? {
+        if let Some(inode) = tree.open_orphan(&name, Access::Inspect)? {
+            // Not the inode's id: in a folder that was restored from a backup, the two differ.
+            let id = FileId::from_str_radix(&name, 16).map_err(io::Error::other)?;
+            orphans.push(Orphan {
+                id,
+                age: inode.age(),
+                cost: cost(&inode),
+            });
+        }
+    }
+
+    if !orphans.is_empty() {
+        let in_use = in_use()?;
+        orphans.retain(|orphan| !in_use.contains(&orphan.id));
+        orphans.sort_by_key(|orphan| orphan.age);
+    }
+    Ok(orphans)
+}
+
+/// A server that is killed in the middle of a deletion leaves an orphan that still has its name.
+fn has_name(inode: &Inode) -> bool {
+    inode.stat.stx_nlink > 1
+}
+
+fn cost(inode: &Inode) -> u64 {
+    if has_name(inode) {
+        BLOCK
+    } else {
+        BLOCK + content_cost(&inode.stat)
+    }
+}
+
+fn delete(tree: &Tree, id: FileId) -> io::Result<()> {
+    let name = numbered(id);
+    // Closed after the locks are released, because freeing a large file takes long.
+    let Some(mut inode) = tree.open_orphan(&name, Access::Write)? else {
+        return Ok(());
+    };
+    let _names = tree.lock_names()?;
+    let _content = tree.lock_content(&mut inode)?;
+
+    if beneath::remove_file(&tree.orphans, name)? {
+        tree.ledger.adjust(cost(&inode), 0);
+        if !has_name(&inode) {
+            tree.forget(&inode)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! The locks of clients. They are entries in files, so they belong to no server: they last through a restart, a drain,
+//! and a VM's move to another server. An entry counts for as long as its session exists.
+
+use std::{fs::File, io};
+
+use guest::volume::{END_OF_FILE, FileId, Lock, LockKind};
+use rustix::{fs::Mode, io::Errno};
+
+use super::{
+    host_locks::HostLocks,
+    ranges::{self, HeldLock, Holder, LockKey},
+    registry::Registry,
+};
+use crate::{
+    disk::{beneath, state_file::StateFile},
+    files::tree::Tree,
+};
+
+pub const FOLDER: &str = "locks";
+/// Number of the tables that all files share.
+const TABLES: u64 = 16;
+/// Most locks of one session in one table.
+pub const MAX_LOCKS: usize = 512;
+
+pub struct Locks {
+    folder: File,
+    pub on_host: HostLocks,
+}
+
+/// A checked request for a lock.
+pub struct LockRequest<'a> {
+    lock: &'a Lock,
+    entry: HeldLock,
+}
+
+impl<'a> LockRequest<'a> {
+    pub fn new(holder: &Holder, file: FileId, lock: &'a Lock) -> io::Result<Self> {
+        let kind = LockKind::try_from(lock.kind).map_err(|_| Errno::INVAL)?;
+        let (start, end) = if lock.is_flock {
+            (0, END_OF_FILE)
+        } else {
+            (lock.start, lock.end.min(END_OF_FILE))
+        };
+        if start > end {
+            return Err(Errno::INVAL.into());
+        }
+
+        let key = LockKey {
+            file,
+            is_flock: lock.is_flock,
+            owner: lock.owner,
+            holder: holder.clone(),
+        };
+        let entry = HeldLock {
+            key,
+            is_exclusive: kind == LockKind::Exclusive,
+            start,
+            end,
+            pid: lock.pid,
+        };
+        Ok(Self { lock, entry })
+    }
+}
+
+impl Locks {
+    pub fn open(own: &File) -> io::Result<Self> {
+        Ok(Self {
+            folder: beneath::ensure_folder(own, FOLDER, Mode::RWXU)?,
+            on_host: HostLocks::default(),
+        })
+    }
+
+    fn table_of(&self, lock: &HeldLock) -> io::Result<StateFile> {
+        StateFile::lock(&self.folder, &(lock.key.file % TABLES).to_string())
+    }
+
+    /// Takes or releases a lock. Fails with `EAGAIN` if another one is in the way.
+    pub fn set(
+        &self,
+        tree: &Tree,
+        sessions: &Registry,
+        request: &LockRequest<'_>,
+    ) -> io::Result<()> {
+        let mut file = self.table_of(&request.entry)?;
+        let before: Vec<HeldLock> = file.read()?;
+
+        let mut table = before.clone();
+        let result = self.apply(tree, sessions, &mut table, request);
+        if result.is_err() {
+            table.clone_from(&before);
+            // As in Linux. Otherwise two owners that both want to convert a shared lock would wait for ever.
+            if request.lock.is_flock {
+                ranges::release(&mut table, &request.entry);
+            }
+        }
+
+        if table != before {
+            file.write(&table)?;
+        }
+        if !table.iter().any(|held| held.key == request.entry.key) {
+            self.on_host.release(&request.entry.key);
+        }
+        result
+    }
+
+    fn apply(
+        &self,
+        tree: &Tree,
+        sessions: &Registry,
+        table: &mut Vec<HeldLock>,
+        request: &LockRequest<'_>,
+    ) -> io::Result<()> {
+        let LockRequest { lock, entry } = request;
+        if lock.kind() == LockKind::Unlock {
+            ranges::release(table, entry);
+        } else if living_conflict(sessions, table, entry)?.is_some() {
+            return Err(Errno::AGAIN.into());
+        } else {
+            ranges::acquire(table, entry);
+        }
+
+        if table
+            .iter()
+            .filter(|held| held.key.holder == entry.key.holder)
+            .count()
+            > MAX_LOCKS
+        {
+            return Err(Errno::NOLCK.into());
+        }
+        if tree.is_host_folder() && table.iter().any(|held| held.key == entry.key) {
+            self.on_host.set(tree, &entry.key, lock)?;
+        }
+        Ok(())
+    }
+
+    /// Returns a lock that is in the way.
+    pub fn test(
+        &self,
+        tree: &Tree,
+        sessions: &Registry,
+        request: &LockRequest<'_>,
+    ) -> io::Result<Option<Lock>> {
+        let LockRequest { lock, entry } = request;
+        let mut table = self.table_of(entry)?.read()?;
+        match living_conflict(sessions, &mut table, entry)? {
+            Some(held) => Ok(Some(Lock {
+                owner: 0,
+                kind: if held.is_exclusive {
+                    LockKind::Exclusive
+                } else {
+                    LockKind::Shared
+                }
+                .into(),
+                start: held.start,
+                end: held.end,
+                pid: if held.key.holder == entry.key.holder {
+                    held.pid
+                } else {
+                    0
+                },
+                is_flock: lock.is_flock,
+            })),
+            None if tree.is_host_folder() && !lock.is_flock => {
+                self.on_host.conflict(tree, &entry.key, lock)
+            }
+            None => Ok(None),
+        }
+    }
+
+    /// Removes the locks of sessions that end. Returns the holder of each removed lock.
+    pub fn release_where(&self, has_ended: &dyn Fn(&Holder) -> bool) -> io::Result<Vec<Holder>> {
+        let mut holders = Vec::new();
+        for name in beneath::own_names(&self.folder)? {
+            let mut file = StateFile::lock(&self.folder, &name)?;
+            let mut table: Vec<HeldLock> = file.read()?;
+            let length = table.len();
+            holders.extend(
+                table
+                    .extract_if(.., |held| has_ended(&held.key.holder))
+                    .map(|held| held.key.holder),
+            );
+            if table.len() != length {
+                file.write(&table)?;
+            }
+        }
+        Ok(holders)
+    }
+}
+
+/// Drops the locks of ended sessions that it comes across.
+fn living_conflict(
+    sessions: &Registry,
+    table: &mut Vec<HeldLock>,
+    lock: &HeldLock,
+) -> io::Result<Option<HeldLock>> {
+    while let Some(conflict) = table.iter().find(|held| held.conflicts_with(lock)).cloned() {
+        if sessions.is_alive(&conflict.key.holder)? {
+            return Ok(Some(conflict));
+        }
+        table.retain(|held| held.key.holder != conflict.key.holder);
+    }
+    Ok(None)
+}

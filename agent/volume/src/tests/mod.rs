@@ -1,0 +1,9 @@
+//! Tests of whole volumes, in real folders.
+
+mod files;
+mod guards;
+mod limit;
+mod model;
+mod sessions;
+mod sockets;
+mod support;
