@@ -46,8 +46,38 @@ struct Setting {
 
 impl Setting {
     fn is_set_in(&self, group: &Path) -> bool {
-        fs::read_to_string(group.join(self.file)).is_ok_and(|value| value.trim() == self.value)
+        fs::read_to_string(group.join(self.file)).is_ok_and(|value| self.is_met_by(value.trim()))
     }
+
+    /// [`set_cpu_limit`] may have set a stricter limit.
+    fn is_met_by(&self, value: &str) -> bool {
+        let quotas = cpu_quota(value).zip(cpu_quota(&self.value));
+        value == self.value || quotas.is_some_and(|(actual, limit)| actual < limit)
+    }
+}
+
+/// The content of `cpu.max` for a share of one processor.
+fn cpu_max(percent: u32) -> String {
+    format!("{} {PERIOD_US}", u64::from(percent) * PERIOD_US / 100)
+}
+
+/// Reads the microseconds from a result of [`cpu_max`].
+fn cpu_quota(value: &str) -> Option<u64> {
+    let (quota, period) = value.split_once(' ')?;
+    quota
+        .parse()
+        .ok()
+        .filter(|_| period.parse() == Ok(PERIOD_US))
+}
+
+/// Changes or removes the limit of a group's processor time. Returns false if the group has no controller for that.
+pub fn set_cpu_limit(group: &Path, percent: Option<u32>) -> io::Result<bool> {
+    let file = group.join("cpu.max");
+    if !file.try_exists()? {
+        return Ok(false);
+    }
+    fs::write(file, percent.map_or_else(|| "max".to_owned(), cpu_max))?;
+    Ok(true)
 }
 
 impl Limits {
@@ -61,7 +91,7 @@ impl Limits {
             what: "CPU",
             controller: "cpu",
             file: "cpu.max",
-            value: format!("{} {PERIOD_US}", u64::from(percent) * PERIOD_US / 100),
+            value: cpu_max(percent),
         });
         // `memory.high` is not set: without swap there is little to reclaim. The guest would be throttled and hang for
         // seconds, instead of ending with a clear reason.

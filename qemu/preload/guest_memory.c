@@ -15,6 +15,7 @@
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/mman.h>
+#include <sys/param.h>
 #include <sys/resource.h>
 #include <sys/socket.h>
 #include <sys/syscall.h>
@@ -35,7 +36,14 @@ struct pre_fault { uint64_t address, size, flags, padding[5]; };
 /* Followed by `extents` extents. */
 struct request { uint32_t operation, extents; };
 struct extent { uint32_t page, pages, file, file_page; };
-/* Followed by the state of each block for STATUS and TAKE_STATUS, and by a uint32_t for GET_VERSION. */
+/* The guest cannot write to the pages from `page` on. `note` is only stored for the agent. */
+struct limit { uint32_t page, note; };
+/* Takes the place of the only extent for SET_LIMIT and LOAD_LIMIT. The limit does not apply to the window. It is
+ * stored in the window's first page, so that the guest can read it and snapshots contain it. */
+struct limit_request { uint32_t window_page, window_pages; struct limit limit; };
+_Static_assert(sizeof(struct limit_request) == sizeof(struct extent), "a limit does not fit into an extent");
+/* Followed by the state of each block for STATUS and TAKE_STATUS, by a uint32_t for GET_VERSION, and by the limit for
+ * LOAD_LIMIT. */
 struct answer { int32_t error, is_shared; };
 
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
@@ -43,10 +51,35 @@ static char *memory;
 static size_t size, block_count;
 static unsigned char *blocks;
 static int listener, shared_file, is_shared;
+static struct limit limit;
+/* Both are 0 while there is no limit. */
+static size_t window_start, window_end;
 
 static int advise(void *address, size_t length, int advice)
 {
     return syscall(SYS_madvise, address, length, advice);
+}
+
+static int protect(size_t start, size_t end, int protection)
+{
+    return start < end && mprotect(memory + start, end - start, protection) ? errno : 0;
+}
+
+/* Applies the limit to a part of the memory. Private memory stays readable, because a capture may be about to copy
+ * pages that the guest has just lost. In shared memory, even a read would allocate a page. */
+static int enforce_limit(size_t start, size_t end)
+{
+    if (!window_end)
+        return 0;
+    int protection = is_shared ? PROT_NONE : PROT_READ;
+    size_t closed = MAX(start, limit.page * PAGE);
+
+    int error = protect(closed, MIN(end, window_start), protection);
+    if (!error)
+        error = protect(MAX(closed, window_end), end, protection);
+    if (!error)
+        error = protect(MAX(start, window_start), MIN(end, window_start + PAGE), PROT_READ);
+    return error;
 }
 
 /* Replaces a part of the memory: by a part of `file`, or by zeros if `file` is -1. Returns an error number. */
@@ -65,7 +98,7 @@ static int replace(size_t at, size_t length, int sharing, int file, off_t offset
         else if (block * BLOCK >= at && (block + 1) * BLOCK <= end)
             blocks[block] &= ~HAS_FILE;
     }
-    return 0;
+    return enforce_limit(at, end);
 }
 
 static int replace_extent(const struct extent *extent, const int *files, size_t file_count)
@@ -105,18 +138,19 @@ static int seal(const struct extent *holes, size_t count, int file, char *aside)
 {
     if (!is_shared)
         return EINVAL;
-    /* If this fails, as before Linux 5.13, the page tables are taken down in place. */
-    if (aside != MAP_FAILED)
+    /* mremap() needs a single mapping, which a limit has split. If it fails, as before Linux 5.13, the page tables are
+     * taken down in place. */
+    if (aside != MAP_FAILED && !protect(0, size, PROT_READ | PROT_WRITE))
         mremap(memory, size, size, MREMAP_MAYMOVE | MREMAP_FIXED | MREMAP_DONTUNMAP,
                aside + BLOCK - (uintptr_t)aside % BLOCK);
     /* This closes the only descriptor with which the process could write to the file. */
-    if (dup3(file, shared_file, O_CLOEXEC) < 0)
-        return errno;
-    int error = replace(0, size, MAP_PRIVATE, shared_file, 0);
+    int error = dup3(file, shared_file, O_CLOEXEC) < 0 ? errno : replace(0, size, MAP_PRIVATE, shared_file, 0);
     is_shared = error != 0;
     for (size_t i = 0; i < count && !error; i++)
         error = replace_extent(&holes[i], NULL, 0);
-    return error;
+
+    int limit_error = enforce_limit(0, size);
+    return error ? error : limit_error;
 }
 
 static long disk_reads(void)
@@ -137,6 +171,9 @@ static int populate(const struct extent *extents, size_t count, int advice, int 
         size_t at = extents[i].page * PAGE, length = extents[i].pages * PAGE;
         if (at + length > size)
             return EINVAL;
+        /* A stream may have written the page with the limit, which is read-only by now. */
+        if (window_end && at <= window_start && window_start < at + length)
+            continue;
         if (advise(memory + at, length, advice))
             return errno;
 
@@ -164,6 +201,47 @@ static int give_back(size_t at, size_t length)
     return 0;
 }
 
+static int give_back_beside_window(size_t start, size_t end)
+{
+    size_t low_end = MIN(end, window_start), high_start = MAX(start, window_end);
+    int error = start < low_end ? give_back(start, low_end - start) : 0;
+    return !error && high_start < end ? give_back(high_start, end - high_start) : error;
+}
+
+/* Replaces the limit, and frees the memory that the guest loses. */
+static int store_limit(struct limit next)
+{
+    size_t old_end = MIN(size, limit.page * PAGE), new_end = MIN(size, next.page * PAGE);
+    int error = new_end < old_end ? give_back_beside_window(new_end, old_end)
+                                  : protect(old_end, new_end, PROT_READ | PROT_WRITE);
+    if (!error)
+        error = protect(window_start, window_start + PAGE, PROT_READ | PROT_WRITE);
+    if (!error) {
+        limit = next;
+        memcpy(memory + window_start, &limit, sizeof limit);
+    }
+    return error;
+}
+
+/* Carries out SET_LIMIT or LOAD_LIMIT. The first request fixes the window. */
+static int use_limit(uint32_t operation, const struct extent *extent)
+{
+    struct limit_request request;
+    memcpy(&request, extent, sizeof request);
+    if (!window_end) {
+        size_t start = request.window_page * PAGE, end = start + request.window_pages * PAGE;
+        if (start == end || end > size)
+            return EINVAL;
+        window_start = start;
+        window_end = end;
+        memcpy(&limit, memory + start, sizeof limit);
+    }
+
+    int error = operation == SET_LIMIT ? store_limit(request.limit) : 0;
+    int limit_error = enforce_limit(0, size);
+    return error ? error : limit_error;
+}
+
 /* Receives a request with its descriptors. Returns whether it is complete. */
 static int receive(int agent, struct request *request, int *files, size_t *file_count)
 {
@@ -184,6 +262,8 @@ static size_t answer_length(uint32_t operation)
 {
     if (operation == STATUS || operation == TAKE_STATUS)
         return sizeof(struct answer) + block_count;
+    if (operation == LOAD_LIMIT)
+        return sizeof(struct answer) + sizeof limit;
     return sizeof(struct answer) + (operation == GET_VERSION ? sizeof(uint32_t) : 0);
 }
 
@@ -216,6 +296,9 @@ static void carry_out(int agent, const struct request *request, const struct ext
     } else if (request->operation == POPULATE_READ || request->operation == POPULATE_WRITE) {
         int advice = request->operation == POPULATE_READ ? MADV_POPULATE_READ : MADV_POPULATE_WRITE;
         answer->error = populate(extents, request->extents, advice, file_count ? files[0] : -1);
+    } else if ((request->operation == SET_LIMIT || request->operation == LOAD_LIMIT) && request->extents == 1) {
+        answer->error = use_limit(request->operation, extents);
+        memcpy(answer + 1, &limit, length - sizeof *answer);
     } else if (request->operation == SEAL && file_count == 1) {
         aside = mmap(NULL, size + BLOCK, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
         answer->error = seal(extents, request->extents, files[0], aside);

@@ -6,6 +6,7 @@
 pub mod bases;
 pub mod checksum;
 pub mod console;
+pub mod cpio;
 mod dhcp;
 pub mod disk;
 pub mod exits;
@@ -19,6 +20,7 @@ pub mod layout;
 pub mod machine;
 pub mod memory;
 pub mod memory_map;
+pub mod memory_slots;
 pub mod names;
 pub mod page_set;
 pub mod port;

@@ -14,6 +14,7 @@ use std::{fs::File, io, ops::Range, os::fd::OwnedFd};
 use os::{PAGE, process::Process};
 
 use crate::{
+    memory_slots::MemorySlots,
     page_set::{PageSet, page_count},
     preload::Library,
     stream::{Block, Pages},
@@ -111,6 +112,8 @@ pub struct Memory {
     is_registered: bool,
     /// Reports freed pages. `None` if the guest has no balloon.
     balloon: Option<Library>,
+    /// Set for a machine with maxima.
+    slots: Option<MemorySlots>,
     /// Whether KSM may merge pages. A merged page is reported as written.
     merged: bool,
     /// The changes since the last capture, according to the scans so far. `None` after a restart of the agent.
@@ -159,6 +162,7 @@ impl Memory {
             uffd,
             is_registered: false,
             balloon,
+            slots: None,
             merged,
             delta: fresh.then(Delta::default),
             is_guessed: !fresh,
@@ -184,6 +188,26 @@ impl Memory {
 
     fn range(&self) -> Range<u64> {
         self.main.address..self.main.address + self.main.block.used
+    }
+
+    /// Lets scans skip the slots beyond the guest's grant.
+    pub(crate) fn set_slots(&mut self, slots: Option<MemorySlots>) {
+        self.slots = slots;
+    }
+
+    /// Lists the marked pages. This takes time for each page, so it leaves out those that the guest cannot write.
+    fn marked(&self) -> io::Result<Vec<Range<u32>>> {
+        let Some((slots, library)) = self.slots.zip(self.balloon.as_ref()) else {
+            return pagemap::marked(&self.pagemap, self.range());
+        };
+        let grant = slots.decode(library.load_limit(slots.firmware_pages())?);
+
+        let mut marked = Vec::new();
+        for run in slots.open_pages(grant) {
+            let range = self.address(run.start)..self.address(run.end);
+            marked.extend(shifted(pagemap::marked(&self.pagemap, range)?, run.start));
+        }
+        Ok(marked)
     }
 
     /// Returns at least the changes since the last call, and adds them to the delta. With [`Tracking::Protection`] the
@@ -218,7 +242,7 @@ impl Memory {
             Some(Tracking::Protection) => {
                 page_scan::written_then_protect(&self.pagemap, self.range())?
             }
-            Some(Tracking::Marks) => pagemap::marked(&self.pagemap, self.range())?,
+            Some(Tracking::Marks) => self.marked()?,
             None => self.own_pages()?,
         };
 
@@ -253,8 +277,7 @@ impl Memory {
 
     /// True if so many pages are marked that the guest should be paused to remove the marks, before memory is copied.
     pub fn has_many_marks(&self) -> io::Result<bool> {
-        Ok(self.tracking == Some(Tracking::Marks)
-            && page_count(&pagemap::marked(&self.pagemap, self.range())?) > FEW_MARKS)
+        Ok(self.tracking == Some(Tracking::Marks) && page_count(&self.marked()?) > FEW_MARKS)
     }
 
     /// Returns the changes since the last capture, as of the last scan.

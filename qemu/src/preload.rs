@@ -1,5 +1,5 @@
 //! Requests to the library that is preloaded into QEMU (`preload/guest_memory.c`): map the files of a snapshot as guest
-//! memory, seal shared memory, and report the memory that the guest has freed.
+//! memory, seal shared memory, limit it, and report the memory that the guest has freed.
 //!
 //! All functions block. The answers are untrusted, since a guest may control the process. They affect only the VM's own
 //! snapshots.
@@ -50,6 +50,8 @@ enum Operation {
     GetVersion = protocol::GET_VERSION,
     PopulateRead = protocol::POPULATE_READ,
     PopulateWrite = protocol::POPULATE_WRITE,
+    SetLimit = protocol::SET_LIMIT,
+    LoadLimit = protocol::LOAD_LIMIT,
 }
 
 /// What a guest will do with a page.
@@ -195,6 +197,24 @@ impl Library {
             .map(|hole| [hole.start, hole.end - hole.start, NO_FILE, 0]);
         self.call(Operation::Seal, holes.collect(), &[file.as_fd()])
             .map(drop)
+    }
+
+    /// Frees the pages from `limit` on, and protects them against writes, except for those in `window`. Stores `limit`
+    /// and `note` in the first page of `window`, which the guest can only read.
+    pub fn set_limit(&self, window: Range<u32>, [limit, note]: [u32; 2]) -> io::Result<()> {
+        let request = [window.start, window.end - window.start, limit, note];
+        self.call(Operation::SetLimit, vec![request], &[]).map(drop)
+    }
+
+    /// Enforces the limit that [`Self::set_limit`] has stored, also in the process of a snapshot's VM. Returns the
+    /// stored words.
+    pub fn load_limit(&self, window: Range<u32>) -> io::Result<[u32; 2]> {
+        let request = [window.start, window.end - window.start, 0, 0];
+        let (_, mut socket) = self.call(Operation::LoadLimit, vec![request], &[])?;
+
+        let mut words = [[0; 4]; 2];
+        socket.read_exact(words.as_flattened_mut())?;
+        Ok(words.map(u32::from_ne_bytes))
     }
 
     fn read_status(&self, operation: Operation) -> io::Result<Status> {

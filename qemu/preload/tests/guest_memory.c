@@ -16,7 +16,7 @@
 struct extent { uint32_t page, pages, file, file_page; };
 struct answer {
     int32_t error, is_shared;
-    union { uint8_t blocks[BLOCKS]; uint32_t version; };
+    union { uint8_t blocks[BLOCKS]; uint32_t version, limit[2]; };
 };
 
 static char *memory;
@@ -105,7 +105,7 @@ static struct answer call(uint32_t operation, const struct extent *extents, uint
 
     struct answer answer = {0};
     int has_body = operation == STATUS || operation == TAKE_STATUS || operation == GET_VERSION;
-    CHECK(recv(library, &answer, sizeof answer, MSG_WAITALL) == (has_body ? 12 : 8));
+    CHECK(recv(library, &answer, sizeof answer, MSG_WAITALL) == (operation == LOAD_LIMIT ? 16 : has_body ? 12 : 8));
     CHECK(read(library, &(char){0}, 1) == 0);
     close(library);
     return answer;
@@ -302,6 +302,61 @@ static void populated_pages_keep_their_content(void)
     CHECK(apply(POPULATE_WRITE, (struct extent){PAGES, 1, 0, 0}, file) == EINVAL);
 }
 
+/* Lets the kernel write to a page, which fails without a signal. */
+static int is_writable(size_t page)
+{
+    int zeros = open("/dev/zero", O_RDONLY);
+    ssize_t length = read(zeros, memory + page * PAGE + PAGE - 1, 1);
+    close(zeros);
+    return length == 1;
+}
+
+/* The third block is the window. */
+static struct answer limit_to(uint32_t operation, uint32_t page)
+{
+    return call(operation, &(struct extent){2 * BLOCK_PAGES, BLOCK_PAGES, page, 7}, 1, NULL, 0);
+}
+
+static void check_limit_of_one_block(void)
+{
+    CHECK(is_writable(BLOCK_PAGES - 1) && !is_writable(BLOCK_PAGES) && !is_writable(PAGES - 1));
+    CHECK(!is_writable(2 * BLOCK_PAGES) && is_writable(2 * BLOCK_PAGES + 1));
+}
+
+static void a_limit_holds_through_new_mappings(void)
+{
+    int file = empty_file(), reader = read_only(file);
+    start(file);
+    CHECK(limit_to(SET_LIMIT, BLOCK_PAGES).error == 0);
+    check_limit_of_one_block();
+
+    CHECK(call(SEAL, NULL, 0, &reader, 1).error == 0);
+    check_limit_of_one_block();
+    CHECK(apply(OVERLAY, (struct extent){0, PAGES, 0, 0}, reader) == 0);
+    check_limit_of_one_block();
+    CHECK(madvise(memory, SIZE, MADV_DONTNEED) == 0);
+    check_limit_of_one_block();
+}
+
+static void a_limit_comes_from_the_memory_and_frees_what_it_closes(void)
+{
+    start(-1);
+    CHECK(call(LOAD_LIMIT, &(struct extent){PAGES, 1, 0, 0}, 1, NULL, 0).error == EINVAL);
+    uint32_t *stored = (uint32_t *)(memory + 2 * BLOCK);
+    stored[0] = BLOCK_PAGES;
+    stored[1] = 3;
+    struct answer answer = limit_to(LOAD_LIMIT, 0);
+    CHECK(answer.error == 0 && answer.limit[0] == BLOCK_PAGES && answer.limit[1] == 3);
+    check_limit_of_one_block();
+
+    CHECK(limit_to(SET_LIMIT, PAGES).error == 0 && stored[0] == PAGES && stored[1] == 7);
+    memory[0] = memory[BLOCK] = memory[2 * BLOCK + PAGE] = memory[3 * BLOCK] = 'x';
+    CHECK(limit_to(SET_LIMIT, BLOCK_PAGES).error == 0);
+    CHECK(memory[0] == 'x' && memory[2 * BLOCK + PAGE] == 'x');
+    CHECK(memory[BLOCK] == 0 && freed_flags(STATUS, 1) == (FREED | NEWLY_FREED));
+    check_limit_of_one_block();
+}
+
 static void the_version_is_reported(void)
 {
     start(empty_file());
@@ -324,5 +379,7 @@ int main(void)
     RUN(an_overlay_keeps_the_rest);
     RUN(an_overlay_that_nobody_waits_for_is_dropped);
     RUN(populated_pages_keep_their_content);
+    RUN(a_limit_holds_through_new_mappings);
+    RUN(a_limit_comes_from_the_memory_and_frees_what_it_closes);
     RUN(the_version_is_reported);
 }

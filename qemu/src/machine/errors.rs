@@ -93,6 +93,8 @@ pub enum NotReady {
     NoProcess,
     #[error("the machine has no disk")]
     NoDisk,
+    #[error("the machine was started without maxima; restart the VM")]
+    NoMaxima,
     #[error("the machine has no card for a group's network")]
     NoGroupCard,
     #[error("the guest was paused before its kernel started; resume it and try again")]

@@ -22,6 +22,7 @@ use crate::{
     console::Console,
     hardware::Device,
     layout::VmDir,
+    memory_slots::Grant,
     port::{Port, PortHold},
     preload::Library,
     program::features::Supports,
@@ -90,6 +91,8 @@ pub(super) struct Instance {
     pub was_killed: bool,
     /// Whether this agent has loaded a starter into the process.
     pub has_starter: bool,
+    /// The grant of a guest with maxima, if this agent knows it.
+    pub grant: Option<Grant>,
     /// Optional features of the QEMU binary. All off for a process that an earlier agent started: only new processes
     /// load streams, so the features are not needed.
     pub supports: Supports,
@@ -118,6 +121,7 @@ impl Instance {
             raised_priority: None,
             was_killed: false,
             has_starter: false,
+            grant: None,
             supports: Supports::default(),
         }
     }

@@ -8,6 +8,7 @@ use crate::{
     console::{ReadyLine, Wire},
     exits::ExitHistory,
     hardware::Hardware,
+    memory_slots::GuestSize,
     names::{LayerName, StreamName, VmName},
     port::Line,
     spec::{NetworkLine, Start},
@@ -30,6 +31,8 @@ pub struct Launch {
     pub owner: Option<String>,
     /// Machine type, processors, memory and devices.
     pub hardware: Hardware,
+    /// The size with which the guest boots, if the hardware has maxima. A stream brings its own size.
+    pub boot_size: Option<GuestSize>,
     /// Resource limits of the process.
     pub limits: Limits,
     /// Whether the guest boots a kernel or loads a stream.

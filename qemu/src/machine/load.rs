@@ -9,11 +9,14 @@ use tokio::time::Instant;
 use super::{
     errors::{LoadProblem, MachineError, in_thread, system},
     instance::{Instance, log_tail},
+    size,
 };
 use crate::{
     bases::Bases,
     checksum::CheckedStream,
-    disk, layout,
+    disk,
+    hardware::Device,
+    layout,
     memory::MainMemory,
     memory_map::MemoryMap,
     names::{LayerName, StreamName},
@@ -120,6 +123,9 @@ impl Loader {
         wait_for_migration(vm).await?;
         failpoint::reached_by("restore.loaded", vm.pid());
 
+        if vm.has_device(Device::MemorySlots) {
+            vm.grant = Some(size::load_grant(vm).await?);
+        }
         if vm.supports.set_active && !vm.record.layers.is_empty() {
             activate_disk(&vm.qmp).await?;
         }

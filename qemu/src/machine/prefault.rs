@@ -8,8 +8,7 @@ use super::{
     instance::Instance,
 };
 use crate::{
-    hardware::MachineType, memory_map::MemoryMap, page_set::split, preload::Access,
-    sys::descriptors, working_set::Faults,
+    memory_map::MemoryMap, page_set::split, preload::Access, sys::descriptors, working_set::Faults,
 };
 
 /// Pages in a GiB.
@@ -41,7 +40,11 @@ pub(super) async fn run(
     // All processors use the same tables.
     let vcpu = descriptors::find(vm.pid(), vm.process.pidfd(), "anon_inode:kvm-vcpu:0")
         .map_err(system("cannot open a processor of KVM"))?;
-    let low_pages = low_pages(&vm.record.hardware.machine, vm.record.memory_pages());
+    let low_pages = vm
+        .record
+        .hardware
+        .machine
+        .low_pages(vm.record.memory_pages());
     let library = vm.library();
 
     in_thread("cannot map pages ahead", move || {
@@ -53,15 +56,6 @@ pub(super) async fn run(
         Ok(())
     })
     .await
-}
-
-/// The part of a memory of `pages` that begins at address 0. The rest begins at 4 GiB (hw/i386/microvm.c, pc_q35.c).
-fn low_pages(machine: &MachineType, pages: u32) -> u32 {
-    match machine {
-        MachineType::Microvm => pages.min(3 * GIB),
-        MachineType::Q35(_) if pages < GIB / 4 * 11 => pages,
-        MachineType::Q35(_) => 2 * GIB,
-    }
 }
 
 /// Cuts runs into pieces, each with its first physical page in the guest.
@@ -82,10 +76,11 @@ fn physical(runs: &[Range<u32>], low_pages: u32) -> Vec<(Range<u32>, u32)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hardware::MachineType;
 
     #[test]
     fn memory_continues_above_the_addresses_of_devices() {
-        let low = low_pages(&MachineType::Microvm, 4 * GIB);
+        let low = MachineType::Microvm.low_pages(4 * GIB);
         assert_eq!(
             physical(&[1..2, low - 1..low + 2], low),
             [

@@ -128,6 +128,11 @@ impl Recorder {
         })));
     }
 
+    /// Drops the sample of a guest that does what other forks of its snapshot will not do.
+    pub fn cancel_sample(&mut self) {
+        self.sampling = None;
+    }
+
     /// Stores the set for `stream`, which is the machine's latest capture.
     pub async fn save(&self, vm: &Instance, stream: StreamName) -> Result<(), MachineError> {
         // A guest that has booted has touched all of its memory. The first fork of its snapshot will know better.

@@ -4,7 +4,7 @@
 //! A process keeps its library through upgrades of the agent. So a new version only adds operations.
 
 /// The version of this build's library.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// The environment variable with the library's settings.
 pub const VARIABLE: &str = "FP_MEMORY";
@@ -27,6 +27,9 @@ pub const GET_VERSION: u32 = 5;
 // Operations of version 4.
 pub const POPULATE_READ: u32 = 6;
 pub const POPULATE_WRITE: u32 = 7;
+// Operations of version 5.
+pub const SET_LIMIT: u32 = 8;
+pub const LOAD_LIMIT: u32 = 9;
 
 // Flags in the state of a block. The library uses the flag 4 for itself.
 pub const FREED: u8 = 1;

@@ -16,6 +16,7 @@ use crate::{
         instance::Instance,
     },
     memory::{Changes, Memory, Tracking},
+    memory_slots::MemorySlots,
     qmp::QueryRamblock,
     shared_memory::SharedMemory,
     sparse,
@@ -66,6 +67,7 @@ impl GuestMemory {
             return Err(memory("open the guest's memory")(mismatch));
         }
 
+        opened.set_slots(MemorySlots::of(&vm.record.hardware));
         opened.add_paged_out(&vm.record.paged_out);
         for map in &vm.record.shared {
             opened.add_shared(&map.stored_pages());

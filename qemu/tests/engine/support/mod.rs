@@ -200,6 +200,7 @@ impl Host {
         // Uses the same condition as the agent.
         let has_clock = shape.machine == MachineType::Microvm && *ACCELERATOR == Accelerator::Kvm;
         Launch {
+            boot_size: None,
             vm: VmName(name.into()),
             boot: 1,
             has_run: false,
