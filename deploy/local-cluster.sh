@@ -4,7 +4,8 @@
 
 usage() {
     cat <<'USAGE'
-usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--http | --tls] [--vms]
+usage: deploy/local-cluster.sh up|down|status|env [--dir DIR] [--nodes N] [--base-port PORT] [--http | --tls]
+                               [--shared-volumes] [--vms]
 
 Runs a cluster of agents on this machine, for development and tests.
 
@@ -28,6 +29,8 @@ Options:
   --tls              with `up`: like --http, but with TLS and web addresses below vms.localhost. Creates a
                      certificate in DIR/tls; `env` makes clients trust it. Needs openssl. To switch between
                      --http and --tls, run `down` first
+  --shared-volumes   with `up`: agents that start from now on keep new volumes in DIR/volumes, as hosts do
+                     with a shared file system
   --vms              with `down`: first delete all VMs
 
 Environment:
@@ -50,7 +53,7 @@ case "$command" in
     *) wrong "unknown command: $command" ;;
 esac
 
-dir=$repo/.local/cluster nodes="" base_port="" with_vms=0 http="" tls=""
+dir=$repo/.local/cluster nodes="" base_port="" with_vms=0 http="" tls="" shared=""
 while [ $# -gt 0 ]; do
     case "$1" in
         -h | --help) usage; exit 0 ;;
@@ -59,6 +62,7 @@ while [ $# -gt 0 ]; do
         --base-port) base_port=$(number "$1" "${2:-}"); shift 2 ;;
         --http) [ "$command" = up ] || wrong "--http can only be used with up"; http=1; shift ;;
         --tls) [ "$command" = up ] || wrong "--tls can only be used with up"; http=1 tls=1; shift ;;
+        --shared-volumes) [ "$command" = up ] || wrong "--shared-volumes can only be used with up"; shared=1; shift ;;
         --vms) [ "$command" = down ] || wrong "--vms can only be used with down"; with_vms=1; shift ;;
         *) wrong "unknown option: $1" ;;
     esac
@@ -67,10 +71,12 @@ done
 if [ "$command" = up ]; then
     mkdir -p "$dir"
     chmod 711 "$dir" # each guest runs as its own user and must reach its files
+    [ -z "$shared" ] || mkdir -p "$dir/volumes"
 fi
 [ -d "$dir" ] || die "there is no cluster in $dir; \`up\` creates one"
 dir=$(cd "$dir" && pwd)
 settings=$dir/cluster.env
+[ ! -d "$dir/volumes" ] || shared=1
 
 # Prints a setting that `up` has stored, so that later commands do not need the options again.
 known() { sed -n "s/^$1=\([0-9]*\)$/\1/p" "$settings" 2>/dev/null || true; }
@@ -161,7 +167,7 @@ start() { # NODE
     # With setsid, the agent keeps running when the terminal is closed. `9>&-` keeps the agent from holding the lock.
     setsid "$fpagent" run --data-dir "$home" --socket "$home/agent.sock" ${http:+--http "$(gateway "$1")"} \
         ${tls:+--http-domain "$tls_domain" --http-cert "$dir/tls/cert.pem" --http-key "$dir/tls/key.pem"} \
-        </dev/null >>"$home/agent.log" 2>&1 9>&- &
+        ${shared:+--volumes "$dir/volumes"} </dev/null >>"$home/agent.log" 2>&1 9>&- &
     printf '%s\n' $! >"$home/agent.pid"
 }
 
