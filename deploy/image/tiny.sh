@@ -51,6 +51,8 @@ build_image() {
     printf '%s\n' $modules >"$root/etc/modules"
     make_initrd "$root"
     rm "$root/init"
+    # For volumes. Container images have it on their disks, too: in the initrd, it would take memory in every guest.
+    module_file fuse | xargs -r -I{} objcopy --strip-debug {} "$root/etc/container/fuse.ko"
     make_disk "$root" 1G 16384
     pack_modules
 }

@@ -3,7 +3,12 @@
 //! The file of a layer is an EROFS file system. An index of its files may follow, and then a trailer with the length of
 //! the index.
 
-use std::{fs::File, io, ops::Range, os::unix::fs::FileExt as _};
+use std::{
+    fs::{self, File},
+    io,
+    ops::Range,
+    os::unix::fs::FileExt as _,
+};
 
 /// Serial number of the guest's disk for layers.
 pub const SERIAL: &str = "forkypig-layers";
@@ -12,6 +17,17 @@ pub const SLOT_BYTES: u64 = 64 << 30;
 
 /// The last bytes of a layer with an index.
 const MAGIC: [u8; 8] = *b"fpindex1";
+
+/// Returns the kernel's name for this guest's disk for layers, if it has one.
+pub fn find_disk() -> io::Result<Option<String>> {
+    for entry in fs::read_dir("/sys/block")? {
+        let entry = entry?;
+        if fs::read_to_string(entry.path().join("serial")).is_ok_and(|serial| serial == SERIAL) {
+            return Ok(Some(entry.file_name().display().to_string()));
+        }
+    }
+    Ok(None)
+}
 
 /// Returns the bytes that follow an index of this length.
 pub fn trailer(index_bytes: u64) -> Vec<u8> {

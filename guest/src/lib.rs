@@ -10,3 +10,4 @@ pub mod layers;
 pub mod ports;
 pub mod sandbox;
 pub mod starter;
+pub mod volume;

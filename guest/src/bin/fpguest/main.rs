@@ -9,6 +9,7 @@ mod init;
 mod options;
 mod record;
 mod survey;
+mod volumes;
 
 use std::{
     os::unix::process::CommandExt as _,
@@ -25,7 +26,7 @@ usage: fpguest agent
        fpguest wait [CHILD...]
        fpguest get KEY
        fpguest identity | watch | up
-       fpguest init | entrypoint
+       fpguest init | entrypoint | volumes
 
 agent  serves the host through the virtio-serial port org.forkypig.agent, and programs in this VM
        through the socket /run/forkypig/agent.sock
@@ -43,6 +44,8 @@ up     waits until the host has sent the identity of this VM; returns immediatel
 init   runs as the first process of a guest; the kernel starts it as /sbin/init
 entrypoint
        is process 1 of a container image until it becomes the image's program; init starts it
+volumes
+       mounts the volumes of this VM; the agent starts it
 ";
 
 fn main() -> ExitCode {
@@ -69,6 +72,7 @@ fn main() -> ExitCode {
         options::Command::Ask(ask) => ask::run(&ask),
         options::Command::Record { program } => record::run(&program, &rest[1..]),
         options::Command::Survey => survey::run(rest),
+        options::Command::Volumes => volumes::run(),
         options::Command::Up => ask::wait_until_known(),
     });
     match outcome {

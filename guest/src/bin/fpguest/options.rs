@@ -17,6 +17,8 @@ pub enum Command {
     Record { program: String },
     /// `fpguest survey`, which reads its own arguments
     Survey,
+    /// `fpguest volumes`
+    Volumes,
 }
 
 /// An invalid command line.
@@ -65,12 +67,13 @@ pub fn parse(command: &str, words: &[String]) -> Result<Command, UsageError> {
         "get" => Ask::Get {
             key: only_argument(command, words, "KEY")?,
         },
-        "agent" | "entrypoint" | "identity" | "watch" | "up" if !words.is_empty() => {
+        "agent" | "entrypoint" | "identity" | "watch" | "up" | "volumes" if !words.is_empty() => {
             return Err(UsageError::ExtraArguments(command.to_owned()));
         }
         "identity" => Ask::Identity,
         "watch" => Ask::Watch,
         "up" => return Ok(Command::Up),
+        "volumes" => return Ok(Command::Volumes),
         "agent" => return Ok(Command::Agent),
         "entrypoint" => return Ok(Command::Entrypoint),
         _ => return Err(UsageError::UnknownCommand(command.to_owned())),

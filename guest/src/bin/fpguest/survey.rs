@@ -64,7 +64,9 @@ fn freeze(out: &mut impl Write) -> io::Result<()> {
         };
         let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
         let line = String::from_utf8_lossy(&line).replace('\0', " ");
-        if !line.is_empty() && pid != getpid() && Some(pid) != getppid() {
+        // With a stopped client, a path through a volume would block for ever.
+        let is_program = !["", "fpguest volumes "].contains(&line.as_str());
+        if is_program && pid != getpid() && Some(pid) != getppid() {
             let _may_have_ended = kill_process(pid, Signal::STOP);
             write!(out, "program {:.1000}\0", line.trim_end())?;
         }
@@ -91,6 +93,13 @@ fn freeze(out: &mut impl Write) -> io::Result<()> {
 /// Prints `MODE UID GID SIZE CTIME STAMP PATH` for `root` and all below it, ordered by the parts of the paths.
 fn files(root: &Path, out: &mut impl Write) -> io::Result<()> {
     let skipped = skipped_paths()?;
+    if is_in_volume(root)? {
+        return Err(about(
+            root,
+            &io::Error::other("is in a volume, which snapshots do not contain"),
+        ));
+    }
+
     let mut pending = Vec::from_iter(
         unless_gone(root, root.symlink_metadata())?.map(|found| (root.to_owned(), found)),
     );
@@ -102,6 +111,14 @@ fn files(root: &Path, out: &mut impl Write) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+fn is_in_volume(path: &Path) -> io::Result<bool> {
+    let mounts = fs::read_to_string("/proc/mounts")?;
+    let mut volumes = mounts
+        .lines()
+        .filter_map(|line| line.strip_prefix("volume ")?.split_once(" fuse.forkypig "));
+    Ok(volumes.any(|(volume, _)| path.starts_with(volume.replace("\\040", " "))))
 }
 
 fn skipped_paths() -> io::Result<Vec<String>> {

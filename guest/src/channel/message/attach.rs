@@ -1,4 +1,4 @@
-//! The messages about a guest's application layers and devices.
+//! The messages about a guest's application layers, volumes and devices.
 
 use prost::Message;
 
@@ -40,6 +40,23 @@ pub struct Mounted {
     #[prost(uint32, repeated, tag = "2")]
     pub used: Vec<u32>,
 }
+
+/// The volume at one path.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub struct VolumeMount {
+    /// The absolute path.
+    #[prost(string, tag = "1")]
+    pub path: String,
+    /// Names the mount on the [port for volumes](crate::volume::port). It is the same for the same volume, path and
+    /// access.
+    #[prost(fixed64, tag = "2")]
+    pub key: u64,
+    #[prost(bool, tag = "3")]
+    pub is_read_only: bool,
+}
+
+/// The step of an identity that mounts the volumes.
+pub const VOLUMES_STEP: &str = "volumes";
 
 /// Tells the guest that its devices were plugged in, or will be unplugged.
 #[derive(Clone, PartialEq, Eq, Message)]

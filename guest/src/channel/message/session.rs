@@ -98,6 +98,12 @@ pub struct Identity {
     /// The certificate of the egress proxy's authority in PEM, if the VM has header rules.
     #[prost(string, tag = "17")]
     pub egress_authority: String,
+    /// The volumes. The guest unmounts all others.
+    #[prost(message, repeated, tag = "20")]
+    pub volumes: Vec<super::attach::VolumeMount>,
+    /// See [`Greeting::incarnation`](crate::volume::port::Greeting::incarnation). 0 without volumes.
+    #[prost(fixed64, tag = "21")]
+    pub volume_incarnation: u64,
 }
 
 /// What a VM runs instead of the defaults of its container image.
@@ -176,6 +182,9 @@ pub struct Welcome {
     /// Whether the follow-up steps of the identity (keys, hooks) are complete.
     #[prost(bool, tag = "9")]
     pub settled: bool,
+    /// False in an older agent, which ignores [`Identity::volumes`].
+    #[prost(bool, tag = "12")]
+    pub mounts_volumes: bool,
 }
 
 /// A step that failed while a guest applied its identity.

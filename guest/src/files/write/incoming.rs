@@ -75,6 +75,7 @@ impl Incoming {
             }
             fchmod(&*file, Mode::from_raw_mode(self.mode as RawMode))
                 .and_then(|()| futimens(&*file, &times(self.modified_ns)))
+                .and_then(|()| crate::volume::confirm_writes(&*file))
                 .and_then(|()| {
                     renameat(&*self.folder, &self.part[..], &*self.folder, &self.name[..])
                 })

@@ -9,6 +9,7 @@ use fp_guest::channel::message::{Mount, Mounted, Mounts};
 use prost::Message as _;
 
 use self::layer_disk::LayerDisk;
+pub use self::stack::load_module;
 
 /// Lists the mounts for an agent that is restarted.
 const RECORD: &str = "/run/forkypig/mounts";

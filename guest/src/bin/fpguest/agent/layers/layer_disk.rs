@@ -7,7 +7,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fp_guest::layers::{SERIAL, SLOT_BYTES};
+use fp_guest::layers::{SLOT_BYTES, find_disk};
 
 /// The request `BLKPG` of linux/blkpg.h, and its operations.
 const BLKPG: u32 = 0x1269;
@@ -42,16 +42,11 @@ pub struct LayerDisk {
 impl LayerDisk {
     /// Returns `None` if the VM has no such disk.
     pub fn find() -> io::Result<Option<Self>> {
-        for entry in fs::read_dir("/sys/block")? {
-            let entry = entry?;
-            if fs::read_to_string(entry.path().join("serial")).is_ok_and(|serial| serial == SERIAL)
-            {
-                let name = entry.file_name().display().to_string();
-                let disk = File::open(Path::new("/dev").join(&name))?;
-                return Ok(Some(Self { name, disk }));
-            }
-        }
-        Ok(None)
+        let Some(name) = find_disk()? else {
+            return Ok(None);
+        };
+        let disk = File::open(Path::new("/dev").join(&name))?;
+        Ok(Some(Self { name, disk }))
     }
 
     /// Returns the block device of a slot.

@@ -55,18 +55,22 @@ impl Drop for Staged {
     }
 }
 
-/// Loads the modules for layers, if the image has them in one of our own folders.
+/// Loads the modules for layers.
 pub fn load_modules() -> io::Result<()> {
-    for module in ["libcrc32c", "netfs", "erofs", "overlay"] {
-        let file = MODULES
-            .iter()
-            .find_map(|folder| File::open(format!("{folder}/{module}.ko")).ok());
-        match file.map(|file| rustix::system::finit_module(file, c"", 0)) {
-            None | Some(Ok(()) | Err(Errno::EXIST)) => {}
-            Some(Err(error)) => return Err(io::Error::other(format!("module {module}: {error}"))),
-        }
+    ["libcrc32c", "netfs", "erofs", "overlay"]
+        .into_iter()
+        .try_for_each(load_module)
+}
+
+/// Loads a module if the image has it in one of our own folders.
+pub fn load_module(module: &str) -> io::Result<()> {
+    let file = MODULES
+        .iter()
+        .find_map(|folder| File::open(format!("{folder}/{module}.ko")).ok());
+    match file.map(|file| rustix::system::finit_module(file, c"", 0)) {
+        None | Some(Ok(()) | Err(Errno::EXIST)) => Ok(()),
+        Some(Err(error)) => Err(io::Error::other(format!("module {module}: {error}"))),
     }
-    Ok(())
 }
 
 /// Mounts layers. With `replaces`, the earlier mount at the path is removed once the new one is ready.

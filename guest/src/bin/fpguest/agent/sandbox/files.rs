@@ -9,6 +9,7 @@ use std::{
 
 use bytes::BytesMut;
 use fp_guest::sandbox::{ByteRange, Frame, Pairs, PayloadKind};
+use fp_guest::volume::confirm_writes;
 use rustix::{
     fs::{XattrFlags, removexattr, setxattr},
     rand::{GetRandomFlags, getrandom},
@@ -73,6 +74,9 @@ pub async fn write(
         file.write_all(&bytes).await.map_err(at(path))?;
     }
     file.flush().await.map_err(at(path))?;
+    confirm_writes(file.get_ref())
+        .map_err(io::Error::from)
+        .map_err(at(path))?;
     replace_metadata(path, metadata)
         .map_err(|error| invalid(format!("cannot store the file's metadata: {error}")))?;
     Ok(written(path, metadata))
@@ -118,6 +122,7 @@ fn join(account: &Account, sources: &[PathBuf], mut file: fs::File) -> io::Resul
     for source in sources {
         io::copy(&mut fs::File::open(source).map_err(at(source))?, &mut file)?;
     }
+    confirm_writes(&file)?;
     account.user.own(&file)
 }
 

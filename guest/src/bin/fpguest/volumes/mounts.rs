@@ -1,0 +1,187 @@
+//! Mounts and unmounts volumes, and starts their threads.
+
+use std::{
+    ffi::CString,
+    fs::{self, File},
+    io,
+    os::fd::AsRawFd as _,
+    sync::{Arc, mpsc},
+};
+
+use fp_guest::channel::message::VolumeMount;
+use rustix::{
+    fs::{AtFlags, CWD, StatxFlags, statfs, statx},
+    io::Errno,
+    mount::{self, MountFlags, UnmountFlags},
+    rand::{GetRandomFlags, getrandom},
+};
+
+use super::{
+    client::Shared,
+    device::{Device, Reader},
+    requests,
+    volume::{Purge, Stale, Volume},
+};
+
+/// The kernel's default of 128 KiB would also limit the size of a read.
+const READ_AHEAD_KIB: &str = "2048";
+
+struct Mounted {
+    spec: VolumeMount,
+    instance: u64,
+}
+
+/// The mounted volumes.
+pub struct Mounts {
+    shared: Arc<Shared>,
+    all: Vec<Mounted>,
+}
+
+impl Mounts {
+    pub fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            all: Vec::new(),
+        }
+    }
+
+    /// A failure at one path does not affect others.
+    pub fn apply(&mut self, desired: &[VolumeMount]) -> io::Result<()> {
+        let mut result = Ok(());
+        for old in self.all.extract_if(.., |old| !desired.contains(&old.spec)) {
+            result = result.and(remove(&self.shared, &old).map_err(at(&old.spec)));
+        }
+
+        for spec in desired {
+            if self.all.iter().all(|old| old.spec != *spec) {
+                let added = add(&self.shared, spec).map_err(at(spec));
+                result = result.and(added.map(|mounted| self.all.push(mounted)));
+            }
+        }
+        result
+    }
+}
+
+fn at(spec: &VolumeMount) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::other(format!("{}: {error}", spec.path))
+}
+
+fn add(shared: &Arc<Shared>, spec: &VolumeMount) -> io::Result<Mounted> {
+    let mut instance = [0; 8];
+    getrandom(&mut instance, GetRandomFlags::empty())?;
+    let instance = u64::from_le_bytes(instance);
+
+    let device = Arc::new(mount_fuse(spec)?);
+    let mut reader = Reader::default();
+    let (caller, mut arguments) = reader.next(&device)?.ok_or(Errno::NODEV)?;
+    requests::initialize(&device, caller, arguments.take());
+    set_read_ahead(&spec.path)?;
+
+    let page_purges = start_purger(shared, instance, Arc::clone(&device))?;
+    let name_purges = start_purger(shared, instance, Arc::clone(&device))?;
+    let volume = Volume::new(
+        spec.key,
+        instance,
+        Arc::clone(&device),
+        page_purges,
+        name_purges,
+    );
+    shared.lock().volumes.insert(instance, volume);
+
+    shared
+        .spawn(move |shared| serve(shared, instance, &device, reader))
+        .inspect_err(|_| drop(shared.lock().volumes.remove(&instance)))?;
+    Ok(Mounted {
+        spec: spec.clone(),
+        instance,
+    })
+}
+
+fn mount_fuse(spec: &VolumeMount) -> io::Result<Device> {
+    // A client that was killed has left its mount.
+    if matches!(statfs(&spec.path), Err(Errno::NOTCONN)) {
+        unmount(&spec.path)?;
+    }
+    fs::create_dir_all(&spec.path)?;
+
+    let device = File::options().read(true).write(true).open("/dev/fuse")?;
+    let options = CString::new(format!(
+        "fd={},rootmode=40000,user_id=0,group_id=0,allow_other,default_permissions",
+        device.as_raw_fd()
+    ))?;
+    // Another guest must not gain privileges in this one.
+    let mut flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOATIME;
+    flags.set(MountFlags::RDONLY, spec.is_read_only);
+
+    mount::mount(
+        "volume",
+        &spec.path,
+        "fuse.forkypig",
+        flags,
+        options.as_c_str(),
+    )?;
+    Ok(Device(device))
+}
+
+fn set_read_ahead(path: &str) -> io::Result<()> {
+    let root = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    fs::write(
+        format!("/sys/class/bdi/0:{}/read_ahead_kb", root.stx_dev_minor),
+        READ_AHEAD_KIB,
+    )
+}
+
+/// Programs that still have a file of the volume get errors, also for what was cached.
+fn remove(shared: &Shared, mounted: &Mounted) -> io::Result<()> {
+    let volume = shared.lock().volumes.remove(&mounted.instance);
+    if let Some(mut volume) = volume {
+        while volume.abandon(libc::EACCES, |_| true) {}
+        for file in volume.nodes.open_files() {
+            volume.device.purge_pages(file, 0, 0);
+        }
+    }
+    unmount(&mounted.spec.path)
+}
+
+fn unmount(path: &str) -> io::Result<()> {
+    match mount::unmount(path, UnmountFlags::FORCE | UnmountFlags::DETACH) {
+        // A user has unmounted it already.
+        Err(Errno::INVAL | Errno::NOENT) => Ok(()),
+        other => Ok(other?),
+    }
+}
+
+fn serve(shared: &Shared, instance: u64, device: &Device, mut reader: Reader) -> io::Result<()> {
+    while let Some((caller, arguments)) = reader.next(device)? {
+        shared.update(|client| match client.volumes.get_mut(&instance) {
+            Some(volume) => requests::handle(volume, caller, arguments),
+            None => device.finish(caller, libc::EACCES),
+        });
+    }
+    Ok(())
+}
+
+fn start_purger(
+    shared: &Arc<Shared>,
+    instance: u64,
+    device: Arc<Device>,
+) -> io::Result<mpsc::Sender<Purge>> {
+    let (sender, purges) = mpsc::channel();
+    shared.spawn(move |shared| {
+        for Purge { stale, then } in purges {
+            match stale {
+                Stale::Pages {
+                    file,
+                    offset,
+                    length,
+                } => device.purge_pages(file, offset, length),
+                Stale::Names(names) => names
+                    .iter()
+                    .for_each(|(folder, name)| device.purge_name(*folder, name)),
+            }
+            shared.update(|client| client.volumes.get_mut(&instance).map(then));
+        }
+        Ok(())
+    })?;
+    Ok(sender)
+}

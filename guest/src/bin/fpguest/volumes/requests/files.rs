@@ -1,0 +1,157 @@
+//! Opens, reads and closes files. Closing delivers all writes, and opening drops outdated pages.
+
+use bytes::Bytes;
+use fp_guest::volume::{Attributes, FileId, Operation, Read};
+use fuse_backend_rs::abi::fuse_abi::{FlushIn, OpenIn, OpenOptions, OpenOut, ReadIn, ReleaseIn};
+
+use super::locks;
+use crate::volumes::{
+    device::Caller,
+    holders::LockOwner,
+    nodes::Stamp,
+    volume::{OpenFile, Volume, origin, request},
+};
+
+pub fn open(volume: &mut Volume, caller: Caller, args: OpenIn) {
+    let file = caller.nodeid;
+    // Counted already, so that no `Close` of another descriptor follows this request.
+    volume.nodes.get(file).opens += 1;
+
+    let mut open = request(file, Operation::Open(()));
+    open.path = volume.nodes.cached_path(file);
+    volume.call(
+        origin(caller, 0),
+        open,
+        Bytes::new(),
+        move |volume, reply, _| {
+            let must_retry =
+                volume.must_retry(caller, reply.is_moved || reply.errno == libc::ESTALE);
+            let Some(attributes) = reply.attributes.filter(|_| !must_retry) else {
+                count_close(volume, file);
+                return volume.device.finish(
+                    caller,
+                    if must_retry {
+                        libc::ESTALE
+                    } else {
+                        reply.errno
+                    },
+                );
+            };
+
+            if volume.nodes.get(file).shown != Stamp::of(&attributes) {
+                volume.device.expire_attributes(file);
+            }
+            let opened = register(volume, &attributes, args.flags);
+            volume.device.answer(caller, &opened);
+        },
+    );
+}
+
+/// Gives a handle to a file that the server has opened.
+pub fn register(volume: &mut Volume, attributes: &Attributes, flags: u32) -> OpenOut {
+    let access = flags as i32 & libc::O_ACCMODE;
+    let open = OpenFile {
+        file: attributes.id,
+        is_writable: access != libc::O_RDONLY,
+        // This saves a copy, and the page cache would split an append. Such a file cannot be mapped anyway.
+        is_direct: access == libc::O_WRONLY,
+        content: Stamp::settled(attributes),
+        errno: 0,
+    };
+
+    let node = volume.nodes.get(open.file);
+    node.cached_opens += u32::from(!open.is_direct);
+    let mut options = OpenOptions::empty();
+    options.set(OpenOptions::DIRECT_IO, open.is_direct);
+    options.set(
+        OpenOptions::KEEP_CACHE,
+        node.buffered == 0 && node.content == Some(Stamp::of(attributes)),
+    );
+
+    let fh = volume.next_handle();
+    volume.files.insert(fh, open);
+    OpenOut {
+        fh,
+        open_flags: options.bits(),
+        ..OpenOut::default()
+    }
+}
+
+pub fn read(volume: &mut Volume, caller: Caller, args: ReadIn) {
+    let read = request(
+        caller.nodeid,
+        Operation::Read(Read {
+            offset: args.offset,
+            length: args.size,
+        }),
+    );
+    volume.call(
+        origin(caller, args.fh),
+        read,
+        Bytes::new(),
+        move |volume, reply, data| match reply.errno {
+            0 => volume.device.answer_bytes(caller, data),
+            errno => volume.device.finish(caller, errno),
+        },
+    );
+}
+
+/// By now, the kernel has dropped the pages that were outdated when the file was opened.
+fn record_content(volume: &mut Volume, handle: u64) {
+    if let Some(open) = volume.files.get_mut(&handle) {
+        let node = volume.nodes.get(open.file);
+        node.content = open.content.take().or(node.content);
+        node.is_new = false;
+    }
+}
+
+/// Handles close(2), which also releases the process's locks on the file.
+pub fn flush(volume: &mut Volume, caller: Caller, args: FlushIn) {
+    let file = caller.nodeid;
+    record_content(volume, args.fh);
+
+    let finish = move |volume: &mut Volume| {
+        let errno = volume.files.get(&args.fh).map_or(0, |open| open.errno);
+        volume.device.finish(caller, errno);
+    };
+    let owner = LockOwner {
+        file,
+        owner: args.lock_owner,
+        is_flock: false,
+    };
+    if volume.holders.all.contains_key(&owner) {
+        locks::release_all(volume, caller, owner, finish);
+    } else if volume.nodes.get(file).buffered > 0 {
+        volume.after_earlier_calls(finish);
+    } else {
+        finish(volume);
+    }
+}
+
+/// Handles the end of a file's last descriptor and mapping.
+pub fn release(volume: &mut Volume, caller: Caller, args: ReleaseIn) {
+    let file = caller.nodeid;
+    record_content(volume, args.fh);
+
+    let holders = volume
+        .holders
+        .of(file)
+        .filter(|(_, holder)| holder.handle == args.fh);
+    for owner in holders.map(|(owner, _)| *owner).collect::<Vec<_>>() {
+        locks::release_all(volume, caller, owner, |_| ());
+    }
+
+    if let Some(open) = volume.files.remove(&args.fh) {
+        volume.nodes.get(file).cached_opens -= u32::from(!open.is_direct);
+        count_close(volume, file);
+    }
+    volume.device.finish(caller, 0);
+}
+
+fn count_close(volume: &mut Volume, file: FileId) {
+    let node = volume.nodes.get(file);
+    node.opens -= 1;
+    if node.opens == 0 {
+        volume.tell(file, Operation::Close(()));
+    }
+}

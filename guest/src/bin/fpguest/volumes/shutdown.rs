@@ -1,0 +1,49 @@
+//! Ends the client after SIGTERM. In a shutdown, all programs get that signal at once, and others may still save their work.
+
+use std::{
+    io,
+    mem::MaybeUninit,
+    process::exit,
+    ptr,
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use super::{client::Shared, volume::Volume};
+
+/// The client ends when no volume was used for this long.
+const QUIET: Duration = Duration::from_secs(1);
+/// The client ends after this time in any case.
+const GRACE: Duration = Duration::from_secs(10);
+
+fn terminate_signal() -> libc::sigset_t {
+    let mut set = MaybeUninit::zeroed();
+    // SAFETY: zeros are an empty set, and the signal's number is valid.
+    unsafe {
+        libc::sigaddset(set.as_mut_ptr(), libc::SIGTERM);
+        set.assume_init()
+    }
+}
+
+/// Must be called before a thread is started.
+pub fn block_signal() {
+    // SAFETY: the set is initialized, and the old one is not asked for.
+    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &terminate_signal(), ptr::null_mut()) };
+}
+
+pub fn exit_when_asked(shared: &Shared) -> io::Result<()> {
+    let mut signal = 0;
+    // SAFETY: both pointers are valid during the call.
+    unsafe { libc::sigwait(&terminate_signal(), &raw mut signal) };
+
+    let begun = Instant::now();
+    while begun.elapsed() < GRACE {
+        let events = shared.lock().events;
+        sleep(QUIET);
+        let client = shared.lock();
+        if client.events == events && client.volumes.values().all(Volume::is_unused) {
+            break;
+        }
+    }
+    exit(0)
+}
